@@ -11,13 +11,13 @@ fn root() -> &'static Path {
 }
 
 /// A file of the source tree.
-struct Source {
+struct SourceFile {
     /// Below the root, with slashes.
     path: String,
     text: String,
 }
 
-impl Source {
+impl SourceFile {
     /// The lines that are code, with their numbers: neither comments nor docs.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = self.text.lines().enumerate().map(|(index, line)| (index + 1, line));
@@ -36,7 +36,7 @@ impl Source {
 }
 
 /// Every file below a directory, in order, without what is built or is git's.
-fn files(directory: &str) -> Vec<Source> {
+fn files(directory: &str) -> Vec<SourceFile> {
     let mut paths = Vec::new();
     walk(&root().join(directory), &mut paths);
     paths.sort();
@@ -44,7 +44,7 @@ fn files(directory: &str) -> Vec<Source> {
         // What is no text, such as a database, has no rules here.
         let text = std::fs::read_to_string(&path).ok()?;
         let path = path.strip_prefix(root()).expect("below the root").to_string_lossy().replace('\\', "/");
-        Some(Source { path, text })
+        Some(SourceFile { path, text })
     });
     sources.collect()
 }
@@ -65,7 +65,7 @@ fn walk(directory: &Path, paths: &mut Vec<PathBuf>) {
     }
 }
 
-fn rust(directory: &str) -> Vec<Source> {
+fn rust(directory: &str) -> Vec<SourceFile> {
     files(directory).into_iter().filter(|source| source.path.ends_with(".rs")).collect()
 }
 
@@ -279,12 +279,12 @@ fn paths(code: &str) -> Vec<String> {
 /// its own folder: together they are one part.
 fn imports(crate_directory: &str) -> BTreeMap<String, BTreeSet<String>> {
     let prefix = format!("{crate_directory}/src/");
-    let module = |source: &Source| {
+    let module = |source: &SourceFile| {
         let path = source.path.strip_prefix(&prefix)?.strip_suffix(".rs")?;
         Some(path.strip_suffix("/mod").unwrap_or(path).replace('/', "::"))
     };
     let sources = rust(&prefix).into_iter().filter(|source| !source.is_test());
-    let sources: BTreeMap<String, Source> = sources.filter_map(|source| Some((module(&source)?, source))).collect();
+    let sources: BTreeMap<String, SourceFile> = sources.filter_map(|source| Some((module(&source)?, source))).collect();
     let resolve = |own: &str, path: &str| {
         let mut from: Vec<&str> = own.split("::").collect();
         let mut names = path.split("::").peekable();
@@ -308,7 +308,7 @@ fn imports(crate_directory: &str) -> BTreeMap<String, BTreeSet<String>> {
         let is_own = found.is_empty() || found == own || own.starts_with(&format!("{found}::"));
         (!is_own).then_some(found)
     };
-    let used = |own: &String, source: &Source| {
+    let used = |own: &String, source: &SourceFile| {
         let code: String = source.shipped().map(|(_, line)| format!("{line}\n")).collect();
         paths(&code).iter().filter_map(|path| resolve(own, path)).collect()
     };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use d3b::ReplicaId;
-use d3b_replica::tls::{CertificateFiles, Certificates, Purpose};
+use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
@@ -208,7 +208,7 @@ impl clap::FromArgMatches for Flags {
 /// What a daemon runs with.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    pub replica: d3b_replica::Settings,
+    pub replica: d3b_replica::ReplicaSettings,
     /// Where HTTP is served.
     pub listen: SocketAddr,
     /// Whether other machines may use this replica without TLS and accounts.
@@ -324,7 +324,7 @@ impl Merged {
         if replicas.is_empty() {
             replicas.insert(id, peer_listen.to_string());
         }
-        let replica = d3b_replica::Settings {
+        let replica = d3b_replica::ReplicaSettings {
             id,
             id_given: self.is_given("replica.id"),
             join: Some(self.get("peer.join").trim().trim_end_matches('/').to_owned()).filter(|url| !url.is_empty()),
@@ -334,7 +334,7 @@ impl Merged {
             replicas,
             given_addresses,
             cluster_key: self.parse("peer.key_file", read_key)?,
-            peer_tls: self.certificates(Purpose::Peers, ["peer.tls.cert", "peer.tls.key", "peer.tls.ca"])?,
+            peer_tls: self.certificates(CertificateUse::Peers, ["peer.tls.cert", "peer.tls.key", "peer.tls.ca"])?,
             heartbeat: self.parse("paxos.heartbeat", parse_duration)?,
             election_timeout: self.parse("paxos.election_timeout", parse_duration)?,
             blob_grace: self.parse("blobs.grace", parse_grace)?,
@@ -353,7 +353,7 @@ impl Merged {
             listen_unix: (!self.get("http.listen_unix").is_empty()).then(|| self.get("http.listen_unix").into()),
             pages: Pages { hosts: list(self.get("http.hosts")), origins: self.parse("http.origins", parse_origins)? },
             proxies: self.parse("http.trusted_proxies", |text| Proxies::parse(&list(text)))?,
-            tls: self.certificates(Purpose::Http, ["tls.cert", "tls.key", "tls.ca"])?,
+            tls: self.certificates(CertificateUse::Http, ["tls.cert", "tls.key", "tls.ca"])?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,
             upload_max: self.parse("limits.upload_max", parse_size)?,
             log_level: self.parse("log.level", parse_filter)?,
@@ -367,14 +367,14 @@ impl Merged {
     /// Reads the certificates that these three settings name; `None` if none of them is given.
     fn certificates(
         &self,
-        purpose: Purpose,
+        purpose: CertificateUse,
         [certificate, key, ca]: [&'static str; 3],
     ) -> Result<Option<Arc<Certificates>>, ConfigError> {
         let path = |key| Some(self.get(key)).filter(|path| !path.is_empty()).map(PathBuf::from);
         let needed = match purpose {
-            Purpose::Http => &[certificate][..],
+            CertificateUse::Http => &[certificate][..],
             // Replicas always check each other.
-            Purpose::Peers => &[certificate, ca],
+            CertificateUse::Peers => &[certificate, ca],
         };
         let given = [certificate, key, ca].into_iter().find(|key| path(key).is_some());
         let missing = needed.iter().find(|key| path(key).is_none());

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use d3b_replica::tls::Certificates;
-use d3b_replica::{End, Host, Opened, Replica, ReplicaError};
+use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, RunningReplica};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -53,21 +53,21 @@ fn refused(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonError {
 /// Runs a replica until a signal comes or the replica must end.
 pub fn run(settings: &Settings) -> Result<(), DaemonError> {
     let (mut settings, mut signals) = (settings.clone(), None);
-    while run_once(&mut settings, &mut signals)? == End::Again {}
+    while run_once(&mut settings, &mut signals)? == ReplicaEnd::Again {}
     Ok(())
 }
 
 /// `signals` is `None` at first. Later runs continue with it, so that a signal between two runs is not lost.
-fn run_once(settings: &mut Settings, signals: &mut Option<Signals>) -> Result<End, DaemonError> {
+fn run_once(settings: &mut Settings, signals: &mut Option<Signals>) -> Result<ReplicaEnd, DaemonError> {
     let mut waits = false;
     let opened = loop {
-        match Opened::open(&mut settings.replica) {
+        match OpenReplica::open(&mut settings.replica) {
             Err(error) if d3b_replica::lacks_room(&settings.replica.data_dir) => {
                 if !std::mem::replace(&mut waits, true) {
                     tracing::error!(%error, "the disk is full: this replica starts when there is room");
                 }
                 if is_asked_to_stop(signals, ROOM_INTERVAL)? {
-                    return Ok(End::Stopped);
+                    return Ok(ReplicaEnd::Stopped);
                 }
             }
             opened => break opened?,
@@ -90,7 +90,7 @@ fn run_once(settings: &mut Settings, signals: &mut Option<Signals>) -> Result<En
     let ended = replica.stop();
     runtime.shutdown_timeout(Duration::from_secs(1));
     let (cause, ended) = (served?, ended?);
-    Ok(if cause == StopCause::Signal { End::Stopped } else { ended })
+    Ok(if cause == StopCause::Signal { ReplicaEnd::Stopped } else { ended })
 }
 
 /// Waits between two attempts to start. Returns whether a signal asks the process to stop. Before its first start, a signal ends
@@ -129,7 +129,7 @@ fn listen(address: SocketAddr) -> Result<TcpListener, DaemonError> {
 /// Serves HTTP until a signal comes or the replica must end.
 async fn serve(
     settings: &Settings,
-    replica: &Replica,
+    replica: &RunningReplica,
     listener: TcpListener,
     signals: &mut Option<Signals>,
 ) -> Result<StopCause, DaemonError> {
@@ -213,7 +213,7 @@ impl Signals {
     }
 
     /// Waits for a signal to stop, or until the replica must end.
-    async fn wait(&mut self, replica: &Replica, settings: &Settings) -> StopCause {
+    async fn wait(&mut self, replica: &RunningReplica, settings: &Settings) -> StopCause {
         let mut look = tokio::time::interval(LOOK_INTERVAL);
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
         let mut shown = String::new();

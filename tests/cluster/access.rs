@@ -9,7 +9,7 @@ use d3b::Code;
 use d3b::api::access::{CreatedToken, Session, TokenList};
 use d3b::api::{DatabaseInfo, DatabaseList, LogPage, RequestList};
 use d3b_tests::sample::{SHOP, database_bytes};
-use d3b_tests::{Cluster, Options, Response, wait_for};
+use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for};
 use serde_json::{Value, json};
 use ureq::SendBody;
 
@@ -27,10 +27,10 @@ pub(crate) struct Guarded {
 impl Guarded {
     /// Has the databases `shop` and `other`, and the account root.
     fn new(replicas: u32) -> Guarded {
-        Guarded::with(Options::replicas(replicas))
+        Guarded::with(ClusterOptions::replicas(replicas))
     }
 
-    pub(crate) fn with(options: Options) -> Guarded {
+    pub(crate) fn with(options: ClusterOptions) -> Guarded {
         let cluster = Cluster::with(options);
         for name in ["shop", "other"] {
             cluster.replica(1).put(&format!("/v1/db/{name}/file"), &database_bytes(SHOP)).expect(201);
@@ -60,7 +60,7 @@ impl Guarded {
     }
 
     /// Sends a request to a replica with a token, or without one if it is empty.
-    fn send(&self, replica: u32, token: &str, method: &str, path: &str, body: &Value) -> Response {
+    fn send(&self, replica: u32, token: &str, method: &str, path: &str, body: &Value) -> TestResponse {
         let authorization = format!("Bearer {token}");
         let mut headers = vec![("content-type", "application/json")];
         headers.extend((!token.is_empty()).then_some(("authorization", authorization.as_str())));
@@ -73,16 +73,16 @@ impl Guarded {
     }
 
     /// Creates an empty database.
-    fn create(&self, token: &str, db: &str) -> Response {
+    fn create(&self, token: &str, db: &str) -> TestResponse {
         let (url, token) = (self.cluster.replica(1).url(&format!("/v1/db/{db}/file")), format!("Bearer {token}"));
         self.cluster.http.send("PUT", &url, &[("authorization", &token)], SendBody::none())
     }
 
-    pub(crate) fn get(&self, token: &str, path: &str) -> Response {
+    pub(crate) fn get(&self, token: &str, path: &str) -> TestResponse {
         self.send(1, token, "GET", path, &Value::Null)
     }
 
-    fn sql(&self, token: &str, db: &str, sql: &str) -> Response {
+    fn sql(&self, token: &str, db: &str, sql: &str) -> TestResponse {
         self.send(1, token, "POST", &format!("/v1/db/{db}/query"), &json!({ "sql": sql }))
     }
 }
@@ -390,7 +390,8 @@ fn status_from(mut connection: impl std::io::Read) -> u16 {
 fn a_forwarded_request_is_not_local() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let socket = directory.path().join("socket");
-    let cluster = Cluster::with(Options::replicas(1).flag("--listen-unix", socket.to_str().expect("plain text")));
+    let cluster =
+        Cluster::with(ClusterOptions::replicas(1).flag("--listen-unix", socket.to_str().expect("plain text")));
     let replica = cluster.replica(1);
     let account = json!({"account": "stranger", "password": PASSWORD, "role": "admin"}).to_string();
     for (name, value) in [
@@ -423,7 +424,7 @@ fn a_forwarded_request_is_not_local() {
 
 #[test]
 fn a_trusted_proxy_tells_who_its_clients_are() {
-    let guarded = Guarded::with(Options::replicas(1).flag("--trusted-proxies", "127.0.0.0/8"));
+    let guarded = Guarded::with(ClusterOptions::replicas(1).flag("--trusted-proxies", "127.0.0.0/8"));
     guarded.account("ann", "writer", &[]);
     let send = |client: &str, password: &str| {
         let basic = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, format!("ann:{password}"));
@@ -444,7 +445,7 @@ fn a_trusted_proxy_tells_who_its_clients_are() {
 
 #[test]
 fn people_see_and_cancel_their_own_requests() {
-    let guarded = Guarded::with(Options::replicas(1).environment(PAUSE));
+    let guarded = Guarded::with(ClusterOptions::replicas(1).environment(PAUSE));
     let (ann, bob) = (guarded.account("ann", "writer", &[]), guarded.account("bob", "writer", &[]));
     let list = |token: &str| guarded.get(token, "/v1/requests").expect(200).json::<RequestList>().requests;
     let begun: Value = guarded.send(1, &ann, "POST", "/v1/db/shop/transactions", &json!({})).expect(201).json();

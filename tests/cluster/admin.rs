@@ -3,12 +3,12 @@
 use d3b::Code;
 use d3b::api::{Compacted, Snapshotted, Verified};
 use d3b_tests::cluster::d3bctl;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
 
 /// Three replicas with a table of ten rows. Returns the last slot, too.
 fn filled() -> (Cluster, u64) {
-    let cluster = Cluster::with(Options::default().flag("--scrub-bytes-per-second", "0"));
+    let cluster = Cluster::with(ClusterOptions::default().flag("--scrub-bytes-per-second", "0"));
     cluster.create_with("shop", "t(x INTEGER PRIMARY KEY)");
     let mut last = 0;
     for x in 1..=10 {
@@ -57,7 +57,7 @@ fn a_replica_syncs_its_databases_and_cuts_its_log_on_request() {
 /// An operator who has a problem runs `d3bctl status` first.
 #[test]
 fn status_tells_separate_clusters_and_missing_credentials() {
-    let (cluster, other) = (Cluster::with(Options::replicas(1)), Cluster::with(Options::replicas(1)));
+    let (cluster, other) = (Cluster::with(ClusterOptions::replicas(1)), Cluster::with(ClusterOptions::replicas(1)));
     let both = format!("{},{}", cluster.replica(1).url(""), other.replica(1).url(""));
     let status = || {
         let output = d3bctl(cluster.directory()).args(["-e", &both, "status"]).output().expect("d3bctl can be run");

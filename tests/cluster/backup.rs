@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use d3b::api::Restore;
 use d3b::{Code, Digest};
 use d3b_tests::sample::{Noise, SHOP, database_bytes};
-use d3b_tests::{Cluster, Options, Response, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_until};
 use serde_json::{Value, json};
 
 use crate::repair::with_fast_scrubber;
@@ -49,7 +49,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path that is text")
 }
 
-fn insert(cluster: &Cluster, id: u32, db: &str, key: &str, value: i64) -> Response {
+fn insert(cluster: &Cluster, id: u32, db: &str, key: &str, value: i64) -> TestResponse {
     let body = json!({"sql": "INSERT INTO t(x) VALUES(?) RETURNING x", "args": [value]});
     cluster.http.post_keyed(&cluster.replica(id).url(&format!("/v1/db/{db}/query")), key, &body)
 }
@@ -152,7 +152,7 @@ fn damaged_archives_are_refused_and_leave_no_files() {
     let path = back_up(&cluster, &place, "all.d3b");
     drop(cluster);
     let whole = std::fs::read(&path).expect("the archive");
-    let fresh = Cluster::with(Options::default().flag("--blob-grace", "1s"));
+    let fresh = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     let bad = fresh.directory().join("bad.d3b");
     let check = |bytes: &[u8], code: i32| {
         std::fs::write(&bad, bytes).expect("a file can be written");
@@ -253,7 +253,7 @@ fn later_than(time: &str) -> String {
 #[test]
 fn a_moment_between_two_writes_can_be_restored() {
     let place = place();
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("ledger", "t(x INTEGER PRIMARY KEY)");
     let written = insert(&cluster, 1, "ledger", "one", 1).expect(200).slot();
     let first = back_up(&cluster, &place, "first.d3b");
@@ -266,7 +266,7 @@ fn a_moment_between_two_writes_can_be_restored() {
     let third = back_up(&cluster, &place, "third.d3b");
     drop(cluster);
 
-    let fresh = Cluster::with(Options::replicas(1));
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
     let archives = [text(&first), "--log", text(&second), "--log", text(&third)];
     for (point, slot, rows) in [
         (["--to-time", &*between], written, 1),

@@ -4,13 +4,13 @@ use std::io::{self, Read};
 
 use d3b::{Code, Digest};
 use d3b_tests::sample::{Noise, SHOP, database_bytes, dump};
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 use ureq::SendBody;
 
 #[test]
 fn a_replica_that_was_down_finds_the_files_of_new_databases() {
-    let mut cluster = Cluster::with(Options::default().flag("--blob-grace", "1s"));
+    let mut cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     cluster.create("other");
     let away = cluster.follower();
     cluster.replica_mut(away).kill();
@@ -45,7 +45,7 @@ fn a_replica_that_was_down_finds_the_files_of_new_databases() {
 #[test]
 fn databases_that_change_during_a_sweep_keep_their_files() {
     const DATABASES: usize = 120;
-    let cluster = Cluster::with(Options::default().flag("--blob-grace", "1s"));
+    let cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     let here = cluster.replica(cluster.leader());
     let picture = |n: usize| format!("picture {n}").into_bytes();
     let store = |n: usize| here.put(&format!("/v1/db/many-{n}/media/a.jpg"), &picture(n)).expect(201);
@@ -133,7 +133,7 @@ fn a_large_upload_reaches_the_others_while_it_is_received() {
 
 #[test]
 fn a_file_without_a_quorum_is_refused_and_deleted() {
-    let mut cluster = Cluster::with(Options::default().flag("--blob-grace", "1s"));
+    let mut cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     cluster.create("shop");
     let alone = cluster.leader();
     let others = cluster.ids_except(alone);

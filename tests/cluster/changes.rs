@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use d3b::Code;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
 
 /// Follows the changes of a table with `d3bctl` while the leader is killed.
@@ -61,7 +61,7 @@ fn nothing_is_missing_when_the_leader_dies() {
 
 #[test]
 fn changes_have_their_rows_and_their_account() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, name, data)");
     let path = "/v1/db/shop/changes";
@@ -116,7 +116,7 @@ fn changes_have_their_rows_and_their_account() {
 /// A reader whose account is deleted in the middle gets nothing more.
 #[test]
 fn a_feed_ends_with_the_rights_of_its_reader() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     cluster.create_with("shop", "t(n)");
     replica.put("/v1/db/shop/changes", b"").expect(200);
@@ -154,7 +154,7 @@ fn a_feed_ends_with_the_rights_of_its_reader() {
 /// The original schema service kept its accounts in a table that its clients read and write.
 #[test]
 fn clients_of_the_original_service_keep_their_users() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     let replica = cluster.replica(1);
     let raw = |sql: &str, args: Value| replica.post("/", &json!({"table": "schemas", "query": sql, "args": args}));
     let insert = "INSERT INTO users (username, email, password, created) VALUES (?,?,?,?)";

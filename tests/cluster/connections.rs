@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use d3b_tests::measure::allow_files;
 use d3b_tests::raw::{RawAnswer, connect, exchange, read_to_end};
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
 /// Longer than every timeout of the daemon, also on a busy machine.
@@ -35,7 +35,7 @@ fn drip(address: SocketAddr, head: &[u8]) -> RawAnswer {
 
 #[test]
 fn slow_or_silent_connections_are_closed() {
-    let cluster = Cluster::with(Options::replicas(1).flag("--keep-alive", "5s"));
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--keep-alive", "5s"));
     cluster.create("shop");
     let replica = cluster.replica(1);
     let address = replica.address();
@@ -81,7 +81,7 @@ fn slow_or_silent_connections_are_closed() {
 fn ten_thousand_idle_connections_keep_nobody_out() {
     const COUNT: u64 = 10_000;
     allow_files(COUNT + 1_000);
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create("shop");
     let replica = cluster.replica(1);
     let mut idle = Vec::new();

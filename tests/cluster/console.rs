@@ -3,12 +3,12 @@
 use d3b::Code;
 use d3b::api::DatabaseList;
 use d3b_tests::sample::{SHOP, database_bytes};
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 use ureq::SendBody;
 
 #[test]
 fn a_browser_gets_the_console_and_its_files() {
-    let cluster = Cluster::with(Options { replicas: 1, ..Options::default() });
+    let cluster = Cluster::with(ClusterOptions { replicas: 1, ..ClusterOptions::default() });
     let replica = cluster.replica(1);
     let get =
         |path: &str, headers: &[(&str, &str)]| cluster.http.send("GET", &replica.url(path), headers, SendBody::none());
@@ -50,7 +50,7 @@ fn a_browser_gets_the_console_and_its_files() {
 
 #[test]
 fn a_browser_never_runs_what_users_have_stored() {
-    let cluster = Cluster::with(Options { replicas: 1, ..Options::default() });
+    let cluster = Cluster::with(ClusterOptions { replicas: 1, ..ClusterOptions::default() });
     let replica = cluster.replica(1);
     replica.put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
     for (name, media_type, disposition) in [
@@ -71,14 +71,14 @@ fn a_browser_never_runs_what_users_have_stored() {
 }
 
 #[track_caller]
-fn check_inert(answer: &d3b_tests::Response) {
+fn check_inert(answer: &d3b_tests::TestResponse) {
     assert_eq!(answer.header("content-security-policy"), Some("sandbox; default-src 'none'"));
     assert_eq!(answer.header("x-content-type-options"), Some("nosniff"));
 }
 
 #[test]
 fn databases_and_the_log_have_pages() {
-    let cluster = Cluster::with(Options { replicas: 1, ..Options::default() });
+    let cluster = Cluster::with(ClusterOptions { replicas: 1, ..ClusterOptions::default() });
     let replica = cluster.replica(1);
     for name in ["a", "b", "c"] {
         cluster.create(name);

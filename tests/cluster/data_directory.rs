@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use d3b_tests::build::fixture;
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use ureq::SendBody;
@@ -88,7 +88,7 @@ fn releases() -> Vec<PathBuf> {
 
 #[test]
 fn every_release_has_a_data_directory_that_this_version_reads() {
-    let mut new = Cluster::with(Options::replicas(1));
+    let mut new = Cluster::with(ClusterOptions::replicas(1));
     fill(&new);
     let told = seen(&new);
     new.replica_mut(1).stop();
@@ -103,7 +103,7 @@ fn every_release_has_a_data_directory_that_this_version_reads() {
     }
     let releases = releases();
     for release in &releases {
-        let mut cluster = Cluster::prepare(Options::replicas(1));
+        let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
         let old = cluster.replica(1).data_dir.clone();
         let from = zstd::Decoder::new(File::open(release).expect("a fixture")).expect("zstd");
         tar::Archive::new(from).unpack(&old).expect("an archive");

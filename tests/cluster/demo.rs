@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::Stdio;
 
 use d3b_tests::cluster::{Permit, d3bd};
-use d3b_tests::process::{Process, is_alive};
+use d3b_tests::process::{ChildProcess, is_alive};
 use d3b_tests::{Http, wait_until};
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ fn the_demo_starts_explains_itself_and_cleans_up() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut command = d3bd(home.path());
     command.arg("demo").env("TMPDIR", home.path()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut demo = Process::spawn(&mut command);
+    let mut demo = ChildProcess::spawn(&mut command);
     let mut out = BufReader::new(demo.child().stdout.take().expect("a pipe"));
 
     // The last thing that it prints is how to end it.

@@ -6,7 +6,7 @@ use std::process::Command;
 use d3b_tests::build::programs;
 use d3b_tests::cluster::without_settings;
 use d3b_tests::sample::make_database;
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 
 /// What the examples need. `sqlite3` and `jq` need not be installed; `timeout` ends commands that follow something, and no
 /// terminal answers questions.
@@ -37,13 +37,13 @@ const SKIPPED: &[&str] = &[
     "--duration 30s",
 ];
 
-struct Shell {
+struct ExampleShell {
     cluster: Cluster,
 }
 
-impl Shell {
-    fn new() -> Shell {
-        let cluster = Cluster::with(Options::replicas(3));
+impl ExampleShell {
+    fn new() -> ExampleShell {
+        let cluster = Cluster::with(ClusterOptions::replicas(3));
         let directory = cluster.directory();
         make_database(
             &directory.join("shop.sqlite3"),
@@ -62,7 +62,7 @@ impl Shell {
         write("cover.jpg", "a cover");
         // The example of `context save` names a certificate.
         write("ca.crt", "");
-        Shell { cluster }
+        ExampleShell { cluster }
     }
 
     /// Runs a script, which may ask for a password.
@@ -88,7 +88,7 @@ fn is_skipped(example: &str) -> bool {
 
 #[test]
 fn the_examples_of_every_command_work() {
-    let shell = Shell::new();
+    let shell = ExampleShell::new();
     for (_, examples) in d3bctl::cli::examples::EXAMPLES {
         for example in examples.iter().filter(|example| !is_skipped(example) && !example.contains("context")) {
             let is_shell = example.ends_with(" shell shop");
@@ -107,7 +107,7 @@ fn blocks(page: &str) -> Vec<String> {
 
 #[test]
 fn the_examples_of_the_manual_work() {
-    let shell = Shell::new();
+    let shell = ExampleShell::new();
     shell.run("d3bctl create bank; d3bctl query bank 'CREATE TABLE a(id, n)'; d3bctl query bank 'INSERT INTO a VALUES(1,1),(2,1)'");
     let page =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../man/d3bctl.1")).expect("the page exists");
@@ -128,7 +128,7 @@ fn the_examples_of_the_manual_work() {
 /// The blocks that the pages in `docs/` mark as `sh`.
 #[test]
 fn the_examples_of_the_book_work() {
-    let shell = Shell::new();
+    let shell = ExampleShell::new();
     shell.run("d3bctl upload shop shop.sqlite3");
     for page in ["five-minutes", "consistency", "migrations", "backups"] {
         let path = format!("{}/../docs/{page}.md", env!("CARGO_MANIFEST_DIR"));

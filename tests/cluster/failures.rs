@@ -1,7 +1,7 @@
 //! Replicas that are killed, one at a time or all together.
 
 use d3b::{Code, Digest};
-use d3b_tests::load::Load;
+use d3b_tests::load::WriteLoad;
 use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, Http, wait_until};
 use serde_json::json;
@@ -38,7 +38,7 @@ fn every_replica_answers_reads_and_writes_whichever_leads() {
 #[test]
 fn killing_the_leader_under_load_loses_and_repeats_no_write() {
     let mut cluster = Cluster::start();
-    let load = Load::start(&cluster, 8);
+    let load = WriteLoad::start(&cluster, 8);
     for _ in 0..3 {
         load.wait_for_more(100);
         let leader = cluster.leader();
@@ -94,7 +94,7 @@ fn a_write_without_a_key_outlives_the_leader() {
 #[test]
 fn all_killed_and_restarted_keep_everything() {
     let mut cluster = Cluster::start();
-    let load = Load::start(&cluster, 8);
+    let load = WriteLoad::start(&cluster, 8);
     for _ in 0..2 {
         load.wait_for_more(200);
         cluster.kill_all();
@@ -113,7 +113,7 @@ fn a_replica_that_was_down_catches_up() {
     let mut cluster = Cluster::start();
     let down = cluster.follower();
     let up = cluster.leader();
-    let load = Load::start(&cluster, 4);
+    let load = WriteLoad::start(&cluster, 4);
     load.wait_for_more(50);
     cluster.replica_mut(down).kill();
     load.wait_for_more(300);

@@ -13,11 +13,11 @@ use d3b::{ClusterId, ReplicaId, Slot};
 use d3b_driver::PeerMessage;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Epoch, LogTime};
-use d3b_tests::load::Load;
+use d3b_tests::load::WriteLoad;
 use d3b_tests::process::{forget_peak, is_alive, peak_memory};
 use d3b_tests::sim::random::Random;
 use d3b_tests::workers::SetOnDrop;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -32,14 +32,14 @@ const GROWTH_MAX: u64 = 192 << 20;
 const CROWD: usize = 700;
 
 #[derive(Debug, Clone, Serialize)]
-enum Purpose {
+enum ForgedPurpose {
     Messages,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Hello {
+struct ForgedHello {
     magic: [u8; 4],
-    purpose: Purpose,
+    purpose: ForgedPurpose,
     replica: ReplicaId,
     cluster: Option<ClusterId>,
     http: String,
@@ -47,13 +47,13 @@ struct Hello {
 }
 
 #[derive(Debug, Deserialize)]
-enum Answer {
+enum HelloAnswer {
     Hello { replica: ReplicaId, cluster: Option<ClusterId>, http: String, nonce: [u8; 32], proof: [u8; 32] },
     Refused { reason: String },
 }
 
 #[derive(Debug, Deserialize)]
-enum Verdict {
+enum ProofVerdict {
     Welcome,
     Refused { reason: String },
 }
@@ -82,11 +82,18 @@ fn say(stream: &mut TcpStream, bytes: &[u8]) {
     let _ = stream.write_all(bytes);
 }
 
-fn hello(replica: u32, cluster: Option<ClusterId>, random: &mut Random) -> Hello {
+fn hello(replica: u32, cluster: Option<ClusterId>, random: &mut Random) -> ForgedHello {
     let mut nonce = [0; 32];
     nonce[..8].copy_from_slice(&random.word().to_le_bytes());
     let http = "http://127.0.0.1:1".to_owned();
-    Hello { magic: *b"d3b\x01", purpose: Purpose::Messages, replica: ReplicaId(replica), cluster, http, nonce }
+    ForgedHello {
+        magic: *b"d3b\x01",
+        purpose: ForgedPurpose::Messages,
+        replica: ReplicaId(replica),
+        cluster,
+        http,
+        nonce,
+    }
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
@@ -104,17 +111,17 @@ struct Handshake {
 }
 
 /// Does the handshake as the replica in `hello`, with a key.
-fn shake_hands(address: SocketAddr, hello: &Hello, key: &[u8]) -> Handshake {
+fn shake_hands(address: SocketAddr, hello: &ForgedHello, key: &[u8]) -> Handshake {
     let mut stream = connect(address);
     let mut said = encode(hello);
     say(&mut stream, &said);
     let (replica, cluster, nonce) = match receive(&mut stream) {
-        Some(Answer::Hello { replica, cluster, nonce, http, proof }) => {
+        Some(HelloAnswer::Hello { replica, cluster, nonce, http, proof }) => {
             assert!(http.starts_with("http://"), "{http}");
             assert_ne!(proof, [0; 32], "it proves that it knows the key");
             (replica, cluster, nonce)
         }
-        Some(Answer::Refused { reason }) => {
+        Some(HelloAnswer::Refused { reason }) => {
             return Handshake { stream, cluster: None, refused: Some(reason), said };
         }
         None => return Handshake { stream, cluster: None, refused: Some("no answer".to_owned()), said },
@@ -127,8 +134,8 @@ fn shake_hands(address: SocketAddr, hello: &Hello, key: &[u8]) -> Handshake {
     say(&mut stream, &proof);
     said.extend(proof);
     let refused = match receive(&mut stream) {
-        Some(Verdict::Welcome) => None,
-        Some(Verdict::Refused { reason }) => Some(reason),
+        Some(ProofVerdict::Welcome) => None,
+        Some(ProofVerdict::Refused { reason }) => Some(reason),
         None => Some("no verdict".to_owned()),
     };
     Handshake { stream, cluster, refused, said }
@@ -138,7 +145,7 @@ fn shake_hands(address: SocketAddr, hello: &Hello, key: &[u8]) -> Handshake {
 fn cluster_with_key(directory: &Path) -> Cluster {
     let key = directory.join("key");
     std::fs::write(&key, KEY).expect("a file can be written");
-    Cluster::with(Options::default().flag("--cluster-key-file", &key.display().to_string()))
+    Cluster::with(ClusterOptions::default().flag("--cluster-key-file", &key.display().to_string()))
 }
 
 fn peer_address(cluster: &Cluster, id: u32) -> SocketAddr {
@@ -255,7 +262,7 @@ fn hostile_bytes_between_replicas_do_no_harm() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let cluster = cluster_with_key(directory.path());
     let pids: Vec<u32> = cluster.ids().into_iter().map(|id| cluster.replica(id).pid()).collect();
-    let load = Load::start(&cluster, 3);
+    let load = WriteLoad::start(&cluster, 3);
     load.wait_for_more(20);
     let before: Vec<u64> = pids.iter().map(|pid| peak_memory(*pid)).collect();
     pids.iter().for_each(|pid| forget_peak(*pid));
@@ -267,9 +274,9 @@ fn hostile_bytes_between_replicas_do_no_harm() {
     let ours = first.cluster.expect("a cluster that is formed");
     let mut replayed = connect(address);
     say(&mut replayed, &first.said);
-    assert!(matches!(receive(&mut replayed), Some(Answer::Hello { .. })));
+    assert!(matches!(receive(&mut replayed), Some(HelloAnswer::Hello { .. })));
     let verdict = receive(&mut replayed);
-    assert!(matches!(verdict, Some(Verdict::Refused { .. })), "a replayed handshake: {verdict:?}");
+    assert!(matches!(verdict, Some(ProofVerdict::Refused { .. })), "a replayed handshake: {verdict:?}");
     let wrong = shake_hands(address, &hello(3, Some(ours), &mut random), b"another key of the same length..");
     assert!(wrong.refused.is_some());
     let foreign = shake_hands(address, &hello(3, Some(ClusterId([9; 16])), &mut random), KEY);

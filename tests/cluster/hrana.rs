@@ -3,12 +3,12 @@
 use std::io::Read as _;
 
 use d3b_tests::sample::Noise;
-use d3b_tests::{Cluster, Http, Options, Replica};
+use d3b_tests::{Cluster, ClusterOptions, Http, TestReplica};
 use serde_json::{Value, json};
 
 /// Sends requests on a stream, and returns the answer.
 #[track_caller]
-fn pipeline(replica: &Replica, baton: &Value, requests: Value) -> Value {
+fn pipeline(replica: &TestReplica, baton: &Value, requests: Value) -> Value {
     let body = json!({"baton": baton, "requests": requests});
     replica.post("/v1/db/shop/v3/pipeline", &body).expect(200).json()
 }
@@ -47,7 +47,7 @@ fn transaction(texts: &[&str]) -> Value {
 
 #[test]
 fn numbers_arrive_as_they_were_sent() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x REAL)");
     let mut noise = Noise::new(3, 8_000);
     let mut bytes = [0; 8];
@@ -65,7 +65,7 @@ fn numbers_arrive_as_they_were_sent() {
 /// A stream stands for one connection of SQLite, also where each statement is an operation of its own.
 #[test]
 fn last_insert_rowid_is_that_of_the_stream() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "parent(id INTEGER PRIMARY KEY, n)");
     cluster.replica(1).run("shop", "CREATE TABLE child(parent, n)");
     let texts = [

@@ -7,17 +7,17 @@ use std::time::Duration;
 use d3b::Code;
 use d3b::api::DatabaseInfo;
 use d3b_tests::cluster::{d3bd, free_port};
-use d3b_tests::load::Load;
-use d3b_tests::process::Process;
+use d3b_tests::load::WriteLoad;
+use d3b_tests::process::ChildProcess;
 use d3b_tests::raw::{connect, read_to_end};
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rusqlite::Connection;
 use serde_json::json;
 
 #[test]
 fn sigterm_hands_over_and_finishes_requests() {
     let mut cluster = Cluster::start();
-    let load = Load::start(&cluster, 4);
+    let load = WriteLoad::start(&cluster, 4);
     load.wait_for_more(50);
     let leader = cluster.leader();
     // When the signal comes, the replica has read one half of the body of this request.
@@ -57,7 +57,7 @@ fn sigterm_hands_over_and_finishes_requests() {
 #[track_caller]
 fn refusal(mut command: Command) -> String {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut process = Process::spawn(&mut command);
+    let mut process = ChildProcess::spawn(&mut command);
     let status = process.wait_for_end();
     let mut said = String::new();
     let output = process.child();
@@ -79,7 +79,7 @@ fn on_directory(cluster: &Cluster, id: u32, data_dir: &std::path::Path) -> Comma
 
 #[test]
 fn a_data_directory_that_is_foreign_or_in_use_is_refused() {
-    let mut cluster = Cluster::with(Options::replicas(1));
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create("shop");
     let data_dir = cluster.replica(1).data_dir.clone();
 
@@ -183,7 +183,7 @@ fn a_wiped_disk_never_votes_again() {
 
 #[test]
 fn one_replica_is_a_cluster() {
-    let mut cluster = Cluster::with(Options::replicas(1));
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n)");
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
     cluster.replica_mut(1).kill();
@@ -195,7 +195,7 @@ fn one_replica_is_a_cluster() {
 /// Another program finds an open database locked. If it was faster, both use the database.
 #[test]
 fn other_programs_cannot_harm_a_database() {
-    let mut cluster = Cluster::with(Options::replicas(1));
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n)");
     let info: DatabaseInfo = cluster.replica(1).get("/v1/db/shop").expect(200).json();
     let path = cluster.replica(1).database_file(&info.id);

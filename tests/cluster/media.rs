@@ -3,7 +3,7 @@
 use d3b::api::{MediaInfo, MediaList};
 use d3b::{Code, Digest};
 use d3b_tests::sample::{Noise, SHOP, database_bytes};
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 use ureq::SendBody;
 
@@ -104,7 +104,7 @@ fn media_files_can_be_stored_fetched_replaced_and_deleted() {
 
 #[test]
 fn deletion_removes_database_media_and_files_on_every_replica() {
-    let cluster = Cluster::with(Options::default().flag("--blob-grace", "1s"));
+    let cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     let image = database_bytes(SHOP);
     cluster.replica(1).put("/v1/db/shop/file", &image).expect(201);
     cluster.create("other");

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use d3b::{Code, Digest};
 use d3b_tests::cluster::{d3bd, free_port};
-use d3b_tests::load::Load;
-use d3b_tests::process::Process;
+use d3b_tests::load::WriteLoad;
+use d3b_tests::process::ChildProcess;
 use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::wait::PATIENCE;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
 fn remove(cluster: &Cluster, asked: u32, id: u32) {
@@ -33,14 +33,14 @@ fn run(command: &mut Command) {
 #[test]
 fn replicas_that_join_at_the_same_time_all_become_members() {
     let cluster = Cluster::start();
-    let _joining: Vec<Process> = (0..2)
+    let _joining: Vec<ChildProcess> = (0..2)
         .map(|number| {
             let mut command = d3bd(cluster.directory());
             command.arg("--data-dir").arg(cluster.directory().join(format!("joining-{number}")));
             command.args(["--join", &cluster.replica(1).url("")]);
             command.args(["--listen", &format!("127.0.0.1:{}", free_port())]);
             command.args(["--peer-listen", &format!("127.0.0.1:{}", free_port())]);
-            Process::spawn(&mut command)
+            ChildProcess::spawn(&mut command)
         })
         .collect();
     wait_until("five replicas vote", || {
@@ -52,7 +52,7 @@ fn replicas_that_join_at_the_same_time_all_become_members() {
 /// The log names the file of an uploaded database for longer than the members keep it.
 #[test]
 fn a_replica_joins_after_the_file_of_an_upload_is_gone() {
-    let mut cluster = Cluster::with(Options::default().flag("--blob-grace", "1s"));
+    let mut cluster = Cluster::with(ClusterOptions::default().flag("--blob-grace", "1s"));
     let bytes = database_bytes(SHOP);
     cluster.replica(1).put("/v1/db/shop/file", &bytes).expect(201);
     let file = Digest::of(&bytes);
@@ -67,7 +67,8 @@ fn a_replica_joins_after_the_file_of_an_upload_is_gone() {
 /// Otherwise a cluster of one would wait for the second replica until that has the data.
 #[test]
 fn a_replica_votes_only_when_it_has_the_data() {
-    let options = Options::replicas(1).flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
+    let options =
+        ClusterOptions::replicas(1).flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
     let mut cluster = Cluster::with(options);
     cluster.create_with("shop", "t(x)");
     let text = "x".repeat(100_000);
@@ -91,8 +92,8 @@ fn a_replica_votes_only_when_it_has_the_data() {
 /// From 1 replica to 5 and back to 1. The leader is among those that leave.
 #[test]
 fn a_cluster_grows_to_five_and_shrinks_to_one_under_load() {
-    let mut cluster = Cluster::with(Options::replicas(1));
-    let load = Load::start(&cluster, 4);
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    let load = WriteLoad::start(&cluster, 4);
     for _ in 0..4 {
         let id = cluster.join();
         cluster.wait_until_votes(id, 1);
@@ -122,7 +123,7 @@ fn a_cluster_grows_to_five_and_shrinks_to_one_under_load() {
 
 #[test]
 fn a_replica_behind_a_cut_log_gets_a_snapshot() {
-    let mut cluster = Cluster::with(Options::default().flag("--log-retain-bytes", "1MiB"));
+    let mut cluster = Cluster::with(ClusterOptions::default().flag("--log-retain-bytes", "1MiB"));
     cluster.create("shop");
     let leader = cluster.leader();
     let away = cluster.follower();
@@ -153,7 +154,8 @@ fn a_replica_behind_a_cut_log_gets_a_snapshot() {
 #[test]
 fn a_snapshot_shows_its_progress_and_keeps_its_rate() {
     const RATE: u64 = 1 << 20;
-    let options = Options::default().flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
+    let options =
+        ClusterOptions::default().flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
     let mut cluster = Cluster::with(options);
     cluster.create("shop");
     let (leader, away) = (cluster.leader(), cluster.follower());
@@ -201,7 +203,7 @@ fn a_snapshot_shows_its_progress_and_keeps_its_rate() {
 
 #[test]
 fn overwriting_the_same_rows_takes_limited_disk_space() {
-    let cluster = Cluster::with(Options::default().flag("--log-retain-bytes", "1MiB"));
+    let cluster = Cluster::with(ClusterOptions::default().flag("--log-retain-bytes", "1MiB"));
     cluster.create("shop");
     let leader = cluster.replica(cluster.leader());
     leader.run("shop", "CREATE TABLE t(id INTEGER PRIMARY KEY, x TEXT)");
@@ -225,7 +227,7 @@ fn overwriting_the_same_rows_takes_limited_disk_space() {
 #[test]
 fn a_replica_that_lost_its_disk_comes_back_under_a_new_id() {
     let mut cluster = Cluster::start();
-    let load = Load::start(&cluster, 2);
+    let load = WriteLoad::start(&cluster, 2);
     load.wait_for_more(50);
     let lost = cluster.follower();
     cluster.replica_mut(lost).kill();
@@ -268,7 +270,7 @@ fn a_removal_that_would_lose_the_quorum_is_refused() {
 #[test]
 fn a_planned_transfer_moves_the_leadership() {
     let cluster = Cluster::start();
-    let load = Load::start(&cluster, 2);
+    let load = WriteLoad::start(&cluster, 2);
     load.wait_for_more(20);
     let target = cluster.follower();
     let asked = cluster.others(target)[0];

@@ -2,7 +2,7 @@
 
 use d3b::Problem;
 use d3b_tests::sim::random::Random;
-use d3b_tests::{Cluster, Response};
+use d3b_tests::{Cluster, TestResponse};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 const STATEMENTS: usize = 150;
 
 /// The rows of a statement and how many it changed, or the error of SQLite.
-type Answer = Result<(Value, u64), String>;
+type SqlAnswer = Result<(Value, u64), String>;
 
 #[test]
 fn schema_changes_through_all_replicas_give_the_answers_of_a_local_sqlite() {
@@ -68,7 +68,7 @@ fn statement_of(random: &mut Random) -> String {
     }
 }
 
-fn answer_of(response: &Response) -> Answer {
+fn answer_of(response: &TestResponse) -> SqlAnswer {
     if response.status != 200 {
         let Problem { detail, .. } = response.problem();
         return Err(detail);
@@ -77,7 +77,7 @@ fn answer_of(response: &Response) -> Answer {
     Ok((body["rows"].take(), body["rows_affected"].as_u64().expect("a number of rows")))
 }
 
-fn plain_answer(connection: &Connection, sql: &str) -> Answer {
+fn plain_answer(connection: &Connection, sql: &str) -> SqlAnswer {
     let run = || -> rusqlite::Result<(Value, u64)> {
         let mut statement = connection.prepare(sql)?;
         let width = statement.column_count();

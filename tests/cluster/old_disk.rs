@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rusqlite::{Connection, OpenFlags};
 use serde_json::json;
 
@@ -104,7 +104,7 @@ fn a_copy_of_a_running_replica_is_recognised_by_its_later_acknowledgements() {
 #[test]
 fn a_copy_from_before_the_others_joined_never_answers() {
     // A lone replica waits for others for twice this time, and the machine may be busy.
-    let mut cluster = Cluster::with(Options::replicas(1).flag("--election-timeout", "1s"));
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--election-timeout", "1s"));
     cluster.create_with("shop", "t(n)");
     cluster.replica_mut(1).stop();
     copy(&cluster.replica(1).data_dir, &cluster.directory().join("yesterday"));

@@ -5,7 +5,7 @@ use std::io::Read as _;
 
 use d3b::Code;
 use d3b::api::RequestList;
-use d3b_tests::{Cluster, Options, wait_for};
+use d3b_tests::{Cluster, ClusterOptions, wait_for};
 use serde_json::{Value, json};
 
 /// Waits for a line of the log about a request.
@@ -20,7 +20,7 @@ fn line(cluster: &Cluster, message: &str, request: &str) -> Value {
 
 #[test]
 fn the_id_of_a_request_leads_to_its_slot_and_slow_statements_are_named() {
-    let options = Options::replicas(1).flag("--log-format", "json").flag("--log-level", "info,write=debug");
+    let options = ClusterOptions::replicas(1).flag("--log-format", "json").flag("--log-level", "info,write=debug");
     let cluster = Cluster::with(options.flag("--log-slow", "1ns"));
     cluster.create_with("shop", "t(x, y)");
     let insert = json!({"sql": "INSERT INTO t VALUES('a secret', ?), (2, 3)", "args": ["another"]});

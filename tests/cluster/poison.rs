@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use d3b::Code;
 use d3b::api::{LogPage, RequestOutcome};
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
 /// The environment variable with the text at which a replica aborts.
@@ -15,7 +15,7 @@ const KEY: &str = "the poison";
 
 /// Replicas with a table. Those in `mortal` abort at the poison.
 fn start(replicas: u32, mortal: &[u32]) -> Cluster {
-    let mut cluster = Cluster::prepare(Options { replicas, ..Options::default() });
+    let mut cluster = Cluster::prepare(ClusterOptions { replicas, ..ClusterOptions::default() });
     for id in cluster.ids() {
         if mortal.contains(&id) {
             cluster.replica_mut(id).set_environment(DEADLY, "poison");

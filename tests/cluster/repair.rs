@@ -8,11 +8,11 @@ use d3b::api::LogEntryInfo;
 use d3b::{Code, Digest};
 use d3b_tests::cluster::d3bd;
 use d3b_tests::sample::Noise;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
 
 /// Replicas with a counter in the database `shop`.
-fn counting(options: Options) -> Cluster {
+fn counting(options: ClusterOptions) -> Cluster {
     let cluster = Cluster::with(options);
     cluster.create("shop");
     let replica = cluster.replica(1);
@@ -26,13 +26,13 @@ fn counting(options: Options) -> Cluster {
 }
 
 /// Without the scrubber: replicas compare only what they apply.
-fn without_scrubber() -> Options {
-    Options::default().flag("--scrub-bytes-per-second", "0")
+fn without_scrubber() -> ClusterOptions {
+    ClusterOptions::default().flag("--scrub-bytes-per-second", "0")
 }
 
 /// With a fast scrubber, which finds damage soon.
-pub(crate) fn with_fast_scrubber() -> Options {
-    Options::default().flag("--scrub-bytes-per-second", "4GiB")
+pub(crate) fn with_fast_scrubber() -> ClusterOptions {
+    ClusterOptions::default().flag("--scrub-bytes-per-second", "4GiB")
 }
 
 fn count_up(cluster: &Cluster, id: u32) {
@@ -190,7 +190,7 @@ fn a_leader_whose_catalogue_differs_is_quarantined_and_replaced() {
 
 #[test]
 fn without_an_agreeing_majority_no_replica_is_quarantined() {
-    let mut cluster = counting(Options { replicas: 2, ..without_scrubber() });
+    let mut cluster = counting(ClusterOptions { replicas: 2, ..without_scrubber() });
     cluster.replica_mut(2).stop();
     set_counter(&cluster, 2, 11);
     cluster.replica_mut(2).start_ready();
@@ -398,7 +398,7 @@ fn recover(cluster: &Cluster, id: u32, yes: bool) -> Output {
 
 #[test]
 fn the_last_replica_becomes_a_new_cluster_with_its_data() {
-    let mut cluster = counting(Options::default());
+    let mut cluster = counting(ClusterOptions::default());
     for _ in 0..20 {
         count_up(&cluster, 1);
     }
@@ -444,7 +444,7 @@ fn the_last_replica_becomes_a_new_cluster_with_its_data() {
 
 #[test]
 fn a_replica_without_others_is_not_rebuilt() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x)");
     cluster.replica(1).post("/v1/admin/rebuild?force=true", &json!({})).expect_problem(Code::Precondition);
     cluster.replica(1).get("/v1/db/shop").expect(200);

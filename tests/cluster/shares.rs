@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use d3b::Code;
 use d3b_tests::raw::{connect, exchange};
-use d3b_tests::{Options, wait_until};
+use d3b_tests::{ClusterOptions, wait_until};
 use serde_json::json;
 
 use crate::access::Guarded;
@@ -16,7 +16,7 @@ use crate::slow::{LASTING, PAUSE};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Has an account eve that may only read, and returns a token of it.
-fn with_eve(options: Options) -> (Guarded, String) {
+fn with_eve(options: ClusterOptions) -> (Guarded, String) {
     let guarded = Guarded::with(options);
     let token = guarded.account("eve", "reader", &["other"]);
     (guarded, token)
@@ -45,7 +45,7 @@ fn begin_read(guarded: &Guarded, token: &str, accept: &str) -> TcpStream {
 
 #[test]
 fn reads_of_one_account_leave_places_for_others() {
-    let (guarded, eve) = with_eve(Options::replicas(1).environment(PAUSE));
+    let (guarded, eve) = with_eve(ClusterOptions::replicas(1).environment(PAUSE));
     let replica = guarded.cluster.replica(1);
     for (accept, share) in [("application/json", 48), ("application/x-ndjson", 32)] {
         let reads: Vec<TcpStream> = (0..2 * share).map(|_| begin_read(&guarded, &eve, accept)).collect();
@@ -67,7 +67,7 @@ fn reads_of_one_account_leave_places_for_others() {
 
 #[test]
 fn a_stranger_cannot_send_a_large_or_slow_login() {
-    let (guarded, _) = with_eve(Options::replicas(1));
+    let (guarded, _) = with_eve(ClusterOptions::replicas(1));
     let address = guarded.cluster.replica(1).address();
     let head =
         |length: usize| format!("POST /v1/session HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n");

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use d3b_tests::process::Process;
+use d3b_tests::process::ChildProcess;
 use d3b_tests::sample::{SHOP, dump, make_database};
-use d3b_tests::{Cluster, Options, wait_for, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use rusqlite::Connection;
 
 use crate::slow::PAUSE;
@@ -53,7 +53,7 @@ fn value(cluster: &Cluster, sql: &str) -> String {
 }
 
 fn one_replica() -> Cluster {
-    Cluster::with(Options::replicas(1))
+    Cluster::with(ClusterOptions::replicas(1))
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn a_file_with_statements_is_atomic() {
 
 /// A shell on a terminal.
 struct Terminal {
-    shell: Process,
+    shell: ChildProcess,
     keyboard: File,
     screen: Arc<Mutex<String>>,
 }
@@ -258,7 +258,7 @@ impl Terminal {
         };
         let end = || Stdio::from(terminal.try_clone().expect("a descriptor"));
         command.env("TERM", "xterm").env("XDG_STATE_HOME", home).env("NO_COLOR", "1").env("PAGER", "sed 's/^/paged /'");
-        let shell = Process::spawn(command.stdin(end()).stdout(end()).stderr(end()));
+        let shell = ChildProcess::spawn(command.stdin(end()).stdout(end()).stderr(end()));
         let screen = Arc::new(Mutex::new(String::new()));
         let (mut output, text) = (keyboard.try_clone().expect("a descriptor"), Arc::clone(&screen));
         std::thread::spawn(move || {
@@ -287,7 +287,7 @@ impl Terminal {
 
 #[test]
 fn a_person_can_use_the_shell() {
-    let mut cluster = Cluster::with(Options::default().environment(PAUSE));
+    let mut cluster = Cluster::with(ClusterOptions::default().environment(PAUSE));
     cluster.create_with("shop", "users(id, name)");
     let home = cluster.directory().join("state");
     let mut command = cluster.d3bctl();

@@ -5,8 +5,8 @@ use std::io::Write as _;
 use d3b::Code;
 use d3b::api::LogPage;
 use d3b_tests::raw::connect;
-use d3b_tests::replica::Replica;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::replica::TestReplica;
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
 /// A read that lasts longer than a test on replicas with [`PAUSE`], and half a second on others.
@@ -17,7 +17,7 @@ pub(crate) const LASTING: &str =
 pub(crate) const PAUSE: (&str, &str) = ("D3B_TEST_PAUSE", "10");
 
 /// How many reads a replica runs.
-fn reads_running(replica: &Replica) -> u64 {
+fn reads_running(replica: &TestReplica) -> u64 {
     let numbers = String::from_utf8(replica.get("/metrics").expect(200).body).expect("text");
     let running = numbers.lines().find_map(|line| line.strip_prefix("d3b_reads_running "));
     running.and_then(|running| running.parse().ok()).expect("a number of running reads")
@@ -25,7 +25,7 @@ fn reads_running(replica: &Replica) -> u64 {
 
 #[test]
 fn slow_reads_end_at_their_timeout_and_do_not_stop_the_leader() {
-    let cluster = Cluster::with(Options::default().environment(PAUSE));
+    let cluster = Cluster::with(ClusterOptions::default().environment(PAUSE));
     cluster.create("shop");
     let leader = cluster.replica(cluster.leader());
     let before = leader.cluster_info();
@@ -46,7 +46,7 @@ fn slow_reads_end_at_their_timeout_and_do_not_stop_the_leader() {
 
 #[test]
 fn a_read_ends_when_its_client_goes_away() {
-    let cluster = Cluster::with(Options::replicas(1).environment(PAUSE));
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(PAUSE));
     cluster.create("shop");
     let replica = cluster.replica(1);
     for accept in ["application/json", "application/x-ndjson"] {

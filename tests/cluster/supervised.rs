@@ -7,9 +7,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use d3b_tests::cluster::d3bd;
-use d3b_tests::process::Process;
+use d3b_tests::process::ChildProcess;
 use d3b_tests::wait::PATIENCE;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
 /// Three replicas with equal data, and one that does not lead.
@@ -47,7 +47,7 @@ fn next<'a>(systemd: &UnixDatagram, states: &[&'a str]) -> &'a str {
 /// While systemd is busy, notifications wait for it, and nothing else does.
 #[test]
 fn a_replica_goes_on_while_systemd_reads_nothing() {
-    let mut cluster = Cluster::with(Options::replicas(1));
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
     let systemd = supervise(&mut cluster, 1);
     let other = UnixDatagram::unbound().expect("a socket");
     other.connect(cluster.directory().join("notify")).expect("the socket of systemd");
@@ -101,13 +101,13 @@ fn a_signal_always_ends_the_process() {
 
 #[test]
 fn a_replica_that_must_stop_ends_although_nobody_reads_its_log() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     let (_reader, mut log) = UnixStream::pair().expect("sockets");
     log.set_nonblocking(true).expect("a socket that does not wait");
     while log.write(&[b'x'; 1_000]).is_ok() {}
     log.set_nonblocking(false).expect("a socket that waits");
     let mut command = d3bd(cluster.directory());
     command.arg("--data-dir").arg(&cluster.replica(1).data_dir).args(["--listen", "127.0.0.1:0"]);
-    let mut process = Process::spawn(command.stderr(Stdio::from(OwnedFd::from(log))));
+    let mut process = ChildProcess::spawn(command.stderr(Stdio::from(OwnedFd::from(log))));
     assert_eq!(process.wait_for_end().code(), Some(1), "another process uses the directory");
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use d3b::Digest;
 use d3b::tls::{ClientTls, Identity};
 use d3b_tests::cluster::{d3bctl, d3bd};
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rcgen::{CertificateParams, Issuer, KeyPair};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
@@ -110,7 +110,7 @@ fn check_success(command: &mut Command) {
 #[test]
 fn clients_and_replicas_need_a_certificate_of_the_cluster() {
     let (authority, stranger) = (Authority::new(), Authority::new());
-    let mut options = Options { tls: Some(authority.client()), ..Options::default() };
+    let mut options = ClusterOptions { tls: Some(authority.client()), ..ClusterOptions::default() };
     for prefix in ["tls", "peer-tls"] {
         options.flags.extend(authority.flags(prefix));
         options.flags.extend(authority.ca_flag(prefix));
@@ -159,7 +159,7 @@ fn clients_and_replicas_need_a_certificate_of_the_cluster() {
 #[test]
 fn certificates_are_replaced_while_connections_go_on() {
     let authority = Authority::new();
-    let mut options = Options { tls: Some(authority.client()), ..Options::replicas(1) };
+    let mut options = ClusterOptions { tls: Some(authority.client()), ..ClusterOptions::replicas(1) };
     options.flags.extend(authority.flags("tls"));
     let cluster = Cluster::with(options);
     let replica = cluster.replica(1);

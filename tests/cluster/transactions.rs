@@ -5,24 +5,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use d3b::Code;
-use d3b_tests::{Cluster, Http, Options, Response, wait_for, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, Http, TestResponse, wait_for, wait_until};
 use serde_json::{Value, json};
 
 /// A transaction as its client sees it.
-struct Client<'c> {
+struct TransactionClient<'c> {
     http: &'c Http,
     id: String,
 }
 
-impl Client<'_> {
-    fn begin<'c>(http: &'c Http, url: &str) -> Option<Client<'c>> {
+impl TransactionClient<'_> {
+    fn begin<'c>(http: &'c Http, url: &str) -> Option<TransactionClient<'c>> {
         let begun = http.try_post(&format!("{url}/v1/db/shop/transactions"), None, &json!({})).ok()?;
         let id = (begun.status == 201).then(|| begun.json::<Value>()["transaction"].as_str().unwrap().to_owned())?;
-        Some(Client { http, id })
+        Some(TransactionClient { http, id })
     }
 
     /// Runs a statement through any replica.
-    fn run(&self, url: &str, sql: &str, args: Value) -> Option<Response> {
+    fn run(&self, url: &str, sql: &str, args: Value) -> Option<TestResponse> {
         let url = format!("{url}/v1/db/shop/query?transaction={}", self.id);
         self.http.try_post(&url, None, &json!({ "sql": sql, "args": args })).ok()
     }
@@ -32,7 +32,7 @@ impl Client<'_> {
         (answer.status == 200).then(|| answer.rows()[0][0].as_i64().unwrap())
     }
 
-    fn commit(&self, url: &str) -> Option<Response> {
+    fn commit(&self, url: &str) -> Option<TestResponse> {
         self.http.try_post(&format!("{url}/v1/db/shop/transactions/{}/commit", self.id), None, &json!({})).ok()
     }
 }
@@ -43,7 +43,7 @@ fn a_transaction_works_through_every_replica() {
     cluster.create_with("shop", "t(x)");
     let urls: Vec<String> = cluster.ids().iter().map(|id| cluster.replica(*id).url("")).collect();
     for holder in &urls {
-        let client = Client::begin(&cluster.http, holder).unwrap();
+        let client = TransactionClient::begin(&cluster.http, holder).unwrap();
         for url in &urls {
             client.run(url, "INSERT INTO t VALUES(?)", json!([url])).unwrap().expect(200);
         }
@@ -66,9 +66,9 @@ fn a_transaction_outlives_the_leader_but_not_its_replica() {
     let others = cluster.ids_except(leader);
     let [holder, last] = [0, 1].map(|at| cluster.replica(others[at]).url(""));
     let [kept, lost] =
-        [&holder, &cluster.replica(leader).url("")].map(|url| Client::begin(&cluster.http, url).unwrap().id);
+        [&holder, &cluster.replica(leader).url("")].map(|url| TransactionClient::begin(&cluster.http, url).unwrap().id);
     let http = Http::new();
-    let [kept, lost] = [kept, lost].map(|id| Client { http: &http, id });
+    let [kept, lost] = [kept, lost].map(|id| TransactionClient { http: &http, id });
     for client in [&kept, &lost] {
         client.run(&holder, "INSERT INTO t VALUES(1)", json!([])).unwrap().expect(200);
     }
@@ -123,7 +123,7 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
 
     /// Moves money in one transaction. Returns `None` if that certainly has not happened.
     fn transfer(http: &Http, urls: &[String], url: &str, (from, to): (u64, u64)) -> Option<()> {
-        let client = Client::begin(http, url)?;
+        let client = TransactionClient::begin(http, url)?;
         let total = client.value(url, "SELECT sum(money) FROM accounts", json!([]))?;
         assert_eq!(total, TOTAL, "a transaction sees a state that never was");
         let money = client.value(url, "SELECT money FROM accounts WHERE id = ?", json!([from]))?;
@@ -161,7 +161,7 @@ fn inserts_of_many_clients_all_commit() {
                 let url = &urls[worker % urls.len()];
                 begin.wait();
                 for round in 0..ROUNDS {
-                    let client = Client::begin(&http, url).unwrap();
+                    let client = TransactionClient::begin(&http, url).unwrap();
                     // A transaction may read before it writes, and may be committed through another replica.
                     if round == 1 {
                         assert_eq!(client.value(url, "SELECT count(*) FROM birds", json!([])), Some(0));
@@ -187,10 +187,10 @@ fn inserts_of_many_clients_all_commit() {
 /// A client that always has a transaction open would keep the log from starting over.
 #[test]
 fn transactions_end_when_the_write_ahead_log_has_grown_too_long() {
-    let cluster = Cluster::with(Options::replicas(1).environment(("D3B_TEST_LOG_MAX", "1000000")));
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(("D3B_TEST_LOG_MAX", "1000000")));
     cluster.create_with("shop", "t(x)");
     let url = cluster.replica(1).url("");
-    let [reader, writer] = [(); 2].map(|()| Client::begin(&cluster.http, &url).unwrap());
+    let [reader, writer] = [(); 2].map(|()| TransactionClient::begin(&cluster.http, &url).unwrap());
     reader.value(&url, "SELECT count(*) FROM t", json!([])).unwrap();
     writer.value(&url, "INSERT INTO t VALUES(1) RETURNING x", json!([])).unwrap();
     let problem = wait_for("the transaction ends", || {
@@ -201,14 +201,14 @@ fn transactions_end_when_the_write_ahead_log_has_grown_too_long() {
     assert!(problem.detail.contains("write-ahead log") && problem.hint.is_some(), "{problem:?}");
     wait_until("the other one ends, too", || writer.run(&url, "SELECT 1", json!([])).unwrap().status == 409);
     reader.commit(&url).unwrap().expect_problem(Code::Conflict);
-    let next = Client::begin(&cluster.http, &url).unwrap();
+    let next = TransactionClient::begin(&cluster.http, &url).unwrap();
     next.value(&url, "SELECT count(*) FROM t", json!([])).unwrap();
     next.commit(&url).unwrap().expect(200);
 }
 
 #[test]
 fn one_client_gets_half_of_the_places_for_transactions() {
-    let cluster = Cluster::with(Options::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x)");
     let url = cluster.replica(1).url("/v1/db/shop/transactions?timeout=1ms");
     let answers = std::iter::repeat_with(|| cluster.http.post(&url, &json!({})));

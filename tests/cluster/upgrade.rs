@@ -3,7 +3,7 @@
 #![cfg(debug_assertions)]
 
 use d3b::api::LogPage;
-use d3b_tests::{Cluster, Options, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
 /// The environment variable that claims another execution version.
@@ -26,7 +26,7 @@ fn write(cluster: &Cluster, id: u32) -> u64 {
 
 #[test]
 fn the_execution_version_rises_when_every_replica_supports_it() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::prepare(ClusterOptions::default());
     for id in cluster.ids() {
         cluster.replica_mut(id).set_environment(EXECUTION, "1");
         cluster.replica_mut(id).start();

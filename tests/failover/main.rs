@@ -13,7 +13,7 @@ use clap::Parser;
 use d3b_tests::measure::{Acknowledged, Gap, Spread, is_release, plan, prepare, settle, targets};
 use d3b_tests::wait::{wait_for, wait_until};
 use d3b_tests::workers::SetOnDrop;
-use d3b_tests::{Cluster, Replica};
+use d3b_tests::{Cluster, TestReplica};
 use d3bctl::bench::d3b::{D3b, Spec};
 use d3bctl::bench::ledger::Number;
 use d3bctl::bench::verify::{ENTRIES, Found, Given, THINGS, compare, present_query};
@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 /// Measures how long no write is acknowledged when the leader goes.
 #[derive(Debug, Parser)]
 #[command(name = "failover")]
-struct Cli {
+struct FailoverCli {
     /// How many times the leader is killed
     #[arg(long, value_name = "N", default_value_t = 30)]
     kills: usize,
@@ -52,32 +52,32 @@ const TRANSFERS_MAX: usize = 50;
 
 /// An event that ends a leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
+enum LeaderLoss {
     Kill,
     Stop,
     Transfer,
 }
 
-impl Event {
+impl LeaderLoss {
     fn name(self) -> &'static str {
         match self {
-            Event::Kill => "leader killed",
-            Event::Stop => "leader paused",
-            Event::Transfer => "leader hands over",
+            LeaderLoss::Kill => "leader killed",
+            LeaderLoss::Stop => "leader paused",
+            LeaderLoss::Transfer => "leader hands over",
         }
     }
 }
 
 /// What was measured.
 #[derive(Debug, Default)]
-struct Report {
+struct FailoverReport {
     /// For each event, how long no write was acknowledged, in milliseconds.
-    gaps: BTreeMap<Event, Vec<f64>>,
+    gaps: BTreeMap<LeaderLoss, Vec<f64>>,
     /// Whether something went wrong, such as a lost write.
     failed: bool,
 }
 
-impl Report {
+impl FailoverReport {
     fn failure(&mut self, failure: &str) {
         self.failed = true;
         println!("WRONG: {failure}");
@@ -85,16 +85,16 @@ impl Report {
 }
 
 fn main() -> ExitCode {
-    let Cli { kills, stops, transfers } = Cli::parse();
+    let FailoverCli { kills, stops, transfers } = FailoverCli::parse();
     if !is_release("failover") {
         return ExitCode::from(2);
     }
-    let mut report = Report::default();
+    let mut report = FailoverReport::default();
     let mut cluster = Cluster::start();
     prepare(cluster.replica(cluster.leader()), DB, ROWS, SIZE);
     settle(&cluster, DB);
     let mut all = Ledger::default();
-    let kinds = [(Event::Kill, kills), (Event::Stop, stops), (Event::Transfer, transfers)];
+    let kinds = [(LeaderLoss::Kill, kills), (LeaderLoss::Stop, stops), (LeaderLoss::Transfer, transfers)];
     let most = kinds.iter().map(|(_, count)| *count).max().unwrap_or_default();
     for turn in 0..most {
         for (event, _) in kinds.iter().filter(|(_, count)| turn < *count) {
@@ -104,7 +104,7 @@ fn main() -> ExitCode {
             match gap {
                 // Until its successor is ready, a leader that hands over still takes writes.
                 Some(gap) => {
-                    let silence = if *event == Event::Transfer { gap.length } else { gap.until };
+                    let silence = if *event == LeaderLoss::Transfer { gap.length } else { gap.until };
                     report.gaps.entry(*event).or_default().push(silence.as_secs_f64() * 1e3);
                 }
                 None => println!("a transfer was refused {TRANSFERS_MAX} times, and is left out"),
@@ -126,7 +126,7 @@ fn main() -> ExitCode {
 }
 
 /// The load of one event. No two of its clients ever write the same row, nor do those of other events.
-fn inserts(turn: usize, event: Event) -> D3b {
+fn inserts(turn: usize, event: LeaderLoss) -> D3b {
     let spec = Spec {
         databases: vec![DB.to_owned()],
         mix: "keyed-insert".parse().expect("a kind of operations"),
@@ -145,9 +145,14 @@ fn inserts(turn: usize, event: Event) -> D3b {
 
 /// Measures one event while clients write through all replicas. Each time the clients are new: a client leaves a
 /// replica that does not answer and never comes back, so in the end all of them would use the same one.
-fn under_load(event: Event, turn: usize, cluster: &mut Cluster, report: &mut Report) -> (Option<Gap>, Ledger) {
+fn under_load(
+    event: LeaderLoss,
+    turn: usize,
+    cluster: &mut Cluster,
+    report: &mut FailoverReport,
+) -> (Option<Gap>, Ledger) {
     let acknowledged = Arc::new(Acknowledged::default());
-    let work = Watched { inner: inserts(turn, event), acknowledged: Arc::clone(&acknowledged) };
+    let work = TimedLoad { inner: inserts(turn, event), acknowledged: Arc::clone(&acknowledged) };
     // The flag `stop` ends it.
     let plan = Plan { warm_up: Duration::ZERO, duration: Duration::from_secs(86_400), ..plan(CLIENTS) };
     let (at, stop) = (targets(cluster), AtomicBool::new(false));
@@ -168,27 +173,27 @@ fn under_load(event: Event, turn: usize, cluster: &mut Cluster, report: &mut Rep
 }
 
 /// Causes an event, measures the gap, and ends the fault.
-fn cause(event: Event, cluster: &mut Cluster, acknowledged: &Acknowledged) -> Option<Gap> {
+fn cause(event: LeaderLoss, cluster: &mut Cluster, acknowledged: &Acknowledged) -> Option<Gap> {
     let leader = cluster.leader();
     let measure = |began: Instant, caused: Instant| {
         wait_for(&format!("{}: writes go on", event.name()), || acknowledged.gap(began, caused))
     };
     match event {
-        Event::Kill => {
+        LeaderLoss::Kill => {
             let began = Instant::now();
             cluster.replica_mut(leader).kill();
             let gap = measure(began, began + IN_FLIGHT);
             cluster.replica_mut(leader).start_ready();
             Some(gap)
         }
-        Event::Stop => {
+        LeaderLoss::Stop => {
             let began = Instant::now();
             cluster.replica(leader).pause();
             let gap = measure(began, began + IN_FLIGHT);
             cluster.replica(leader).resume();
             Some(gap)
         }
-        Event::Transfer => {
+        LeaderLoss::Transfer => {
             for _ in 0..TRANSFERS_MAX {
                 let leader = cluster.leader();
                 let began = Instant::now();
@@ -206,12 +211,12 @@ fn cause(event: Event, cluster: &mut Cluster, acknowledged: &Acknowledged) -> Op
 }
 
 /// A load that notes the times of its acknowledged writes.
-struct Watched {
+struct TimedLoad {
     inner: D3b,
     acknowledged: Arc<Acknowledged>,
 }
 
-impl Work for Watched {
+impl Work for TimedLoad {
     fn kinds(&self) -> &[Kind] {
         self.inner.kinds()
     }
@@ -238,7 +243,7 @@ impl Work for Watched {
 }
 
 /// Reports wrong and missing answers.
-fn complain(event: Event, outcome: &Outcome, report: &mut Report) {
+fn complain(event: LeaderLoss, outcome: &Outcome, report: &mut FailoverReport) {
     let Outcome { errors, refused, unknown, examples, .. } = outcome;
     if *errors > 0 {
         report.failure(&format!("{}: {errors} wrong answers: {examples:?}", event.name()));
@@ -272,7 +277,7 @@ fn verify(cluster: &Cluster, ledger: &Ledger) -> Vec<String> {
 }
 
 /// What a replica itself has when it has applied a slot.
-fn found(replica: &Replica, slot: u64, ledger: &Ledger) -> Found {
+fn found(replica: &TestReplica, slot: u64, ledger: &Ledger) -> Found {
     let rows = |sql: &str| -> Vec<Vec<u64>> {
         let path = format!("/v1/db/{DB}/query?level=at-least&slot={slot}&timeout=60s");
         let mut answer: Value = replica.post(&path, &json!({ "sql": sql })).expect(200).json();

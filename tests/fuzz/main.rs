@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Sends random and unusual SQL to three real replicas.
 #[derive(Debug, Parser)]
 #[command(name = "fuzz")]
-struct Cli {
+struct FuzzCli {
     /// How many minutes it runs
     #[arg(long, value_name = "N", default_value_t = 10)]
     minutes: u64,
@@ -58,7 +58,7 @@ enum What {
 
 /// What the clients report.
 #[derive(Default)]
-struct Shared {
+struct FuzzFindings {
     stop: AtomicBool,
     sent: AtomicU64,
     /// Set when a replica has answered that it has a bug.
@@ -72,7 +72,7 @@ struct Shared {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = FuzzCli::parse();
     let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_secs());
     let seed = cli.seed.unwrap_or(now);
     println!("seed {seed}");
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
     let mut sent = 0;
     while Instant::now() < until {
         round += 1;
-        let shared = Shared::default();
+        let shared = FuzzFindings::default();
         let databases: Vec<String> = (0..cli.clients).map(|client| format!("fuzz-{round}-{client}")).collect();
         let directory = cluster.replica(1).data_dir.join("databases");
         for database in &databases {
@@ -155,7 +155,7 @@ fn send(
     mut generator: Generator,
     database: &str,
     directory: &std::path::Path,
-    shared: &Shared,
+    shared: &FuzzFindings,
     url: &(impl Fn(usize, &str) -> String + Sync),
 ) {
     let http = Http::persistent(TIMEOUT);
@@ -185,7 +185,7 @@ fn send(
 }
 
 /// Sends one broken request after the other to random replicas.
-fn send_broken(mut random: Random, database: &str, shared: &Shared, addresses: &[SocketAddr]) {
+fn send_broken(mut random: Random, database: &str, shared: &FuzzFindings, addresses: &[SocketAddr]) {
     while !shared.stop.load(Ordering::Relaxed) {
         let request = http::broken(&mut random, database);
         let text = String::from_utf8_lossy(&request).chars().take(4_000).collect();
@@ -202,7 +202,7 @@ fn send_broken(mut random: Random, database: &str, shared: &Shared, addresses: &
 }
 
 /// Uses the quiet database, and notes the longest time without an answer.
-fn use_quietly(shared: &Shared, url: &(impl Fn(usize, &str) -> String + Sync)) {
+fn use_quietly(shared: &FuzzFindings, url: &(impl Fn(usize, &str) -> String + Sync)) {
     let http = Http::persistent(Duration::from_secs(5));
     let path = format!("{QUIET}/query");
     let mut replica = 0;

@@ -9,7 +9,7 @@ use crate::words;
 use crate::world::World;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expectation {
+pub enum SceneExpectation {
     /// `leader 1`: this replica leads, and no other leads at a higher ballot.
     Leader(ReplicaId),
     /// `no leader`
@@ -50,29 +50,29 @@ pub enum Expectation {
     Silent(ReplicaId),
 }
 
-pub fn parse(words: &[&str]) -> Result<Expectation, String> {
+pub fn parse(words: &[&str]) -> Result<SceneExpectation, String> {
     Ok(match words {
-        ["leader", at] => Expectation::Leader(replica(at)?),
-        ["no", "leader"] => Expectation::NoLeader,
-        ["follows", at, "none"] => Expectation::FollowsNone(replica(at)?),
-        ["follows", at, leader] => Expectation::Follows(replica(at)?, replica(leader)?),
-        ["promised", at, promised] => Expectation::Promised(replica(at)?, ballot(promised)?),
-        ["durable", at, promised] => Expectation::Durable(replica(at)?, ballot(promised)?),
-        ["applied", at, upto] => Expectation::Applied(replica(at)?, slot(upto)?),
-        ["holds", at, place, "nothing"] => Expectation::HoldsNothing(replica(at)?, slot(place)?),
+        ["leader", at] => SceneExpectation::Leader(replica(at)?),
+        ["no", "leader"] => SceneExpectation::NoLeader,
+        ["follows", at, "none"] => SceneExpectation::FollowsNone(replica(at)?),
+        ["follows", at, leader] => SceneExpectation::Follows(replica(at)?, replica(leader)?),
+        ["promised", at, promised] => SceneExpectation::Promised(replica(at)?, ballot(promised)?),
+        ["durable", at, promised] => SceneExpectation::Durable(replica(at)?, ballot(promised)?),
+        ["applied", at, upto] => SceneExpectation::Applied(replica(at)?, slot(upto)?),
+        ["holds", at, place, "nothing"] => SceneExpectation::HoldsNothing(replica(at)?, slot(place)?),
         ["holds", at, place, value, "at", by] => {
-            Expectation::Holds(replica(at)?, slot(place)?, (*value).to_owned(), ballot(by)?)
+            SceneExpectation::Holds(replica(at)?, slot(place)?, (*value).to_owned(), ballot(by)?)
         }
-        ["chosen", place, value @ ..] if !value.is_empty() => Expectation::Chosen(slot(place)?, value.join(" ")),
-        ["not", "chosen", place] => Expectation::NotChosen(slot(place)?),
-        ["answer", name, place] => Expectation::Answer((*name).to_owned(), slot(place)?),
-        ["no", "answer", name] => Expectation::NoAnswer((*name).to_owned()),
-        ["refused", name] => Expectation::Refused((*name).to_owned()),
-        ["adopted", at, epoch] => Expectation::Adopted(replica(at)?, Epoch(number(epoch)?)),
-        ["begins", at, base] => Expectation::Begins(replica(at)?, slot(base)?),
-        ["superseded", at, epoch] => Expectation::Superseded(replica(at)?, Epoch(number(epoch)?)),
-        ["behind", at, base] => Expectation::Behind(replica(at)?, slot(base)?),
-        ["silent", at] => Expectation::Silent(replica(at)?),
+        ["chosen", place, value @ ..] if !value.is_empty() => SceneExpectation::Chosen(slot(place)?, value.join(" ")),
+        ["not", "chosen", place] => SceneExpectation::NotChosen(slot(place)?),
+        ["answer", name, place] => SceneExpectation::Answer((*name).to_owned(), slot(place)?),
+        ["no", "answer", name] => SceneExpectation::NoAnswer((*name).to_owned()),
+        ["refused", name] => SceneExpectation::Refused((*name).to_owned()),
+        ["adopted", at, epoch] => SceneExpectation::Adopted(replica(at)?, Epoch(number(epoch)?)),
+        ["begins", at, base] => SceneExpectation::Begins(replica(at)?, slot(base)?),
+        ["superseded", at, epoch] => SceneExpectation::Superseded(replica(at)?, Epoch(number(epoch)?)),
+        ["behind", at, base] => SceneExpectation::Behind(replica(at)?, slot(base)?),
+        ["silent", at] => SceneExpectation::Silent(replica(at)?),
         _ => return Err("no such expectation".to_owned()),
     })
 }
@@ -87,81 +87,83 @@ fn demand(holds: bool, instead: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(instead()) }
 }
 
-impl Expectation {
+impl SceneExpectation {
     pub fn check(&self, world: &World) -> Result<(), String> {
         match self {
-            Expectation::Leader(at) => {
+            SceneExpectation::Leader(at) => {
                 let highest = world.leaders().into_iter().max_by_key(|(_, ballot)| *ballot);
                 demand(highest.is_some_and(|(leader, _)| leader == *at), || format!("leaders: {:?}", world.leaders()))
             }
-            Expectation::NoLeader => demand(world.leaders().is_empty(), || format!("leaders: {:?}", world.leaders())),
-            Expectation::Follows(at, leader) => {
+            SceneExpectation::NoLeader => {
+                demand(world.leaders().is_empty(), || format!("leaders: {:?}", world.leaders()))
+            }
+            SceneExpectation::Follows(at, leader) => {
                 let status = world.status(*at)?;
                 let follows = status.role == Role::Follower && status.leader == Some(*leader);
                 demand(follows, || format!("{:?} of {:?}", status.role, status.leader))
             }
-            Expectation::FollowsNone(at) => {
+            SceneExpectation::FollowsNone(at) => {
                 let status = world.status(*at)?;
                 demand(status.leader.is_none(), || format!("{:?} of {:?}", status.role, status.leader))
             }
-            Expectation::Promised(at, ballot) => {
+            SceneExpectation::Promised(at, ballot) => {
                 let promised = world.status(*at)?.promised;
                 demand(promised == *ballot, || format!("promised {promised}"))
             }
-            Expectation::Durable(at, ballot) => {
+            SceneExpectation::Durable(at, ballot) => {
                 let promised = world.node(*at)?.log().promised();
                 demand(promised == *ballot, || format!("promised {promised}"))
             }
-            Expectation::Applied(at, upto) => {
+            SceneExpectation::Applied(at, upto) => {
                 let applied = world.node(*at)?.applied;
                 demand(applied == *upto, || format!("applied {applied}"))
             }
-            Expectation::Holds(at, slot, value, ballot) => {
+            SceneExpectation::Holds(at, slot, value, ballot) => {
                 let record = world.node(*at)?.record(*slot);
                 let held = record.map(|record| (words::payload(&record.entry.payload), record.ballot));
                 demand(held == Some((value.clone(), *ballot)), || format!("holds {held:?}"))
             }
-            Expectation::HoldsNothing(at, slot) => {
+            SceneExpectation::HoldsNothing(at, slot) => {
                 let record = world.node(*at)?.record(*slot);
                 demand(record.is_none(), || format!("holds {record:?}"))
             }
-            Expectation::Chosen(slot, value) => {
+            SceneExpectation::Chosen(slot, value) => {
                 let chosen = world.chosen(*slot);
                 demand(chosen.as_ref() == Some(value), || format!("chosen: {chosen:?}"))
             }
-            Expectation::NotChosen(slot) => {
+            SceneExpectation::NotChosen(slot) => {
                 let chosen = world.chosen(*slot);
                 demand(chosen.is_none(), || format!("chosen: {chosen:?}"))
             }
-            Expectation::Answer(name, slot) => {
+            SceneExpectation::Answer(name, slot) => {
                 let answer = world.answer(name)?;
                 demand(answer == Some(Some(*slot)), || format!("answer: {answer:?}"))
             }
-            Expectation::NoAnswer(name) => {
+            SceneExpectation::NoAnswer(name) => {
                 let answer = world.answer(name)?;
                 demand(!matches!(answer, Some(Some(_))), || format!("answer: {answer:?}"))
             }
-            Expectation::Refused(name) => {
+            SceneExpectation::Refused(name) => {
                 let answer = world.answer(name)?;
                 demand(answer == Some(None), || format!("answer: {answer:?}"))
             }
-            Expectation::Adopted(at, epoch) => {
+            SceneExpectation::Adopted(at, epoch) => {
                 let configuration = world.node(*at)?.configuration();
                 demand(configuration.epoch == *epoch, || words::members(&configuration))
             }
-            Expectation::Begins(at, slot) => {
+            SceneExpectation::Begins(at, slot) => {
                 let base = world.node(*at)?.log().base();
                 demand(base == *slot, || format!("begins at {base}"))
             }
-            Expectation::Superseded(at, epoch) => {
+            SceneExpectation::Superseded(at, epoch) => {
                 let told = world.node(*at)?.superseded;
                 demand(told == Some(*epoch), || format!("{told:?}"))
             }
-            Expectation::Behind(at, base) => {
+            SceneExpectation::Behind(at, base) => {
                 let told = world.node(*at)?.behind;
                 demand(told == Some(*base), || format!("{told:?}"))
             }
-            Expectation::Silent(at) => {
+            SceneExpectation::Silent(at) => {
                 let sent = world.node(*at)?.sent;
                 demand(sent == 0, || format!("it has sent {sent} messages"))
             }

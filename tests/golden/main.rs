@@ -15,7 +15,7 @@ mod world;
 
 use std::path::{Path, PathBuf};
 
-use page::{Page, first_difference};
+use page::{ScenePage, first_difference};
 use world::World;
 
 fn directory() -> PathBuf {
@@ -27,7 +27,7 @@ fn directory() -> PathBuf {
 fn check(name: &str) {
     let path = directory().join(format!("{name}.scene"));
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    let page = Page::parse(&text);
+    let page = ScenePage::parse(&text);
     assert!(page.has_header(), "{name}: a scene begins with a comment that says why it matters");
     let mut world = World::new();
     let mut expectations = 0;

@@ -4,7 +4,7 @@
 //! traces.
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Line {
+enum PageLine {
     /// A comment or an empty line.
     Text(String),
     Command(String),
@@ -12,45 +12,45 @@ enum Line {
 
 /// A page without its traces.
 #[derive(Debug)]
-pub struct Page {
+pub struct ScenePage {
     /// The lines with their numbers in the file.
-    lines: Vec<(usize, Line)>,
+    lines: Vec<(usize, PageLine)>,
 }
 
 /// A command that could not be played, or an expectation that does not hold.
 #[derive(Debug)]
-pub struct Fault {
+pub struct SceneError {
     /// The number of the line.
     pub line: usize,
     pub text: String,
 }
 
-impl Page {
-    pub fn parse(text: &str) -> Page {
+impl ScenePage {
+    pub fn parse(text: &str) -> ScenePage {
         let line = |(index, line): (usize, &str)| {
             let line = match line.strip_prefix("> ") {
-                Some(command) => Line::Command(command.to_owned()),
+                Some(command) => PageLine::Command(command.to_owned()),
                 None if line.starts_with(' ') => return None,
-                None => Line::Text(line.to_owned()),
+                None => PageLine::Text(line.to_owned()),
             };
             Some((index + 1, line))
         };
-        Page { lines: text.lines().enumerate().filter_map(line).collect() }
+        ScenePage { lines: text.lines().enumerate().filter_map(line).collect() }
     }
 
     pub fn has_header(&self) -> bool {
-        matches!(self.lines.first(), Some((_, Line::Text(text))) if text.starts_with("# "))
+        matches!(self.lines.first(), Some((_, PageLine::Text(text))) if text.starts_with("# "))
     }
 
     /// Plays every command with `run`, which returns its trace. Returns the whole page.
-    pub fn play(&self, mut run: impl FnMut(&str) -> Result<Vec<String>, String>) -> Result<String, Fault> {
+    pub fn play(&self, mut run: impl FnMut(&str) -> Result<Vec<String>, String>) -> Result<String, SceneError> {
         let mut text = String::new();
         for (number, line) in &self.lines {
             match line {
-                Line::Text(line) => text += &format!("{line}\n"),
-                Line::Command(command) => {
+                PageLine::Text(line) => text += &format!("{line}\n"),
+                PageLine::Command(command) => {
                     text += &format!("> {command}\n");
-                    let trace = run(command).map_err(|fault| Fault {
+                    let trace = run(command).map_err(|fault| SceneError {
                         line: *number,
                         text: format!("{command}: {fault}\nSo far:\n{text}"),
                     })?;
@@ -73,7 +73,7 @@ pub fn first_difference(before: &str, after: &str) -> String {
 
 #[test]
 fn playing_a_page_replaces_its_traces() {
-    let page = Page::parse("# why\n\n> one\n  old\n> two\n");
+    let page = ScenePage::parse("# why\n\n> one\n  old\n> two\n");
     let played = page.play(|command| Ok(vec![format!("new {command}")])).unwrap();
     assert_eq!(played, "# why\n\n> one\n  new one\n> two\n  new two\n");
 }

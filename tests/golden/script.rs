@@ -4,13 +4,13 @@ use d3b::{ReplicaId, Slot};
 use d3b_paxos::types::Change;
 use d3b_tests::consensus::disk_of;
 
-use crate::expect::{self, Expectation};
+use crate::expect::{self, SceneExpectation};
 
 /// The direction from one replica to another.
 pub type Link = (ReplicaId, ReplicaId);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Command {
+pub enum SceneCommand {
     /// `replicas 3`: forms a cluster and starts its replicas.
     Replicas(u32),
     /// `elected 1`: makes this replica the leader and delivers every message. The trace shows only the result.
@@ -70,57 +70,57 @@ pub enum Command {
     /// `status`: prints the state of every replica.
     Status,
     /// `expect …`: demands a fact.
-    Expect(Expectation),
+    Expect(SceneExpectation),
 }
 
-impl Command {
+impl SceneCommand {
     pub fn is_expectation(&self) -> bool {
-        matches!(self, Command::Expect(_))
+        matches!(self, SceneCommand::Expect(_))
     }
 }
 
-pub fn parse(line: &str) -> Result<Command, String> {
+pub fn parse(line: &str) -> Result<SceneCommand, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     Ok(match words[..] {
-        ["replicas", count] => Command::Replicas(number(count)?),
-        ["elected", at] => Command::Elected(replica(at)?),
-        ["campaign", at] => Command::Campaign(replica(at)?),
-        ["put", at, command] => Command::Put(replica(at)?, command.to_owned()),
-        ["read", at] => Command::Read(replica(at)?),
-        ["deliver"] => Command::Deliver(None),
-        ["deliver", from, to] => Command::Deliver(Some((link(from, to)?, usize::MAX))),
-        ["deliver", from, to, count] => Command::Deliver(Some((link(from, to)?, number(count)?))),
-        ["drop"] => Command::DropAll,
-        ["drop", from, to] => Command::Drop(link(from, to)?, usize::MAX),
-        ["drop", from, to, count] => Command::Drop(link(from, to)?, number(count)?),
-        ["double", from, to] => Command::Double(link(from, to)?),
-        ["hold", from, to] => Command::Hold(link(from, to)?),
-        ["release"] => Command::Release(None),
-        ["release", from, to] => Command::Release(Some(link(from, to)?)),
+        ["replicas", count] => SceneCommand::Replicas(number(count)?),
+        ["elected", at] => SceneCommand::Elected(replica(at)?),
+        ["campaign", at] => SceneCommand::Campaign(replica(at)?),
+        ["put", at, command] => SceneCommand::Put(replica(at)?, command.to_owned()),
+        ["read", at] => SceneCommand::Read(replica(at)?),
+        ["deliver"] => SceneCommand::Deliver(None),
+        ["deliver", from, to] => SceneCommand::Deliver(Some((link(from, to)?, usize::MAX))),
+        ["deliver", from, to, count] => SceneCommand::Deliver(Some((link(from, to)?, number(count)?))),
+        ["drop"] => SceneCommand::DropAll,
+        ["drop", from, to] => SceneCommand::Drop(link(from, to)?, usize::MAX),
+        ["drop", from, to, count] => SceneCommand::Drop(link(from, to)?, number(count)?),
+        ["double", from, to] => SceneCommand::Double(link(from, to)?),
+        ["hold", from, to] => SceneCommand::Hold(link(from, to)?),
+        ["release"] => SceneCommand::Release(None),
+        ["release", from, to] => SceneCommand::Release(Some(link(from, to)?)),
         ["partition", ref ids @ ..] if !ids.is_empty() => {
-            Command::Partition(ids.iter().map(|id| replica(id)).collect::<Result<_, _>>()?)
+            SceneCommand::Partition(ids.iter().map(|id| replica(id)).collect::<Result<_, _>>()?)
         }
-        ["heal"] => Command::Heal,
-        ["disk", at, "slow"] => Command::Disk(replica(at)?, true),
-        ["disk", at, "fast"] => Command::Disk(replica(at)?, false),
-        ["sync", at] => Command::Sync(replica(at)?),
-        ["crash", at] => Command::Crash(replica(at)?),
-        ["wipe", at] => Command::Wipe(replica(at)?),
-        ["restart", at] => Command::Restart(replica(at)?, None),
-        ["restart", at, "applied", upto] => Command::Restart(replica(at)?, Some(slot(upto)?)),
-        ["reset", at] => Command::Reset(replica(at)?),
-        ["transfer", from, to] => Command::Transfer(replica(from)?, replica(to)?),
+        ["heal"] => SceneCommand::Heal,
+        ["disk", at, "slow"] => SceneCommand::Disk(replica(at)?, true),
+        ["disk", at, "fast"] => SceneCommand::Disk(replica(at)?, false),
+        ["sync", at] => SceneCommand::Sync(replica(at)?),
+        ["crash", at] => SceneCommand::Crash(replica(at)?),
+        ["wipe", at] => SceneCommand::Wipe(replica(at)?),
+        ["restart", at] => SceneCommand::Restart(replica(at)?, None),
+        ["restart", at, "applied", upto] => SceneCommand::Restart(replica(at)?, Some(slot(upto)?)),
+        ["reset", at] => SceneCommand::Reset(replica(at)?),
+        ["transfer", from, to] => SceneCommand::Transfer(replica(from)?, replica(to)?),
         [verb @ ("add" | "promote" | "remove"), at, member] => {
             let id = replica(member)?;
-            Command::Change(replica(at)?, change(verb, id), format!("{verb} {id}"))
+            SceneCommand::Change(replica(at)?, change(verb, id), format!("{verb} {id}"))
         }
-        ["join", at, member] => Command::Join(replica(at)?, replica(member)?),
-        ["cut", at, base] => Command::Cut(replica(at)?, slot(base)?),
-        ["install", at, from] => Command::Install(replica(at)?, replica(from)?),
-        ["tick", ticks] => Command::Tick(number(ticks)?),
-        ["run", ticks] => Command::Run(number(ticks)?),
-        ["status"] => Command::Status,
-        ["expect", ref rest @ ..] => Command::Expect(expect::parse(rest)?),
+        ["join", at, member] => SceneCommand::Join(replica(at)?, replica(member)?),
+        ["cut", at, base] => SceneCommand::Cut(replica(at)?, slot(base)?),
+        ["install", at, from] => SceneCommand::Install(replica(at)?, replica(from)?),
+        ["tick", ticks] => SceneCommand::Tick(number(ticks)?),
+        ["run", ticks] => SceneCommand::Run(number(ticks)?),
+        ["status"] => SceneCommand::Status,
+        ["expect", ref rest @ ..] => SceneCommand::Expect(expect::parse(rest)?),
         _ => return Err("no such command".to_owned()),
     })
 }

@@ -1,5 +1,5 @@
 //! Plays a scene: replicas, their disks, the network between them, and one clock. It does what the script says and
-//! prints what happens. An [`Oracle`] watches all disks, so a broken rule of the protocol ends the scene.
+//! prints what happens. An [`LogOracle`] watches all disks, so a broken rule of the protocol ends the scene.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +9,10 @@ use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Ballot, Change, Configuration, Epoch, Now, ProposalId, ReadId, Record, Ticks};
 use d3b_paxos::{Input, PersistBatch, Proposal, Ready, Replica, Reply, Role, Status, Storage as _};
 use d3b_tests::consensus::{CLOCK_MS, disk_of, founding, settings, start};
-use d3b_tests::oracle::{Checked, Oracle};
+use d3b_tests::oracle::{Checked, LogOracle};
 use d3b_tests::sim::disk::{Disk, LogFile};
 
-use crate::script::{Command, Link};
+use crate::script::{Link, SceneCommand};
 use crate::words;
 
 /// A batch that is being written, and the messages to send when it is durable.
@@ -81,7 +81,7 @@ impl Node {
 
 pub struct World {
     nodes: BTreeMap<ReplicaId, Node>,
-    oracle: Oracle,
+    oracle: LogOracle,
     ticks: u64,
     /// The messages in flight, in the order in which they were sent.
     network: Vec<Envelope>,
@@ -104,7 +104,7 @@ impl World {
     pub fn new() -> World {
         World {
             nodes: BTreeMap::new(),
-            oracle: Oracle::new(founding(0)),
+            oracle: LogOracle::new(founding(0)),
             ticks: 0,
             network: Vec::new(),
             held: BTreeSet::new(),
@@ -120,63 +120,63 @@ impl World {
     }
 
     /// Plays a command and returns what it prints.
-    pub fn run(&mut self, command: Command) -> Checked<Vec<String>> {
+    pub fn run(&mut self, command: SceneCommand) -> Checked<Vec<String>> {
         match command {
-            Command::Replicas(count) => self.form(count)?,
-            Command::Elected(at) => self.elect(at)?,
-            Command::Campaign(at) => self.campaign(at)?,
-            Command::Put(at, command) => self.put(at, command)?,
-            Command::Read(at) => {
+            SceneCommand::Replicas(count) => self.form(count)?,
+            SceneCommand::Elected(at) => self.elect(at)?,
+            SceneCommand::Campaign(at) => self.campaign(at)?,
+            SceneCommand::Put(at, command) => self.put(at, command)?,
+            SceneCommand::Read(at) => {
                 self.reads += 1;
                 self.answers.insert(format!("r{}", self.reads), None);
                 self.print(format!("{at} receives r{}", self.reads));
                 self.step(at, Input::Read(ReadId(self.reads)))?;
             }
-            Command::Deliver(None) => self.deliver_all()?,
-            Command::Deliver(Some((link, count))) => {
+            SceneCommand::Deliver(None) => self.deliver_all()?,
+            SceneCommand::Deliver(Some((link, count))) => {
                 for envelope in self.take(link, count)? {
                     self.deliver(envelope)?;
                 }
             }
-            Command::Drop(link, count) => {
+            SceneCommand::Drop(link, count) => {
                 for envelope in self.take(link, count)? {
                     self.print_message(&envelope, "-x");
                 }
             }
-            Command::DropAll => self.network.clear(),
-            Command::Double(link) => {
+            SceneCommand::DropAll => self.network.clear(),
+            SceneCommand::Double(link) => {
                 let copies: Vec<Envelope> = self.network.iter().filter(|e| (e.from, e.to) == link).cloned().collect();
                 self.network.extend(copies);
             }
-            Command::Hold(link) => drop(self.held.insert(link)),
-            Command::Release(Some(link)) => drop(self.held.remove(&link)),
-            Command::Release(None) => self.held.clear(),
-            Command::Partition(side) => {
+            SceneCommand::Hold(link) => drop(self.held.insert(link)),
+            SceneCommand::Release(Some(link)) => drop(self.held.remove(&link)),
+            SceneCommand::Release(None) => self.held.clear(),
+            SceneCommand::Partition(side) => {
                 let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
                 let links = ids.iter().flat_map(|from| ids.iter().map(|to| (*from, *to)));
                 self.cut.extend(links.filter(|(from, to)| side.contains(from) != side.contains(to)));
             }
-            Command::Heal => self.cut.clear(),
-            Command::Disk(at, is_slow) => self.node_mut(at)?.is_slow = is_slow,
-            Command::Sync(at) => self.sync(at)?,
-            Command::Crash(at) => self.crash(at)?,
-            Command::Wipe(at) => self.wipe(at)?,
-            Command::Restart(at, applied) => self.restart(at, applied)?,
-            Command::Reset(peer) => {
+            SceneCommand::Heal => self.cut.clear(),
+            SceneCommand::Disk(at, is_slow) => self.node_mut(at)?.is_slow = is_slow,
+            SceneCommand::Sync(at) => self.sync(at)?,
+            SceneCommand::Crash(at) => self.crash(at)?,
+            SceneCommand::Wipe(at) => self.wipe(at)?,
+            SceneCommand::Restart(at, applied) => self.restart(at, applied)?,
+            SceneCommand::Reset(peer) => {
                 let others: Vec<ReplicaId> = self.running().into_iter().filter(|id| *id != peer).collect();
                 for id in others {
                     self.step(id, Input::ConnectionReset(peer))?;
                 }
             }
-            Command::Transfer(from, to) => self.step(from, Input::Transfer(Some(to)))?,
-            Command::Change(at, change, name) => self.change(at, change, name)?,
-            Command::Join(id, member) => self.join(id, member)?,
-            Command::Cut(at, base) => self.cut_log(at, base)?,
-            Command::Install(at, from) => self.install(at, from)?,
-            Command::Tick(ticks) => self.pass(ticks, false)?,
-            Command::Run(ticks) => self.pass(ticks, true)?,
-            Command::Status => self.print_status(),
-            Command::Expect(expectation) => expectation.check(self)?,
+            SceneCommand::Transfer(from, to) => self.step(from, Input::Transfer(Some(to)))?,
+            SceneCommand::Change(at, change, name) => self.change(at, change, name)?,
+            SceneCommand::Join(id, member) => self.join(id, member)?,
+            SceneCommand::Cut(at, base) => self.cut_log(at, base)?,
+            SceneCommand::Install(at, from) => self.install(at, from)?,
+            SceneCommand::Tick(ticks) => self.pass(ticks, false)?,
+            SceneCommand::Run(ticks) => self.pass(ticks, true)?,
+            SceneCommand::Status => self.print_status(),
+            SceneCommand::Expect(expectation) => expectation.check(self)?,
         }
         Ok(std::mem::take(&mut self.lines))
     }
@@ -232,7 +232,7 @@ impl World {
 
     fn form(&mut self, count: u32) -> Checked {
         let configuration = founding(count);
-        self.oracle = Oracle::new(configuration.clone());
+        self.oracle = LogOracle::new(configuration.clone());
         for id in (1..=count).map(ReplicaId) {
             self.nodes.insert(id, Node::new(id, configuration.clone()));
         }

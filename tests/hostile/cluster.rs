@@ -22,7 +22,7 @@ const EFFECTS_MAX: usize = 200;
 /// How many messages the network holds. Further ones are lost.
 const NETWORK_MAX: usize = 2_000;
 
-pub struct Node {
+pub struct DriverNode {
     pub driver: SimDriver,
     disk: Disk,
     writing: Option<PersistBatch>,
@@ -33,8 +33,8 @@ pub struct Node {
     applied_upto: Slot,
 }
 
-pub struct Cluster {
-    pub nodes: BTreeMap<ReplicaId, Node>,
+pub struct DriverCluster {
+    pub nodes: BTreeMap<ReplicaId, DriverNode>,
     /// The configuration that forms the cluster.
     pub configuration: Configuration,
     pub random: Random,
@@ -44,13 +44,13 @@ pub struct Cluster {
     next_ticket: u64,
 }
 
-impl Cluster {
+impl DriverCluster {
     /// Three replicas of a formed cluster, or three that have not met yet.
-    pub fn new(seed: u64, is_formed: bool) -> Cluster {
+    pub fn new(seed: u64, is_formed: bool) -> DriverCluster {
         let configuration = founding(3);
         let mut random = Random::new(seed);
         let forge = Forge::new(random.word(), configuration.clone());
-        let mut cluster = Cluster {
+        let mut cluster = DriverCluster {
             nodes: BTreeMap::new(),
             configuration,
             random,
@@ -69,7 +69,7 @@ impl Cluster {
         cluster
     }
 
-    fn node(&mut self, id: ReplicaId, disk: DiskId, is_formed: bool) -> Node {
+    fn node(&mut self, id: ReplicaId, disk: DiskId, is_formed: bool) -> DriverNode {
         let settings = settings(id, disk, self.random.word());
         let replicas = self.configuration.members.iter().map(|(id, member)| (*id, member.peer.clone())).collect();
         let disk = Disk::blank(disk);
@@ -91,7 +91,7 @@ impl Cluster {
         };
         let driver = Driver::new(start, disk.log.clone(), self.now()).expect("an empty log can be read");
         let applied = BTreeMap::new();
-        Node { driver, disk, writing: None, is_stuck: false, applied, applied_upto: Slot::ZERO }
+        DriverNode { driver, disk, writing: None, is_stuck: false, applied, applied_upto: Slot::ZERO }
     }
 
     /// Replaces a replica by one on a disk that the configuration does not name.
@@ -135,7 +135,7 @@ impl Cluster {
         handled.unwrap_or_else(|error| panic!("replica {id} must stop: {error}"));
     }
 
-    fn node_mut(&mut self, id: ReplicaId) -> &mut Node {
+    fn node_mut(&mut self, id: ReplicaId) -> &mut DriverNode {
         self.nodes.get_mut(&id).expect("a replica of this cluster")
     }
 
@@ -317,7 +317,7 @@ impl Cluster {
                 self.write(id, command.clone());
             }
             self.calm(2_000);
-            let has = |node: &&Node| node.applied.values().any(|applied| *applied == command);
+            let has = |node: &&DriverNode| node.applied.values().any(|applied| *applied == command);
             if self.nodes.values().filter(has).count() >= 2 {
                 return;
             }

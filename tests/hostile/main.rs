@@ -19,7 +19,7 @@ use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Entry, LogTime, Payload, ReadId, Stamp};
 use d3b_tests::consensus::CLOCK_MS;
 
-use cluster::{Cluster, INFLIGHT_BYTES_MAX};
+use cluster::{DriverCluster, INFLIGHT_BYTES_MAX};
 use forge::Sent;
 
 /// Runs a test over seeds.
@@ -37,7 +37,7 @@ fn over_seeds(rounds: u64, test: impl Fn(u64)) {
 }
 
 /// A random sender and another receiver.
-fn pair(cluster: &mut Cluster) -> (ReplicaId, ReplicaId) {
+fn pair(cluster: &mut DriverCluster) -> (ReplicaId, ReplicaId) {
     let ids = cluster.ids();
     let to = *cluster.random.pick(&ids);
     let others: Vec<ReplicaId> = ids.into_iter().filter(|id| *id != to).collect();
@@ -47,7 +47,7 @@ fn pair(cluster: &mut Cluster) -> (ReplicaId, ReplicaId) {
 #[test]
 fn nonsense_and_replays_change_nothing() {
     over_seeds(40, |seed| {
-        let mut cluster = Cluster::new(seed, true);
+        let mut cluster = DriverCluster::new(seed, true);
         cluster.calm(2_000);
         for _ in 0..1_500 {
             cluster.live();
@@ -68,7 +68,7 @@ fn nonsense_and_replays_change_nothing() {
 #[test]
 fn lies_are_survived_in_every_role() {
     over_seeds(60, |seed| {
-        let mut cluster = Cluster::new(seed, true);
+        let mut cluster = DriverCluster::new(seed, true);
         let mut roles = std::collections::BTreeSet::new();
         if seed % 3 > 0 {
             cluster.calm(2_000);
@@ -93,7 +93,7 @@ fn lies_are_survived_in_every_role() {
 #[test]
 fn a_cluster_forms_despite_lies() {
     over_seeds(60, |seed| {
-        let mut cluster = Cluster::new(seed, false);
+        let mut cluster = DriverCluster::new(seed, false);
         for step in 0..300 {
             let (from, to) = pair(&mut cluster);
             let lie = cluster.forge.lie(from, to);
@@ -109,7 +109,7 @@ fn a_cluster_forms_despite_lies() {
 #[test]
 fn an_outcast_stays_silent_whatever_it_hears() {
     over_seeds(20, |seed| {
-        let mut cluster = Cluster::new(seed, true);
+        let mut cluster = DriverCluster::new(seed, true);
         let outcast = ReplicaId(3);
         cluster.make_outcast(outcast);
         for _ in 0..500 {
@@ -125,7 +125,7 @@ fn an_outcast_stays_silent_whatever_it_hears() {
 }
 
 /// A message with correct addresses.
-fn envelope(cluster: &Cluster, from: u32, to: u32, message: Message) -> PeerMessage {
+fn envelope(cluster: &DriverCluster, from: u32, to: u32, message: Message) -> PeerMessage {
     let (cluster, epoch) = (cluster.configuration.cluster, cluster.configuration.epoch);
     PeerMessage::Paxos(Envelope { cluster, epoch, from: ReplicaId(from), to: ReplicaId(to), message })
 }
@@ -163,7 +163,7 @@ fn no_message_lifts_the_ballots_to_the_end_of_their_range() {
     ];
     for message in messages {
         let what = format!("after {message:?}");
-        let mut cluster = Cluster::new(1, true);
+        let mut cluster = DriverCluster::new(1, true);
         cluster.calm(2_000);
         for to in [1, 2] {
             for _ in 0..3 {
@@ -183,7 +183,7 @@ fn no_message_lifts_the_ballots_to_the_end_of_their_range() {
 /// If one replica has promised a ballot far above the others, they reach it step by step.
 #[test]
 fn replicas_catch_up_with_a_ballot_far_above_theirs() {
-    let mut cluster = Cluster::new(1, true);
+    let mut cluster = DriverCluster::new(1, true);
     cluster.calm(2_000);
     for step in 1..=5 {
         let ballot = Ballot { round: step * Ballot::LEAP_MAX, replica: ReplicaId(3) };
@@ -198,7 +198,7 @@ fn replicas_catch_up_with_a_ballot_far_above_theirs() {
 /// A log time after the year 9999 would stop every engine that has to store it.
 #[test]
 fn no_message_brings_an_impossible_time_into_the_log() {
-    let mut cluster = Cluster::new(1, true);
+    let mut cluster = DriverCluster::new(1, true);
     let ballot = Ballot { round: 9, replica: ReplicaId(3) };
     let mut late = entry(1);
     late.stamp.time_ms = u64::MAX;
@@ -218,7 +218,7 @@ fn no_message_brings_an_impossible_time_into_the_log() {
 /// A replica could not send on an entry that is larger than a message, nor anything after it.
 #[test]
 fn no_command_is_too_large_to_be_sent_on() {
-    let mut cluster = Cluster::new(1, true);
+    let mut cluster = DriverCluster::new(1, true);
     cluster.calm(2_000);
     for id in cluster.ids() {
         let last = cluster.nodes[&id].driver.status().last;
@@ -244,8 +244,8 @@ fn no_command_is_too_large_to_be_sent_on() {
 
 /// Floods a replica whose disk is stuck, and demands that its memory grows by less than `bound` bytes.
 #[track_caller]
-fn check_flood(what: &str, bound: usize, prepare: impl Fn(&mut Cluster), flood: impl Fn(u64) -> Vec<Message>) {
-    let mut cluster = Cluster::new(1, true);
+fn check_flood(what: &str, bound: usize, prepare: impl Fn(&mut DriverCluster), flood: impl Fn(u64) -> Vec<Message>) {
+    let mut cluster = DriverCluster::new(1, true);
     prepare(&mut cluster);
     for node in cluster.nodes.values_mut() {
         node.is_stuck = true;
@@ -283,7 +283,7 @@ fn a_flood_of_accepts_takes_bounded_memory() {
 #[test]
 fn a_flood_of_requests_takes_bounded_memory() {
     let ballot = |turn| Ballot { round: 9 + turn, replica: ReplicaId(3) };
-    let led = |cluster: &mut Cluster| cluster.calm(2_000);
+    let led = |cluster: &mut DriverCluster| cluster.calm(2_000);
     check_flood("prepares", HELD_MAX, led, |turn| vec![Message::Prepare { ballot: ballot(turn), from: Slot(1) }]);
     let reads = |turn| {
         let read = |n| Message::ReadIndex { read: ReadId(turn * 10 + n), ballot: None };
@@ -294,7 +294,7 @@ fn a_flood_of_requests_takes_bounded_memory() {
 
 #[test]
 fn a_flood_of_everything_takes_bounded_memory() {
-    let mut cluster = Cluster::new(1, true);
+    let mut cluster = DriverCluster::new(1, true);
     cluster.calm(2_000);
     for node in cluster.nodes.values_mut() {
         node.is_stuck = true;

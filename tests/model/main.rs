@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use d3b::ReplicaId;
-use d3b_paxos::Planted;
+use d3b_paxos::CoreBug;
 use d3b_paxos::types::Change;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -114,7 +114,7 @@ fn check(name: &str, scene: Scene) {
 
 /// Explores a scene with a planted bug, breadth first, until a rule is broken.
 #[track_caller]
-fn check_planted(planted: Planted, scene: Scene) {
+fn check_planted(planted: CoreBug, scene: Scene) {
     let began = Instant::now();
     let model = ClusterModel(Scene { planted: Some(planted), ..scene });
     let checker = model.checker().threads(2).finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
@@ -366,22 +366,22 @@ fn larger_scenes_of_changes() {
 /// Each planted bug but one is found, which shows that the rules can be broken.
 #[test]
 fn every_planted_bug_is_found() {
-    for planted in Planted::ALL {
+    for planted in CoreBug::ALL {
         let scene = match planted {
-            Planted::NoPromiseCheck => two_campaigns(),
-            Planted::LoseAcknowledgedEntryAtCrash => crash(),
-            Planted::AnyValueInPhaseOne
-            | Planted::CommitAcrossBallots
-            | Planted::ApplyBeyondDurableUpto
-            | Planted::CommitBelievedAsHeard => three_campaigns(),
-            Planted::ReadBeforeBarrier | Planted::ReadWithoutRound => reads(),
+            CoreBug::NoPromiseCheck => two_campaigns(),
+            CoreBug::LoseAcknowledgedEntryAtCrash => crash(),
+            CoreBug::AnyValueInPhaseOne
+            | CoreBug::CommitAcrossBallots
+            | CoreBug::ApplyBeyondDurableUpto
+            | CoreBug::CommitBelievedAsHeard => three_campaigns(),
+            CoreBug::ReadBeforeBarrier | CoreBug::ReadWithoutRound => reads(),
             // This one needs five replicas, which are too many states. The simulator finds it.
-            Planted::QuestionConfirmsAlone => continue,
-            Planted::BallotReusedAfterRestart => crash_and_values(),
-            Planted::SendBeforePersist => slow_disks(),
-            Planted::WipedDiskVotes => wiped(),
-            Planted::OldDiskVotes => old_disk(),
-            Planted::ConfigurationAdoptedUnchosen | Planted::ProposalsBehindConfiguration => from_two_to_three(),
+            CoreBug::QuestionConfirmsAlone => continue,
+            CoreBug::BallotReusedAfterRestart => crash_and_values(),
+            CoreBug::SendBeforePersist => slow_disks(),
+            CoreBug::WipedDiskVotes => wiped(),
+            CoreBug::OldDiskVotes => old_disk(),
+            CoreBug::ConfigurationAdoptedUnchosen | CoreBug::ProposalsBehindConfiguration => from_two_to_three(),
         };
         check_planted(planted, scene);
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use d3b::ReplicaId;
-use d3b_paxos::Planted;
+use d3b_paxos::CoreBug;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::Change;
 
@@ -47,7 +47,7 @@ pub struct Scene {
     pub fast_disks: bool,
     /// Whether messages may come again when they can no longer change anything.
     pub late: bool,
-    pub planted: Option<Planted>,
+    pub planted: Option<CoreBug>,
 }
 
 impl Scene {

@@ -26,7 +26,7 @@ use d3b::{DiskId, ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::{Heard, OwnStarts, StartId, Starts, is_known};
 use d3b_paxos::types::{Ballot, Configuration, Now, PersistId, ProposalId, ReadId, Ticks};
-use d3b_paxos::{Input, PersistBatch, Proposal, Ready, Replica, Restored, Role, Settings};
+use d3b_paxos::{CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Restored, Role};
 use d3b_tests::consensus::{self, disk_of};
 use d3b_tests::durability;
 
@@ -166,7 +166,7 @@ fn founding(scene: &Scene) -> Configuration {
 const NOW: Now = Now { ticks: Ticks(0), clock_ms: 0 };
 
 fn start(id: ReplicaId, scene: &Scene, disk_id: DiskId, disk: Disk, applied: Slot) -> Replica<Disk> {
-    let settings = Settings {
+    let settings = CoreSettings {
         heartbeat: Ticks(0),
         election_timeout_min: Ticks(0),
         election_timeout_max: Ticks(0),

@@ -6,7 +6,7 @@ use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{
     Ballot, Configuration, Entry, LogTime, Now, Payload, PersistId, ProposalId, ReadId, Record, Stamp, Ticks,
 };
-use d3b_paxos::{Input, PersistBatch, Proposal, Ready, Replica, Reply, Role, Settings};
+use d3b_paxos::{CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Reply, Role};
 use d3b_tests::consensus::{CLOCK_MS, disk_of, founding, start};
 use d3b_tests::sim::disk::{Disk, LogFile};
 
@@ -77,7 +77,7 @@ impl One {
     }
 
     /// Replica 1 of a cluster of `count`, with this log.
-    pub fn on(count: u32, log: LogFile, applied: u64, adjust: impl FnOnce(&mut Settings)) -> One {
+    pub fn on(count: u32, log: LogFile, applied: u64, adjust: impl FnOnce(&mut CoreSettings)) -> One {
         let now = Now { ticks: Ticks(10_000), clock_ms: CLOCK_MS };
         let id = ReplicaId(1);
         let mut settings = settings(id, disk_of(id), 42);

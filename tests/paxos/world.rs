@@ -1,4 +1,4 @@
-//! A cluster of cores in memory, with a network that loses, duplicates and reorders messages. An [`Oracle`] watches all
+//! A cluster of cores in memory, with a network that loses, duplicates and reorders messages. An [`LogOracle`] watches all
 //! disks, and knows what is chosen.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,10 +8,10 @@ use d3b::{DiskId, ReplicaId, Slot};
 use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Change, Configuration, Now, Payload, ProposalId, ReadId, Ticks};
 use d3b_paxos::{
-    ConfirmedRead, Input, PersistBatch, Planted, Proposal, Ready, Replica, Reply, Role, Settings, Storage as _,
+    ConfirmedRead, CoreBug, CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Reply, Role, Storage as _,
 };
 use d3b_tests::consensus::{self, CLOCK_MS, disk_of, founding, start};
-use d3b_tests::oracle::{Checked, Oracle, demand};
+use d3b_tests::oracle::{Checked, LogOracle, demand};
 use d3b_tests::sim::disk::{Disk, LogFile};
 use d3b_tests::sim::random::Random;
 
@@ -73,7 +73,7 @@ pub struct World {
     /// How many percent of the messages are lost, and duplicated.
     loss: u64,
     doubling: u64,
-    pub oracle: Oracle,
+    pub oracle: LogOracle,
     /// The last slot that any replica has applied.
     visible: Slot,
     /// The reads that wait, each with the last slot that any replica had applied when the read began.
@@ -89,12 +89,12 @@ pub struct World {
     pub changes: bool,
     /// Whether messages and adopted configurations are checked. If not, only chosen, applied and read values are.
     pub checks_messages: bool,
-    pub planted: Option<Planted>,
+    pub planted: Option<CoreBug>,
 }
 
 /// Small limits, so that the tests reach them.
-pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> Settings {
-    Settings {
+pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> CoreSettings {
+    CoreSettings {
         inflight_bytes_max: 2_000,
         message_bytes_max: 200,
         clock_ahead_ms_max: 1_000,
@@ -124,7 +124,7 @@ impl World {
             hung: None,
             loss,
             doubling,
-            oracle: Oracle::new(configuration),
+            oracle: LogOracle::new(configuration),
             visible: Slot::ZERO,
             reads: BTreeMap::new(),
             behind: BTreeMap::new(),

@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b_tests::Cluster;
 use d3b_tests::measure::{prepare, targets};
-use d3bctl::bench::d3b::{D3b as Load, Spec};
+use d3bctl::bench::d3b::{D3b, Spec};
 use d3bctl::bench::{Target, Work};
 
-use super::system::{Ask, ROWS, Running, SIZE, System};
+use super::system::{Ask, ROWS, RunningSystem, SIZE, System};
 
 const DB: &str = "peers";
 
-pub struct D3b;
+pub struct D3bSystem;
 
-impl System for D3b {
+impl System for D3bSystem {
     fn name(&self) -> &'static str {
         "d3b"
     }
@@ -23,20 +23,20 @@ impl System for D3b {
         "defaults; a write is fsynced on a majority before it is answered; one SQL statement over HTTP"
     }
 
-    fn start(&self) -> Box<dyn Running> {
+    fn start(&self) -> Box<dyn RunningSystem> {
         let cluster = Cluster::start();
         prepare(cluster.replica(cluster.leader()), DB, ROWS, SIZE);
-        Box::new(Started { cluster, clients: AtomicU64::new(0) })
+        Box::new(D3bCluster { cluster, clients: AtomicU64::new(0) })
     }
 }
 
-struct Started {
+struct D3bCluster {
     cluster: Cluster,
     /// How many clients there were so far. Each gets its own number.
     clients: AtomicU64,
 }
 
-impl Running for Started {
+impl RunningSystem for D3bCluster {
     fn targets(&self) -> Vec<Target> {
         targets(&self.cluster)
     }
@@ -69,6 +69,6 @@ impl Running for Started {
             headers: String::new(),
         };
         let base = self.clients.fetch_add(clients as u64, Ordering::Relaxed);
-        Box::new(Load::new(&Arc::new(spec), base, clients))
+        Box::new(D3b::new(&Arc::new(spec), base, clients))
     }
 }

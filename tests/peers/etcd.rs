@@ -10,7 +10,7 @@ use d3b_tests::Http;
 use d3bctl::bench::{Answer, Kind, Lost, Verdict, Work};
 use serde_json::{Value, json};
 
-use super::system::{Ask, JSON, Processes, ROWS, Running, SIZE, Started, System, post};
+use super::system::{Ask, JSON, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
 
 pub struct Etcd {
     pub program: PathBuf,
@@ -26,7 +26,7 @@ impl System for Etcd {
          which costs more than gRPC"
     }
 
-    fn start(&self) -> Box<dyn Running> {
+    fn start(&self) -> Box<dyn RunningSystem> {
         let processes =
             Processes::start("etcd", |at, ports, peer_ports, data_dir| self.command(at, ports, peer_ports, data_dir));
         processes.wait_ready("/health", |answer| answer.status == 200 && answer.text().contains("true"));
@@ -35,7 +35,7 @@ impl System for Etcd {
             let put = json!({ "key": STANDARD.encode(row_key(row)), "value": STANDARD.encode("x".repeat(SIZE)) });
             http.post(&format!("http://127.0.0.1:{}/v3/kv/put", processes.ports[0]), &put).expect(200);
         }
-        Box::new(Started::new(processes, leader, load))
+        Box::new(ProcessCluster::new(processes, leader, load))
     }
 }
 
@@ -73,10 +73,10 @@ fn leader(processes: &Processes) -> Option<usize> {
 
 fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Work> {
     let value = STANDARD.encode("x".repeat(SIZE));
-    Box::new(Load { ask, run, value, next: vec![0; clients], body: Vec::new() })
+    Box::new(EtcdLoad { ask, run, value, next: vec![0; clients], body: Vec::new() })
 }
 
-struct Load {
+struct EtcdLoad {
     ask: Ask,
     /// The number of this load, for keys that no other load has.
     run: u64,
@@ -85,7 +85,7 @@ struct Load {
     body: Vec<u8>,
 }
 
-impl Work for Load {
+impl Work for EtcdLoad {
     fn kinds(&self) -> &[Kind] {
         match self.ask {
             Ask::Write => &[Kind { name: "put", writes: true }],

@@ -9,7 +9,7 @@ use d3b_tests::cluster::free_port;
 use d3bctl::bench::{Answer, Kind, Lost, Verdict, Work};
 use serde_json::json;
 
-use super::system::{Ask, Processes, ROWS, Running, SIZE, Started, System, post};
+use super::system::{Ask, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
 
 pub struct Hiqlite {
     pub program: PathBuf,
@@ -31,7 +31,7 @@ impl System for Hiqlite {
         }
     }
 
-    fn start(&self) -> Box<dyn Running> {
+    fn start(&self) -> Box<dyn RunningSystem> {
         let api_ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
         let processes = Processes::start("hiqlite", |at, ports, peer_ports, data| {
             self.command(at, ports, peer_ports, &api_ports, data)
@@ -39,7 +39,7 @@ impl System for Hiqlite {
         processes.wait_ready("/ready", |answer| answer.status == 200);
         let setup = json!([ROWS, "x".repeat(SIZE)]);
         Http::new().post(&format!("http://127.0.0.1:{}/setup", processes.ports[0]), &setup).expect(200);
-        Box::new(Started::new(processes, |_| None, load))
+        Box::new(ProcessCluster::new(processes, |_| None, load))
     }
 }
 
@@ -56,10 +56,10 @@ impl Hiqlite {
 }
 
 fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Work> {
-    Box::new(Load { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
+    Box::new(HiqliteLoad { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
 }
 
-struct Load {
+struct HiqliteLoad {
     ask: Ask,
     /// The number of this load.
     run: u64,
@@ -68,7 +68,7 @@ struct Load {
     body: Vec<u8>,
 }
 
-impl Work for Load {
+impl Work for HiqliteLoad {
     fn kinds(&self) -> &[Kind] {
         match self.ask {
             Ask::Write => &[Kind { name: "execute", writes: true }],

@@ -22,13 +22,13 @@ use d3b_tests::wait_until;
 use d3bctl::bench::Plan;
 use d3bctl::bench::load::run;
 
-use system::{Ask, Running, SCENARIOS, Scenario, System};
+use system::{Ask, Benchmark, RunningSystem, SCENARIOS, System};
 use table::{Sample, print};
 
 /// Compares d3b with similar systems.
 #[derive(Debug, Parser)]
 #[command(name = "peers")]
-struct Cli {
+struct PeersCli {
     /// How many rounds
     #[arg(long, value_name = "N", default_value_t = 5)]
     rounds: usize,
@@ -63,7 +63,7 @@ fn default_peers() -> PathBuf {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = PeersCli::parse();
     if !is_release("peers") {
         return ExitCode::from(2);
     }
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
         tempfile::env::override_temp_dir(dir).expect("no temporary directory exists yet");
     }
     let systems = systems(&cli);
-    let scenarios: Vec<&Scenario> = SCENARIOS.iter().filter(|it| is_wanted(&cli.scenarios, it.name)).collect();
+    let scenarios: Vec<&Benchmark> = SCENARIOS.iter().filter(|it| is_wanted(&cli.scenarios, it.name)).collect();
     let mut samples = Vec::new();
     let mut probe = Probe::default();
     for round in 0..cli.rounds {
@@ -100,8 +100,8 @@ fn main() -> ExitCode {
 }
 
 /// d3b and the installed systems.
-fn systems(cli: &Cli) -> Vec<Box<dyn System>> {
-    let mut systems: Vec<Box<dyn System>> = vec![Box::new(d3b::D3b)];
+fn systems(cli: &PeersCli) -> Vec<Box<dyn System>> {
+    let mut systems: Vec<Box<dyn System>> = vec![Box::new(d3b::D3bSystem)];
     let installed = |name: &str| {
         let program = cli.peers.join(name);
         if program.exists() {
@@ -125,7 +125,7 @@ fn systems(cli: &Cli) -> Vec<Box<dyn System>> {
 }
 
 /// Whether stale reads find all rows.
-fn has_everything(running: &dyn Running) -> bool {
+fn has_everything(running: &dyn RunningSystem) -> bool {
     let plan = Plan { warm_up: Duration::ZERO, duration: Duration::from_millis(100), ..plan(6) };
     let work = running.work(Ask::StaleRead, plan.clients);
     let outcome = run(&plan, &running.targets(), vec![work], &AtomicBool::new(false), |_| ());
@@ -134,7 +134,13 @@ fn has_everything(running: &dyn Running) -> bool {
 }
 
 /// Runs one scenario.
-fn measure(cli: &Cli, round: usize, system: &'static str, running: &dyn Running, scenario: &Scenario) -> Sample {
+fn measure(
+    cli: &PeersCli,
+    round: usize,
+    system: &'static str,
+    running: &dyn RunningSystem,
+    scenario: &Benchmark,
+) -> Sample {
     let plan = Plan {
         warm_up: Duration::from_secs(cli.warm_up),
         duration: Duration::from_secs(cli.seconds),

@@ -8,7 +8,7 @@ use d3b_tests::Http;
 use d3bctl::bench::{Answer, Kind, Lost, Verdict, Work};
 use serde_json::json;
 
-use super::system::{Ask, JSON, Processes, ROWS, Running, SIZE, Started, System, post};
+use super::system::{Ask, JSON, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
 
 pub struct Rqlite {
     pub program: PathBuf,
@@ -24,7 +24,7 @@ impl System for Rqlite {
          reads at level linearizable, stale ones at level none"
     }
 
-    fn start(&self) -> Box<dyn Running> {
+    fn start(&self) -> Box<dyn RunningSystem> {
         let processes =
             Processes::start("rqlite", |at, ports, peer_ports, data| self.command(at, ports, peer_ports, data));
         processes.wait_ready("/readyz", |answer| answer.status == 200);
@@ -41,7 +41,7 @@ impl System for Rqlite {
         ]);
         let answer = http.post(&format!("http://127.0.0.1:{}/db/execute", processes.ports[0]), &statements).expect(200);
         assert!(!answer.text().contains("error"), "{}", answer.text());
-        Box::new(Started::new(processes, |_| None, load))
+        Box::new(ProcessCluster::new(processes, |_| None, load))
     }
 }
 
@@ -57,10 +57,10 @@ impl Rqlite {
 }
 
 fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Work> {
-    Box::new(Load { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
+    Box::new(RqliteLoad { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
 }
 
-struct Load {
+struct RqliteLoad {
     ask: Ask,
     /// The number of this load.
     run: u64,
@@ -69,7 +69,7 @@ struct Load {
     body: Vec<u8>,
 }
 
-impl Work for Load {
+impl Work for RqliteLoad {
     fn kinds(&self) -> &[Kind] {
         match self.ask {
             Ask::Write => &[Kind { name: "insert", writes: true }],

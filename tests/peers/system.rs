@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b_tests::cluster::free_port;
 use d3b_tests::measure::target;
-use d3b_tests::process::Process;
-use d3b_tests::{Http, Response, wait_until};
+use d3b_tests::process::ChildProcess;
+use d3b_tests::{Http, TestResponse, wait_until};
 use d3bctl::bench::{Target, Work};
 
 /// The size of a value in bytes.
@@ -29,19 +29,19 @@ pub enum Ask {
 }
 
 #[derive(Debug)]
-pub struct Scenario {
+pub struct Benchmark {
     pub name: &'static str,
     pub ask: Ask,
     /// They are spread over the three replicas.
     pub clients: usize,
 }
 
-pub const SCENARIOS: [Scenario; 5] = [
-    Scenario { name: "write-1", ask: Ask::Write, clients: 1 },
-    Scenario { name: "write-64", ask: Ask::Write, clients: 64 },
-    Scenario { name: "write-256", ask: Ask::Write, clients: 256 },
-    Scenario { name: "read-64", ask: Ask::Read, clients: 64 },
-    Scenario { name: "stale-read-64", ask: Ask::StaleRead, clients: 64 },
+pub const SCENARIOS: [Benchmark; 5] = [
+    Benchmark { name: "write-1", ask: Ask::Write, clients: 1 },
+    Benchmark { name: "write-64", ask: Ask::Write, clients: 64 },
+    Benchmark { name: "write-256", ask: Ask::Write, clients: 256 },
+    Benchmark { name: "read-64", ask: Ask::Read, clients: 64 },
+    Benchmark { name: "stale-read-64", ask: Ask::StaleRead, clients: 64 },
 ];
 
 pub trait System {
@@ -51,11 +51,11 @@ pub trait System {
     fn terms(&self) -> &'static str;
 
     /// Starts three replicas on loopback, with [`ROWS`] rows to read.
-    fn start(&self) -> Box<dyn Running>;
+    fn start(&self) -> Box<dyn RunningSystem>;
 }
 
 /// Three replicas. Dropping this ends them.
-pub trait Running {
+pub trait RunningSystem {
     fn targets(&self) -> Vec<Target>;
 
     fn pids(&self) -> Vec<u32>;
@@ -71,7 +71,7 @@ pub trait Running {
 #[derive(Debug)]
 pub struct Processes {
     /// Declared before the directory, so that the processes end first.
-    processes: Vec<Process>,
+    processes: Vec<ChildProcess>,
     /// The ports for clients.
     pub ports: Vec<u16>,
     _directory: tempfile::TempDir,
@@ -89,13 +89,13 @@ impl Processes {
             let mut command = command(at, &ports, &peer_ports, &directory.path().join(format!("{name}-{at}")));
             command.stdin(std::process::Stdio::null());
             command.stdout(log.try_clone().expect("a file can be shared")).stderr(log);
-            Process::spawn(&mut command)
+            ChildProcess::spawn(&mut command)
         };
         Processes { processes: (0..3).map(start).collect(), ports, _directory: directory }
     }
 
     /// Waits until each process gives a good answer to a GET.
-    pub fn wait_ready(&self, path: &str, good: impl Fn(&Response) -> bool) {
+    pub fn wait_ready(&self, path: &str, good: impl Fn(&TestResponse) -> bool) {
         let http = Http::new();
         for port in &self.ports {
             let url = format!("http://127.0.0.1:{port}{path}");
@@ -108,12 +108,12 @@ impl Processes {
     }
 
     pub fn pids(&self) -> Vec<u32> {
-        self.processes.iter().map(Process::pid).collect()
+        self.processes.iter().map(ChildProcess::pid).collect()
     }
 }
 
 /// A running system of [`Processes`].
-pub struct Started {
+pub struct ProcessCluster {
     processes: Processes,
     /// How many loads there were so far. Each gets its own number.
     works: AtomicU64,
@@ -121,19 +121,19 @@ pub struct Started {
     load: fn(Ask, u64, usize) -> Box<dyn Work>,
 }
 
-impl Started {
+impl ProcessCluster {
     /// `leader` finds the leader, if possible. `load` makes a load from an operation, its number, and the number of
     /// clients.
     pub fn new(
         processes: Processes,
         leader: fn(&Processes) -> Option<usize>,
         load: fn(Ask, u64, usize) -> Box<dyn Work>,
-    ) -> Started {
-        Started { processes, works: AtomicU64::new(0), leader, load }
+    ) -> ProcessCluster {
+        ProcessCluster { processes, works: AtomicU64::new(0), leader, load }
     }
 }
 
-impl Running for Started {
+impl RunningSystem for ProcessCluster {
     fn targets(&self) -> Vec<Target> {
         self.processes.targets()
     }

@@ -5,7 +5,7 @@ use std::fmt;
 use d3b_tests::measure::{Probe, Spread};
 use serde::Serialize;
 
-use super::system::{Scenario, System};
+use super::system::{Benchmark, System};
 
 /// One scenario on one system in one round.
 #[derive(Debug, Serialize)]
@@ -39,7 +39,7 @@ impl fmt::Display for Sample {
 }
 
 /// Prints medians and ranges over the rounds, and the throughput of d3b relative to each system.
-pub fn print(systems: &[Box<dyn System>], scenarios: &[&Scenario], samples: &[Sample], probe: &Probe) {
+pub fn print(systems: &[Box<dyn System>], scenarios: &[&Benchmark], samples: &[Sample], probe: &Probe) {
     println!(
         "| scenario | system | per second | lowest to highest | p50 ms | p99 ms | servers' CPU us | generator's CPU us | d3b is |"
     );

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use d3b_tests::sim::scenario::{Fault, Scale};
-use d3b_tests::sim::{Engine, Failure, Options, Report, run};
+use d3b_tests::sim::{MachineKind, RunFailure, RunOptions, RunReport, run};
 
 /// Simulates clusters under faults, one for each seed, and checks them
 #[derive(Debug, Parser)]
 #[command(name = "sim", max_term_width = 100)]
-struct Arguments {
+struct SimCli {
     /// Run only this seed
     #[arg(long)]
     seed: Option<u64>,
@@ -27,11 +27,11 @@ struct Arguments {
     #[arg(long, conflicts_with = "seed")]
     minutes: Option<f64>,
     /// The state machine of the replicas
-    #[arg(long, value_enum, default_value_t = Machine::Both)]
-    machine: Machine,
+    #[arg(long, value_enum, default_value_t = MachineChoice::Both)]
+    machine: MachineChoice,
     /// How much is simulated for each seed
-    #[arg(long, value_enum, default_value_t = Size::Short)]
-    scale: Size,
+    #[arg(long, value_enum, default_value_t = RunSize::Short)]
+    scale: RunSize,
     /// Print every event of the seed
     #[arg(long, requires = "seed")]
     trace: bool,
@@ -42,7 +42,7 @@ struct Arguments {
 
 /// How large a run is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Size {
+enum RunSize {
     /// A few seconds
     Short,
     /// Up to a minute
@@ -55,7 +55,7 @@ enum Size {
 
 /// Which state machine applies the entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Machine {
+enum MachineChoice {
     /// The SQL engine, on files in memory
     Engine,
     /// A small stand-in
@@ -64,48 +64,48 @@ enum Machine {
     Both,
 }
 
-impl Machine {
-    fn of(self, seed: u64) -> Engine {
+impl MachineChoice {
+    fn of(self, seed: u64) -> MachineKind {
         match self {
-            Machine::Engine => Engine::Real,
-            Machine::StandIn => Engine::StandIn,
-            Machine::Both if seed.is_multiple_of(8) => Engine::Real,
-            Machine::Both => Engine::StandIn,
+            MachineChoice::Engine => MachineKind::Real,
+            MachineChoice::StandIn => MachineKind::StandIn,
+            MachineChoice::Both if seed.is_multiple_of(8) => MachineKind::Real,
+            MachineChoice::Both => MachineKind::StandIn,
         }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Machine::Engine => "engine",
-            Machine::StandIn => "stand-in",
-            Machine::Both => "both",
+            MachineChoice::Engine => "engine",
+            MachineChoice::StandIn => "stand-in",
+            MachineChoice::Both => "both",
         }
     }
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = SimCli::parse();
     match arguments.seed {
         Some(seed) => replay(&arguments, seed),
         None => explore(&arguments),
     }
 }
 
-fn options(arguments: &Arguments, seed: u64) -> Options {
+fn options(arguments: &SimCli, seed: u64) -> RunOptions {
     let scale = match arguments.scale {
-        Size::Short => Scale::Short,
-        Size::Long => Scale::Long,
-        Size::Files => Scale::Files,
-        Size::Poison => Scale::Poison,
+        RunSize::Short => Scale::Short,
+        RunSize::Long => Scale::Long,
+        RunSize::Files => Scale::Files,
+        RunSize::Poison => Scale::Poison,
     };
-    Options { engine: arguments.machine.of(seed), scale, tell: arguments.trace, planted: None }
+    RunOptions { engine: arguments.machine.of(seed), scale, tell: arguments.trace, planted: None }
 }
 
-fn replay(arguments: &Arguments, seed: u64) -> ExitCode {
+fn replay(arguments: &SimCli, seed: u64) -> ExitCode {
     match run(seed, options(arguments, seed)) {
         Ok(report) => {
             print!("{}", report.story);
-            let Report {
+            let RunReport {
                 digest,
                 events,
                 chosen,
@@ -153,11 +153,11 @@ struct Totals {
     voided: usize,
     simulated_us: u64,
     faults: BTreeMap<Fault, u64>,
-    failures: Vec<Failure>,
+    failures: Vec<RunFailure>,
 }
 
 impl Totals {
-    fn add(&mut self, result: Result<Report, Failure>) {
+    fn add(&mut self, result: Result<RunReport, RunFailure>) {
         self.seeds += 1;
         match result {
             Ok(report) => {
@@ -182,7 +182,7 @@ impl Totals {
     }
 }
 
-fn explore(arguments: &Arguments) -> ExitCode {
+fn explore(arguments: &SimCli) -> ExitCode {
     let from = arguments.from.unwrap_or_else(fresh_seed);
     println!("seeds from {from}, machine {}", arguments.machine.name());
     let began = Instant::now();
@@ -218,12 +218,12 @@ fn explore(arguments: &Arguments) -> ExitCode {
 }
 
 /// The command that runs a seed again, with a trace.
-fn replay_command(arguments: &Arguments, seed: u64) -> String {
+fn replay_command(arguments: &SimCli, seed: u64) -> String {
     let scale = match arguments.scale {
-        Size::Short => "short",
-        Size::Long => "long",
-        Size::Files => "files",
-        Size::Poison => "poison",
+        RunSize::Short => "short",
+        RunSize::Long => "long",
+        RunSize::Files => "files",
+        RunSize::Poison => "poison",
     };
     let machine = arguments.machine.name();
     format!("cargo run --release --bin sim -- --machine {machine} --scale {scale} --seed {seed} --trace")

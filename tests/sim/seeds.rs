@@ -5,19 +5,19 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::Instant;
 
-use d3b_paxos::Planted;
+use d3b_paxos::CoreBug;
 use d3b_tests::sim::scenario::Scale;
-use d3b_tests::sim::{self, Engine, Failure, Options, Report, run, run_planted};
+use d3b_tests::sim::{self, MachineKind, RunFailure, RunOptions, RunReport, run, run_planted};
 
 /// How many seeds a planted bug may need to be found.
 const SEEDS_MAX: u64 = 3_000;
 
-fn options(engine: Engine) -> Options {
-    Options { engine, scale: Scale::Short, tell: false, planted: None }
+fn options(engine: MachineKind) -> RunOptions {
+    RunOptions { engine, scale: Scale::Short, tell: false, planted: None }
 }
 
 #[track_caller]
-fn check(options: Options, seeds: Range<u64>) {
+fn check(options: RunOptions, seeds: Range<u64>) {
     let (mut answered, mut chosen, mut committed, mut conflicts) = (0, 0, 0, 0);
     for seed in seeds {
         let report = run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
@@ -33,29 +33,29 @@ fn check(options: Options, seeds: Range<u64>) {
 
 #[test]
 fn fixed_seeds_with_the_stand_in() {
-    check(options(Engine::StandIn), 0..200);
+    check(options(MachineKind::StandIn), 0..200);
 }
 
 #[test]
 fn fixed_seeds_with_the_engine() {
-    check(options(Engine::Real), 0..60);
+    check(options(MachineKind::Real), 0..60);
 }
 
 #[test]
 fn fixed_seeds_about_files_and_hanging_disks() {
-    check(Options { scale: Scale::Files, ..options(Engine::StandIn) }, 0..40);
+    check(RunOptions { scale: Scale::Files, ..options(MachineKind::StandIn) }, 0..40);
 }
 
 #[test]
 fn equal_seeds_give_equal_runs() {
     for seed in 0..10 {
-        for engine in [Engine::StandIn, Engine::Real] {
+        for engine in [MachineKind::StandIn, MachineKind::Real] {
             let once = run(seed, options(engine)).expect("a seed of the fixed set");
             let again = run(seed, options(engine)).expect("a seed of the fixed set");
             assert_eq!(once, again, "seed {seed}");
         }
     }
-    let digest = |seed| run(seed, options(Engine::StandIn)).expect("a seed of the fixed set").digest;
+    let digest = |seed| run(seed, options(MachineKind::StandIn)).expect("a seed of the fixed set").digest;
     assert_ne!(digest(1), digest(2));
 }
 
@@ -113,7 +113,7 @@ const FOUND: &[(u64, Scale, &str)] = &[
 #[test]
 fn seeds_that_found_something() {
     for (seed, scale, what) in FOUND {
-        if let Err(failure) = run(*seed, Options { scale: *scale, ..options(Engine::StandIn) }) {
+        if let Err(failure) = run(*seed, RunOptions { scale: *scale, ..options(MachineKind::StandIn) }) {
             panic!("a bug is back ({what}): {failure}");
         }
     }
@@ -121,9 +121,9 @@ fn seeds_that_found_something() {
 
 /// Tries seeds until a planted bug shows.
 #[track_caller]
-fn check_planted(name: &str, scale: Scale, attempt: impl Fn(u64, Options) -> Result<Report, Failure>) {
+fn check_planted(name: &str, scale: Scale, attempt: impl Fn(u64, RunOptions) -> Result<RunReport, RunFailure>) {
     let began = Instant::now();
-    let options = Options { scale, ..options(Engine::StandIn) };
+    let options = RunOptions { scale, ..options(MachineKind::StandIn) };
     let found = (0..SEEDS_MAX).find_map(|seed| {
         let failure = attempt(seed, options).err()?;
         // The planted bug is found only if the same seed passes without it.
@@ -151,7 +151,7 @@ fn planted_bugs_of_the_driver_are_found() {
 
 #[test]
 fn planted_bugs_are_found() {
-    for planted in Planted::ALL {
+    for planted in CoreBug::ALL {
         check_planted(&format!("{planted:?}"), Scale::Short, |seed, options| {
             run_planted(seed, options, |driver| driver.plant(planted))
         });
@@ -160,11 +160,11 @@ fn planted_bugs_are_found() {
 
 #[test]
 fn planted_bugs_of_the_simulated_replicas_are_found() {
-    for planted in sim::Planted::ALL {
+    for planted in sim::SimBug::ALL {
         // Short runs end before a hanging disk could cost a file.
-        let scale = if planted == sim::Planted::CarelessSweep { Scale::Files } else { Scale::Short };
+        let scale = if planted == sim::SimBug::CarelessSweep { Scale::Files } else { Scale::Short };
         check_planted(&format!("{planted:?}"), scale, |seed, options| {
-            run(seed, Options { planted: Some(planted), ..options })
+            run(seed, RunOptions { planted: Some(planted), ..options })
         });
     }
 }

@@ -14,16 +14,16 @@ use d3b::api::DatabaseInfo;
 use ureq::tls::TlsConfig;
 
 use crate::build::programs;
-use crate::faults::network::Host;
+use crate::faults::network::NetworkHost;
 use crate::http::Http;
 use crate::process::last_lines;
-use crate::replica::Replica;
+use crate::replica::TestReplica;
 use crate::wait::{wait_for, wait_until};
 
 /// Some replicas in a temporary directory. Dropping it kills them. If the test has failed, the directory stays.
 #[derive(Debug)]
 pub struct Cluster {
-    replicas: BTreeMap<u32, Replica>,
+    replicas: BTreeMap<u32, TestReplica>,
     directory: Option<tempfile::TempDir>,
     pub http: Http,
     /// The flags of every replica.
@@ -33,12 +33,12 @@ pub struct Cluster {
 }
 
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct ClusterOptions {
     pub replicas: u32,
     /// Flags for every replica.
     pub flags: Vec<String>,
     /// The hosts of the replicas, by ascending id. Without hosts they run on loopback.
-    pub hosts: Vec<Host>,
+    pub hosts: Vec<NetworkHost>,
     /// The peer addresses of the replicas, by ascending id. Without them they get free ports.
     pub peers: Vec<SocketAddr>,
     /// Environment variables for every replica.
@@ -47,9 +47,9 @@ pub struct Options {
     pub tls: Option<TlsConfig>,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options {
+impl Default for ClusterOptions {
+    fn default() -> ClusterOptions {
+        ClusterOptions {
             replicas: 3,
             flags: Vec::new(),
             hosts: Vec::new(),
@@ -60,26 +60,26 @@ impl Default for Options {
     }
 }
 
-impl Options {
+impl ClusterOptions {
     /// Another number of replicas than three.
-    pub fn replicas(replicas: u32) -> Options {
-        Options { replicas, ..Options::default() }
+    pub fn replicas(replicas: u32) -> ClusterOptions {
+        ClusterOptions { replicas, ..ClusterOptions::default() }
     }
 
     /// Adds a flag with its value.
-    pub fn flag(mut self, flag: &str, value: &str) -> Options {
+    pub fn flag(mut self, flag: &str, value: &str) -> ClusterOptions {
         self.flags.extend([flag.to_owned(), value.to_owned()]);
         self
     }
 
     /// Adds an environment variable.
-    pub fn environment(mut self, (name, value): (&'static str, &str)) -> Options {
+    pub fn environment(mut self, (name, value): (&'static str, &str)) -> ClusterOptions {
         self.environment.push((name, value.to_owned()));
         self
     }
 
     /// Runs the replicas on the hosts of a network.
-    pub fn on(mut self, hosts: Vec<Host>) -> Options {
+    pub fn on(mut self, hosts: Vec<NetworkHost>) -> ClusterOptions {
         self.hosts = hosts;
         self
     }
@@ -92,7 +92,7 @@ impl Options {
         }
     }
 
-    fn host(&self, id: u32) -> Option<&Host> {
+    fn host(&self, id: u32) -> Option<&NetworkHost> {
         self.hosts.get(id as usize - 1)
     }
 }
@@ -105,18 +105,18 @@ pub(crate) const PEER_PORT: u16 = 8124;
 impl Cluster {
     /// Three replicas that are ready.
     pub fn start() -> Cluster {
-        Cluster::with(Options::default())
+        Cluster::with(ClusterOptions::default())
     }
 
     /// Replicas that are ready.
-    pub fn with(options: Options) -> Cluster {
+    pub fn with(options: ClusterOptions) -> Cluster {
         let mut cluster = Cluster::prepare(options);
         cluster.start_all();
         cluster
     }
 
     /// Replicas that were not started.
-    pub fn prepare(options: Options) -> Cluster {
+    pub fn prepare(options: ClusterOptions) -> Cluster {
         programs();
         let permit = Permit::wait();
         let directory = tempfile::Builder::new().prefix("d3b-test-").tempdir().expect("a temporary directory");
@@ -136,7 +136,7 @@ impl Cluster {
             flags.extend(["--peer-listen".to_owned(), peer.to_string()]);
             flags.extend(options.flags.iter().cloned());
             let (host, tls) = (options.host(*id).cloned(), options.tls.clone());
-            let mut replica = Replica::new(*id, *http, flags, host, tls, directory.path());
+            let mut replica = TestReplica::new(*id, *http, flags, host, tls, directory.path());
             options.environment.iter().for_each(|(name, value)| replica.set_environment(name, value));
             (*id, replica)
         });
@@ -181,7 +181,7 @@ impl Cluster {
         let mut flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         flags.extend(["--peer-listen".to_owned(), peer.to_string()]);
         flags.extend(self.flags.iter().cloned());
-        let mut replica = Replica::new(id, free_address(), flags, None, self.tls.clone(), self.directory());
+        let mut replica = TestReplica::new(id, free_address(), flags, None, self.tls.clone(), self.directory());
         replica.start();
         self.replicas.insert(id, replica);
         id
@@ -229,11 +229,11 @@ impl Cluster {
         self.live().into_iter().filter(|id| *id != than).collect()
     }
 
-    pub fn replica(&self, id: u32) -> &Replica {
+    pub fn replica(&self, id: u32) -> &TestReplica {
         &self.replicas[&id]
     }
 
-    pub fn replica_mut(&mut self, id: u32) -> &mut Replica {
+    pub fn replica_mut(&mut self, id: u32) -> &mut TestReplica {
         self.replicas.get_mut(&id).expect("a replica of this cluster")
     }
 
@@ -260,18 +260,18 @@ impl Cluster {
     /// Starts every replica that does not run, and waits until all are ready.
     #[track_caller]
     pub fn start_all(&mut self) {
-        self.replicas.values_mut().filter(|replica| !replica.is_running()).for_each(Replica::start);
+        self.replicas.values_mut().filter(|replica| !replica.is_running()).for_each(TestReplica::start);
         self.wait_ready();
     }
 
     pub fn kill_all(&mut self) {
-        self.replicas.values_mut().for_each(Replica::kill);
+        self.replicas.values_mut().for_each(TestReplica::kill);
     }
 
     /// Waits until every running replica would serve a linearizable read.
     #[track_caller]
     pub fn wait_ready(&mut self) {
-        self.replicas.values_mut().filter(|replica| replica.is_running()).for_each(Replica::wait_ready);
+        self.replicas.values_mut().filter(|replica| replica.is_running()).for_each(TestReplica::wait_ready);
     }
 
     /// Restarts a replica if it does not run, and waits until it is ready.

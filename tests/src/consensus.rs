@@ -2,7 +2,7 @@
 
 use d3b::{ClusterId, DiskId, ReplicaId, Slot};
 use d3b_paxos::types::{Configuration, Member, Now, Ticks};
-use d3b_paxos::{Replica, Restored, Settings};
+use d3b_paxos::{CoreSettings, Replica, Restored};
 
 use crate::sim::disk::LogFile;
 
@@ -20,8 +20,8 @@ pub fn founding(count: u32) -> Configuration {
     Configuration::founding(ClusterId([7; 16]), (1..=count).map(ReplicaId).map(member).collect())
 }
 
-pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> Settings {
-    Settings {
+pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> CoreSettings {
+    CoreSettings {
         id,
         disk,
         heartbeat: Ticks(50),
@@ -35,7 +35,13 @@ pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> Settings {
 }
 
 /// Starts a replica with what its log remembers. `founding` is the configuration if the log has none.
-pub fn start(settings: Settings, log: &LogFile, founding: &Configuration, applied: Slot, now: Now) -> Replica<LogFile> {
+pub fn start(
+    settings: CoreSettings,
+    log: &LogFile,
+    founding: &Configuration,
+    applied: Slot,
+    now: Now,
+) -> Replica<LogFile> {
     let restored = Restored {
         configuration: log.configuration().unwrap_or_else(|| founding.clone()),
         commit_durable: log.held(),

@@ -64,10 +64,10 @@ impl Http {
         url: &str,
         headers: &[(&str, &str)],
         body: impl AsSendBody,
-    ) -> Result<Response, ureq::Error> {
+    ) -> Result<TestResponse, ureq::Error> {
         let mut answer = self.run(method, url, headers, body)?;
         let body = answer.body_mut().with_config().limit(1 << 30).read_to_vec()?;
-        Ok(Response {
+        Ok(TestResponse {
             what: format!("{method} {url}"),
             status: answer.status().as_u16(),
             headers: answer.headers().clone(),
@@ -77,7 +77,7 @@ impl Http {
 
     /// [`Http::try_send`] to a server that must answer.
     #[track_caller]
-    pub fn send(&self, method: &str, url: &str, headers: &[(&str, &str)], body: impl AsSendBody) -> Response {
+    pub fn send(&self, method: &str, url: &str, headers: &[(&str, &str)], body: impl AsSendBody) -> TestResponse {
         self.try_send(method, url, headers, body).unwrap_or_else(|error| panic!("{method} {url}: {error}"))
     }
 
@@ -85,33 +85,33 @@ impl Http {
     ///
     /// # Errors
     /// The connection failed.
-    pub fn try_get(&self, url: &str) -> Result<Response, ureq::Error> {
+    pub fn try_get(&self, url: &str) -> Result<TestResponse, ureq::Error> {
         self.try_send("GET", url, &[], SendBody::none())
     }
 
     #[track_caller]
-    pub fn get(&self, url: &str) -> Response {
+    pub fn get(&self, url: &str) -> TestResponse {
         self.send("GET", url, &[], SendBody::none())
     }
 
     #[track_caller]
-    pub fn delete(&self, url: &str) -> Response {
+    pub fn delete(&self, url: &str) -> TestResponse {
         self.send("DELETE", url, &[], SendBody::none())
     }
 
     #[track_caller]
-    pub fn put(&self, url: &str, body: &[u8]) -> Response {
+    pub fn put(&self, url: &str, body: &[u8]) -> TestResponse {
         self.send("PUT", url, &[], body)
     }
 
     #[track_caller]
-    pub fn post(&self, url: &str, body: &Value) -> Response {
+    pub fn post(&self, url: &str, body: &Value) -> TestResponse {
         self.try_post(url, None, body).unwrap_or_else(|error| panic!("POST {url}: {error}"))
     }
 
     /// POST with an idempotency key.
     #[track_caller]
-    pub fn post_keyed(&self, url: &str, key: &str, body: &Value) -> Response {
+    pub fn post_keyed(&self, url: &str, key: &str, body: &Value) -> TestResponse {
         self.try_post(url, Some(key), body).unwrap_or_else(|error| panic!("POST {url}: {error}"))
     }
 
@@ -119,7 +119,7 @@ impl Http {
     ///
     /// # Errors
     /// The connection failed. The request may have been carried out or not.
-    pub fn try_post(&self, url: &str, key: Option<&str>, body: &Value) -> Result<Response, ureq::Error> {
+    pub fn try_post(&self, url: &str, key: Option<&str>, body: &Value) -> Result<TestResponse, ureq::Error> {
         let mut headers = vec![("content-type", "application/json")];
         headers.extend(key.map(|key| ("idempotency-key", key)));
         self.try_send("POST", url, &headers, body.to_string().as_bytes())
@@ -127,7 +127,7 @@ impl Http {
 
     /// PUT of a body that may be larger than the memory.
     #[track_caller]
-    pub fn put_reader(&self, url: &str, length: u64, mut reader: impl Read) -> Response {
+    pub fn put_reader(&self, url: &str, length: u64, mut reader: impl Read) -> TestResponse {
         let length = length.to_string();
         self.send("PUT", url, &[("content-length", &length)], SendBody::from_reader(&mut reader))
     }
@@ -165,7 +165,7 @@ impl Http {
 }
 
 #[derive(Debug, Clone)]
-pub struct Response {
+pub struct TestResponse {
     /// The request, for error messages.
     what: String,
     pub status: u16,
@@ -173,10 +173,10 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-impl Response {
+impl TestResponse {
     /// Demands a status.
     #[track_caller]
-    pub fn expect(self, status: u16) -> Response {
+    pub fn expect(self, status: u16) -> TestResponse {
         assert_eq!(self.status, status, "{}: {}", self.what, self.text());
         self
     }

@@ -28,7 +28,7 @@ pub mod sim;
 pub mod wait;
 pub mod workers;
 
-pub use cluster::{Cluster, Options};
-pub use http::{Http, Response};
-pub use replica::Replica;
+pub use cluster::{Cluster, ClusterOptions};
+pub use http::{Http, TestResponse};
+pub use replica::TestReplica;
 pub use wait::{wait_for, wait_until};

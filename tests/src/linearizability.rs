@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 
 /// An operation on a register. Values are numbers, and 0 means empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Action {
+pub enum RegisterAction {
     /// Sets the value.
     Write(u64),
     /// Sets the value to `to` if it is `from`.
@@ -38,8 +38,8 @@ pub enum Observed {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Operation {
-    pub action: Action,
+pub struct RegisterOperation {
+    pub action: RegisterAction,
     pub observed: Observed,
     /// The time of the call, on a clock that all clients share.
     pub called: u64,
@@ -47,21 +47,21 @@ pub struct Operation {
     pub returned: u64,
 }
 
-impl Operation {
+impl RegisterOperation {
     fn is_unknown(&self) -> bool {
         self.observed == Observed::Unknown
     }
 
     /// Whether it leaves any value as it is.
     fn only_looks(&self) -> bool {
-        self.action == Action::Read || self.observed == Observed::Done(false)
+        self.action == RegisterAction::Read || self.observed == Observed::Done(false)
     }
 
     /// Whether this operation is only possible because of the one right before it. That one has an unknown outcome, and
     /// changed the value from `before` to `state`.
     fn needs(&self, before: u64, state: u64) -> bool {
         match (self.action, self.is_unknown()) {
-            (Action::Swap { from, .. }, true) => from == state,
+            (RegisterAction::Swap { from, .. }, true) => from == state,
             (_, true) => false,
             (_, false) => self.apply(before).is_none(),
         }
@@ -70,18 +70,18 @@ impl Operation {
     /// The value after this operation, or `None` if the operation is not possible.
     fn apply(&self, state: u64) -> Option<u64> {
         match (self.action, self.observed) {
-            (Action::Write(value), Observed::Done(true) | Observed::Unknown) => Some(value),
-            (Action::Swap { from, to }, Observed::Done(true)) => (state == from).then_some(to),
-            (Action::Swap { from, .. }, Observed::Done(false)) => (state != from).then_some(state),
-            (Action::Swap { from, to }, Observed::Unknown) => Some(if state == from { to } else { state }),
-            (Action::Delete, Observed::Done(true)) => (state != 0).then_some(0),
-            (Action::Delete, Observed::Done(false)) => (state == 0).then_some(0),
-            (Action::Delete, Observed::Unknown) => Some(0),
-            (Action::Read, Observed::Value(value)) => (state == value).then_some(state),
-            (Action::Read, Observed::Unknown) => Some(state),
-            (Action::Write(_), Observed::Done(false) | Observed::Value(_))
-            | (Action::Swap { .. } | Action::Delete, Observed::Value(_))
-            | (Action::Read, Observed::Done(_)) => None,
+            (RegisterAction::Write(value), Observed::Done(true) | Observed::Unknown) => Some(value),
+            (RegisterAction::Swap { from, to }, Observed::Done(true)) => (state == from).then_some(to),
+            (RegisterAction::Swap { from, .. }, Observed::Done(false)) => (state != from).then_some(state),
+            (RegisterAction::Swap { from, to }, Observed::Unknown) => Some(if state == from { to } else { state }),
+            (RegisterAction::Delete, Observed::Done(true)) => (state != 0).then_some(0),
+            (RegisterAction::Delete, Observed::Done(false)) => (state == 0).then_some(0),
+            (RegisterAction::Delete, Observed::Unknown) => Some(0),
+            (RegisterAction::Read, Observed::Value(value)) => (state == value).then_some(state),
+            (RegisterAction::Read, Observed::Unknown) => Some(state),
+            (RegisterAction::Write(_), Observed::Done(false) | Observed::Value(_))
+            | (RegisterAction::Swap { .. } | RegisterAction::Delete, Observed::Value(_))
+            | (RegisterAction::Read, Observed::Done(_)) => None,
         }
     }
 }
@@ -92,7 +92,7 @@ pub struct NotLinearizable(String);
 
 /// A call or a return, in the list of the operations that are not ordered yet.
 #[derive(Debug, Clone, Copy)]
-struct End {
+struct CallOrReturn {
     operation: usize,
     /// The place of the return in the list. `None` for a return, and for a call that never returns.
     returns_at: Option<usize>,
@@ -108,13 +108,13 @@ const HEAD: usize = 0;
 ///
 /// # Errors
 /// It is not linearizable. The message contains the history.
-pub fn check(history: &[Operation]) -> Result<(), NotLinearizable> {
+pub fn check(history: &[RegisterOperation]) -> Result<(), NotLinearizable> {
     let mut ends = list(history);
     let twins = twins(history);
-    let mut tried: HashSet<(Vec<u64>, State)> = HashSet::new();
+    let mut tried: HashSet<(Vec<u64>, RegisterState)> = HashSet::new();
     let mut placed = vec![0_u64; history.len().div_ceil(64)];
-    let mut order: Vec<Step> = Vec::new();
-    let mut state = State { value: 0, unnoticed: None };
+    let mut order: Vec<OrderedStep> = Vec::new();
+    let mut state = RegisterState { value: 0, unnoticed: None };
     let mut returns = history.iter().filter(|operation| !operation.is_unknown()).count();
     let mut at = ends[HEAD].next;
     while returns > 0 {
@@ -126,7 +126,7 @@ pub fn check(history: &[Operation]) -> Result<(), NotLinearizable> {
             if let Some(next) = next
                 && tried.insert((placed.clone(), next))
             {
-                order.push(Step { at, before: state, is_free: history[end.operation].only_looks() });
+                order.push(OrderedStep { at, before: state, is_free: history[end.operation].only_looks() });
                 state = next;
                 returns -= usize::from(end.returns_at.is_some());
                 lift(&mut ends, at);
@@ -139,7 +139,7 @@ pub fn check(history: &[Operation]) -> Result<(), NotLinearizable> {
         }
         // An operation has returned that cannot come next, so the last choice was wrong.
         loop {
-            let Some(Step { at: last, before, is_free }) = order.pop() else {
+            let Some(OrderedStep { at: last, before, is_free }) = order.pop() else {
                 return Err(NotLinearizable(describe(history)));
             };
             state = before;
@@ -158,35 +158,35 @@ pub fn check(history: &[Operation]) -> Result<(), NotLinearizable> {
 
 /// The register after the operations that are ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct State {
+struct RegisterState {
     value: u64,
     /// The value before the last operation, if that one has an unknown outcome and no other one has noticed it yet.
     unnoticed: Option<u64>,
 }
 
-impl State {
+impl RegisterState {
     /// The state after `operation`, if that one can come next, and gains nothing by coming later.
-    fn after(self, operation: &Operation) -> Option<State> {
+    fn after(self, operation: &RegisterOperation) -> Option<RegisterState> {
         let value = operation.apply(self.value)?;
         let idle = operation.is_unknown() && value == self.value;
         let in_vain = self.unnoticed.is_some_and(|before| !operation.needs(before, self.value));
         let unnoticed = Some(self.value).filter(|_| operation.is_unknown());
-        (!idle && !in_vain).then_some(State { value, unnoticed })
+        (!idle && !in_vain).then_some(RegisterState { value, unnoticed })
     }
 }
 
 /// An operation that was put in order.
 #[derive(Debug, Clone, Copy)]
-struct Step {
+struct OrderedStep {
     /// The place of its call in the list.
     at: usize,
-    before: State,
+    before: RegisterState,
     /// Whether it changes nothing, so that no order without it here is better.
     is_free: bool,
 }
 
 /// For each operation with an unknown outcome: the previous equal one, if that one's outcome is unknown, too.
-fn twins(history: &[Operation]) -> Vec<Option<usize>> {
+fn twins(history: &[RegisterOperation]) -> Vec<Option<usize>> {
     let mut unknown: Vec<usize> = (0..history.len()).filter(|index| history[*index].is_unknown()).collect();
     unknown.sort_by_key(|index| (history[*index].called, *index));
     let mut twins = vec![None; history.len()];
@@ -198,7 +198,7 @@ fn twins(history: &[Operation]) -> Vec<Option<usize>> {
 }
 
 /// All calls and returns in order of time, as a linked list. Operations can be taken out and put back.
-fn list(history: &[Operation]) -> Vec<End> {
+fn list(history: &[RegisterOperation]) -> Vec<CallOrReturn> {
     let mut moments: Vec<(u64, bool, usize)> = Vec::new();
     for (index, operation) in history.iter().enumerate() {
         moments.push((operation.called, false, index));
@@ -209,8 +209,13 @@ fn list(history: &[Operation]) -> Vec<End> {
     // At equal times calls come first, so operations that touch count as concurrent.
     moments.sort_unstable();
     let count = moments.len();
-    let blank =
-        End { operation: usize::MAX, returns_at: None, is_return: true, previous: count, next: 1 % (count + 1) };
+    let blank = CallOrReturn {
+        operation: usize::MAX,
+        returns_at: None,
+        is_return: true,
+        previous: count,
+        next: 1 % (count + 1),
+    };
     let mut ends = vec![blank];
     let mut called_at = vec![HEAD; history.len()];
     for (index, (_, is_return, operation)) in moments.into_iter().enumerate() {
@@ -220,42 +225,48 @@ fn list(history: &[Operation]) -> Vec<End> {
         } else {
             called_at[operation] = place;
         }
-        ends.push(End { operation, returns_at: None, is_return, previous: index, next: (place + 1) % (count + 1) });
+        ends.push(CallOrReturn {
+            operation,
+            returns_at: None,
+            is_return,
+            previous: index,
+            next: (place + 1) % (count + 1),
+        });
     }
     ends
 }
 
-fn unlink(ends: &mut [End], at: usize) {
-    let End { previous, next, .. } = ends[at];
+fn unlink(ends: &mut [CallOrReturn], at: usize) {
+    let CallOrReturn { previous, next, .. } = ends[at];
     ends[previous].next = next;
     ends[next].previous = previous;
 }
 
-fn relink(ends: &mut [End], at: usize) {
-    let End { previous, next, .. } = ends[at];
+fn relink(ends: &mut [CallOrReturn], at: usize) {
+    let CallOrReturn { previous, next, .. } = ends[at];
     ends[previous].next = at;
     ends[next].previous = at;
 }
 
-fn lift(ends: &mut [End], at: usize) {
+fn lift(ends: &mut [CallOrReturn], at: usize) {
     unlink(ends, at);
     if let Some(returns_at) = ends[at].returns_at {
         unlink(ends, returns_at);
     }
 }
 
-fn unlift(ends: &mut [End], at: usize) {
+fn unlift(ends: &mut [CallOrReturn], at: usize) {
     if let Some(returns_at) = ends[at].returns_at {
         relink(ends, returns_at);
     }
     relink(ends, at);
 }
 
-fn describe(history: &[Operation]) -> String {
-    let mut sorted: Vec<&Operation> = history.iter().collect();
+fn describe(history: &[RegisterOperation]) -> String {
+    let mut sorted: Vec<&RegisterOperation> = history.iter().collect();
     sorted.sort_by_key(|operation| operation.called);
-    let line = |operation: &&Operation| {
-        let Operation { action, observed, called, returned } = operation;
+    let line = |operation: &&RegisterOperation| {
+        let RegisterOperation { action, observed, called, returned } = operation;
         let end = if *observed == Observed::Unknown { "never".to_owned() } else { returned.to_string() };
         format!("  {called:>12} to {end:>12}: {action:?} -> {observed:?}")
     };
@@ -266,16 +277,16 @@ fn describe(history: &[Operation]) -> String {
 mod tests {
     use super::*;
 
-    fn operation(called: u64, returned: u64, action: Action, observed: Observed) -> Operation {
-        Operation { action, observed, called, returned }
+    fn operation(called: u64, returned: u64, action: RegisterAction, observed: Observed) -> RegisterOperation {
+        RegisterOperation { action, observed, called, returned }
     }
 
-    fn write(called: u64, returned: u64, value: u64) -> Operation {
-        operation(called, returned, Action::Write(value), Observed::Done(true))
+    fn write(called: u64, returned: u64, value: u64) -> RegisterOperation {
+        operation(called, returned, RegisterAction::Write(value), Observed::Done(true))
     }
 
-    fn read(called: u64, returned: u64, value: u64) -> Operation {
-        operation(called, returned, Action::Read, Observed::Value(value))
+    fn read(called: u64, returned: u64, value: u64) -> RegisterOperation {
+        operation(called, returned, RegisterAction::Read, Observed::Value(value))
     }
 
     #[test]
@@ -301,17 +312,17 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_happens_late_or_never() {
-        let unknown = operation(0, 0, Action::Write(7), Observed::Unknown);
+        let unknown = operation(0, 0, RegisterAction::Write(7), Observed::Unknown);
         assert!(check(&[unknown, read(1, 2, 0), read(3, 4, 7)]).is_ok());
         assert!(check(&[unknown, read(1, 2, 0)]).is_ok());
         assert!(check(&[unknown, read(1, 2, 7), read(3, 4, 0)]).is_err());
-        assert!(check(&[read(1, 2, 7), operation(3, 0, Action::Write(7), Observed::Unknown)]).is_err());
+        assert!(check(&[read(1, 2, 7), operation(3, 0, RegisterAction::Write(7), Observed::Unknown)]).is_err());
     }
 
     #[test]
     fn swaps_and_deletions_are_told_apart_by_their_outcome() {
-        let swap = |at, from, to, done| operation(at, at + 1, Action::Swap { from, to }, Observed::Done(done));
-        let delete = |at, done| operation(at, at + 1, Action::Delete, Observed::Done(done));
+        let swap = |at, from, to, done| operation(at, at + 1, RegisterAction::Swap { from, to }, Observed::Done(done));
+        let delete = |at, done| operation(at, at + 1, RegisterAction::Delete, Observed::Done(done));
         assert!(check(&[write(0, 1, 1), swap(2, 1, 2, true), read(4, 5, 2)]).is_ok());
         assert!(check(&[write(0, 1, 1), swap(2, 1, 2, false)]).is_err());
         assert!(check(&[write(0, 1, 1), delete(2, true), delete(4, false), read(6, 7, 0)]).is_ok());
@@ -326,8 +337,9 @@ mod tests {
         let mut history = Vec::new();
         for n in 1..=200 {
             let at = 10 * n;
-            history.extend([write(at, at + 1, n), unknown(at + 2, Action::Delete), read(at + 4, at + 5, 0)]);
-            history.extend([unknown(at + 6, Action::Write(1_000 + n)), unknown(at + 7, Action::Delete)]);
+            history.extend([write(at, at + 1, n), unknown(at + 2, RegisterAction::Delete), read(at + 4, at + 5, 0)]);
+            history
+                .extend([unknown(at + 6, RegisterAction::Write(1_000 + n)), unknown(at + 7, RegisterAction::Delete)]);
         }
         assert!(check(&history).is_ok());
         history.push(read(2_011, 2_012, 1));
@@ -344,17 +356,17 @@ mod tests {
         };
         let (mut right, mut wrong) = (0, 0);
         for _ in 0..20_000 {
-            let history: Vec<Operation> = (0..6)
+            let history: Vec<RegisterOperation> = (0..6)
                 .map(|_| {
                     let called = below(12);
                     let (action, observed) = match below(10) {
-                        0 | 1 => (Action::Write(1 + below(2)), Observed::Done(true)),
-                        2 => (Action::Write(1 + below(2)), Observed::Unknown),
-                        3 => (Action::Swap { from: below(3), to: 1 + below(2) }, Observed::Done(below(2) == 0)),
-                        4 => (Action::Swap { from: below(3), to: 1 + below(2) }, Observed::Unknown),
-                        5 => (Action::Delete, Observed::Done(below(2) == 0)),
-                        6 => (Action::Delete, Observed::Unknown),
-                        _ => (Action::Read, Observed::Value(below(3))),
+                        0 | 1 => (RegisterAction::Write(1 + below(2)), Observed::Done(true)),
+                        2 => (RegisterAction::Write(1 + below(2)), Observed::Unknown),
+                        3 => (RegisterAction::Swap { from: below(3), to: 1 + below(2) }, Observed::Done(below(2) == 0)),
+                        4 => (RegisterAction::Swap { from: below(3), to: 1 + below(2) }, Observed::Unknown),
+                        5 => (RegisterAction::Delete, Observed::Done(below(2) == 0)),
+                        6 => (RegisterAction::Delete, Observed::Unknown),
+                        _ => (RegisterAction::Read, Observed::Value(below(3))),
                     };
                     operation(called, called + 1 + below(6), action, observed)
                 })
@@ -366,7 +378,7 @@ mod tests {
         assert!(right > 500 && wrong > 500, "{right} and {wrong}");
     }
 
-    fn brute(history: &[Operation], done: &mut Vec<bool>, state: u64) -> bool {
+    fn brute(history: &[RegisterOperation], done: &mut Vec<bool>, state: u64) -> bool {
         let open = |index: usize, done: &[bool]| !done[index] && history[index].observed != Observed::Unknown;
         if !(0..history.len()).any(|index| open(index, done)) {
             return true;

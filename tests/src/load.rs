@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::http::Http;
-use crate::replica::Replica;
-use crate::workers::{Control, Workers};
+use crate::replica::TestReplica;
+use crate::workers::{WorkerControl, Workers};
 
 /// A write: the number of the writer, and the number of the write.
 pub type Write = (u64, u64);
@@ -16,11 +16,11 @@ pub type Write = (u64, u64);
 /// Writers at work. Each sends one write after the other, with an idempotency key for each. If a replica does not
 /// answer, it repeats the request with the same key at the next one.
 #[derive(Debug)]
-pub struct Load(Workers<Record>);
+pub struct WriteLoad(Workers<WriteRecord>);
 
 /// What the writers know at the end.
 #[derive(Debug, Default)]
-pub struct Record {
+pub struct WriteRecord {
     pub acknowledged: BTreeSet<Write>,
     /// Sent, but never answered.
     pub unknown: BTreeSet<Write>,
@@ -29,14 +29,14 @@ pub struct Record {
 /// The database of the load.
 pub const DB: &str = "load";
 
-impl Load {
+impl WriteLoad {
     /// Creates the table, and starts writers that are spread over all replicas.
-    pub fn start(cluster: &Cluster, writers: u64) -> Load {
+    pub fn start(cluster: &Cluster, writers: u64) -> WriteLoad {
         // Without a key or a unique index, so that a repeated write shows.
         cluster.create_with(DB, "writes(writer INTEGER, number INTEGER)");
-        Load(Workers::start((0..writers).map(|writer| {
+        WriteLoad(Workers::start((0..writers).map(|writer| {
             let endpoints = cluster.endpoints();
-            move |control: &Control| work(writer, &endpoints, control)
+            move |control: &WorkerControl| work(writer, &endpoints, control)
         })))
     }
 
@@ -48,8 +48,8 @@ impl Load {
 
     /// Stops the writers.
     #[track_caller]
-    pub fn finish(self) -> Record {
-        let mut all = Record::default();
+    pub fn finish(self) -> WriteRecord {
+        let mut all = WriteRecord::default();
         for record in self.0.finish() {
             all.acknowledged.extend(record.acknowledged);
             all.unknown.extend(record.unknown);
@@ -58,10 +58,10 @@ impl Load {
     }
 }
 
-fn work(writer: u64, endpoints: &[String], control: &Control) -> Record {
+fn work(writer: u64, endpoints: &[String], control: &WorkerControl) -> WriteRecord {
     let http = Http::persistent(Duration::from_secs(15));
     let mut endpoint = usize::try_from(writer).expect("few writers");
-    let mut record = Record::default();
+    let mut record = WriteRecord::default();
     for number in 0.. {
         if control.is_stopped() {
             break;
@@ -92,10 +92,10 @@ fn work(writer: u64, endpoints: &[String], control: &Control) -> Record {
     record
 }
 
-impl Record {
+impl WriteRecord {
     /// Demands that a replica has every acknowledged write once, every unknown one at most once, and no others.
     #[track_caller]
-    pub fn verify(&self, replica: &Replica) {
+    pub fn verify(&self, replica: &TestReplica) {
         let rows = replica.run(DB, "SELECT writer, number, count(*) FROM writes GROUP BY 1, 2");
         let number = |value: &Value| value.as_u64().expect("a number that a writer sent");
         let found: BTreeMap<Write, u64> = rows
@@ -114,7 +114,7 @@ impl Record {
         assert!(invented.is_empty(), "replica {id} has writes that no client sent: {invented:?}");
     }
 
-    /// [`Record::verify`] on every running replica.
+    /// [`WriteRecord::verify`] on every running replica.
     #[track_caller]
     pub fn verify_everywhere(&self, cluster: &Cluster) {
         assert!(!self.acknowledged.is_empty(), "no write was acknowledged");

@@ -19,7 +19,7 @@ pub fn demand(holds: bool, violation: impl FnOnce() -> String) -> Checked {
 }
 
 #[derive(Debug)]
-pub struct Oracle {
+pub struct LogOracle {
     /// The founding configuration in slot 0, and every later one in the slot that chose it.
     configurations: BTreeMap<Slot, Configuration>,
     promised: BTreeMap<ReplicaId, Ballot>,
@@ -28,9 +28,9 @@ pub struct Oracle {
     chosen: BTreeMap<Slot, Entry>,
 }
 
-impl Oracle {
-    pub fn new(founding: Configuration) -> Oracle {
-        Oracle {
+impl LogOracle {
+    pub fn new(founding: Configuration) -> LogOracle {
+        LogOracle {
             configurations: BTreeMap::from([(Slot::ZERO, founding)]),
             promised: BTreeMap::new(),
             accepted: BTreeMap::new(),

@@ -9,13 +9,13 @@ use crate::wait::{wait_for, wait_until};
 
 /// A child process. It is killed when this is dropped, or when the thread that started it ends.
 #[derive(Debug)]
-pub struct Process {
+pub struct ChildProcess {
     child: Child,
 }
 
-impl Process {
+impl ChildProcess {
     #[track_caller]
-    pub fn spawn(command: &mut Command) -> Process {
+    pub fn spawn(command: &mut Command) -> ChildProcess {
         let prepare = || {
             // SAFETY: prctl with PR_SET_PDEATHSIG changes only the state of this process, and is async-signal-safe.
             match unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) } {
@@ -26,7 +26,7 @@ impl Process {
         // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
         unsafe { command.pre_exec(prepare) };
         let child = command.spawn().unwrap_or_else(|error| panic!("{command:?} cannot be started: {error}"));
-        Process { child }
+        ChildProcess { child }
     }
 
     pub fn pid(&self) -> u32 {
@@ -99,7 +99,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         self.kill();
     }

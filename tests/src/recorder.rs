@@ -14,13 +14,13 @@ use d3b::{Code, Digest};
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::http::{Http, Response};
-use crate::linearizability::{Action, Observed, Operation, check};
-use crate::replica::Replica;
+use crate::http::{Http, TestResponse};
+use crate::linearizability::{Observed, RegisterAction, RegisterOperation, check};
+use crate::replica::TestReplica;
 use crate::sample::Noise;
 use crate::sim::random::Random;
 use crate::wait::{PATIENCE, back_off, wait_until_within};
-use crate::workers::{Control, Workers};
+use crate::workers::{WorkerControl, Workers};
 
 /// Few, so that clients use the same ones.
 const REGISTERS: u64 = 6;
@@ -45,17 +45,17 @@ pub enum Keys {
 
 /// A change or a read of a register.
 #[derive(Debug, Clone)]
-struct Event {
+struct RegisterEvent {
     register: u64,
     /// The token that it inserts. A read inserts none.
     token: Option<u64>,
-    operation: Operation,
+    operation: RegisterOperation,
 }
 
 /// What the clients remember.
 #[derive(Debug, Default)]
 struct Notes {
-    events: Vec<Event>,
+    events: Vec<RegisterEvent>,
     /// Stale reads: the register, the value, and the time of the answer.
     stale: Vec<(u64, u64, u64)>,
     /// The acknowledged media files.
@@ -64,7 +64,7 @@ struct Notes {
 
 /// What all clients share.
 #[derive(Debug)]
-struct Shared {
+struct Recording {
     /// The common clock begins here.
     began: Instant,
     endpoints: Vec<String>,
@@ -72,7 +72,7 @@ struct Shared {
     seed: u64,
 }
 
-impl Shared {
+impl Recording {
     fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -80,8 +80,8 @@ impl Shared {
 
 /// Clients at work.
 #[derive(Debug)]
-pub struct Recorder {
-    shared: Arc<Shared>,
+pub struct HistoryRecorder {
+    shared: Arc<Recording>,
     clients: Workers<Notes>,
 }
 
@@ -90,21 +90,21 @@ fn database(register: u64) -> String {
     format!("record-{}", register % DATABASES)
 }
 
-impl Recorder {
+impl HistoryRecorder {
     /// Creates the tables, and starts clients that are spread over all replicas.
     #[track_caller]
-    pub fn start(cluster: &Cluster, random: &mut Random, keys: Keys) -> Recorder {
+    pub fn start(cluster: &Cluster, random: &mut Random, keys: Keys) -> HistoryRecorder {
         for db in (0..DATABASES).map(database) {
             cluster.create_with(&db, "registers(name INTEGER PRIMARY KEY, value INTEGER NOT NULL)");
             cluster.replica(cluster.live()[0]).run(&db, "CREATE TABLE tokens(token INTEGER NOT NULL)");
         }
         let (began, endpoints, seed) = (Instant::now(), cluster.endpoints(), random.word());
-        let shared = Arc::new(Shared { began, endpoints, keys, seed });
+        let shared = Arc::new(Recording { began, endpoints, keys, seed });
         let clients = Workers::start((0..CLIENTS).map(|number| {
-            let client = Client::new(number, Arc::clone(&shared));
-            move |control: &Control| client.work(control)
+            let client = RecordingClient::new(number, Arc::clone(&shared));
+            move |control: &WorkerControl| client.work(control)
         }));
-        Recorder { shared, clients }
+        HistoryRecorder { shared, clients }
     }
 
     /// Lets clients work while `test` runs, and verifies what they were told.
@@ -113,9 +113,9 @@ impl Recorder {
         cluster: &mut Cluster,
         random: &mut Random,
         keys: Keys,
-        test: impl FnOnce(&mut Cluster, &mut Random, &Recorder),
+        test: impl FnOnce(&mut Cluster, &mut Random, &HistoryRecorder),
     ) {
-        let recorder = Recorder::start(cluster, random, keys);
+        let recorder = HistoryRecorder::start(cluster, random, keys);
         test(cluster, random, &recorder);
         recorder.wait_for_more(100);
         recorder.finish().verify(cluster);
@@ -138,8 +138,8 @@ impl Recorder {
 
     /// Stops the clients when their current operations are answered.
     #[track_caller]
-    pub fn finish(self) -> History {
-        let mut history = History { shared: self.shared, notes: Notes::default() };
+    pub fn finish(self) -> RecordedHistory {
+        let mut history = RecordedHistory { shared: self.shared, notes: Notes::default() };
         for notes in self.clients.finish() {
             history.notes.events.extend(notes.events);
             history.notes.stale.extend(notes.stale);
@@ -150,16 +150,16 @@ impl Recorder {
 }
 
 /// The outcome of a request.
-enum Told {
-    Done(Response),
+enum RequestEnd {
+    Done(TestResponse),
     /// Its `expect` was not met.
     Refused,
     Unknown,
 }
 
-struct Client {
+struct RecordingClient {
     number: u64,
-    shared: Arc<Shared>,
+    shared: Arc<Recording>,
     random: Random,
     http: Http,
     endpoint: usize,
@@ -170,22 +170,31 @@ struct Client {
     notes: Notes,
 }
 
-impl Client {
-    fn new(number: u64, shared: Arc<Shared>) -> Client {
+impl RecordingClient {
+    fn new(number: u64, shared: Arc<Recording>) -> RecordingClient {
         let random = Random::new(shared.seed.wrapping_add(number));
         let endpoint = usize::try_from(number).expect("few clients");
         let http = Http::persistent(ANSWER_TIMEOUT);
-        Client { number, shared, random, http, endpoint, changes: 0, seen: BTreeMap::new(), notes: Notes::default() }
+        RecordingClient {
+            number,
+            shared,
+            random,
+            http,
+            endpoint,
+            changes: 0,
+            seen: BTreeMap::new(),
+            notes: Notes::default(),
+        }
     }
 
-    fn work(mut self, control: &Control) -> Notes {
+    fn work(mut self, control: &WorkerControl) -> Notes {
         while !control.is_stopped() {
             let register = self.random.below(REGISTERS);
             match self.random.below(100) {
                 0..35 => self.read(register, control),
-                35..60 => self.change(register, control, |_, to| Action::Write(to)),
-                60..80 => self.change(register, control, |from, to| Action::Swap { from, to }),
-                80..87 => self.change(register, control, |_, _| Action::Delete),
+                35..60 => self.change(register, control, |_, to| RegisterAction::Write(to)),
+                60..80 => self.change(register, control, |from, to| RegisterAction::Swap { from, to }),
+                80..87 => self.change(register, control, |_, _| RegisterAction::Delete),
                 87..94 => self.read_stale(register),
                 _ => self.store_media(control),
             }
@@ -194,7 +203,7 @@ impl Client {
     }
 
     /// Sends a request to one replica after the other until one answers, or it takes too long.
-    fn ask(&mut self, control: &Control, method: &str, path: &str, key: Option<&str>, body: &[u8]) -> Told {
+    fn ask(&mut self, control: &WorkerControl, method: &str, path: &str, key: Option<&str>, body: &[u8]) -> RequestEnd {
         let began = Instant::now();
         let mut headers = vec![("content-type", "application/json")];
         headers.extend(key.map(|key| ("idempotency-key", key)));
@@ -207,11 +216,11 @@ impl Client {
                     if self.random.percent(20) {
                         self.endpoint += 1;
                     }
-                    return Told::Done(answer);
+                    return RequestEnd::Done(answer);
                 }
                 Ok(answer) if answer.status == 409 && answer.problem().code == Code::ExpectationFailed => {
                     control.answered();
-                    return Told::Refused;
+                    return RequestEnd::Refused;
                 }
                 // It may have been carried out. The next request with the same key tells.
                 Ok(answer) if matches!(answer.status, 429 | 503 | 504 | 507) => {}
@@ -219,26 +228,26 @@ impl Client {
                 Err(_) => {}
             }
             if began.elapsed() > GIVE_UP {
-                return Told::Unknown;
+                return RequestEnd::Unknown;
             }
             self.endpoint += 1;
             back_off();
         }
     }
 
-    fn note(&mut self, register: u64, token: Option<u64>, action: Action, observed: Observed, called: u64) {
-        let operation = Operation { action, observed, called, returned: self.shared.now() };
-        self.notes.events.push(Event { register, token, operation });
+    fn note(&mut self, register: u64, token: Option<u64>, action: RegisterAction, observed: Observed, called: u64) {
+        let operation = RegisterOperation { action, observed, called, returned: self.shared.now() };
+        self.notes.events.push(RegisterEvent { register, token, operation });
     }
 
-    fn read(&mut self, register: u64, control: &Control) {
+    fn read(&mut self, register: u64, control: &WorkerControl) {
         let called = self.shared.now();
         let body = json!({"sql": "SELECT value FROM registers WHERE name = ?", "args": [register]}).to_string();
         let path = format!("/v1/db/{}/query?timeout=1s", database(register));
-        let Told::Done(answer) = self.ask(control, "POST", &path, None, body.as_bytes()) else { return };
+        let RequestEnd::Done(answer) = self.ask(control, "POST", &path, None, body.as_bytes()) else { return };
         let value = value_in(&answer);
         self.seen.insert(register, value);
-        self.note(register, None, Action::Read, Observed::Value(value), called);
+        self.note(register, None, RegisterAction::Read, Observed::Value(value), called);
     }
 
     /// Reads what one replica has, however old. It must be a value that a client has written before.
@@ -255,36 +264,40 @@ impl Client {
         }
     }
 
-    fn change(&mut self, register: u64, control: &Control, action: impl FnOnce(u64, u64) -> Action) {
+    fn change(&mut self, register: u64, control: &WorkerControl, action: impl FnOnce(u64, u64) -> RegisterAction) {
         self.changes += 1;
         let token = (self.number + 1) * 1_000_000 + self.changes;
         let from = self.seen.get(&register).copied().unwrap_or(0);
         // An empty register cannot be swapped.
         let action = match action(from, token) {
-            Action::Swap { from: 0, to } => Action::Write(to),
+            RegisterAction::Swap { from: 0, to } => RegisterAction::Write(to),
             other => other,
         };
         let statement = match action {
-            Action::Write(to) => json!({"sql": "INSERT INTO registers VALUES(?, ?) ON CONFLICT(name) \
+            RegisterAction::Write(to) => json!({"sql": "INSERT INTO registers VALUES(?, ?) ON CONFLICT(name) \
                 DO UPDATE SET value = excluded.value", "args": [register, to], "expect": {"rows_affected": 1}}),
-            Action::Swap { from, to } => json!({"sql": "UPDATE registers SET value = ? WHERE name = ? AND value = ?",
-                "args": [to, register, from], "expect": {"rows_affected": 1}}),
-            Action::Delete => json!({"sql": "DELETE FROM registers WHERE name = ?", "args": [register],
+            RegisterAction::Swap { from, to } => {
+                json!({"sql": "UPDATE registers SET value = ? WHERE name = ? AND value = ?",
+                "args": [to, register, from], "expect": {"rows_affected": 1}})
+            }
+            RegisterAction::Delete => json!({"sql": "DELETE FROM registers WHERE name = ?", "args": [register],
                 "expect": {"rows_affected": 1}}),
-            Action::Read => unreachable!("a read changes nothing"),
+            RegisterAction::Read => unreachable!("a read changes nothing"),
         };
         let body = json!({"statements": [statement, {"sql": "INSERT INTO tokens VALUES(?)", "args": [token]}]});
         let key = self.key(token);
         let path = format!("/v1/db/{}/batch?timeout=1s", database(register));
         let called = self.shared.now();
         let observed = match self.ask(control, "POST", &path, Some(&key), body.to_string().as_bytes()) {
-            Told::Done(_) => Observed::Done(true),
-            Told::Refused => Observed::Done(false),
-            Told::Unknown => Observed::Unknown,
+            RequestEnd::Done(_) => Observed::Done(true),
+            RequestEnd::Refused => Observed::Done(false),
+            RequestEnd::Unknown => Observed::Unknown,
         };
         match (action, observed) {
-            (Action::Write(to) | Action::Swap { to, .. }, Observed::Done(true)) => self.seen.insert(register, to),
-            (Action::Delete, Observed::Done(_)) => self.seen.insert(register, 0),
+            (RegisterAction::Write(to) | RegisterAction::Swap { to, .. }, Observed::Done(true)) => {
+                self.seen.insert(register, to)
+            }
+            (RegisterAction::Delete, Observed::Done(_)) => self.seen.insert(register, 0),
             _ => None,
         };
         self.note(register, Some(token), action, observed, called);
@@ -298,7 +311,7 @@ impl Client {
     }
 
     /// Stores a file, and fetches it from the next replica.
-    fn store_media(&mut self, control: &Control) {
+    fn store_media(&mut self, control: &WorkerControl) {
         self.changes += 1;
         let token = (self.number + 1) * 1_000_000 + self.changes;
         let noise = Noise::new(self.random.word(), self.random.below(MEDIA_MAX));
@@ -306,18 +319,18 @@ impl Client {
         let name = format!("file-{token}");
         let path = format!("/v1/db/{}/media/{name}?timeout=1s", database(0));
         let key = self.key(token);
-        let Told::Done(_) = self.ask(control, "PUT", &path, Some(&key), &bytes) else { return };
+        let RequestEnd::Done(_) = self.ask(control, "PUT", &path, Some(&key), &bytes) else { return };
         self.notes.media.insert(name.clone(), digest);
         self.endpoint += 1;
         let path = format!("/v1/db/{}/media/{name}?level=linearizable&timeout=1s", database(0));
-        if let Told::Done(answer) = self.ask(control, "GET", &path, None, b"") {
+        if let RequestEnd::Done(answer) = self.ask(control, "GET", &path, None, b"") {
             assert!(Digest::of(&answer.body) == digest, "{path} gives {} other bytes", answer.body.len());
         }
     }
 }
 
 /// The value that a query found, or 0.
-fn value_in(answer: &Response) -> u64 {
+fn value_in(answer: &TestResponse) -> u64 {
     match &answer.json::<Value>()["rows"][0][0] {
         Value::Null => 0,
         value => value.as_u64().expect("a number that a client sent"),
@@ -326,12 +339,12 @@ fn value_in(answer: &Response) -> u64 {
 
 /// What all clients remember.
 #[derive(Debug)]
-pub struct History {
-    shared: Arc<Shared>,
+pub struct RecordedHistory {
+    shared: Arc<Recording>,
     notes: Notes,
 }
 
-impl History {
+impl RecordedHistory {
     fn acknowledged(&self) -> usize {
         self.notes.events.iter().filter(|event| event.token.is_some() && is_done(&event.operation)).count()
     }
@@ -360,7 +373,7 @@ impl History {
         self.settle(&tokens);
         for register in 0..REGISTERS {
             let events = self.notes.events.iter().filter(|event| event.register == register);
-            let history: Vec<Operation> = events.map(|event| event.operation).collect();
+            let history: Vec<RegisterOperation> = events.map(|event| event.operation).collect();
             check(&history).map_err(|error| format!("register {register}: {error}"))?;
         }
         self.check_stale()?;
@@ -377,7 +390,7 @@ impl History {
     }
 
     /// Checks that every acknowledged change was done once, every refused one never, and every other one at most once.
-    fn check_tokens(&self, replica: &Replica) -> Result<BTreeSet<u64>, String> {
+    fn check_tokens(&self, replica: &TestReplica) -> Result<BTreeSet<u64>, String> {
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
         for db in (0..DATABASES).map(database) {
             let answer = replica.try_sql(&db, "SELECT token, count(*) FROM tokens GROUP BY 1", json!([]));
@@ -389,7 +402,7 @@ impl History {
             let number = |value: &Value| value.as_u64().expect("a number that a client sent");
             found.extend(rows.iter().map(|row| (number(&row[0]), number(&row[1]))));
         }
-        let asked: BTreeMap<u64, &Operation> =
+        let asked: BTreeMap<u64, &RegisterOperation> =
             self.notes.events.iter().filter_map(|event| Some((event.token?, &event.operation))).collect();
         for (token, operation) in &asked {
             let count = found.get(token).copied().unwrap_or(0);
@@ -409,18 +422,18 @@ impl History {
     }
 
     /// Reads every register once more.
-    fn read_all(&mut self, replica: &Replica) {
+    fn read_all(&mut self, replica: &TestReplica) {
         for register in 0..REGISTERS {
             let called = self.shared.now();
             let select = "SELECT value FROM registers WHERE name = ?";
             let value = value_in(&replica.try_sql(&database(register), select, json!([register])).expect(200));
-            let operation = Operation {
-                action: Action::Read,
+            let operation = RegisterOperation {
+                action: RegisterAction::Read,
                 observed: Observed::Value(value),
                 called,
                 returned: self.shared.now(),
             };
-            self.notes.events.push(Event { register, token: None, operation });
+            self.notes.events.push(RegisterEvent { register, token: None, operation });
         }
     }
 
@@ -440,10 +453,10 @@ impl History {
         let mut asked: BTreeMap<(u64, u64), u64> = BTreeMap::new();
         for event in &self.notes.events {
             match event.operation.action {
-                Action::Write(to) | Action::Swap { to, .. } => {
+                RegisterAction::Write(to) | RegisterAction::Swap { to, .. } => {
                     asked.insert((event.register, to), event.operation.called);
                 }
-                Action::Delete | Action::Read => {}
+                RegisterAction::Delete | RegisterAction::Read => {}
             }
         }
         for (register, value, told) in self.notes.stale.iter().filter(|(_, value, _)| *value != 0) {
@@ -454,7 +467,7 @@ impl History {
         Ok(())
     }
 
-    fn check_media(&self, replica: &Replica) -> Result<(), String> {
+    fn check_media(&self, replica: &TestReplica) -> Result<(), String> {
         // After a linearizable read the replica knows every file, so plain GETs find them.
         let _ = replica.databases();
         for (name, digest) in &self.notes.media {
@@ -468,6 +481,6 @@ impl History {
     }
 }
 
-fn is_done(operation: &Operation) -> bool {
+fn is_done(operation: &RegisterOperation) -> bool {
     operation.observed == Observed::Done(true)
 }

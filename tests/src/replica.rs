@@ -14,38 +14,38 @@ use serde_json::{Value, json};
 use ureq::tls::TlsConfig;
 
 use crate::cluster::{PEER_PORT, d3bd};
-use crate::faults::network::Host;
-use crate::http::{Http, Response};
-use crate::process::{Process, connections, last_lines};
+use crate::faults::network::NetworkHost;
+use crate::http::{Http, TestResponse};
+use crate::process::{ChildProcess, connections, last_lines};
 use crate::wait::wait_until;
 
 /// A daemon. It may be restarted any number of times.
 #[derive(Debug)]
-pub struct Replica {
+pub struct TestReplica {
     pub id: u32,
     pub data_dir: PathBuf,
     /// What all its processes have printed.
     pub log: PathBuf,
     address: SocketAddr,
     flags: Vec<String>,
-    host: Option<Host>,
+    host: Option<NetworkHost>,
     environment: Vec<(OsString, OsString)>,
-    process: Option<Process>,
+    process: Option<ChildProcess>,
     /// `http` or `https`.
     scheme: &'static str,
     http: Http,
 }
 
-impl Replica {
+impl TestReplica {
     pub(crate) fn new(
         id: u32,
         address: SocketAddr,
         flags: Vec<String>,
-        host: Option<Host>,
+        host: Option<NetworkHost>,
         tls: Option<TlsConfig>,
         directory: &Path,
-    ) -> Replica {
-        Replica {
+    ) -> TestReplica {
+        TestReplica {
             id,
             data_dir: directory.join(format!("replica-{id}")),
             log: directory.join(format!("replica-{id}.log")),
@@ -86,7 +86,7 @@ impl Replica {
         let log = File::options().create(true).append(true).open(&self.log).expect("a log file");
         let mut command = self.command();
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
-        self.process = Some(Process::spawn(&mut command));
+        self.process = Some(ChildProcess::spawn(&mut command));
     }
 
     /// Waits until it would serve a linearizable read.
@@ -114,7 +114,7 @@ impl Replica {
         }
     }
 
-    /// Stops the process until [`Replica::resume`].
+    /// Stops the process until [`TestReplica::resume`].
     pub fn pause(&self) {
         self.process().pause();
     }
@@ -161,7 +161,7 @@ impl Replica {
     }
 
     #[track_caller]
-    pub fn process(&self) -> &Process {
+    pub fn process(&self) -> &ChildProcess {
         self.process.as_ref().expect("it runs")
     }
 
@@ -187,33 +187,33 @@ impl Replica {
     }
 
     /// GET. `None` if the replica does not answer.
-    pub fn try_get(&self, path: &str) -> Option<Response> {
+    pub fn try_get(&self, path: &str) -> Option<TestResponse> {
         self.http.try_get(&self.url(path)).ok()
     }
 
     #[track_caller]
-    pub fn get(&self, path: &str) -> Response {
+    pub fn get(&self, path: &str) -> TestResponse {
         self.http.get(&self.url(path))
     }
 
     #[track_caller]
-    pub fn put(&self, path: &str, body: &[u8]) -> Response {
+    pub fn put(&self, path: &str, body: &[u8]) -> TestResponse {
         self.http.put(&self.url(path), body)
     }
 
     #[track_caller]
-    pub fn post(&self, path: &str, body: &Value) -> Response {
+    pub fn post(&self, path: &str, body: &Value) -> TestResponse {
         self.http.post(&self.url(path), body)
     }
 
     #[track_caller]
-    pub fn delete(&self, path: &str) -> Response {
+    pub fn delete(&self, path: &str) -> TestResponse {
         self.http.delete(&self.url(path))
     }
 
     /// Runs a statement. It may fail.
     #[track_caller]
-    pub fn try_sql(&self, db: &str, sql: &str, args: Value) -> Response {
+    pub fn try_sql(&self, db: &str, sql: &str, args: Value) -> TestResponse {
         self.post(&format!("/v1/db/{db}/query"), &json!({ "sql": sql, "args": args }))
     }
 
@@ -223,7 +223,7 @@ impl Replica {
         self.try_sql(db, sql, args).expect(200).rows()
     }
 
-    /// [`Replica::sql`] without arguments.
+    /// [`TestReplica::sql`] without arguments.
     #[track_caller]
     pub fn run(&self, db: &str, sql: &str) -> Value {
         self.sql(db, sql, json!([]))
@@ -257,7 +257,7 @@ impl Replica {
         self.get("/v1/cluster").expect(200).json()
     }
 
-    /// [`Replica::cluster_info`], or `None` if it does not answer.
+    /// [`TestReplica::cluster_info`], or `None` if it does not answer.
     pub fn try_cluster_info(&self) -> Option<ClusterInfo> {
         self.try_get("/v1/cluster").filter(|answer| answer.status == 200).map(|answer| answer.json())
     }
@@ -283,7 +283,7 @@ impl Replica {
 
     /// Whether it has opened a connection to another replica. Both must run on hosts of their own.
     #[track_caller]
-    pub fn speaks_to(&self, other: &Replica) -> bool {
+    pub fn speaks_to(&self, other: &TestReplica) -> bool {
         connections(self.pid()).contains(&SocketAddr::new(other.address.ip(), PEER_PORT))
     }
 

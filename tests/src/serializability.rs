@@ -7,13 +7,13 @@
 use std::collections::HashMap;
 
 /// A row and its version.
-pub type Version = (u64, u64);
+pub type RowVersion = (u64, u64);
 
 /// A transaction that took effect, or one that only reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transaction {
+pub struct ObservedTransaction {
     /// The rows that it has read, with the versions that it saw.
-    pub read: Vec<Version>,
+    pub read: Vec<RowVersion>,
     /// Those of the rows that it has written.
     pub written: Vec<u64>,
     /// The time of the call, on a clock that all clients share.
@@ -33,12 +33,12 @@ pub struct NotSerializable {
 ///
 /// # Errors
 /// It is not strictly serializable.
-pub fn check(history: &[Transaction]) -> Result<(), NotSerializable> {
-    let mut left: Vec<&Transaction> = history.iter().collect();
+pub fn check(history: &[ObservedTransaction]) -> Result<(), NotSerializable> {
+    let mut left: Vec<&ObservedTransaction> = history.iter().collect();
     left.sort_by_key(|transaction| transaction.called);
     let mut versions: HashMap<u64, u64> = HashMap::new();
     // How many of the transactions that are left have read a version.
-    let mut readers: HashMap<Version, usize> = HashMap::new();
+    let mut readers: HashMap<RowVersion, usize> = HashMap::new();
     for version in history.iter().flat_map(|transaction| &transaction.read) {
         *readers.entry(*version).or_default() += 1;
     }
@@ -50,10 +50,10 @@ pub fn check(history: &[Transaction]) -> Result<(), NotSerializable> {
             end = end.min(transaction.returned);
             begins
         });
-        let can_be_next = |transaction: &&Transaction| {
-            let is_current = |(row, version): &Version| versions.get(row).copied().unwrap_or(0) == *version;
+        let can_be_next = |transaction: &&ObservedTransaction| {
+            let is_current = |(row, version): &RowVersion| versions.get(row).copied().unwrap_or(0) == *version;
             // The other transactions that have read the version that it replaces must come first.
-            let is_last_reader = |(row, _): &&Version| transaction.written.contains(row);
+            let is_last_reader = |(row, _): &&RowVersion| transaction.written.contains(row);
             transaction.read.iter().all(is_current)
                 && transaction.read.iter().filter(is_last_reader).all(|version| readers[version] == 1)
         };
@@ -77,8 +77,8 @@ pub fn check(history: &[Transaction]) -> Result<(), NotSerializable> {
 mod tests {
     use super::*;
 
-    fn transaction(called: u64, returned: u64, read: &[Version], written: &[u64]) -> Transaction {
-        Transaction { read: read.to_vec(), written: written.to_vec(), called, returned }
+    fn transaction(called: u64, returned: u64, read: &[RowVersion], written: &[u64]) -> ObservedTransaction {
+        ObservedTransaction { read: read.to_vec(), written: written.to_vec(), called, returned }
     }
 
     #[test]

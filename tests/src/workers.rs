@@ -9,18 +9,18 @@ use crate::wait::wait_until;
 /// Threads that send requests. Dropping it stops them, also when the test fails.
 #[derive(Debug)]
 pub struct Workers<T> {
-    control: Arc<Control>,
+    control: Arc<WorkerControl>,
     threads: Vec<JoinHandle<T>>,
 }
 
 /// What the threads and the test tell each other.
 #[derive(Debug, Default)]
-pub struct Control {
+pub struct WorkerControl {
     stop: AtomicBool,
     answered: AtomicU64,
 }
 
-impl Control {
+impl WorkerControl {
     /// Whether the threads should end.
     pub fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Acquire)
@@ -34,8 +34,8 @@ impl Control {
 
 impl<T: Send + 'static> Workers<T> {
     /// Starts one thread for each piece of work.
-    pub fn start<W: FnOnce(&Control) -> T + Send + 'static>(work: impl IntoIterator<Item = W>) -> Workers<T> {
-        let control = Arc::new(Control::default());
+    pub fn start<W: FnOnce(&WorkerControl) -> T + Send + 'static>(work: impl IntoIterator<Item = W>) -> Workers<T> {
+        let control = Arc::new(WorkerControl::default());
         let start = |work: W| {
             let control = Arc::clone(&control);
             std::thread::spawn(move || work(&control))

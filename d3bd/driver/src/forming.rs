@@ -11,7 +11,7 @@ use crate::message::PeerMessage;
 impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub(super) fn handle_formation(&mut self, from: ReplicaId, hello: Hello) {
         #[cfg(feature = "planted-bugs")]
-        if self.planted == Some(d3b_paxos::Planted::WipedDiskVotes)
+        if self.planted == Some(d3b_paxos::CoreBug::WipedDiskVotes)
             && let (Stage::Forming(_), Some(formed)) = (&self.stage, &hello.formed)
         {
             self.effects.push(Effect::PersistConfiguration(formed.clone()));

@@ -40,7 +40,7 @@ use d3b_paxos::formation::Formation;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, Configuration, Now, PersistId, Ticks};
-use d3b_paxos::{Input, Ready, Replica, Restored, Settings, Storage, StorageError};
+use d3b_paxos::{CoreSettings, Input, Ready, Replica, Restored, Storage, StorageError};
 
 pub use catch_up::CatchUp;
 pub use deaths::{Deaths, Found, Stall};
@@ -84,7 +84,7 @@ pub trait Proof: std::fmt::Debug {
 /// What the driver is told when a process starts: its settings, and what the disk holds.
 #[derive(Debug, Clone)]
 pub struct Start {
-    pub settings: Settings,
+    pub settings: CoreSettings,
     /// The newest execution version that this build can apply.
     pub execution: u32,
     /// Whether this replica joins a cluster that exists already.
@@ -158,7 +158,7 @@ pub struct Driver<S, D> {
     visible: Slot,
     /// The rule of the core that a mutation test breaks.
     #[cfg(feature = "planted-bugs")]
-    planted: Option<d3b_paxos::Planted>,
+    planted: Option<d3b_paxos::CoreBug>,
     /// The rule of the driver that a mutation test breaks.
     #[cfg(feature = "planted-bugs")]
     misled: Option<Planted>,
@@ -230,7 +230,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let quarantined = self.start.repair.quarantined.is_some();
         let foreign = own_disk.map_or(quarantined, |disk| disk != self.start.settings.disk);
         #[cfg(feature = "planted-bugs")]
-        let foreign = foreign && self.planted != Some(d3b_paxos::Planted::WipedDiskVotes);
+        let foreign = foreign && self.planted != Some(d3b_paxos::CoreBug::WipedDiskVotes);
         if foreign {
             let reason = match own_disk {
                 Some(_) => format!("the cluster knows replica {me} with another disk than this one, so it never votes"),
@@ -272,7 +272,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// Breaks one rule of the protocol, for a mutation test.
     #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, planted: d3b_paxos::Planted) {
+    pub fn plant(&mut self, planted: d3b_paxos::CoreBug) {
         self.planted = Some(planted);
         if let Stage::Active(active) = &mut self.stage {
             active.core.plant(planted);

@@ -284,7 +284,7 @@ fn reason(kind: SumKind, (database, slot): Place, majority: &[ReplicaId], here: 
 pub(super) mod tests {
     use d3b::{ClusterId, DiskId};
     use d3b_paxos::types::{Ballot, Member, Now, PersistId, Record, Ticks};
-    use d3b_paxos::{Settings, StorageError};
+    use d3b_paxos::{CoreSettings, StorageError};
 
     use super::super::{Event, Phase, ReadRequest, Start, Ticket, Unavailable};
     use super::*;
@@ -323,7 +323,7 @@ pub(super) mod tests {
     pub(in super::super) fn start(voters: u32, repair: Repair) -> Start {
         let member = |id: u32| (ReplicaId(id), Member::voter(DiskId([id.to_le_bytes()[0]; 16]), format!("peer:{id}")));
         let members: BTreeMap<ReplicaId, Member> = (1..=voters).map(member).collect();
-        let settings = Settings {
+        let settings = CoreSettings {
             id: ReplicaId(1),
             disk: DISK,
             heartbeat: Ticks(50),

@@ -7,7 +7,7 @@ use d3b::{DiskId, ReplicaId, Slot};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::starts::{Heard, OwnStarts, StartId, StartMessage, Starts, is_known};
 use d3b_paxos::types::{Configuration, Epoch, Ticks};
-use d3b_paxos::{Input, Replica, Settings, Storage, StorageError};
+use d3b_paxos::{CoreSettings, Input, Replica, Storage, StorageError};
 
 use super::{Driver, Effect, Stage};
 use crate::Proof;
@@ -196,7 +196,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let Some(current) = &mut self.starts.current else { return Ok(()) };
         let missing = |id: &ReplicaId| *id != me && !current.noted_by.contains(id) && !current.gone.contains(id);
         let is_alone = self.start.last > Slot::ZERO && configuration.voters().eq([me]);
-        let Settings { election_timeout_min, election_timeout_max, .. } = &self.start.settings;
+        let CoreSettings { election_timeout_min, election_timeout_max, .. } = &self.start.settings;
         let patience = if is_alone { election_timeout_max } else { election_timeout_min };
         let patient = now.0 < current.began.0 + patience.0;
         let waits = !current.has_voted && patient && (is_alone || configuration.members.keys().any(missing));
@@ -248,7 +248,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// for good.
     fn outdate(&mut self, what: &str) -> Result<(), StorageError> {
         #[cfg(feature = "planted-bugs")]
-        if self.planted == Some(d3b_paxos::Planted::OldDiskVotes) {
+        if self.planted == Some(d3b_paxos::CoreBug::OldDiskVotes) {
             return self.step(Input::Vote(true));
         }
         let reason = format!(

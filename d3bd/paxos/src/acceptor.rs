@@ -7,7 +7,7 @@ use d3b::{ReplicaId, Slot};
 
 use crate::interface::{PersistBatch, Restored, Storage, StorageError};
 use crate::message::Message;
-use crate::planted::{Mutation, Planted};
+use crate::planted::{CoreBug, Mutation};
 use crate::types::{Ballot, Configuration, Entry, Epoch, Payload, PersistId, Record, Uncompared};
 
 /// The fields of [`Message::Accept`].
@@ -219,7 +219,7 @@ impl<S: Storage> Acceptor<S> {
     /// The last slot that may be applied. Every slot up to it is chosen, and durable here at the ballot of the leader
     /// that said so.
     pub(crate) fn applicable(&self) -> Slot {
-        if self.mutation.breaks(Planted::ApplyBeyondDurableUpto) {
+        if self.mutation.breaks(CoreBug::ApplyBeyondDurableUpto) {
             return self.commit.max(self.leader_commit.min(self.last_durable));
         }
         // A configuration counts as applied when it is adopted. After a crash before that, it is adopted then.
@@ -241,7 +241,7 @@ impl<S: Storage> Acceptor<S> {
     /// The configuration that is chosen and not adopted yet. Until it is adopted this replica must not campaign: it
     /// would ask the members of the old configuration about slots that the new one governs.
     pub(crate) fn adoptable(&self) -> Option<&Configuration> {
-        let unchosen = self.mutation.breaks(Planted::ConfigurationAdoptedUnchosen);
+        let unchosen = self.mutation.breaks(CoreBug::ConfigurationAdoptedUnchosen);
         let first = self.proposed.first_key_value();
         first.filter(|(slot, _)| unchosen || **slot <= self.commit).map(|(_, configuration)| configuration)
     }
@@ -269,7 +269,7 @@ impl<S: Storage> Acceptor<S> {
 
     /// Whether Accepts of this ballot are refused for good.
     pub(crate) fn refuses(&self, ballot: Ballot) -> bool {
-        ballot < self.promised && !self.mutation.breaks(Planted::NoPromiseCheck)
+        ballot < self.promised && !self.mutation.breaks(CoreBug::NoPromiseCheck)
     }
 
     /// Begins the run of a ballot at the commit, unless that run exists.
@@ -341,10 +341,10 @@ impl<S: Storage> Acceptor<S> {
     /// the run are known to be the chosen ones.
     pub(crate) fn learn_commit(&mut self, commit: Slot) {
         self.leader_commit = self.leader_commit.max(commit);
-        let held = if self.mutation.breaks(Planted::CommitBelievedAsHeard) { self.last } else { self.upto_durable };
+        let held = if self.mutation.breaks(CoreBug::CommitBelievedAsHeard) { self.last } else { self.upto_durable };
         let governed = self.proposed.first_key_value().map_or(Slot(u64::MAX), |(slot, _)| *slot);
         self.commit = self.commit.max(self.leader_commit.min(held).min(governed));
-        if self.mutation.breaks(Planted::CommitBelievedAsHeard) {
+        if self.mutation.breaks(CoreBug::CommitBelievedAsHeard) {
             self.upto = self.upto.max(self.commit);
             self.upto_durable = self.upto_durable.max(self.commit);
         }
@@ -455,7 +455,7 @@ impl<S: Storage> Acceptor<S> {
         }
         let caught_up = self.upto == self.upto_durable;
         let upto =
-            if self.mutation.breaks(Planted::LoseAcknowledgedEntryAtCrash) { self.upto } else { self.upto_durable };
+            if self.mutation.breaks(CoreBug::LoseAcknowledgedEntryAtCrash) { self.upto } else { self.upto_durable };
         match self.owed_accepted {
             OwedAccepted::Nothing => return,
             OwedAccepted::Entries if caught_up => answers.now.push((to, self.accepted(upto, header))),

@@ -10,8 +10,8 @@ use d3b::{ReplicaId, Slot};
 use crate::common::Common;
 use crate::interface::{Reply, Storage, StorageError};
 use crate::message::{Envelope, Message};
-use crate::planted::Planted;
-use crate::replica::{Replica, State};
+use crate::planted::CoreBug;
+use crate::replica::{Replica, RoleState};
 use crate::types::{Ballot, Record, Ticks, mix};
 
 /// Collects pre-votes.
@@ -129,7 +129,7 @@ impl<S: Storage> Replica<S> {
         let now = self.common.now.ticks;
         let nonce = mix(self.common.settings.seed, &[now.0, round]);
         let repeat_at = now.after(self.common.settings.heartbeat);
-        self.change_role(State::PreCandidate(PreCandidate { nonce, grants: BTreeSet::new(), repeat_at, deadline }));
+        self.change_role(RoleState::PreCandidate(PreCandidate { nonce, grants: BTreeSet::new(), repeat_at, deadline }));
         self.ask_pre_votes(nonce);
         Ok(())
     }
@@ -143,7 +143,7 @@ impl<S: Storage> Replica<S> {
 
     /// Handles the pre-candidate's timeouts. Returns whether to start over.
     pub(crate) fn tick_pre_candidate(&mut self) -> bool {
-        let State::PreCandidate(pre) = &mut self.state else { return false };
+        let RoleState::PreCandidate(pre) = &mut self.state else { return false };
         let now = self.common.now.ticks;
         if now >= pre.deadline {
             return true;
@@ -163,9 +163,9 @@ impl<S: Storage> Replica<S> {
     pub(crate) fn on_pre_vote(&mut self, from: ReplicaId, commit: Slot, nonce: u64) {
         // A second campaign would only end the current one. With slow disks that could repeat for ever.
         let busy = match &self.state {
-            State::Leader(_) => true,
-            State::Candidate(candidate) => self.common.now.ticks < candidate.deadline,
-            State::Follower(_) | State::PreCandidate(_) => false,
+            RoleState::Leader(_) => true,
+            RoleState::Candidate(candidate) => self.common.now.ticks < candidate.deadline,
+            RoleState::Follower(_) | RoleState::PreCandidate(_) => false,
         };
         let quiet = !busy && !self.common.acceptor.is_promising() && self.common.welcomes_campaign(from);
         let own = self.common.acceptor.commit();
@@ -174,14 +174,14 @@ impl<S: Storage> Replica<S> {
         self.common.send(from, Message::PreVoteReply { nonce, granted, promised, commit: own });
         if quiet && !granted {
             let soon = self.common.now.ticks.after(self.common.settings.heartbeat);
-            if let State::Follower(follower) = &mut self.state {
+            if let RoleState::Follower(follower) = &mut self.state {
                 follower.deadline = follower.deadline.min(soon);
             }
         }
     }
 
     pub(crate) fn on_pre_vote_reply(&mut self, from: ReplicaId, nonce: u64, granted: bool) -> Result<(), StorageError> {
-        let State::PreCandidate(pre) = &mut self.state else { return Ok(()) };
+        let RoleState::PreCandidate(pre) = &mut self.state else { return Ok(()) };
         if pre.nonce != nonce || !self.common.configuration.votes(from) {
             return Ok(());
         }
@@ -200,7 +200,7 @@ impl<S: Storage> Replica<S> {
     fn next_round(&self) -> u64 {
         let promised = self.common.acceptor.promised();
         let fresh = self.common.acceptor.run_ballot() == Ballot::ZERO && promised.replica == self.common.id();
-        if fresh && self.common.acceptor.mutation.breaks(Planted::BallotReusedAfterRestart) {
+        if fresh && self.common.acceptor.mutation.breaks(CoreBug::BallotReusedAfterRestart) {
             return promised.round;
         }
         promised.round.max(self.common.round_seen) + 1
@@ -231,14 +231,14 @@ impl<S: Storage> Replica<S> {
             repeat_at: now.after(self.common.settings.heartbeat),
             deadline: self.common.election_deadline(),
         };
-        self.change_role(State::Candidate(candidate));
+        self.change_role(RoleState::Candidate(candidate));
         self.lead_if_promised()
     }
 
     /// Handles the candidate's timeouts. Returns whether the campaign has failed. The time counts from when the own
     /// ballot is durable, so that a slow disk does not make a replica campaign for ever.
     pub(crate) fn tick_candidate(&mut self) -> bool {
-        let State::Candidate(candidate) = &mut self.state else { return false };
+        let RoleState::Candidate(candidate) = &mut self.state else { return false };
         let now = self.common.now.ticks;
         if now >= candidate.repeat_at {
             candidate.repeat_at = now.after(self.common.settings.heartbeat);
@@ -264,15 +264,15 @@ impl<S: Storage> Replica<S> {
         }
         let deadline = self.common.election_deadline();
         match &mut self.state {
-            State::Candidate(candidate) => {
+            RoleState::Candidate(candidate) => {
                 candidate.deadline = deadline.after(self.common.campaign_backoff());
                 self.common.expect_leader(None);
             }
-            State::Follower(follower) if follower.leader.is_none() => {
+            RoleState::Follower(follower) if follower.leader.is_none() => {
                 follower.deadline = deadline;
                 self.common.expect_leader(None);
             }
-            State::Follower(_) | State::PreCandidate(_) | State::Leader(_) => {}
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Leader(_) => {}
         }
     }
 
@@ -282,7 +282,7 @@ impl<S: Storage> Replica<S> {
             return Ok(());
         };
         let deadline = self.common.election_deadline();
-        let State::Candidate(candidate) = &mut self.state else { return Ok(()) };
+        let RoleState::Candidate(candidate) = &mut self.state else { return Ok(()) };
         if candidate.ballot != ballot || !self.common.configuration.votes(from) {
             return Ok(());
         }
@@ -299,7 +299,7 @@ impl<S: Storage> Replica<S> {
         if expected != Some(start) || !whole {
             return Ok(());
         }
-        let lowest = self.common.acceptor.mutation.breaks(Planted::AnyValueInPhaseOne);
+        let lowest = self.common.acceptor.mutation.breaks(CoreBug::AnyValueInPhaseOne);
         merge(&mut candidate.merged, candidate.from, records, lowest);
         candidate.promises.insert(from, MemberPromise { next, commit, clock_ms, last: Slot(end) });
         candidate.deadline = candidate.deadline.max(deadline);
@@ -312,7 +312,7 @@ impl<S: Storage> Replica<S> {
 
     /// Leads if a quorum has promised. The own promise counts when it is durable.
     pub(crate) fn lead_if_promised(&mut self) -> Result<(), StorageError> {
-        let State::Candidate(candidate) = &self.state else { return Ok(()) };
+        let RoleState::Candidate(candidate) = &self.state else { return Ok(()) };
         if self.common.acceptor.adoptable().is_some() {
             // Another configuration was chosen meanwhile. It governs the slots of this campaign.
             self.follow(None);
@@ -324,7 +324,7 @@ impl<S: Storage> Replica<S> {
             return Ok(());
         }
         let Candidate { ballot, from, promises, mut merged, .. } = candidate.clone();
-        let lowest = self.common.acceptor.mutation.breaks(Planted::AnyValueInPhaseOne);
+        let lowest = self.common.acceptor.mutation.breaks(CoreBug::AnyValueInPhaseOne);
         merge(&mut merged, from, self.own_records(from)?, lowest);
         let promises = promises.into_iter().filter(|(_, promised)| promised.next.is_none()).collect();
         self.lead(PhaseOneResult { ballot, found: merged, promises })

@@ -3,7 +3,7 @@
 use d3b::{ReplicaId, Slot};
 
 use crate::acceptor::{Acceptor, ReplyHeader};
-use crate::interface::{ConfirmedRead, Reply, Settings, Storage};
+use crate::interface::{ConfirmedRead, CoreSettings, Reply, Storage};
 use crate::message::{Envelope, Message};
 use crate::types::{Ballot, Configuration, LogTime, Now, Ticks, Uncompared, mix};
 
@@ -35,7 +35,7 @@ pub(crate) struct Outbox {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Common<S> {
-    pub(crate) settings: Settings,
+    pub(crate) settings: CoreSettings,
     pub(crate) configuration: Configuration,
     pub(crate) acceptor: Acceptor<S>,
     /// The clocks as of the last step.
@@ -61,7 +61,12 @@ pub(crate) struct Common<S> {
 }
 
 impl<S> Common<S> {
-    pub(crate) fn new(settings: Settings, configuration: Configuration, acceptor: Acceptor<S>, now: Now) -> Common<S> {
+    pub(crate) fn new(
+        settings: CoreSettings,
+        configuration: Configuration,
+        acceptor: Acceptor<S>,
+        now: Now,
+    ) -> Common<S> {
         let random = mix(settings.seed, &[u64::from(settings.id.0)]);
         Common {
             settings,

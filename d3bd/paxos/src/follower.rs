@@ -5,10 +5,10 @@ use d3b::{ReplicaId, Slot};
 
 use crate::acceptor::AcceptRequest;
 use crate::common::Common;
-use crate::interface::{ConfirmedRead, Reply, Settings, Storage, StorageError};
+use crate::interface::{ConfirmedRead, CoreSettings, Reply, Storage, StorageError};
 use crate::message::Message;
 use crate::reads::FollowerReads;
-use crate::replica::{Replica, State};
+use crate::replica::{Replica, RoleState};
 use crate::types::{Ballot, LogTime, ReadId, Ticks};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -96,7 +96,7 @@ impl Follower {
 impl<S: Storage> Replica<S> {
     /// Handles the follower's timeouts. Returns whether it has waited long enough for a leader.
     pub(crate) fn tick_follower(&mut self) -> bool {
-        let State::Follower(follower) = &mut self.state else { return false };
+        let RoleState::Follower(follower) = &mut self.state else { return false };
         follower.expire_reads(&mut self.common);
         if self.common.now.ticks < follower.deadline {
             return false;
@@ -112,7 +112,7 @@ impl<S: Storage> Replica<S> {
     /// Becomes a follower of this leader, or of none yet.
     pub(crate) fn follow(&mut self, leader: Option<ReplicaId>) {
         let follower = Follower::new(&mut self.common, leader);
-        self.change_role(State::Follower(follower));
+        self.change_role(RoleState::Follower(follower));
     }
 
     /// Handles an Accept. It is refused if a higher ballot is promised.
@@ -126,7 +126,7 @@ impl<S: Storage> Replica<S> {
         }
         self.hear_leader(from, ballot);
         self.common.log_time.0 = Some((time, self.common.now.ticks));
-        let Settings { inflight_bytes_max, message_bytes_max, .. } = self.common.settings;
+        let CoreSettings { inflight_bytes_max, message_bytes_max, .. } = self.common.settings;
         if let Err(want) = self.common.acceptor.accept(request, inflight_bytes_max.saturating_add(message_bytes_max)) {
             let (promised, round) = (self.common.acceptor.promised(), self.common.acceptor.round());
             self.common.send(from, Message::Nack { ballot, promised, want, round });
@@ -140,8 +140,10 @@ impl<S: Storage> Replica<S> {
         let same_ballot = self.common.acceptor.run_ballot() == ballot;
         let deadline = self.common.election_deadline();
         match &mut self.state {
-            State::Follower(follower) if follower.leader == Some(leader) && same_ballot => follower.deadline = deadline,
-            State::Follower(_) | State::PreCandidate(_) | State::Candidate(_) | State::Leader(_) => {
+            RoleState::Follower(follower) if follower.leader == Some(leader) && same_ballot => {
+                follower.deadline = deadline
+            }
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) | RoleState::Leader(_) => {
                 self.follow(Some(leader));
             }
         }
@@ -172,7 +174,7 @@ impl<S: Storage> Replica<S> {
         }
         self.common.acceptor.owe_promise(from, ballot, start);
         let deadline = self.common.election_deadline();
-        if let State::Follower(follower) = &mut self.state
+        if let RoleState::Follower(follower) = &mut self.state
             && follower.leader.is_none()
             && start > follower.chunk_asked
         {
@@ -185,7 +187,7 @@ impl<S: Storage> Replica<S> {
 
     /// Campaigns at once, because the leader hands over.
     pub(crate) fn on_timeout_now(&mut self, from: ReplicaId, ballot: Ballot) -> Result<(), StorageError> {
-        let follows = matches!(&self.state, State::Follower(follower) if follower.leader == Some(from));
+        let follows = matches!(&self.state, RoleState::Follower(follower) if follower.leader == Some(from));
         if follows && ballot == self.common.acceptor.promised() { self.start_campaign() } else { Ok(()) }
     }
 
@@ -196,7 +198,7 @@ impl<S: Storage> Replica<S> {
         }
         let jitter = self.common.jitter(Ticks(0), self.common.settings.heartbeat);
         let soon = self.common.now.ticks.after(jitter);
-        if let State::Follower(follower) = &mut self.state
+        if let RoleState::Follower(follower) = &mut self.state
             && follower.leader == Some(peer)
         {
             follower.deadline = follower.deadline.min(soon);

@@ -124,7 +124,7 @@ pub enum Reply {
 
 /// The settings of a replica, fixed for the life of its process.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Settings {
+pub struct CoreSettings {
     pub id: ReplicaId,
     /// The disk that this replica runs on. It votes only if the configuration names this disk.
     pub disk: DiskId,

@@ -11,11 +11,11 @@ use crate::candidate::PhaseOneResult;
 use crate::common::Common;
 use crate::interface::{ConfirmedRead, PeerStatus, Proposal, Reply, Storage, StorageError};
 use crate::message::Message;
-use crate::planted::Planted;
-use crate::progress::{Flow, Progress};
+use crate::planted::CoreBug;
+use crate::progress::{Flow, PeerProgress};
 use crate::quorum::reached;
 use crate::reads::{IndexRequest, LeaderReads};
-use crate::replica::{Replica, State};
+use crate::replica::{Replica, RoleState};
 use crate::types::{Ballot, Change, ChangeError, Entry, LogTime, Payload, ProposalId, ReadId, Stamp, Ticks, mix};
 
 /// A transfer of the leadership in progress.
@@ -61,7 +61,7 @@ pub(crate) struct Leader {
     time_ms: u64,
     /// The current heartbeat round.
     round: u64,
-    peers: BTreeMap<ReplicaId, Progress>,
+    peers: BTreeMap<ReplicaId, PeerProgress>,
     /// The sizes of the entries that are not yet both chosen and durable here. These entries are in memory.
     window: VecDeque<usize>,
     /// The sum of `window`.
@@ -93,7 +93,7 @@ impl Leader {
     }
 
     pub(crate) fn peer_status<S>(&self, common: &Common<S>) -> BTreeMap<ReplicaId, PeerStatus> {
-        let status = |peer: &Progress| PeerStatus {
+        let status = |peer: &PeerProgress| PeerStatus {
             upto: peer.upto,
             applied: peer.applied,
             reachable: common.now.ticks <= peer.heard_at.after(common.settings.election_timeout_max),
@@ -122,7 +122,7 @@ impl Leader {
     pub(crate) fn propose<S: Storage>(&mut self, common: &mut Common<S>, proposal: Proposal) {
         let Proposal { id, command, seed, budget, earliest_ms } = proposal;
         let draining =
-            common.acceptor.is_changing() && !common.acceptor.mutation.breaks(Planted::ProposalsBehindConfiguration);
+            common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsBehindConfiguration);
         if self.transfer.is_some() || draining {
             common.reply(Reply::NotLeader { id, leader: None });
             return;
@@ -217,17 +217,17 @@ impl Leader {
     // Answers of followers.
 
     /// The peers that count in quorums.
-    fn voters(&self) -> impl Iterator<Item = &Progress> {
+    fn voters(&self) -> impl Iterator<Item = &PeerProgress> {
         self.peers.values().filter(|peer| peer.votes)
     }
 
-    fn peer_of(&mut self, from: ReplicaId, ballot: Ballot) -> Option<&mut Progress> {
+    fn peer_of(&mut self, from: ReplicaId, ballot: Ballot) -> Option<&mut PeerProgress> {
         if ballot == self.ballot { self.peers.get_mut(&from) } else { None }
     }
 
     /// Recounts what the answers of the followers have chosen and confirmed.
     fn advance<S: Storage>(&mut self, common: &mut Common<S>) {
-        let own = if common.acceptor.mutation.breaks(Planted::CommitAcrossBallots) {
+        let own = if common.acceptor.mutation.breaks(CoreBug::CommitAcrossBallots) {
             common.acceptor.last()
         } else {
             common.acceptor.upto_durable()
@@ -237,7 +237,7 @@ impl Leader {
             self.raise_chosen(common, chosen);
         }
         let rounds = self.voters().map(|peer| peer.round).chain([self.round]);
-        let needed = if common.acceptor.mutation.breaks(Planted::ReadWithoutRound) { 1 } else { common.majority() };
+        let needed = if common.acceptor.mutation.breaks(CoreBug::ReadWithoutRound) { 1 } else { common.majority() };
         if let Some(round) = reached(rounds, needed) {
             self.confirm_reads(common, round);
         }
@@ -297,7 +297,7 @@ impl Leader {
     /// Whether a follower's read-index request confirms itself. The follower sent it after its reads began, and it
     /// acknowledges this leader's ballot. If two voters are a quorum, no higher ballot had chosen anything by then.
     fn is_confirmed_by<S: Storage>(&self, common: &Common<S>, from: ReplicaId, promised: Ballot) -> bool {
-        let two_suffice = common.majority() <= 2 || common.acceptor.mutation.breaks(Planted::QuestionConfirmsAlone);
+        let two_suffice = common.majority() <= 2 || common.acceptor.mutation.breaks(CoreBug::QuestionConfirmsAlone);
         two_suffice
             && promised == self.ballot
             && self.barrier_chosen()
@@ -332,7 +332,7 @@ impl Leader {
     }
 
     fn begin_transfer<S: Storage>(&mut self, common: &mut Common<S>, target: Option<ReplicaId>) {
-        let live = |peer: &Progress| common.now.ticks <= peer.heard_at.after(common.settings.election_timeout_min);
+        let live = |peer: &PeerProgress| common.now.ticks <= peer.heard_at.after(common.settings.election_timeout_min);
         let voters = || self.peers.iter().filter(|(_, peer)| peer.votes);
         let best = || voters().max_by_key(|(_, peer)| (live(peer), peer.upto)).map(|(id, _)| *id);
         let target = match target {
@@ -352,7 +352,7 @@ impl Leader {
 
     /// Sends every peer what it may get now: entries, the commit, the heartbeat round.
     pub(crate) fn ready<S: Storage>(&mut self, common: &mut Common<S>) -> Result<(), StorageError> {
-        let readable = self.barrier_chosen() || common.acceptor.mutation.breaks(Planted::ReadBeforeBarrier);
+        let readable = self.barrier_chosen() || common.acceptor.mutation.breaks(CoreBug::ReadBeforeBarrier);
         let mut ask_few = false;
         if readable && self.reads.is_due() {
             self.round += 1;
@@ -433,7 +433,7 @@ impl<S: Storage> Replica<S> {
             }
             (before, leader.time_ms) = (record.ballot, leader.time_ms.max(time_ms));
             leader.append(common, record.entry);
-            if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(Planted::ProposalsBehindConfiguration)
+            if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsBehindConfiguration)
             {
                 // The slots after a configuration are governed by that configuration. No quorum of this one has chosen
                 // anything there, and this leader must not propose there.
@@ -444,8 +444,8 @@ impl<S: Storage> Replica<S> {
         let end = if changing { common.acceptor.upto() } else { common.acceptor.upto().next() };
         for id in common.peers() {
             let peer = match promises.get(&id) {
-                Some(promise) => Progress::known(promise.commit, promise.clock_ms, now),
-                None => Progress::unknown(end.next(), common.configuration.votes(id), now),
+                Some(promise) => PeerProgress::known(promise.commit, promise.clock_ms, now),
+                None => PeerProgress::unknown(end.next(), common.configuration.votes(id), now),
             };
             leader.peers.insert(id, peer);
         }
@@ -453,7 +453,7 @@ impl<S: Storage> Replica<S> {
         // configuration was chosen before, its members may have acknowledged writes in the slots after it.
         leader.barrier =
             if changing { common.acceptor.upto().next() } else { leader.append_new(common, Payload::Noop, 0, None) };
-        if common.acceptor.mutation.breaks(Planted::CommitAcrossBallots) {
+        if common.acceptor.mutation.breaks(CoreBug::CommitAcrossBallots) {
             for (id, promise) in &promises {
                 leader.peers.get_mut(id).expect("only peers promise").upto = promise.last;
             }
@@ -463,13 +463,13 @@ impl<S: Storage> Replica<S> {
         leader.raise_chosen(common, known);
         leader.tick(common);
         common.campaigns_failed = 0;
-        self.change_role(State::Leader(leader));
+        self.change_role(RoleState::Leader(leader));
         Ok(())
     }
 
     /// Handles the leader's timeouts. Returns whether it has lost its quorum.
     pub(crate) fn tick_leader(&mut self) -> bool {
-        let State::Leader(leader) = &mut self.state else { return false };
+        let RoleState::Leader(leader) = &mut self.state else { return false };
         let led = leader.tick(&mut self.common);
         leader.advance(&mut self.common);
         !led
@@ -477,7 +477,7 @@ impl<S: Storage> Replica<S> {
 
     /// Something became durable here, so more may be chosen.
     pub(crate) fn advance_leader(&mut self) {
-        if let State::Leader(leader) = &mut self.state {
+        if let RoleState::Leader(leader) = &mut self.state {
             leader.advance(&mut self.common);
         }
     }
@@ -485,7 +485,7 @@ impl<S: Storage> Replica<S> {
     /// A follower has made entries durable, or acknowledges a heartbeat.
     pub(crate) fn on_accepted(&mut self, from: ReplicaId, message: &Message) {
         let Message::Accepted { ballot, upto, round, clock_ms, applied } = *message else { return };
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let (now, last) = (self.common.now.ticks, self.common.acceptor.upto());
         let (own_round, needed) = (leader.round, self.common.majority() - 1);
         let Some(peer) = leader.peer_of(from, ballot) else { return };
@@ -515,15 +515,15 @@ impl<S: Storage> Replica<S> {
         round: u64,
     ) -> Result<(), StorageError> {
         match &mut self.state {
-            State::Follower(_) | State::PreCandidate(_) => Ok(()),
-            State::Candidate(candidate) => {
+            RoleState::Follower(_) | RoleState::PreCandidate(_) => Ok(()),
+            RoleState::Candidate(candidate) => {
                 if candidate.ballot() == ballot && promised > ballot {
                     self.start_pre_vote()
                 } else {
                     Ok(())
                 }
             }
-            State::Leader(leader) => {
+            RoleState::Leader(leader) => {
                 if leader.ballot != ballot {
                     return Ok(());
                 }
@@ -562,7 +562,7 @@ impl<S: Storage> Replica<S> {
 
     /// The connection to a follower broke.
     pub(crate) fn on_follower_reset(&mut self, peer: ReplicaId) {
-        if let State::Leader(leader) = &mut self.state
+        if let RoleState::Leader(leader) = &mut self.state
             && let Some(state) = leader.peers.get_mut(&peer)
         {
             state.reset();
@@ -577,7 +577,7 @@ impl<S: Storage> Replica<S> {
     /// told.
     pub(crate) fn on_read_index(&mut self, from: ReplicaId, read: ReadId, promised: Option<Ballot>) {
         match &mut self.state {
-            State::Leader(leader) => {
+            RoleState::Leader(leader) => {
                 let request = IndexRequest::Peer(from, read);
                 if promised.is_some_and(|promised| leader.is_confirmed_by(&self.common, from, promised)) {
                     leader.answer(&mut self.common, request, leader.chosen);
@@ -585,7 +585,7 @@ impl<S: Storage> Replica<S> {
                     leader.read(request);
                 }
             }
-            State::Follower(_) | State::PreCandidate(_) | State::Candidate(_) => {
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 let ballot = self.common.acceptor.promised();
                 self.common.send(from, Message::ReadIndexReply { ballot, read, index: None });
             }
@@ -596,8 +596,8 @@ impl<S: Storage> Replica<S> {
     pub(crate) fn on_reconfigure(&mut self, id: ProposalId, change: &Change) {
         let leader = self.leader();
         match &mut self.state {
-            State::Leader(leader) => leader.reconfigure(&mut self.common, id, change),
-            State::Follower(_) | State::PreCandidate(_) | State::Candidate(_) => {
+            RoleState::Leader(leader) => leader.reconfigure(&mut self.common, id, change),
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.common.reply(Reply::NotLeader { id, leader });
             }
         }
@@ -606,8 +606,8 @@ impl<S: Storage> Replica<S> {
     /// Hands the leadership over, if this replica leads.
     pub(crate) fn on_transfer(&mut self, target: Option<ReplicaId>) {
         match &mut self.state {
-            State::Leader(leader) => leader.begin_transfer(&mut self.common, target),
-            State::Follower(_) | State::PreCandidate(_) | State::Candidate(_) => {
+            RoleState::Leader(leader) => leader.begin_transfer(&mut self.common, target),
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.common.reply(Reply::TransferEnded { handed_over: true });
             }
         }

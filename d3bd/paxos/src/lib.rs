@@ -289,9 +289,9 @@ pub mod types;
 mod voided;
 
 pub use interface::{
-    ConfirmedRead, Input, PeerStatus, PersistBatch, Proposal, Ready, Reply, Restored, Role, Settings, Status, Storage,
-    StorageError,
+    ConfirmedRead, CoreSettings, Input, PeerStatus, PersistBatch, Proposal, Ready, Reply, Restored, Role, Status,
+    Storage, StorageError,
 };
 #[cfg(feature = "planted-bugs")]
-pub use planted::Planted;
+pub use planted::CoreBug;
 pub use replica::Replica;

@@ -148,7 +148,7 @@ pub enum Message {
 /// Whether a message is a request or a response. The two are treated differently when the sender and the receiver have
 /// different configurations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MessageKind {
     /// What a leader or candidate sends, and what a leader is asked. A receiver with a newer configuration refuses it.
     Request,
     /// Names the ballot, the nonce or the read of a request of the receiver. It counts whatever configuration the
@@ -196,7 +196,7 @@ impl Message {
         }
     }
 
-    pub(crate) fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> MessageKind {
         match self {
             Message::PreVote { .. }
             | Message::Prepare { .. }
@@ -204,13 +204,13 @@ impl Message {
             | Message::Accept { .. }
             | Message::ReadIndex { .. }
             | Message::TimeoutNow { .. }
-            | Message::Behind { .. } => Kind::Request,
+            | Message::Behind { .. } => MessageKind::Request,
             Message::PreVoteReply { .. }
             | Message::Promise { .. }
             | Message::Accepted { .. }
             | Message::Nack { .. }
             | Message::ReadIndexReply { .. }
-            | Message::Superseded { .. } => Kind::Response,
+            | Message::Superseded { .. } => MessageKind::Response,
         }
     }
 

@@ -3,7 +3,7 @@
 
 /// A planted bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Planted {
+pub enum CoreBug {
     /// An acceptor accepts below its promise.
     NoPromiseCheck,
     /// Entries are acknowledged before they are durable, so that a crash loses acknowledged entries.
@@ -37,23 +37,23 @@ pub enum Planted {
 }
 
 #[cfg(feature = "planted-bugs")]
-impl Planted {
-    pub const ALL: [Planted; 15] = [
-        Planted::NoPromiseCheck,
-        Planted::LoseAcknowledgedEntryAtCrash,
-        Planted::AnyValueInPhaseOne,
-        Planted::CommitAcrossBallots,
-        Planted::ReadBeforeBarrier,
-        Planted::ReadWithoutRound,
-        Planted::QuestionConfirmsAlone,
-        Planted::BallotReusedAfterRestart,
-        Planted::ApplyBeyondDurableUpto,
-        Planted::CommitBelievedAsHeard,
-        Planted::SendBeforePersist,
-        Planted::WipedDiskVotes,
-        Planted::OldDiskVotes,
-        Planted::ConfigurationAdoptedUnchosen,
-        Planted::ProposalsBehindConfiguration,
+impl CoreBug {
+    pub const ALL: [CoreBug; 15] = [
+        CoreBug::NoPromiseCheck,
+        CoreBug::LoseAcknowledgedEntryAtCrash,
+        CoreBug::AnyValueInPhaseOne,
+        CoreBug::CommitAcrossBallots,
+        CoreBug::ReadBeforeBarrier,
+        CoreBug::ReadWithoutRound,
+        CoreBug::QuestionConfirmsAlone,
+        CoreBug::BallotReusedAfterRestart,
+        CoreBug::ApplyBeyondDurableUpto,
+        CoreBug::CommitBelievedAsHeard,
+        CoreBug::SendBeforePersist,
+        CoreBug::WipedDiskVotes,
+        CoreBug::OldDiskVotes,
+        CoreBug::ConfigurationAdoptedUnchosen,
+        CoreBug::ProposalsBehindConfiguration,
     ];
 }
 
@@ -61,12 +61,12 @@ impl Planted {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Mutation {
     #[cfg(feature = "planted-bugs")]
-    planted: Option<Planted>,
+    planted: Option<CoreBug>,
 }
 
 impl Mutation {
     #[cfg(feature = "planted-bugs")]
-    pub(crate) fn plant(&mut self, planted: Planted) {
+    pub(crate) fn plant(&mut self, planted: CoreBug) {
         self.planted = Some(planted);
     }
 
@@ -81,7 +81,7 @@ impl Mutation {
     }
 
     #[inline]
-    pub(crate) fn breaks(self, rule: Planted) -> bool {
+    pub(crate) fn breaks(self, rule: CoreBug) -> bool {
         #[cfg(feature = "planted-bugs")]
         let broken = self.planted == Some(rule);
         #[cfg(not(feature = "planted-bugs"))]

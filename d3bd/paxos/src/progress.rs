@@ -22,7 +22,7 @@ pub(crate) enum Flow {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Progress {
+pub(crate) struct PeerProgress {
     /// Whether the peer counts in quorums.
     pub(crate) votes: bool,
     pub(crate) flow: Flow,
@@ -49,15 +49,15 @@ pub(crate) struct Progress {
     pub(crate) applied: Slot,
 }
 
-impl Progress {
+impl PeerProgress {
     /// For a peer that has promised, and so has told its commit.
-    pub(crate) fn known(commit: Slot, clock_ms: u64, now: Ticks) -> Progress {
-        Progress { flow: Flow::Streaming, clock_ms, ..Progress::unknown(commit.next(), true, now) }
+    pub(crate) fn known(commit: Slot, clock_ms: u64, now: Ticks) -> PeerProgress {
+        PeerProgress { flow: Flow::Streaming, clock_ms, ..PeerProgress::unknown(commit.next(), true, now) }
     }
 
     /// For a peer that has not promised. `next` is the slot after the leader's log.
-    pub(crate) fn unknown(next: Slot, votes: bool, now: Ticks) -> Progress {
-        Progress {
+    pub(crate) fn unknown(next: Slot, votes: bool, now: Ticks) -> PeerProgress {
+        PeerProgress {
             votes,
             flow: Flow::HeartbeatsOnly,
             upto: Slot::ZERO,
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn refusals_of_what_was_sent_before_the_probe_are_ignored() {
-        let mut peer = Progress::known(Slot(0), 0, Ticks(0));
+        let mut peer = PeerProgress::known(Slot(0), 0, Ticks(0));
         for end in [5, 10, 15] {
             peer.sent(Slot(end), 100, 7);
         }
@@ -162,8 +162,8 @@ mod tests {
 
     #[test]
     fn what_is_sent_after_a_refusal_grows_with_what_is_accepted() {
-        let mut peer = Progress::known(Slot(0), 0, Ticks(0));
-        let fill = |peer: &mut Progress| {
+        let mut peer = PeerProgress::known(Slot(0), 0, Ticks(0));
+        let fill = |peer: &mut PeerProgress| {
             let from = peer.next;
             while peer.may_send(usize::MAX) && peer.next < Slot(1_000) {
                 let end = peer.next;
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_restarted_is_resent_what_it_had_acknowledged() {
-        let mut peer = Progress::known(Slot(0), 0, Ticks(0));
+        let mut peer = PeerProgress::known(Slot(0), 0, Ticks(0));
         peer.sent(Slot(9), 10, 1);
         peer.accepted(Slot(9));
         peer.resend_from(Slot(4), 2);
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn nothing_is_sent_into_a_broken_connection() {
-        let mut peer = Progress::known(Slot(0), 0, Ticks(0));
+        let mut peer = PeerProgress::known(Slot(0), 0, Ticks(0));
         peer.sent(Slot(9), 10, 1);
         peer.reset();
         assert!(!peer.may_send(1_000));
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn bytes_under_way_are_bounded() {
-        let mut peer = Progress::known(Slot(0), 0, Ticks(0));
+        let mut peer = PeerProgress::known(Slot(0), 0, Ticks(0));
         assert!(peer.may_send(0), "something may always be under way");
         peer.sent(Slot(1), 60, 1);
         assert!(peer.may_send(100));

@@ -9,16 +9,16 @@ use crate::acceptor::{AcceptRequest, Acceptor, Persisted};
 use crate::candidate::{Candidate, PreCandidate};
 use crate::common::Common;
 use crate::follower::Follower;
-use crate::interface::{Input, Proposal, Ready, Reply, Restored, Role, Settings, Status, Storage, StorageError};
+use crate::interface::{CoreSettings, Input, Proposal, Ready, Reply, Restored, Role, Status, Storage, StorageError};
 use crate::leader::Leader;
-use crate::message::{Envelope, Kind, Message};
-use crate::planted::Planted;
+use crate::message::{Envelope, Message, MessageKind};
+use crate::planted::CoreBug;
 use crate::reads::IndexRequest;
 use crate::types::{Ballot, Configuration, Epoch, LogTime, Now, PersistId, ReadId, Record, Ticks};
 
 /// The current role with its own state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum State {
+pub(crate) enum RoleState {
     Follower(Follower),
     PreCandidate(PreCandidate),
     Candidate(Candidate),
@@ -40,7 +40,7 @@ enum MessageAction {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Replica<S> {
     pub(crate) common: Common<S>,
-    pub(crate) state: State,
+    pub(crate) state: RoleState,
     /// An error found in the log at the start. Every call returns it.
     fault: Option<StorageError>,
 }
@@ -49,7 +49,7 @@ impl<S: Storage> Replica<S> {
     /// Creates the replica when its process starts. No batch of an earlier process may still be in progress: the
     /// replica would take its [`Input::Persisted`] for one of its own batches.
     #[must_use]
-    pub fn new(settings: Settings, restored: Restored, storage: S, now: Now) -> Replica<S> {
+    pub fn new(settings: CoreSettings, restored: Restored, storage: S, now: Now) -> Replica<S> {
         let lost = restored.applied > restored.last && restored.applied.next() > restored.base;
         let fault = lost.then(|| StorageError {
             message: format!(
@@ -62,12 +62,12 @@ impl<S: Storage> Replica<S> {
         common.applied = restored.applied;
         common.apply_handed = restored.applied;
         let follower = Follower::new(&mut common, None);
-        Replica { common, state: State::Follower(follower), fault }
+        Replica { common, state: RoleState::Follower(follower), fault }
     }
 
     /// Breaks a rule of the protocol from now on. A test then checks that it notices.
     #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, planted: Planted) {
+    pub fn plant(&mut self, planted: CoreBug) {
         self.common.acceptor.mutation.plant(planted);
     }
 
@@ -94,7 +94,7 @@ impl<S: Storage> Replica<S> {
             Input::Transfer(target) => self.on_transfer(target),
             Input::Reconfigure { id, change } => self.on_reconfigure(id, &change),
             Input::Vote(may) => {
-                self.common.silent = !may && !self.common.acceptor.mutation.breaks(Planted::OldDiskVotes);
+                self.common.silent = !may && !self.common.acceptor.mutation.breaks(CoreBug::OldDiskVotes);
             }
             Input::Cut(base) => self.common.acceptor.cut(base),
         }
@@ -112,10 +112,10 @@ impl<S: Storage> Replica<S> {
             return Ok(());
         }
         let campaign = match &self.state {
-            State::Follower(_) => self.tick_follower(),
-            State::PreCandidate(_) => self.tick_pre_candidate(),
-            State::Candidate(_) => self.tick_candidate(),
-            State::Leader(_) => {
+            RoleState::Follower(_) => self.tick_follower(),
+            RoleState::PreCandidate(_) => self.tick_pre_candidate(),
+            RoleState::Candidate(_) => self.tick_candidate(),
+            RoleState::Leader(_) => {
                 if self.tick_leader() {
                     self.follow(None);
                 }
@@ -132,10 +132,10 @@ impl<S: Storage> Replica<S> {
             return None;
         }
         Some(match &self.state {
-            State::Follower(follower) => follower.next_deadline(&self.common),
-            State::PreCandidate(pre) => pre.repeat_at.min(pre.deadline),
-            State::Candidate(candidate) => candidate.repeat_at.min(candidate.deadline),
-            State::Leader(leader) => leader.next_deadline(),
+            RoleState::Follower(follower) => follower.next_deadline(&self.common),
+            RoleState::PreCandidate(pre) => pre.repeat_at.min(pre.deadline),
+            RoleState::Candidate(candidate) => candidate.repeat_at.min(candidate.deadline),
+            RoleState::Leader(leader) => leader.next_deadline(),
         })
     }
 
@@ -147,13 +147,13 @@ impl<S: Storage> Replica<S> {
         self.check()?;
         if self.takes_part() {
             // A single voter needs no election timeout.
-            if self.common.is_alone() && self.may_campaign() && matches!(self.state, State::Follower(_)) {
+            if self.common.is_alone() && self.may_campaign() && matches!(self.state, RoleState::Follower(_)) {
                 self.start_campaign()?;
             }
             match &mut self.state {
-                State::Follower(follower) => follower.ready(&mut self.common),
-                State::PreCandidate(_) | State::Candidate(_) => {}
-                State::Leader(leader) => leader.ready(&mut self.common)?,
+                RoleState::Follower(follower) => follower.ready(&mut self.common),
+                RoleState::PreCandidate(_) | RoleState::Candidate(_) => {}
+                RoleState::Leader(leader) => leader.ready(&mut self.common)?,
             }
         }
         let mut ready = Ready::default();
@@ -188,7 +188,7 @@ impl<S: Storage> Replica<S> {
                 .send_after_persist
                 .extend(answers.after.into_iter().map(|(to, message)| common.envelope(to, message)));
         }
-        if let State::Candidate(candidate) = &mut self.state
+        if let RoleState::Candidate(candidate) = &mut self.state
             && candidate.has_requests()
         {
             if common.acceptor.promised_durable() >= candidate.ballot() {
@@ -197,7 +197,7 @@ impl<S: Storage> Replica<S> {
                 ready.send_after_persist.extend(candidate.requests(common));
             }
         }
-        if common.acceptor.mutation.breaks(Planted::SendBeforePersist) {
+        if common.acceptor.mutation.breaks(CoreBug::SendBeforePersist) {
             ready.send_now.append(&mut ready.send_after_persist);
         }
         Ok(())
@@ -249,13 +249,13 @@ impl<S: Storage> Replica<S> {
             }
             Message::ReadIndex { read, ballot } => self.on_read_index(from, read, ballot),
             Message::ReadIndexReply { ballot: _, read, index } => {
-                if let State::Follower(follower) = &mut self.state {
+                if let RoleState::Follower(follower) = &mut self.state {
                     follower.on_read_index_reply(&mut self.common, from, read, index);
                 }
             }
             Message::TimeoutNow { ballot } => return self.on_timeout_now(from, ballot),
             Message::Behind { ballot, base } => {
-                if let State::Follower(follower) = &self.state {
+                if let RoleState::Follower(follower) = &self.state {
                     follower.on_behind(&mut self.common, from, ballot, base);
                 }
             }
@@ -296,20 +296,20 @@ impl<S: Storage> Replica<S> {
         if !valid || !self.takes_part() {
             // A removed replica may be the only one that can tell of its removal.
             let removed = valid && !members.contains_key(&self.common.id());
-            let tells = removed && kind == (Kind::Request, Ordering::Less);
+            let tells = removed && kind == (MessageKind::Request, Ordering::Less);
             return if tells { MessageAction::Superseded } else { MessageAction::Drop };
         }
         let accepted = match kind {
             // A response names its request, so it counts even if the sender does not know this configuration yet.
-            (Kind::Response, order) => match &envelope.message {
+            (MessageKind::Response, order) => match &envelope.message {
                 Message::Superseded { .. } => known && order == Ordering::Greater,
                 _ => known,
             },
-            (Kind::Request, Ordering::Less) => return MessageAction::Superseded,
-            (Kind::Request, Ordering::Equal) => known && self.may_answer(&envelope.message),
+            (MessageKind::Request, Ordering::Less) => return MessageAction::Superseded,
+            (MessageKind::Request, Ordering::Equal) => known && self.may_answer(&envelope.message),
             // The sender is ahead of this replica, which will hear of the newer configuration. A leader never hands
             // over to a replica that does not have its configuration.
-            (Kind::Request, Ordering::Greater) => !matches!(envelope.message, Message::TimeoutNow { .. }),
+            (MessageKind::Request, Ordering::Greater) => !matches!(envelope.message, Message::TimeoutNow { .. }),
         };
         if accepted { MessageAction::Accept } else { MessageAction::Drop }
     }
@@ -328,12 +328,12 @@ impl<S: Storage> Replica<S> {
 
     fn on_propose(&mut self, proposal: Proposal) {
         match &mut self.state {
-            State::Leader(leader) => leader.propose(&mut self.common, proposal),
-            State::Follower(Follower { leader, .. }) => {
+            RoleState::Leader(leader) => leader.propose(&mut self.common, proposal),
+            RoleState::Follower(Follower { leader, .. }) => {
                 let leader = *leader;
                 self.common.reply(Reply::NotLeader { id: proposal.id, leader });
             }
-            State::PreCandidate(_) | State::Candidate(_) => {
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.common.reply(Reply::NotLeader { id: proposal.id, leader: None });
             }
         }
@@ -341,9 +341,9 @@ impl<S: Storage> Replica<S> {
 
     fn on_read(&mut self, id: ReadId) {
         match &mut self.state {
-            State::Leader(leader) => leader.read(IndexRequest::Own(id)),
-            State::Follower(follower) => follower.read(&mut self.common, id),
-            State::PreCandidate(_) | State::Candidate(_) => self.common.reply(Reply::ReadFailed { id }),
+            RoleState::Leader(leader) => leader.read(IndexRequest::Own(id)),
+            RoleState::Follower(follower) => follower.read(&mut self.common, id),
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => self.common.reply(Reply::ReadFailed { id }),
         }
     }
 
@@ -368,21 +368,21 @@ impl<S: Storage> Replica<S> {
     fn adopt(&mut self, configuration: Configuration) -> Result<(), StorageError> {
         self.common.configuration = configuration;
         match &self.state {
-            State::Leader(_) => self.start_campaign(),
-            State::PreCandidate(_) | State::Candidate(_) => {
+            RoleState::Leader(_) => self.start_campaign(),
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.follow(None);
                 Ok(())
             }
-            State::Follower(_) => Ok(()),
+            RoleState::Follower(_) => Ok(()),
         }
     }
 
     /// Changes the role. The requests that wait for the old role fail.
-    pub(crate) fn change_role(&mut self, state: State) {
+    pub(crate) fn change_role(&mut self, state: RoleState) {
         match std::mem::replace(&mut self.state, state) {
-            State::Follower(follower) => follower.leave(&mut self.common),
-            State::PreCandidate(_) | State::Candidate(_) => {}
-            State::Leader(leader) => leader.leave(&mut self.common),
+            RoleState::Follower(follower) => follower.leave(&mut self.common),
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => {}
+            RoleState::Leader(leader) => leader.leave(&mut self.common),
         }
     }
 
@@ -394,13 +394,13 @@ impl<S: Storage> Replica<S> {
     /// promises and must not vote.
     fn takes_part(&self) -> bool {
         let named = self.common.configuration.members.get(&self.common.settings.id).map(|member| member.disk);
-        named == Some(self.common.settings.disk) || self.common.acceptor.mutation.breaks(Planted::WipedDiskVotes)
+        named == Some(self.common.settings.disk) || self.common.acceptor.mutation.breaks(CoreBug::WipedDiskVotes)
     }
 
     /// Whether this replica counts in quorums.
     pub(crate) fn votes(&self) -> bool {
         let named = self.common.configuration.votes(self.common.settings.id);
-        self.takes_part() && (named || self.common.acceptor.mutation.breaks(Planted::WipedDiskVotes))
+        self.takes_part() && (named || self.common.acceptor.mutation.breaks(CoreBug::WipedDiskVotes))
     }
 
     // Queries.
@@ -409,8 +409,8 @@ impl<S: Storage> Replica<S> {
     #[must_use]
     pub fn log_time(&self) -> Option<(LogTime, Ticks)> {
         match &self.state {
-            State::Leader(leader) => Some((leader.log_time(&self.common), self.common.now.ticks)),
-            State::Follower(_) | State::PreCandidate(_) | State::Candidate(_) => self.common.log_time.0,
+            RoleState::Leader(leader) => Some((leader.log_time(&self.common), self.common.now.ticks)),
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => self.common.log_time.0,
         }
     }
 
@@ -418,19 +418,19 @@ impl<S: Storage> Replica<S> {
     #[must_use]
     pub fn leader(&self) -> Option<ReplicaId> {
         match &self.state {
-            State::Follower(follower) => follower.leader,
-            State::PreCandidate(_) | State::Candidate(_) => None,
-            State::Leader(leader) => Some(leader.ballot().replica),
+            RoleState::Follower(follower) => follower.leader,
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
+            RoleState::Leader(leader) => Some(leader.ballot().replica),
         }
     }
 
     #[must_use]
     pub fn role(&self) -> Role {
         match &self.state {
-            State::Follower(_) => Role::Follower,
-            State::PreCandidate(_) => Role::PreCandidate,
-            State::Candidate(_) => Role::Candidate,
-            State::Leader(_) => Role::Leader,
+            RoleState::Follower(_) => Role::Follower,
+            RoleState::PreCandidate(_) => Role::PreCandidate,
+            RoleState::Candidate(_) => Role::Candidate,
+            RoleState::Leader(_) => Role::Leader,
         }
     }
 
@@ -462,9 +462,9 @@ impl<S: Storage> Replica<S> {
     #[must_use]
     pub fn expected_upto(&self) -> Option<Slot> {
         match &self.state {
-            State::Follower(follower) => follower.leader.map(|_| self.common.acceptor.expected_upto()),
-            State::PreCandidate(_) | State::Candidate(_) => None,
-            State::Leader(leader) => leader.barrier_chosen().then(|| self.common.acceptor.leader_commit()),
+            RoleState::Follower(follower) => follower.leader.map(|_| self.common.acceptor.expected_upto()),
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
+            RoleState::Leader(leader) => leader.barrier_chosen().then(|| self.common.acceptor.leader_commit()),
         }
     }
 
@@ -491,10 +491,10 @@ impl<S: Storage> Replica<S> {
         let acceptor = &self.common.acceptor;
         let (mut barrier_chosen, mut transferring, mut peers) = (false, false, BTreeMap::new());
         let (role, last) = match &self.state {
-            State::Follower(_) => (Role::Follower, acceptor.last()),
-            State::PreCandidate(_) => (Role::PreCandidate, acceptor.last()),
-            State::Candidate(_) => (Role::Candidate, acceptor.last()),
-            State::Leader(leader) => {
+            RoleState::Follower(_) => (Role::Follower, acceptor.last()),
+            RoleState::PreCandidate(_) => (Role::PreCandidate, acceptor.last()),
+            RoleState::Candidate(_) => (Role::Candidate, acceptor.last()),
+            RoleState::Leader(leader) => {
                 (barrier_chosen, transferring) = (leader.barrier_chosen(), leader.transferring());
                 peers = leader.peer_status(&self.common);
                 (Role::Leader, acceptor.upto())

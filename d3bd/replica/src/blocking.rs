@@ -8,10 +8,10 @@ use d3b::{Code, Problem, Rejection};
 use tokio::sync::oneshot;
 
 /// Starts work that may block, and returns a future for its result. The work goes on if the future is dropped.
-pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Running<T> {
+pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     let (sender, result) = oneshot::channel();
     start(Box::new(move || drop(sender.send(work()))));
-    Running(result)
+    BlockingTask(result)
 }
 
 /// Tokio's code for a task is large. Because all work has the same type here, the compiler makes this code only once.
@@ -32,9 +32,9 @@ thread_local! {
 
 /// Waits for the result of [`blocking`].
 #[derive(Debug)]
-pub struct Running<T>(oneshot::Receiver<T>);
+pub struct BlockingTask<T>(oneshot::Receiver<T>);
 
-impl<T> Future for Running<T> {
+impl<T> Future for BlockingTask<T> {
     type Output = Result<T, NoResult>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {

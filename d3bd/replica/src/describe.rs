@@ -29,7 +29,7 @@ const PAGE_BYTES: usize = 8 << 20;
 
 /// Where a page of the log begins or ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogRange {
+pub enum PageAnchor {
     /// The first entries from this slot on.
     From(Slot),
     /// The last entries before this slot.
@@ -40,7 +40,7 @@ pub enum LogRange {
 
 /// Which entries a page of the log has.
 pub struct LogQuery<'s> {
-    pub range: LogRange,
+    pub range: PageAnchor,
     /// The largest number of entries.
     pub limit: u64,
     /// Entries with an earlier log time are left out, in milliseconds since 1970.
@@ -62,12 +62,12 @@ pub fn page(
     let base = log.base();
     let mut page = LogPage { entries: Vec::new(), base: base.0, commit: status.commit.0, next: None };
     match query.range {
-        LogRange::Newest => search_backwards(log, readers, status, log.last(), query, &mut page)?,
-        LogRange::Before(slot) => {
+        PageAnchor::Newest => search_backwards(log, readers, status, log.last(), query, &mut page)?,
+        PageAnchor::Before(slot) => {
             search_backwards(log, readers, status, slot.previous().min(log.last()), query, &mut page)?;
         }
-        LogRange::From(from) if from < base => return Err(compacted(from, base)),
-        LogRange::From(from) => {
+        PageAnchor::From(from) if from < base => return Err(compacted(from, base)),
+        PageAnchor::From(from) => {
             let mut next = from;
             let end = Slot(next.0.saturating_add(SCANNED_MAX)).min(log.last());
             let mut room = PageRoom::new(query.limit);

@@ -21,7 +21,7 @@ pub enum ReplicaError {
     #[error("the databases: {0}")]
     Engine(#[from] d3b_engine::Fatal),
     #[error("the snapshot that was fetched: {0}")]
-    Snapshot(#[from] snapshot::InstallError),
+    Snapshot(#[from] snapshot::SnapshotInstallError),
     #[error("the blob store")]
     Blobs(#[source] std::io::Error),
     #[error("cannot listen on {address} ({what})")]

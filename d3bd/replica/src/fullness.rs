@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use d3b_driver::Waits;
+use d3b_driver::{Event, Waits};
 use d3b_engine::RoomWatch;
 
 use crate::disk::Room;
-use crate::events::{Event, Events};
+use crate::events::Events;
 use crate::log::Spare;
 use crate::process::Stop;
 

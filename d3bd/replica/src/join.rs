@@ -11,7 +11,7 @@ use d3b::client::{Body, Client, ClientError, Endpoint, Method, Request, Unobserv
 use d3b::tls::ClientTls;
 use d3b::{Code, DiskId, ReplicaId};
 
-use crate::settings::Settings;
+use crate::settings::ReplicaSettings;
 use {crate::error::ReplicaError, crate::process::Stop};
 
 /// Back-off before the replica asks again to be added.
@@ -24,7 +24,7 @@ const WAIT: Duration = Duration::from_secs(15);
 ///
 /// # Errors
 /// The URL is not valid, or no member of a cluster answers there.
-pub(crate) fn prepare(settings: &mut Settings) -> Result<(), ReplicaError> {
+pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError> {
     if let Some(id) = formatted(&settings.data_dir)? {
         if !settings.id_given {
             settings.id = id;
@@ -63,7 +63,7 @@ fn formatted(data_dir: &Path) -> Result<Option<ReplicaId>, ReplicaError> {
 /// If two new replicas join at the same time, they may choose the same id. The one that is refused starts again with
 /// another id, unless the operator has set its id.
 pub(crate) fn ask(
-    settings: &Settings,
+    settings: &ReplicaSettings,
     disk: DiskId,
     peer: String,
     is_new: bool,
@@ -110,7 +110,7 @@ fn send(client: &Client, add: &AddReplica) -> Result<MembersChanged, ClientError
 }
 
 /// A client for the cluster to join. With certificates for peers, it shows this replica's, and trusts their CA.
-fn client(url: &str, settings: &Settings) -> Result<Client, ReplicaError> {
+fn client(url: &str, settings: &ReplicaSettings) -> Result<Client, ReplicaError> {
     let failed = |problem: String| ReplicaError::Join { url: url.to_owned(), problem };
     let endpoint: Endpoint = url.parse().map_err(|error: d3b::InvalidId| failed(error.to_string()))?;
     let tls = settings.peer_tls.as_ref().map_or_else(|| Ok(ClientTls::default()), |tls| tls.for_client());

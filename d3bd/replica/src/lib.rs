@@ -1,6 +1,6 @@
 //! One replica of d3b: threads, files and connections around the driver, which makes every decision.
 //!
-//! A process opens a replica ([`Opened::open`]), starts it ([`Opened::start`]), and sends requests to it through its
+//! A process opens a replica ([`OpenReplica::open`]), starts it ([`OpenReplica::start`]), and sends requests to it through its
 //! [`Handle`]. [`offline`] holds the commands that work directly on a data directory.
 
 mod api;
@@ -49,12 +49,12 @@ pub use api::{
     RestoreAnswer, WriteAnswer, WriteOptions, client,
 };
 pub use backup::RestorePoint;
-pub use blocking::{NoResult, Running, blocking};
-pub use describe::LogRange;
+pub use blocking::{BlockingTask, NoResult, blocking};
+pub use describe::PageAnchor;
 pub use disk::lacks_room;
 pub use error::ReplicaError;
 pub use peer::PeerStream;
-pub use settings::{Settings, is_address};
+pub use settings::{ReplicaSettings, is_address};
 pub use shares::{Share, Shares};
-pub use start::{End, Host, Opened, Replica};
+pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, TransactionId};

@@ -280,7 +280,7 @@ mod tests {
     const AT_ONCE: u8 = 1;
     const WITH_OTHERS: u8 = 2;
 
-    enum Event {
+    enum TestEvent {
         /// Answered at the end of the first round that begins after this event.
         Request(Sender<u64>),
         /// A round has ended.
@@ -297,26 +297,26 @@ mod tests {
         busy: bool,
     }
 
-    fn kind(event: &Event) -> u8 {
+    fn kind(event: &TestEvent) -> u8 {
         match event {
-            Event::Request(_) => WITH_OTHERS,
-            Event::Ended | Event::Panic => AT_ONCE,
+            TestEvent::Request(_) => WITH_OTHERS,
+            TestEvent::Ended | TestEvent::Panic => AT_ONCE,
         }
     }
 
-    impl Handler<Event> for Rounds {
+    impl Handler<TestEvent> for Rounds {
         fn publish(&mut self) {}
 
-        fn handle(&mut self, burst: VecDeque<Event>) -> After {
+        fn handle(&mut self, burst: VecDeque<TestEvent>) -> After {
             let call = self.calls.fetch_add(1, Ordering::Relaxed);
             for event in burst {
                 match event {
-                    Event::Request(answer) => self.next.push(answer),
-                    Event::Ended => {
+                    TestEvent::Request(answer) => self.next.push(answer),
+                    TestEvent::Ended => {
                         self.busy = false;
                         self.under_way.drain(..).for_each(|answer| answer.send(call).unwrap());
                     }
-                    Event::Panic => panic!("as planned"),
+                    TestEvent::Panic => panic!("as planned"),
                 }
             }
             if !self.busy && !self.next.is_empty() {
@@ -330,7 +330,7 @@ mod tests {
         }
     }
 
-    fn rounds() -> (Mailbox<Event>, Receiver<()>, Rounds) {
+    fn rounds() -> (Mailbox<TestEvent>, Receiver<()>, Rounds) {
         let (begin, begun) = channel();
         let work = Rounds { begin, under_way: Vec::new(), next: Vec::new(), calls: Arc::default(), busy: false };
         (Mailbox::new(10_000, kind), begun, work)
@@ -347,13 +347,13 @@ mod tests {
         let is_over = Arc::clone(&over);
         let thread = mailbox.start("mailbox", work, move || is_over.load(Ordering::Relaxed)).unwrap();
         let ends = mailbox.clone();
-        let writer = std::thread::spawn(move || begun.into_iter().for_each(|()| ends.send(Event::Ended)));
+        let writer = std::thread::spawn(move || begun.into_iter().for_each(|()| ends.send(TestEvent::Ended)));
         let clients = (0..CLIENTS).map(|_| {
             let mailbox = mailbox.clone();
             std::thread::spawn(move || {
                 for _ in 0..REQUESTS {
                     let (answer, answered) = channel();
-                    mailbox.try_send(Event::Request(answer)).unwrap();
+                    mailbox.try_send(TestEvent::Request(answer)).unwrap();
                     answered.recv().unwrap();
                 }
             })
@@ -368,7 +368,7 @@ mod tests {
         drop(work);
         writer.join().unwrap();
         let (answer, _answered) = channel();
-        assert_eq!(mailbox.try_send(Event::Request(answer)), Err(Refused::Closed));
+        assert_eq!(mailbox.try_send(TestEvent::Request(answer)), Err(Refused::Closed));
     }
 
     #[test]
@@ -376,9 +376,9 @@ mod tests {
         let mailbox = Mailbox::new(2, kind);
         let (answer, _answered) = channel();
         for expected in [Ok(()), Ok(()), Err(Refused::Full)] {
-            assert_eq!(mailbox.try_send(Event::Request(answer.clone())), expected);
+            assert_eq!(mailbox.try_send(TestEvent::Request(answer.clone())), expected);
         }
-        mailbox.send(Event::Ended);
+        mailbox.send(TestEvent::Ended);
         assert_eq!(mailbox.take().len(), 3);
     }
 
@@ -387,10 +387,10 @@ mod tests {
         let (mailbox, _begun, work) = rounds();
         let thread = mailbox.start("mailbox", work, || false).unwrap();
         let brings = mailbox.clone();
-        let _ = std::thread::spawn(move || brings.send(Event::Panic)).join();
+        let _ = std::thread::spawn(move || brings.send(TestEvent::Panic)).join();
         assert!(!matches!(thread.join(), Ok(Some(_))), "the handler's state is unknown");
         let (answer, _answered) = channel();
-        while mailbox.try_send(Event::Request(answer.clone())).is_ok() {
+        while mailbox.try_send(TestEvent::Request(answer.clone())).is_ok() {
             std::thread::yield_now();
         }
     }

@@ -42,7 +42,7 @@ impl PeerService {
         }
     }
 
-    async fn answer(self, request: Request<Incoming>) -> Response<blobs::Body> {
+    async fn answer(self, request: Request<Incoming>) -> Response<blobs::BlobBody> {
         if let Some(copy) = request.uri().path().strip_prefix(repair::PATH) {
             return self.copier.map_or_else(|| blobs::status(StatusCode::NOT_FOUND), |copier| copier.answer(copy));
         }

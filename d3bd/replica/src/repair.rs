@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::blobs::{self, BlobStore, Fetcher};
-use crate::blocking::{Running, blocking};
+use crate::blocking::{BlockingTask, blocking};
 use crate::error::with_causes;
 use crate::events::Events;
 use crate::quarantine;
@@ -70,7 +70,7 @@ impl Drop for CopyPlace {
 
 impl Copier {
     /// Answers a request for the copy `ID/SLOT`.
-    pub fn answer(self, wanted: &str) -> Response<blobs::Body> {
+    pub fn answer(self, wanted: &str) -> Response<blobs::BlobBody> {
         let wanted = wanted.split_once('/').and_then(|(id, slot)| {
             let id = id.parse::<Digest>().ok().map(DatabaseId)?;
             Some((id, Slot(slot.parse().ok()?)))
@@ -85,7 +85,7 @@ impl Copier {
             drop(busy);
             serde_json::to_vec(&copied).expect("plain data is JSON")
         });
-        let next = |copying: Option<Running<Vec<u8>>>| async {
+        let next = |copying: Option<BlockingTask<Vec<u8>>>| async {
             let mut copying = copying?;
             Some(match tokio::time::timeout(SIGN_INTERVAL, &mut copying).await {
                 Err(_) => (Ok(Frame::data(Bytes::from_static(b" "))), Some(copying)),

@@ -21,7 +21,7 @@ use tokio::sync::{oneshot, watch};
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::blobs::{BlobStore, FetchError, Fetcher};
 use crate::events::Events;
-use crate::log::{Checked, LogReader};
+use crate::log::{LogCheck, LogReader};
 use crate::process::Stop;
 use d3b_driver::{DriverStatus, Event, Phase};
 
@@ -181,13 +181,13 @@ impl ScrubRound {
                 return;
             }
             match log.check(next, end, LOG_BYTES) {
-                Checked::Sound { last, bytes } => {
+                LogCheck::Sound { last, bytes } => {
                     if last < next || !self.speed.read(bytes) || !self.speed.rest() {
                         return;
                     }
                     next = last.next();
                 }
-                Checked::Damaged { slot, problem } => {
+                LogCheck::Damaged { slot, problem } => {
                     // The log may have been cut in the meantime, so that the record is gone and not damaged.
                     let base = status.borrow().base;
                     if slot >= base {
@@ -195,7 +195,7 @@ impl ScrubRound {
                     }
                     next = base;
                 }
-                Checked::Unread(problem) => {
+                LogCheck::Unread(problem) => {
                     return tracing::warn!(problem, "the log could not be checked for damage");
                 }
             }

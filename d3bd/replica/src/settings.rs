@@ -11,7 +11,7 @@ use d3b::ReplicaId;
 use crate::tls::Certificates;
 
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct ReplicaSettings {
     pub id: ReplicaId,
     /// Whether the operator has set the id. Otherwise it is the default, and a replica that joins a cluster may take
     /// another one.

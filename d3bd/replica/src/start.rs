@@ -33,7 +33,7 @@ use crate::event_loop::{self, EventLoop};
 use crate::events::Events;
 use crate::fullness::{self, Fullness};
 use crate::log::{self, LogError};
-use crate::peer::{self, Patience, PeerConfig, PeerEvent, Peers};
+use crate::peer::{self, Patience, PeerConfig, PeerEvent, PeerNetwork};
 use crate::peer_service::PeerService;
 use crate::process::{Clock, Stop};
 use crate::quarantine;
@@ -42,7 +42,7 @@ use crate::repair::{Copier, Repairer};
 use crate::replies::Replies;
 use crate::resources::{connections_max, raise_file_limit};
 use crate::scrub::{self, Scrubber};
-use crate::settings::Settings;
+use crate::settings::ReplicaSettings;
 use crate::snapshot::exchange::{SnapshotFetcher, Snapshotter};
 use crate::snapshot::{self, PublishedSnapshot};
 use crate::tls::Certificates;
@@ -85,11 +85,11 @@ pub struct Host<'a> {
 }
 
 /// A replica that has opened its files and has not started yet.
-pub struct Opened {
-    settings: Settings,
+pub struct OpenReplica {
+    settings: ReplicaSettings,
     events: Events,
     stop: Arc<Stop>,
-    log: log::Opened,
+    log: log::OpenLog,
     engine: Engine,
     marks: Marks,
     stall: Option<Stall>,
@@ -99,7 +99,7 @@ pub struct Opened {
 }
 
 /// A running replica.
-pub struct Replica {
+pub struct RunningReplica {
     handle: Handle,
     data_dir: std::path::PathBuf,
     events: Events,
@@ -114,7 +114,7 @@ pub struct Replica {
 
 /// How a replica ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum ReplicaEnd {
     /// The process has stopped the replica.
     Stopped,
     /// The process must open the replica again, because a snapshot waits for its installation or the replica needs
@@ -123,14 +123,14 @@ pub enum End {
     Again,
 }
 
-impl Opened {
+impl OpenReplica {
     /// Locks and opens the data directory, and listens for peers. If the system chose the port for peers, it is written
     /// back to `given`, so that the replica gets the same port when it is opened again.
     ///
     /// # Errors
     /// The data directory is in use, belongs to another replica, or is damaged; the replica cannot listen on its
     /// address; or the cluster that it should join does not answer.
-    pub fn open(given: &mut Settings) -> Result<Opened, ReplicaError> {
+    pub fn open(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
         let mut settings = given.clone();
         crate::join::prepare(&mut settings)?;
         let directory = |source| ReplicaError::Directory { path: given.data_dir.clone(), source };
@@ -168,17 +168,17 @@ impl Opened {
         let peers = listen("peers", settings.peer_listen)?;
         settings.peer_listen = peers.local_addr().unwrap_or(settings.peer_listen);
         given.peer_listen = settings.peer_listen;
-        Ok(Opened { settings, events, stop, log, engine, marks, stall, blobs, published, peers })
+        Ok(OpenReplica { settings, events, stop, log, engine, marks, stall, blobs, published, peers })
     }
 
     /// Starts the threads and connections of the replica.
     ///
     /// # Errors
     /// The log cannot be read, or the system refuses a thread.
-    pub fn start(self, host: &Host<'_>) -> Result<Replica, ReplicaError> {
-        let Opened { settings, events, stop, log, engine, marks, stall, blobs, published, peers } = self;
+    pub fn start(self, host: &Host<'_>) -> Result<RunningReplica, ReplicaError> {
+        let OpenReplica { settings, events, stop, log, engine, marks, stall, blobs, published, peers } = self;
         let clock = Clock { started: Instant::now() };
-        let log::Opened {
+        let log::OpenLog {
             log,
             reader,
             disk,
@@ -402,7 +402,7 @@ impl Opened {
         let scrubber = scrubber.map_err(|source| ReplicaError::System { what: "a thread", source })?;
         crate::join::ask(&settings, disk, peer_address, is_new, &stop)?;
         let data_dir = settings.data_dir;
-        Ok(Replica {
+        Ok(RunningReplica {
             handle,
             data_dir,
             events,
@@ -416,7 +416,7 @@ impl Opened {
     }
 }
 
-impl Replica {
+impl RunningReplica {
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.handle
@@ -467,8 +467,8 @@ impl Replica {
     ///
     /// # Errors
     /// The replica had a fatal error.
-    pub fn stop(self) -> Result<End, ReplicaError> {
-        let Replica { data_dir, stop, status, driver, applier: applier_thread, scrubber, room, .. } = self;
+    pub fn stop(self) -> Result<ReplicaEnd, ReplicaError> {
+        let RunningReplica { data_dir, stop, status, driver, applier: applier_thread, scrubber, room, .. } = self;
         room.give_up();
         // The driver ends first: dropping its effects ends the applier, which syncs the databases.
         stop.ask();
@@ -491,13 +491,13 @@ impl Replica {
             None if stop.is_id_taken() && status.borrow().cluster.is_none() => {
                 log::forget(&data_dir)?;
                 tracing::info!("restarts with another id");
-                Ok(End::Again)
+                Ok(ReplicaEnd::Again)
             }
             None if stop.restart_requested() => {
                 tracing::info!("restarts");
-                Ok(End::Again)
+                Ok(ReplicaEnd::Again)
             }
-            None => Ok(End::Stopped),
+            None => Ok(ReplicaEnd::Stopped),
         }
     }
 }
@@ -544,7 +544,7 @@ fn make_directory(path: &Path) -> std::io::Result<()> {
 }
 
 /// Installs a snapshot if one is waiting for that, and opens the log.
-fn open_log(settings: &Settings, events: &Events, stop: &Arc<Stop>) -> Result<log::Opened, ReplicaError> {
+fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Result<log::OpenLog, ReplicaError> {
     let (events, stop) = (events.clone(), Arc::clone(stop));
     let on_durable = Box::new(move |result: Result<log::Durable, LogError>| match result {
         Ok(proof) => events.send(Event::Durable(proof)),
@@ -562,7 +562,7 @@ fn open_log(settings: &Settings, events: &Events, stop: &Arc<Stop>) -> Result<lo
 /// Invariant: only entries that are durable in the log are applied. So a log that ends before `newest`, the newest entry
 /// that this replica has applied, proves the loss. The exception are databases from a snapshot, which may be ahead up to
 /// the slot `opened.snapshot_applied_max`.
-fn check_end(opened: &log::Opened, newest: Slot) -> Result<(), LogError> {
+fn check_end(opened: &log::OpenLog, newest: Slot) -> Result<(), LogError> {
     if newest <= opened.last.max(opened.snapshot_applied_max) || newest.next() <= opened.base {
         return Ok(());
     }
@@ -594,9 +594,9 @@ fn sources(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs:
     Arc::new(move || status.borrow().others(me))
 }
 
-fn core_settings(settings: &Settings, disk: DiskId) -> Result<d3b_paxos::Settings, ReplicaError> {
+fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::CoreSettings, ReplicaError> {
     let ticks = |duration: Duration| Ticks(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1));
-    Ok(d3b_paxos::Settings {
+    Ok(d3b_paxos::CoreSettings {
         id: settings.id,
         disk,
         heartbeat: ticks(settings.heartbeat),
@@ -650,7 +650,7 @@ fn http_url(host: &Host<'_>, peer_address: &str) -> String {
 }
 
 /// Returns a function that opens a stream to a peer, over which this replica fetches blobs.
-fn connect(peers: &Peers) -> blobs::Connect {
+fn connect(peers: &PeerNetwork) -> blobs::Connect {
     let peers = peers.clone();
     Arc::new(move |replica| {
         let peers = peers.clone();

@@ -20,16 +20,16 @@ const DAY: i64 = 24 * 3600;
 
 /// What a certificate is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum CertificateUse {
     Http,
     Peers,
 }
 
-impl fmt::Display for Purpose {
+impl fmt::Display for CertificateUse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Purpose::Http => "http",
-            Purpose::Peers => "peers",
+            CertificateUse::Http => "http",
+            CertificateUse::Peers => "peers",
         })
     }
 }
@@ -46,7 +46,7 @@ pub struct CertificateFiles {
 /// A certificate with its key, and the CAs to trust.
 #[derive(Debug)]
 pub struct Certificates {
-    pub purpose: Purpose,
+    pub purpose: CertificateUse,
     pub files: CertificateFiles,
     loaded: Mutex<Arc<Loaded>>,
 }
@@ -66,7 +66,7 @@ impl Certificates {
     ///
     /// # Errors
     /// A file cannot be read or does not hold what it should, or the key does not belong to the certificate.
-    pub fn read(purpose: Purpose, files: CertificateFiles) -> Result<Certificates, TlsError> {
+    pub fn read(purpose: CertificateUse, files: CertificateFiles) -> Result<Certificates, TlsError> {
         let loaded = Mutex::new(Arc::new(Loaded::read(&files)?));
         Ok(Certificates { purpose, files, loaded })
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use d3b::api::LogEntryInfo;
 use d3b::{DatabaseName, Problem, Slot};
-use d3b_replica::LogRange;
+use d3b_replica::PageAnchor;
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -71,9 +71,9 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
         return Err(bad_request(format!("limit must be between 1 and {LIMIT_MAX}")));
     }
     let range = match (from, before) {
-        (None, None) => LogRange::Newest,
-        (Some(from), None) => LogRange::From(Slot(from)),
-        (None, Some(before)) => LogRange::Before(Slot(before)),
+        (None, None) => PageAnchor::Newest,
+        (Some(from), None) => PageAnchor::From(Slot(from)),
+        (None, Some(before)) => PageAnchor::Before(Slot(before)),
         (Some(_), Some(_)) => return Err(bad_request("from and before do not go together")),
     };
     let caller = call.caller.clone();
@@ -99,7 +99,7 @@ pub(crate) async fn follow(call: &Call) -> Result<Response, Problem> {
     parameters.finish()?;
     let next = from.unwrap_or_else(|| call.applied().0 + 1);
     // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
-    call.handle().log_page(LogRange::From(Slot(next)), 1, 0, |_| true).await?;
+    call.handle().log_page(PageAnchor::From(Slot(next)), 1, 0, |_| true).await?;
     let shared = Arc::clone(&call.shared);
     let mut response = follow::response(call, Need::Account, FollowedEntries { shared, filter, next })?;
     set_header(&mut response, "content-type", "application/x-ndjson");
@@ -117,7 +117,7 @@ impl Lines for FollowedEntries {
     async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, Problem> {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
-            let range = LogRange::From(Slot(self.next));
+            let range = PageAnchor::From(Slot(self.next));
             let page = self.shared.handle.log_page(range, LIMIT_DEFAULT, 0, |_| true).await?;
             let before = self.next;
             for mut entry in page.entries.into_iter().take_while(|entry| entry.slot <= applied.0) {

@@ -182,7 +182,7 @@ impl Layer {
             Err(problem) => return problem::response(problem),
         };
         let rights = (operation.need != Need::Nothing).then(|| caller.rights().clone());
-        let known = client::Request::new(head.request_id.clone(), caller.author(), rights, socket);
+        let known = client::ClientRequest::new(head.request_id.clone(), caller.author(), rights, socket);
         let admitted = Admitted { head: Arc::clone(head), operation, caller };
         let body = Patient::new(body, operation.need != Need::Nothing).boxed();
         client::serve(known, async {

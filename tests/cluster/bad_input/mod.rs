@@ -13,7 +13,7 @@ use d3b::api::{DatabaseInfo, MediaList};
 use d3b::{Code, Problem};
 use d3b_tests::process::last_lines;
 use d3b_tests::sample::{SHOP, database_bytes, dump};
-use d3b_tests::{Cluster, Http, Options, Replica, wait_until};
+use d3b_tests::{Cluster, ClusterOptions, Http, TestReplica, wait_until};
 use serde_json::{Value, json};
 
 /// A request and the error that it must get.
@@ -51,7 +51,7 @@ impl Case {
     }
 
     /// What is wrong with the answer, if anything.
-    fn complaint(&self, replica: &Replica) -> Option<String> {
+    fn complaint(&self, replica: &TestReplica) -> Option<String> {
         let headers: Vec<_> = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let url = replica.url(&self.path);
         let answer = match Http::new().try_send(self.method, &url, &headers, self.body.as_slice()) {
@@ -73,15 +73,15 @@ impl Case {
 
 /// Everything that a client can see at one replica.
 #[derive(Debug, PartialEq)]
-struct Seen {
+struct VisibleState {
     databases: Vec<(String, String, String, u64)>,
     contents: BTreeMap<String, String>,
     media: BTreeMap<String, MediaList>,
 }
 
-fn see(replica: &Replica) -> Seen {
+fn see(replica: &TestReplica) -> VisibleState {
     let databases = replica.databases();
-    let mut seen = Seen { databases: Vec::new(), contents: BTreeMap::new(), media: BTreeMap::new() };
+    let mut seen = VisibleState { databases: Vec::new(), contents: BTreeMap::new(), media: BTreeMap::new() };
     for DatabaseInfo { name, id, owner, media, .. } in databases {
         let file = replica.get(&format!("/v1/db/{name}/file")).expect(200);
         seen.contents.insert(name.clone(), dump(&file.body));
@@ -91,7 +91,7 @@ fn see(replica: &Replica) -> Seen {
     seen
 }
 
-fn blobs(replica: &Replica) -> Vec<String> {
+fn blobs(replica: &TestReplica) -> Vec<String> {
     let root = replica.data_dir.join("blobs");
     let files = replica.files().into_iter().filter(|path| path.starts_with(&root));
     files.map(|path| path.strip_prefix(&root).expect("below it").to_string_lossy().into_owned()).collect()
@@ -99,7 +99,7 @@ fn blobs(replica: &Replica) -> Vec<String> {
 
 #[test]
 fn bad_input_changes_nothing() {
-    let cluster = Cluster::with(Options::default().flag("--upload-max", "4MiB").flag("--blob-grace", "1s"));
+    let cluster = Cluster::with(ClusterOptions::default().flag("--upload-max", "4MiB").flag("--blob-grace", "1s"));
     cluster.replica(1).put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
     cluster.replica(2).put("/v1/db/shop/media/cat.jpg", b"a cat").expect(201);
     cluster.create("empty");
@@ -117,7 +117,7 @@ fn bad_input_changes_nothing() {
         }
     };
     only_the_cat("before");
-    let before: Vec<Seen> = cluster.ids().iter().map(|id| see(cluster.replica(*id))).collect();
+    let before: Vec<VisibleState> = cluster.ids().iter().map(|id| see(cluster.replica(*id))).collect();
     assert!(before.iter().all(|seen| *seen == before[0]));
     let pids: Vec<u32> = cluster.ids().iter().map(|id| cluster.replica(*id).pid()).collect();
 

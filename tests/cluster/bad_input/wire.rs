@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use d3b::Code::{self, *};
-use d3b_tests::Replica;
+use d3b_tests::TestReplica;
 use d3b_tests::raw::exchange;
 use serde_json::json;
 
@@ -150,10 +150,10 @@ pub fn cases() -> Vec<Case> {
 
 /// A name, the bytes of a request, whether the sending side is closed after it, and the allowed statuses. 0 means no
 /// answer.
-struct Bytes<'a>(&'a str, Vec<u8>, bool, &'a [u16]);
+struct WireCase<'a>(&'a str, Vec<u8>, bool, &'a [u16]);
 
 /// Requests that no HTTP client sends. Each must soon get an answer or a closed connection.
-pub fn check_raw_connections(replica: &Replica) -> Vec<String> {
+pub fn check_raw_connections(replica: &TestReplica) -> Vec<String> {
     let post = |headers: &str, body: &[u8]| {
         let mut bytes =
             format!("POST /v1/db/shop/query HTTP/1.1\r\nHost: {}\r\n{headers}\r\n", replica.address()).into_bytes();
@@ -170,62 +170,62 @@ pub fn check_raw_connections(replica: &Replica) -> Vec<String> {
     let image = d3b_tests::sample::database_bytes("CREATE TABLE t(n)");
     let chunk = |body: &[u8]| [format!("{:x}\r\n", body.len()).as_bytes(), body, b"\r\n"].concat();
     let cases = [
-        Bytes("no length at all", post("Connection: close\r\n", b""), false, &[400]),
-        Bytes("a body without a length", post("", delete), true, &[400]),
-        Bytes("a body that is cut short", post("Content-Length: 100\r\n", delete), true, &[0, 400]),
-        Bytes(
+        WireCase("no length at all", post("Connection: close\r\n", b""), false, &[400]),
+        WireCase("a body without a length", post("", delete), true, &[400]),
+        WireCase("a body that is cut short", post("Content-Length: 100\r\n", delete), true, &[0, 400]),
+        WireCase(
             "a chunked body that is cut short",
             post("Transfer-Encoding: chunked\r\n", &chunk(delete)),
             true,
             &[0, 400],
         ),
-        Bytes("a chunk without a length", post("Transfer-Encoding: chunked\r\n", b"zz\r\n"), true, &[0, 400]),
-        Bytes(
+        WireCase("a chunk without a length", post("Transfer-Encoding: chunked\r\n", b"zz\r\n"), true, &[0, 400]),
+        WireCase(
             "an upload that is cut short",
             put(&format!("Content-Length: {}\r\n", image.len() + 1), &image),
             true,
             &[0, 400],
         ),
-        Bytes(
+        WireCase(
             "a chunked upload that is cut short",
             put("Transfer-Encoding: chunked\r\n", &chunk(&image)),
             true,
             &[0, 400],
         ),
-        Bytes("a length that is not a number", post("Content-Length: ten\r\n", delete), true, &[0, 400]),
-        Bytes("two lengths", post("Content-Length: 28\r\nContent-Length: 29\r\n", delete), true, &[0, 400]),
-        Bytes("a length above the limit", put("Content-Length: 99999999999999\r\n", b"x"), true, &[413]),
-        Bytes(
+        WireCase("a length that is not a number", post("Content-Length: ten\r\n", delete), true, &[0, 400]),
+        WireCase("two lengths", post("Content-Length: 28\r\nContent-Length: 29\r\n", delete), true, &[0, 400]),
+        WireCase("a length above the limit", put("Content-Length: 99999999999999\r\n", b"x"), true, &[413]),
+        WireCase(
             "a length of more than 64 bit",
             put("Content-Length: 99999999999999999999\r\n", b"x"),
             true,
             &[0, 400, 413],
         ),
-        Bytes("a body that is too large, by its length", post("Content-Length: 8388609\r\n", b"x"), true, &[413]),
-        Bytes(
+        WireCase("a body that is too large, by its length", post("Content-Length: 8388609\r\n", b"x"), true, &[413]),
+        WireCase(
             "an unknown expectation",
             post("Expect: a miracle\r\nContent-Length: 100\r\n", b""),
             true,
             &[0, 400, 417],
         ),
-        Bytes("headers of a megabyte", post(&format!("X: {}\r\n", "x".repeat(1 << 20)), b""), true, &[0, 400, 431]),
-        Bytes("a thousand headers", post(&"X: y\r\n".repeat(1000), b""), true, &[0, 400, 431]),
-        Bytes("a line that is not a header", post("nonsense\r\n", delete), true, &[0, 400]),
-        Bytes("SSH", b"SSH-2.0-OpenSSH_9.9\r\n\r\n".to_vec(), true, &[0, 400]),
-        Bytes("HTTP/2", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), true, &[0, 400, 505]),
-        Bytes("TLS", vec![0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00], true, &[0, 400]),
-        Bytes(
+        WireCase("headers of a megabyte", post(&format!("X: {}\r\n", "x".repeat(1 << 20)), b""), true, &[0, 400, 431]),
+        WireCase("a thousand headers", post(&"X: y\r\n".repeat(1000), b""), true, &[0, 400, 431]),
+        WireCase("a line that is not a header", post("nonsense\r\n", delete), true, &[0, 400]),
+        WireCase("SSH", b"SSH-2.0-OpenSSH_9.9\r\n\r\n".to_vec(), true, &[0, 400]),
+        WireCase("HTTP/2", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), true, &[0, 400, 505]),
+        WireCase("TLS", vec![0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00], true, &[0, 400]),
+        WireCase(
             "a path of a megabyte",
             format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(1 << 20)).into_bytes(),
             true,
             &[0, 400, 414, 431],
         ),
-        Bytes("nothing", Vec::new(), true, &[0]),
+        WireCase("nothing", Vec::new(), true, &[0]),
     ];
     cases.into_iter().filter_map(|case| complaint(replica, &case)).collect()
 }
 
-fn complaint(replica: &Replica, Bytes(name, request, end, allowed): &Bytes<'_>) -> Option<String> {
+fn complaint(replica: &TestReplica, WireCase(name, request, end, allowed): &WireCase<'_>) -> Option<String> {
     let answer = exchange(replica.address(), request, *end, Duration::from_secs(30));
     let status = answer.status().unwrap_or(0);
     let text = String::from_utf8_lossy(&answer.bytes[..answer.bytes.len().min(300)]).into_owned();

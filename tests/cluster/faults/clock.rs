@@ -5,8 +5,8 @@ use std::time::SystemTime;
 use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::preload::Faults;
 use d3b_tests::faults::with_seeds;
-use d3b_tests::recorder::{Keys, Recorder};
-use d3b_tests::{Cluster, Options};
+use d3b_tests::recorder::{HistoryRecorder, Keys};
+use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -14,7 +14,7 @@ const HOUR_MS: i64 = 3_600_000;
 const AHEAD_MS_MAX: u128 = 60_000;
 
 fn start() -> (Cluster, Vec<Faults>) {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::prepare(ClusterOptions::default());
     let faults = Faults::of_all(&mut cluster);
     cluster.start_all();
     (cluster, faults)
@@ -45,7 +45,7 @@ fn clocks_that_jump_by_hours_keep_histories_linearizable() {
     }
     with_seeds(|random| {
         let (mut cluster, faults) = start();
-        Recorder::during(&mut cluster, random, Keys::Undated, |_, random, recorder| {
+        HistoryRecorder::during(&mut cluster, random, Keys::Undated, |_, random, recorder| {
             let jumps = [-30 * 24 * HOUR_MS, -5 * HOUR_MS, -10_000, 0, 10_000, HOUR_MS, 30 * 24 * HOUR_MS];
             for _ in 0..6 {
                 recorder.wait_for_more(60);

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use d3b::{Code, Digest};
 use d3b_tests::faults::mounts::{Mount, own_mounts};
 use d3b_tests::faults::needs::{self, are_met};
-use d3b_tests::faults::preload::{Call, Fault, Faults, Rule};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::faults::with_seeds;
-use d3b_tests::recorder::{Keys, Recorder};
+use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::sample::Noise;
 use d3b_tests::sim::random::Random;
 use d3b_tests::wait::{wait_for, wait_until};
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
 /// The files of the log.
@@ -25,20 +25,20 @@ const BLOBS: &str = "/blobs/";
 
 /// Three replicas whose file operations the test can make fail.
 fn start() -> (Cluster, Vec<Faults>) {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::prepare(ClusterOptions::default());
     let faults = Faults::of_all(&mut cluster);
     cluster.start_all();
     (cluster, faults)
 }
 
 /// Runs a test with such a cluster while clients work, and verifies what they were told.
-fn at_work(test: impl Fn(&mut Random, &mut Cluster, &[Faults], &Recorder)) {
+fn at_work(test: impl Fn(&mut Random, &mut Cluster, &[Faults], &HistoryRecorder)) {
     if !are_met(&[needs::PRELOAD]) {
         return;
     }
     with_seeds(|random| {
         let (mut cluster, faults) = start();
-        Recorder::during(&mut cluster, random, Keys::Dated, |cluster, random, recorder| {
+        HistoryRecorder::during(&mut cluster, random, Keys::Dated, |cluster, random, recorder| {
             test(random, cluster, &faults, recorder);
         });
     });
@@ -61,7 +61,7 @@ fn wait_for_refusal(cluster: &mut Cluster, id: u32) {
 /// Three replicas with small disks of their own.
 fn small_disks(mebibytes: u64) -> (Cluster, Vec<Mount>) {
     own_mounts();
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::prepare(ClusterOptions::default());
     let disks = cluster.ids().into_iter().map(|id| Mount::tmpfs(&cluster.replica(id).data_dir, mebibytes)).collect();
     cluster.start_all();
     (cluster, disks)
@@ -74,7 +74,7 @@ fn a_replica_with_a_full_disk_votes_and_goes_on_when_there_is_room() {
     }
     with_seeds(|random| {
         let (mut cluster, disks) = small_disks(64);
-        let recorder = Recorder::start(&cluster, random, Keys::Dated);
+        let recorder = HistoryRecorder::start(&cluster, random, Keys::Dated);
         for (leads, restarts) in [(false, false), (true, true), (false, true)] {
             recorder.wait_for_more(50);
             let victim = if leads { cluster.leader() } else { cluster.follower() };
@@ -146,7 +146,7 @@ fn an_fsync_that_fails_once_and_then_succeeds_stops_the_replica() {
         for path in [LOG, DATABASES] {
             recorder.wait_for_more(50);
             let victim = *random.pick(&cluster.ids());
-            let rule = Rule { call: Call::Sync, path, skip: 0, count: 1, fault: Fault::Fail(libc::EIO) };
+            let rule = FaultRule { call: SystemCall::Sync, path, skip: 0, count: 1, fault: CallFault::Fail(libc::EIO) };
             faults_of(faults, victim).set(rule);
             wait_for_refusal(cluster, victim);
             assert_eq!(faults_of(faults, victim).hits(), 1, "it has not tried again");
@@ -167,7 +167,8 @@ fn a_file_whose_fsync_fails_is_not_acknowledged() {
     cluster.create("shop");
     // First the replica that receives the file fails, then the other two, without which there is no quorum.
     for failing in [vec![1], vec![2, 3]] {
-        let rule = Rule { call: Call::Sync, path: BLOBS, skip: 0, count: 0, fault: Fault::Fail(libc::EIO) };
+        let rule =
+            FaultRule { call: SystemCall::Sync, path: BLOBS, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) };
         failing.iter().for_each(|id| faults_of(&faults, *id).set(rule));
         let bytes = Noise::new(u64::from(failing[0]), 100_000).bytes();
         let answer = cluster.replica(1).put("/v1/db/shop/media/film.mp4?timeout=2s", &bytes);
@@ -194,13 +195,13 @@ fn a_file_whose_fsync_fails_is_not_acknowledged() {
 #[test]
 fn slow_and_lying_syncs_keep_histories_linearizable() {
     at_work(|_, cluster, faults, recorder| {
-        let slow = Rule { call: Call::Sync, path: LOG, skip: 0, count: 0, fault: Fault::Delay(400_000) };
+        let slow = FaultRule { call: SystemCall::Sync, path: LOG, skip: 0, count: 0, fault: CallFault::Delay(400_000) };
         recorder.wait_for_more(50);
         let leader = cluster.leader();
         faults_of(faults, leader).set(slow);
         recorder.wait_for_more(50);
         faults_of(faults, leader).clear();
-        let lie = Rule { call: Call::Sync, path: "/", skip: 0, count: 0, fault: Fault::Lie };
+        let lie = FaultRule { call: SystemCall::Sync, path: "/", skip: 0, count: 0, fault: CallFault::Lie };
         faults.iter().for_each(|faults| faults.set(lie));
         for _ in 0..2 {
             recorder.wait_for_more(50);
@@ -217,7 +218,13 @@ fn a_replica_recovers_from_a_torn_write() {
         for path in [LOG, DATABASES, BLOBS, LOG, DATABASES] {
             let victim = *random.pick(&cluster.ids());
             let skip = u32::try_from(random.below(20)).expect("a small number");
-            faults_of(faults, victim).set(Rule { call: Call::Write, path, skip, count: 1, fault: Fault::TearAndKill });
+            faults_of(faults, victim).set(FaultRule {
+                call: SystemCall::Write,
+                path,
+                skip,
+                count: 1,
+                fault: CallFault::TearAndKill,
+            });
             wait_until("a write is torn", || cluster.replica_mut(victim).has_ended().is_some());
             faults_of(faults, victim).clear();
             recorder.wait_for_more(20);
@@ -231,18 +238,18 @@ fn a_replica_recovers_from_a_torn_write() {
 fn errors_of_one_disk_keep_histories_linearizable() {
     at_work(|random, cluster, faults, recorder| {
         let cases = [
-            (Call::Write, LOG, Fault::Tear(libc::EIO)),
-            (Call::Write, LOG, Fault::Fail(libc::ENOSPC)),
-            (Call::Write, DATABASES, Fault::Tear(libc::ENOSPC)),
-            (Call::Write, DATABASES, Fault::Fail(libc::EIO)),
-            (Call::Write, BLOBS, Fault::Fail(libc::ENOSPC)),
-            (Call::Rename, BLOBS, Fault::Fail(libc::EIO)),
-            (Call::Open, BLOBS, Fault::Fail(libc::EMFILE)),
+            (SystemCall::Write, LOG, CallFault::Tear(libc::EIO)),
+            (SystemCall::Write, LOG, CallFault::Fail(libc::ENOSPC)),
+            (SystemCall::Write, DATABASES, CallFault::Tear(libc::ENOSPC)),
+            (SystemCall::Write, DATABASES, CallFault::Fail(libc::EIO)),
+            (SystemCall::Write, BLOBS, CallFault::Fail(libc::ENOSPC)),
+            (SystemCall::Rename, BLOBS, CallFault::Fail(libc::EIO)),
+            (SystemCall::Open, BLOBS, CallFault::Fail(libc::EMFILE)),
         ];
         for (call, path, fault) in cases {
             let victim = *random.pick(&cluster.ids());
             let skip = u32::try_from(random.below(10)).expect("a small number");
-            faults_of(faults, victim).set(Rule { call, path, skip, count: 3, fault });
+            faults_of(faults, victim).set(FaultRule { call, path, skip, count: 3, fault });
             faults_of(faults, victim).wait_for_hit();
             recorder.wait_for_more(30);
             faults_of(faults, victim).clear();
@@ -254,7 +261,7 @@ fn errors_of_one_disk_keep_histories_linearizable() {
 #[test]
 fn a_replica_out_of_file_descriptors_keeps_histories_linearizable() {
     with_seeds(|random| {
-        Recorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, _, recorder| {
+        HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, _, recorder| {
             for leads in [true, false] {
                 recorder.wait_for_more(50);
                 let victim = if leads { cluster.leader() } else { cluster.follower() };
@@ -342,7 +349,7 @@ fn a_log_record_with_a_flipped_bit_is_never_sent() {
 fn flipped_bits_in_the_files_of_a_log_are_noticed_or_harmless() {
     with_seeds(|random| {
         let mut cluster = Cluster::start();
-        let recorder = Recorder::start(&cluster, random, Keys::Dated);
+        let recorder = HistoryRecorder::start(&cluster, random, Keys::Dated);
         for _ in 0..4 {
             recorder.wait_for_more(50);
             let victim = *random.pick(&cluster.ids());
@@ -551,7 +558,7 @@ fn faults_reach_the_replicas() {
     let (cluster, faults) = start();
     cluster.create("shop");
     for id in cluster.ids() {
-        let rule = Rule { call: Call::Sync, path: LOG, skip: 0, count: 0, fault: Fault::Delay(1) };
+        let rule = FaultRule { call: SystemCall::Sync, path: LOG, skip: 0, count: 0, fault: CallFault::Delay(1) };
         faults_of(&faults, id).set(rule);
         cluster.replica(id).run("shop", "CREATE TABLE IF NOT EXISTS t(n)");
         faults_of(&faults, id).wait_for_hit();

@@ -3,7 +3,7 @@
 use std::process::ExitStatus;
 
 use d3b_tests::faults::with_seeds;
-use d3b_tests::recorder::{Keys, Recorder};
+use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::{Cluster, wait_until};
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ fn hungry_request() -> Value {
 #[test]
 fn a_replica_out_of_memory_keeps_histories_linearizable() {
     with_seeds(|random| {
-        Recorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
+        HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
             for leads in [true, false, true] {
                 recorder.wait_for_more(50);
                 let victim = if leads { cluster.leader() } else { cluster.follower() };

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use d3b_tests::faults::needs::{self, are_met};
-use d3b_tests::faults::network::{CUT, Link, Network};
-use d3b_tests::faults::preload::{Call, Fault, Faults, Rule};
+use d3b_tests::faults::network::{CUT, LinkQuality, VirtualNetwork};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::faults::with_seeds;
-use d3b_tests::recorder::{Keys, Recorder};
+use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::sim::random::Random;
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 
 /// How many faults happen in one run.
 const FAULTS: u64 = 12;
@@ -16,20 +16,20 @@ const FAULTS: u64 = 12;
 const FAULT_MAX: Duration = Duration::from_secs(1);
 
 /// Replicas with all controls for faults.
-struct World {
+struct FaultyCluster {
     cluster: Cluster,
-    network: Network,
+    network: VirtualNetwork,
     faults: Vec<Faults>,
     paused: Vec<u32>,
 }
 
-impl World {
-    fn new(random: &mut Random) -> World {
-        let network = Network::new(3, random.word());
-        let mut cluster = Cluster::prepare(Options::default().on(network.replicas()));
+impl FaultyCluster {
+    fn new(random: &mut Random) -> FaultyCluster {
+        let network = VirtualNetwork::new(3, random.word());
+        let mut cluster = Cluster::prepare(ClusterOptions::default().on(network.replicas()));
         let faults = Faults::of_all(&mut cluster);
         cluster.start_all();
-        World { cluster, network, faults, paused: Vec::new() }
+        FaultyCluster { cluster, network, faults, paused: Vec::new() }
     }
 
     /// Begins a random fault of a random replica.
@@ -50,12 +50,37 @@ impl World {
             3 => self.network.set(victim, other, CUT),
             4 => {
                 let loss = random.below(10);
-                self.network.set_all(Link { cut: false, loss, duplicated: 10, reordered: 10, delay: 5, jitter: 20 });
+                self.network.set_all(LinkQuality {
+                    cut: false,
+                    loss,
+                    duplicated: 10,
+                    reordered: 10,
+                    delay: 5,
+                    jitter: 20,
+                });
             }
-            5 => faults.set(Rule { call: Call::Sync, path, skip: 0, count: 0, fault: Fault::Delay(200_000) }),
-            6 => faults.set(Rule { call: Call::Write, path, skip, count: 1, fault: Fault::TearAndKill }),
-            7 => faults.set(Rule { call: Call::Sync, path, skip, count: 1, fault: Fault::Fail(libc::EIO) }),
-            8 => faults.set(Rule { call: Call::Write, path, skip, count: 1, fault: Fault::Tear(libc::ENOSPC) }),
+            5 => faults.set(FaultRule {
+                call: SystemCall::Sync,
+                path,
+                skip: 0,
+                count: 0,
+                fault: CallFault::Delay(200_000),
+            }),
+            6 => faults.set(FaultRule { call: SystemCall::Write, path, skip, count: 1, fault: CallFault::TearAndKill }),
+            7 => faults.set(FaultRule {
+                call: SystemCall::Sync,
+                path,
+                skip,
+                count: 1,
+                fault: CallFault::Fail(libc::EIO),
+            }),
+            8 => faults.set(FaultRule {
+                call: SystemCall::Write,
+                path,
+                skip,
+                count: 1,
+                fault: CallFault::Tear(libc::ENOSPC),
+            }),
             _ => faults.set_clock(*random.pick(&[-5 * 3_600_000, -20_000, 0, 20_000, 5 * 3_600_000])),
         }
     }
@@ -94,8 +119,8 @@ fn a_mixture_of_faults_keeps_histories_linearizable() {
         return;
     }
     with_seeds(|random| {
-        let mut world = World::new(random);
-        let recorder = Recorder::start(&world.cluster, random, Keys::Undated);
+        let mut world = FaultyCluster::new(random);
+        let recorder = HistoryRecorder::start(&world.cluster, random, Keys::Undated);
         for _ in 0..FAULTS {
             world.break_something(random);
             recorder.wait_for_more_if_possible(20, FAULT_MAX);

@@ -3,27 +3,27 @@
 use std::time::Duration;
 
 use d3b_tests::faults::needs::{self, are_met};
-use d3b_tests::faults::network::{CUT, Link, Network};
+use d3b_tests::faults::network::{CUT, LinkQuality, VirtualNetwork};
 use d3b_tests::faults::with_seeds;
-use d3b_tests::recorder::{Keys, Recorder};
+use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::sim::random::Random;
 use d3b_tests::wait::wait_until_within;
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 
 /// Three replicas, each on a host of its own.
-fn start(random: &mut Random) -> (Cluster, Network) {
-    let network = Network::new(3, random.word());
-    (Cluster::with(Options::default().on(network.replicas())), network)
+fn start(random: &mut Random) -> (Cluster, VirtualNetwork) {
+    let network = VirtualNetwork::new(3, random.word());
+    (Cluster::with(ClusterOptions::default().on(network.replicas())), network)
 }
 
 /// Runs a test with such a cluster while clients work, and verifies what they were told.
-fn at_work(test: impl Fn(&mut Random, &Cluster, &Network, &Recorder)) {
+fn at_work(test: impl Fn(&mut Random, &Cluster, &VirtualNetwork, &HistoryRecorder)) {
     if !are_met(&[needs::NETWORK]) {
         return;
     }
     with_seeds(|random| {
         let (mut cluster, network) = start(random);
-        Recorder::during(&mut cluster, random, Keys::Dated, |cluster, random, recorder| {
+        HistoryRecorder::during(&mut cluster, random, Keys::Dated, |cluster, random, recorder| {
             test(random, cluster, &network, recorder);
         });
     });
@@ -80,7 +80,7 @@ fn links_that_are_cut_one_way_do_not_stop_a_connected_majority() {
 fn lost_late_and_duplicate_packets_keep_histories_linearizable() {
     at_work(|random, cluster, network, recorder| {
         for _ in 0..3 {
-            let bad = Link {
+            let bad = LinkQuality {
                 cut: false,
                 loss: random.below(8),
                 duplicated: random.below(20),
@@ -92,7 +92,7 @@ fn lost_late_and_duplicate_packets_keep_histories_linearizable() {
             recorder.wait_for_more(100);
             // One link is much worse than the others.
             let (from, to) = *random.pick(&[(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)]);
-            network.set(from, to, Link { loss: 40, ..bad });
+            network.set(from, to, LinkQuality { loss: 40, ..bad });
             recorder.wait_for_more(100);
         }
         network.heal();

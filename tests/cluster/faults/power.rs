@@ -1,26 +1,26 @@
 //! Power cuts, which lose everything that was not synced.
 
-use d3b_tests::faults::mounts::{Disk, own_mounts};
+use d3b_tests::faults::mounts::{LoopDisk, own_mounts};
 use d3b_tests::faults::needs::{self, are_met};
-use d3b_tests::faults::preload::{Call, Fault, Faults, Rule};
+use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::faults::with_seeds;
-use d3b_tests::recorder::{Keys, Recorder};
+use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::wait::wait_for;
-use d3b_tests::{Cluster, Options};
+use d3b_tests::{Cluster, ClusterOptions};
 
 /// Three replicas with a disk each. They are not started yet.
-fn prepare() -> (Cluster, Vec<Disk>) {
-    let cluster = Cluster::prepare(Options::default());
+fn prepare() -> (Cluster, Vec<LoopDisk>) {
+    let cluster = Cluster::prepare(ClusterOptions::default());
     let disks = cluster.ids().into_iter().map(|id| {
         let image = cluster.directory().join(format!("replica-{id}.ext4"));
-        Disk::new(&image, &cluster.replica(id).data_dir, 128)
+        LoopDisk::new(&image, &cluster.replica(id).data_dir, 128)
     });
     let disks = disks.collect();
     (cluster, disks)
 }
 
 /// Cuts the power of some replicas, and restores it.
-fn cut(cluster: &mut Cluster, disks: &[Disk], ids: &[u32]) {
+fn cut(cluster: &mut Cluster, disks: &[LoopDisk], ids: &[u32]) {
     println!("the power of replicas {ids:?} is cut");
     // The processes must stop before the power does: without its journal, a file system may report success for a sync.
     ids.iter().for_each(|id| cluster.replica(*id).pause());
@@ -38,7 +38,7 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
     with_seeds(|random| {
         let (mut cluster, disks) = prepare();
         cluster.start_all();
-        let recorder = Recorder::start(&cluster, random, Keys::Dated);
+        let recorder = HistoryRecorder::start(&cluster, random, Keys::Dated);
         for everyone in [true, false, true] {
             recorder.wait_for_more(60 + random.below(60));
             let mut ids = cluster.ids();
@@ -66,9 +66,9 @@ fn a_power_cut_after_false_syncs_is_noticed() {
         let (mut cluster, disks) = prepare();
         let faults = Faults::of_all(&mut cluster);
         cluster.start_all();
-        let recorder = Recorder::start(&cluster, random, Keys::Dated);
+        let recorder = HistoryRecorder::start(&cluster, random, Keys::Dated);
         recorder.wait_for_more(20);
-        let lie = Rule { call: Call::Sync, path: "/", skip: 0, count: 0, fault: Fault::Lie };
+        let lie = FaultRule { call: SystemCall::Sync, path: "/", skip: 0, count: 0, fault: CallFault::Lie };
         faults.iter().for_each(|faults| faults.set(lie));
         recorder.wait_for_more(100);
         let history = recorder.finish();

@@ -3,7 +3,7 @@
 use d3b::Code;
 use d3b_tests::faults::with_seeds;
 use d3b_tests::process::{forget_peak, peak_memory};
-use d3b_tests::recorder::{Keys, Recorder};
+use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::sample::Noise;
 use d3b_tests::sim::random::Random;
 use d3b_tests::{Cluster, Http, wait_until};
@@ -12,14 +12,16 @@ use serde_json::json;
 #[test]
 fn concurrent_histories_without_any_fault_are_linearizable() {
     with_seeds(|random| {
-        Recorder::during(&mut Cluster::start(), random, Keys::Dated, |_, _, recorder| recorder.wait_for_more(1_000));
+        HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |_, _, recorder| {
+            recorder.wait_for_more(1_000)
+        });
     });
 }
 
 #[test]
 fn kills_of_any_replica_keep_histories_linearizable() {
     with_seeds(|random| {
-        Recorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
+        HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
             for _ in 0..4 {
                 recorder.wait_for_more(100);
                 let victim = *random.pick(&cluster.ids());
@@ -45,7 +47,7 @@ fn kills_of_any_replica_keep_histories_linearizable() {
 #[test]
 fn pauses_longer_than_an_election_keep_histories_linearizable() {
     with_seeds(|random| {
-        Recorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
+        HistoryRecorder::during(&mut Cluster::start(), random, Keys::Dated, |cluster, random, recorder| {
             for _ in 0..4 {
                 recorder.wait_for_more(60);
                 let paused = cluster.leader();

@@ -75,19 +75,19 @@ impl Drop for Mount {
 
 /// An ext4 file system in a file, whose power can be cut.
 #[derive(Debug)]
-pub struct Disk {
+pub struct LoopDisk {
     image: PathBuf,
     mount: Mount,
 }
 
-impl Disk {
+impl LoopDisk {
     #[track_caller]
-    pub fn new(image: &Path, at: &Path, mebibytes: u64) -> Disk {
+    pub fn new(image: &Path, at: &Path, mebibytes: u64) -> LoopDisk {
         File::create_new(image).and_then(|file| file.set_len(mebibytes << 20)).expect("room for a disk");
         run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(image));
         make_directory(at);
         mount(image, at);
-        Disk { image: image.to_owned(), mount: Mount { at: at.to_owned() } }
+        LoopDisk { image: image.to_owned(), mount: Mount { at: at.to_owned() } }
     }
 
     /// Cuts the power: what was not synced is lost. From now on every access fails.

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub enum Prerequisite {
     /// The rights of root, among them the right to make namespaces.
     Root,
     /// A program, and the package that contains it.
@@ -13,33 +13,34 @@ pub enum Need {
 }
 
 /// For [`super::network`].
-pub const NETWORK: &[Need] = &[Need::Root, Need::Program("ip", "iproute2"), Need::Device("/dev/net/tun")];
+pub const NETWORK: &[Prerequisite] =
+    &[Prerequisite::Root, Prerequisite::Program("ip", "iproute2"), Prerequisite::Device("/dev/net/tun")];
 /// For [`super::mounts::Mount`].
-pub const MOUNTS: &[Need] = &[Need::Root, Need::Program("mount", "mount")];
-/// For [`super::mounts::Disk`].
-pub const LOOP: &[Need] = &[
-    Need::Root,
-    Need::Program("mount", "mount"),
-    Need::Program("mkfs.ext4", "e2fsprogs"),
-    Need::Device("/dev/loop-control"),
+pub const MOUNTS: &[Prerequisite] = &[Prerequisite::Root, Prerequisite::Program("mount", "mount")];
+/// For [`super::mounts::LoopDisk`].
+pub const LOOP: &[Prerequisite] = &[
+    Prerequisite::Root,
+    Prerequisite::Program("mount", "mount"),
+    Prerequisite::Program("mkfs.ext4", "e2fsprogs"),
+    Prerequisite::Device("/dev/loop-control"),
 ];
 /// For [`super::preload`].
-pub const PRELOAD: &[Need] = &[Need::Program("cc", "gcc")];
+pub const PRELOAD: &[Prerequisite] = &[Prerequisite::Program("cc", "gcc")];
 
-impl Need {
+impl Prerequisite {
     /// Its name for people, if it is missing.
     fn missing(self) -> Option<String> {
         match self {
-            Need::Root => (!may_make_namespaces()).then(|| "root".to_owned()),
-            Need::Program(program, package) => (!is_in_path(program)).then(|| package.to_owned()),
-            Need::Device(path) => (!Path::new(path).exists()).then(|| path.to_owned()),
+            Prerequisite::Root => (!may_make_namespaces()).then(|| "root".to_owned()),
+            Prerequisite::Program(program, package) => (!is_in_path(program)).then(|| package.to_owned()),
+            Prerequisite::Device(path) => (!Path::new(path).exists()).then(|| path.to_owned()),
         }
     }
 }
 
 /// Whether the machine has everything. If not, a line on stderr says that the test is skipped. It bypasses the capture
 /// of test output, so that a script can count the skipped tests.
-pub fn are_met(needs: &[&[Need]]) -> bool {
+pub fn are_met(needs: &[&[Prerequisite]]) -> bool {
     let mut missing: Vec<String> =
         needs.iter().flat_map(|needs| needs.iter()).filter_map(|need| need.missing()).collect();
     missing.dedup();

@@ -26,7 +26,7 @@ pub const TEST: usize = 0;
 
 /// What happens to packets from one host to another. Each direction has its own link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Link {
+pub struct LinkQuality {
     /// Whether every packet is lost.
     pub cut: bool,
     /// How many percent of the packets are lost.
@@ -41,17 +41,17 @@ pub struct Link {
     pub jitter: u64,
 }
 
-pub const CUT: Link = Link { cut: true, loss: 0, duplicated: 0, reordered: 0, delay: 0, jitter: 0 };
+pub const CUT: LinkQuality = LinkQuality { cut: true, loss: 0, duplicated: 0, reordered: 0, delay: 0, jitter: 0 };
 
 /// A network namespace with its address.
 #[derive(Debug, Clone)]
-pub struct Host {
+pub struct NetworkHost {
     pub address: Ipv4Addr,
     /// For `setns`.
     pub namespace: Arc<OwnedFd>,
 }
 
-impl Host {
+impl NetworkHost {
     /// Moves the calling thread to this host, and with it every thread and process that it starts later.
     ///
     /// # Errors
@@ -67,8 +67,8 @@ impl Host {
 
 /// Host 0 belongs to the test. The others belong to the replicas with the same number.
 #[derive(Debug)]
-pub struct Network {
-    hosts: Vec<Host>,
+pub struct VirtualNetwork {
+    hosts: Vec<NetworkHost>,
     links: Arc<Links>,
     /// Closing it ends the switch.
     stop: Option<PipeWriter>,
@@ -78,22 +78,22 @@ pub struct Network {
 #[derive(Debug)]
 struct Links {
     hosts: usize,
-    links: Mutex<Vec<Link>>,
+    links: Mutex<Vec<LinkQuality>>,
 }
 
 impl Links {
-    fn of(&self, from: usize, to: usize) -> Link {
+    fn of(&self, from: usize, to: usize) -> LinkQuality {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)[from * self.hosts + to]
     }
 }
 
-impl Network {
+impl VirtualNetwork {
     /// A network for some replicas, without faults. The calling thread moves to host 0.
-    pub fn new(replicas: usize, seed: u64) -> Network {
+    pub fn new(replicas: usize, seed: u64) -> VirtualNetwork {
         let count = replicas + 1;
-        let made: Vec<(Host, File)> = (0..count).map(make_host).collect();
-        let (hosts, devices): (Vec<Host>, Vec<File>) = made.into_iter().unzip();
-        let links = Arc::new(Links { hosts: count, links: Mutex::new(vec![Link::default(); count * count]) });
+        let made: Vec<(NetworkHost, File)> = (0..count).map(make_host).collect();
+        let (hosts, devices): (Vec<NetworkHost>, Vec<File>) = made.into_iter().unzip();
+        let links = Arc::new(Links { hosts: count, links: Mutex::new(vec![LinkQuality::default(); count * count]) });
         let (stopped, stop) = std::io::pipe().expect("a pipe");
         let shared = Arc::clone(&links);
         let switch = std::thread::spawn(move || {
@@ -102,16 +102,16 @@ impl Network {
                 .run();
         });
         hosts[TEST].enter().expect("a thread of root's may change its network");
-        Network { hosts, links, stop: Some(stop), switch: Some(switch) }
+        VirtualNetwork { hosts, links, stop: Some(stop), switch: Some(switch) }
     }
 
     /// The hosts of the replicas, by ascending id.
-    pub fn replicas(&self) -> Vec<Host> {
+    pub fn replicas(&self) -> Vec<NetworkHost> {
         self.hosts[TEST + 1..].to_vec()
     }
 
     /// Changes the link from one host to another. The other direction stays.
-    pub fn set(&self, from: u32, to: u32, link: Link) {
+    pub fn set(&self, from: u32, to: u32, link: LinkQuality) {
         println!("link {from} -> {to}: {link:?}");
         let at = from as usize * self.hosts.len() + to as usize;
         self.links.links.lock().unwrap_or_else(PoisonError::into_inner)[at] = link;
@@ -124,7 +124,7 @@ impl Network {
     }
 
     /// Changes all links between replicas. Those of the test stay good.
-    pub fn set_all(&self, link: Link) {
+    pub fn set_all(&self, link: LinkQuality) {
         println!("every link: {link:?}");
         let mut links = self.links.links.lock().unwrap_or_else(PoisonError::into_inner);
         let hosts = self.hosts.len();
@@ -135,11 +135,11 @@ impl Network {
 
     /// Ends all faults.
     pub fn heal(&self) {
-        self.set_all(Link::default());
+        self.set_all(LinkQuality::default());
     }
 }
 
-impl Drop for Network {
+impl Drop for VirtualNetwork {
     fn drop(&mut self) {
         self.stop = None;
         if let Some(switch) = self.switch.take() {
@@ -150,9 +150,9 @@ impl Drop for Network {
 }
 
 /// Creates a namespace with its device.
-fn make_host(number: usize) -> (Host, File) {
+fn make_host(number: usize) -> (NetworkHost, File) {
     let address = Ipv4Addr::new(10, 78, 0, u8::try_from(number + 1).expect("few hosts"));
-    let make = move || -> std::io::Result<(Host, File)> {
+    let make = move || -> std::io::Result<(NetworkHost, File)> {
         // SAFETY: the thread ends right after it. The call moves it into a new namespace, and touches no memory.
         if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
             return Err(std::io::Error::last_os_error());
@@ -170,7 +170,7 @@ fn make_host(number: usize) -> (Host, File) {
             assert!(status.success(), "ip {setting:?}: {status}");
         }
         let namespace = Arc::new(File::open("/proc/thread-self/ns/net")?.into());
-        Ok((Host { address, namespace }, device))
+        Ok((NetworkHost { address, namespace }, device))
     };
     let made = std::thread::spawn(make).join().expect("a network can be set up");
     made.unwrap_or_else(|error| panic!("no network namespace with a device: {error}"))
@@ -254,7 +254,7 @@ impl Switch {
         }
     }
 
-    fn post(&mut self, link: Link, to: usize, bytes: &[u8]) {
+    fn post(&mut self, link: LinkQuality, to: usize, bytes: &[u8]) {
         if link.cut || self.random.percent(link.loss) {
             return;
         }

@@ -9,12 +9,12 @@ use std::sync::OnceLock;
 
 use crate::build::{fixture, profile_directory};
 use crate::cluster::Cluster;
-use crate::replica::Replica;
+use crate::replica::TestReplica;
 use crate::wait::wait_until;
 
 /// The system calls that can fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Call {
+pub enum SystemCall {
     /// fsync and fdatasync.
     Sync = 1,
     /// write, pwrite and the like.
@@ -24,7 +24,7 @@ pub enum Call {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum CallFault {
     /// The call fails with this error number, and does nothing.
     Fail(i32),
     /// The call reports success, and does nothing.
@@ -39,15 +39,15 @@ pub enum Fault {
 
 /// Which calls fail, and how.
 #[derive(Debug, Clone, Copy)]
-pub struct Rule<'a> {
-    pub call: Call,
+pub struct FaultRule<'a> {
+    pub call: SystemCall,
     /// Only calls for files whose path contains this text.
     pub path: &'a str,
     /// How many calls succeed first.
     pub skip: u32,
     /// How many calls fail then. 0 means all.
     pub count: u32,
-    pub fault: Fault,
+    pub fault: CallFault,
 }
 
 /// The fields of the control file, each of eight bytes, in the order of `fixtures/faults.c`.
@@ -72,7 +72,7 @@ pub struct Faults {
 
 impl Faults {
     /// Prepares a replica that was not started yet.
-    pub fn of(replica: &mut Replica) -> Faults {
+    pub fn of(replica: &mut TestReplica) -> Faults {
         let path = replica.log.with_extension("faults");
         let control = File::options().read(true).write(true).create_new(true).open(&path).expect("a new file");
         control.set_len(LENGTH).expect("room for a few bytes");
@@ -87,15 +87,15 @@ impl Faults {
     }
 
     /// Replaces the current fault.
-    pub fn set(&self, rule: Rule<'_>) {
+    pub fn set(&self, rule: FaultRule<'_>) {
         println!("{}: {rule:?}", self.name);
         assert!(rule.path.len() < PATH_MAX, "{} is too long", rule.path);
         let (action, detail) = match rule.fault {
-            Fault::Fail(error) => (1, i64::from(error)),
-            Fault::Lie => (2, 0),
-            Fault::Tear(error) => (3, i64::from(error)),
-            Fault::TearAndKill => (4, 0),
-            Fault::Delay(microseconds) => (5, i64::from(microseconds)),
+            CallFault::Fail(error) => (1, i64::from(error)),
+            CallFault::Lie => (2, 0),
+            CallFault::Tear(error) => (3, i64::from(error)),
+            CallFault::TearAndKill => (4, 0),
+            CallFault::Delay(microseconds) => (5, i64::from(microseconds)),
         };
         self.clear();
         let mut path = rule.path.as_bytes().to_vec();

@@ -4,14 +4,14 @@ use d3bctl::bench::d3b::{FILL, TABLES};
 use serde_json::json;
 
 use crate::wait::wait_until;
-use crate::{Cluster, Replica};
+use crate::{Cluster, TestReplica};
 
 /// How many rows one statement inserts at most.
 const FILL_ROWS_MAX: u64 = 4_000;
 
 /// Creates a database with the tables of a load, and inserts `rows` rows with texts of `size` bytes.
 #[track_caller]
-pub fn prepare(replica: &Replica, db: &str, rows: u64, size: usize) {
+pub fn prepare(replica: &TestReplica, db: &str, rows: u64, size: usize) {
     wait_until(&format!("{db} is created"), || {
         matches!(replica.put(&format!("/v1/db/{db}/file"), b"").status, 200 | 201)
     });

@@ -8,7 +8,7 @@ use d3b_driver::entries::{Needed, blob_of};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Record;
 
-use super::Planted;
+use super::SimBug;
 use super::machine::Machine;
 use super::oracle::{Violation, demand};
 use super::world::{Happening, World};
@@ -16,7 +16,7 @@ use super::world::{Happening, World};
 impl<M: Machine> World<'_, M> {
     pub(super) fn upkeep(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let time = self.time;
-        let careless = self.planted == Some(Planted::CarelessSweep);
+        let careless = self.planted == Some(SimBug::CarelessSweep);
         // That of real replicas is 15 minutes: far longer than the log takes to write a record, also on a slow disk.
         let grace = if careless { 0 } else { self.scenario.grace_us * self.nodes[&id].slowness };
         let pinned = self.pinned(id);
@@ -68,7 +68,7 @@ impl<M: Machine> World<'_, M> {
         dropped: &BTreeSet<Digest>,
         members: &[ReplicaId],
     ) -> Result<(), Violation> {
-        if dropped.is_empty() || self.planted == Some(Planted::CarelessSweep) {
+        if dropped.is_empty() || self.planted == Some(SimBug::CarelessSweep) {
             return Ok(());
         }
         let node = &self.nodes[&by];

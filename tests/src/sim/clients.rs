@@ -8,19 +8,19 @@ use d3b_driver::{Ticket, Turn, WriteFailure};
 use super::machine::file_value;
 use super::random::Random;
 use super::scenario::Scenario;
-use super::transfers::Transfer;
+use super::transfers::BankTransfer;
 use super::workload::{self, Register};
-use crate::linearizability::{Action, Observed, Operation};
-use crate::serializability::Transaction;
+use crate::linearizability::{Observed, RegisterAction, RegisterOperation};
+use crate::serializability::ObservedTransaction;
 
 /// How often a client sends the same request.
 const ATTEMPTS_MAX: u32 = 6;
 
 /// A request of a client.
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct SimRequest {
     pub register: Register,
-    pub action: Action,
+    pub action: RegisterAction,
     /// Identifies the request. A write also stores its token, so that its effects can be counted.
     pub token: u64,
     /// The idempotency key. A write without one is not sent again if it may have been executed.
@@ -28,7 +28,7 @@ pub struct Request {
     /// When the request was first sent.
     pub called: u64,
     /// The transaction that a transfer commits, when the client has run it.
-    pub transfer: Option<Transfer>,
+    pub transfer: Option<BankTransfer>,
     /// The turn of the transaction, and the replica that asked for it.
     pub turn: Option<(ReplicaId, Turn)>,
     /// How often the request was sent.
@@ -40,12 +40,18 @@ pub struct Request {
     pub floor: Slot,
 }
 
-impl Request {
+impl SimRequest {
     /// A request that was not sent yet.
     #[must_use]
-    pub fn new(register: Register, action: Action, token: u64, key: Option<IdempotencyKey>, called: u64) -> Request {
+    pub fn new(
+        register: Register,
+        action: RegisterAction,
+        token: u64,
+        key: Option<IdempotencyKey>,
+        called: u64,
+    ) -> SimRequest {
         let floor = Slot::ZERO;
-        Request {
+        SimRequest {
             register,
             action,
             token,
@@ -62,23 +68,23 @@ impl Request {
 
 /// The state of a client.
 #[derive(Debug, Clone)]
-pub enum Stage {
+pub enum ClientStage {
     /// It rests before its next request.
     Resting,
     /// It will send this request, perhaps again.
-    Sending(Request),
+    Sending(SimRequest),
     /// It waits for an answer.
-    Waiting { request: Request, replica: ReplicaId, ticket: Ticket },
+    Waiting { request: SimRequest, replica: ReplicaId, ticket: Ticket },
     /// It sends no more requests.
     Done,
 }
 
 #[derive(Debug)]
-pub struct Client {
+pub struct SimClient {
     pub random: Random,
-    pub stage: Stage,
+    pub stage: ClientStage,
     /// For a scripted client: the one replica that it talks to, and the requests that it sends one after another.
-    pub script: Option<(ReplicaId, Vec<(Register, Action)>)>,
+    pub script: Option<(ReplicaId, Vec<(Register, RegisterAction)>)>,
     /// Counts the client's steps, so that a time-out of an earlier step is ignored.
     pub turn: u64,
 }
@@ -96,15 +102,15 @@ pub enum Fate {
 
 /// The requests of all clients, with their answers.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct ClientHistory {
     /// The operations on each register, for the linearizability checker.
-    pub operations: BTreeMap<Register, Vec<Operation>>,
+    pub operations: BTreeMap<Register, Vec<RegisterOperation>>,
     /// The outcome of each request, by its token.
     pub fates: BTreeMap<u64, Fate>,
     /// Every value that a client has tried to write. A stale read must return one of them.
     pub written: BTreeMap<Register, BTreeSet<u64>>,
     /// The transfers that were committed or may have been, by token, and the reads of all accounts.
-    pub transfers: Vec<(Option<u64>, Transaction)>,
+    pub transfers: Vec<(Option<u64>, ObservedTransaction)>,
     /// How many transfers were committed, as far as their clients know.
     pub committed: u32,
     /// How many transfers had no effect because of a conflict.
@@ -112,7 +118,7 @@ pub struct History {
     next_token: u64,
 }
 
-impl History {
+impl ClientHistory {
     /// A new token.
     pub fn token(&mut self) -> u64 {
         self.next_token += 1;
@@ -120,14 +126,16 @@ impl History {
     }
 
     /// Notes a request that is about to be sent for the first time.
-    pub fn begin(&mut self, request: &Request) {
-        if let Action::Write(value) | Action::Swap { to: value, .. } = seen(request.register, request.action) {
+    pub fn begin(&mut self, request: &SimRequest) {
+        if let RegisterAction::Write(value) | RegisterAction::Swap { to: value, .. } =
+            seen(request.register, request.action)
+        {
             self.written.entry(request.register).or_default().insert(value);
         }
     }
 
     /// Notes the result of a request.
-    pub fn end(&mut self, request: &Request, observed: Option<Observed>, now: u64) {
+    pub fn end(&mut self, request: &SimRequest, observed: Option<Observed>, now: u64) {
         let fate = match observed {
             Some(Observed::Done(true)) => Fate::Acknowledged,
             Some(Observed::Done(false)) | None => Fate::Refused,
@@ -137,21 +145,21 @@ impl History {
         if let Register::SetUp(_) = request.register {
             return;
         }
-        if request.action != Action::Read && request.register != Register::Database {
+        if request.action != RegisterAction::Read && request.register != Register::Database {
             self.fates.insert(request.token, fate);
         }
-        if let Some(Transfer { read, written, .. }) = &request.transfer {
+        if let Some(BankTransfer { read, written, .. }) = &request.transfer {
             let took_effect = observed == Some(Observed::Done(true));
             self.committed += u32::from(took_effect);
             self.conflicts += u32::from(observed == Some(Observed::Done(false)));
             let returned = if took_effect { now } else { u64::MAX };
             let (read, written, called) = (read.clone(), written.clone(), request.called);
-            self.transfers.push((Some(request.token), Transaction { read, written, called, returned }));
+            self.transfers.push((Some(request.token), ObservedTransaction { read, written, called, returned }));
             return;
         }
         if let Some(observed) = observed {
             let action = seen(request.register, request.action);
-            let operation = Operation { action, observed, called: request.called, returned: now };
+            let operation = RegisterOperation { action, observed, called: request.called, returned: now };
             self.operations.entry(request.register).or_default().push(operation);
         }
     }
@@ -162,8 +170,8 @@ impl History {
         let operations = self.operations.get(&register)?;
         operations.iter().rev().find_map(|operation| match (operation.action, operation.observed) {
             (_, Observed::Value(value)) if value != 0 => Some(value),
-            (Action::Write(value), Observed::Done(true)) => Some(value),
-            (Action::Swap { to, .. }, Observed::Done(true)) => Some(to),
+            (RegisterAction::Write(value), Observed::Done(true)) => Some(value),
+            (RegisterAction::Swap { to, .. }, Observed::Done(true)) => Some(to),
             _ => None,
         })
     }
@@ -171,28 +179,30 @@ impl History {
     /// How many operations have an answer.
     #[must_use]
     pub fn answered(&self) -> usize {
-        let known = |operation: &&Operation| operation.observed != Observed::Unknown;
+        let known = |operation: &&RegisterOperation| operation.observed != Observed::Unknown;
         let transfers = self.transfers.iter().filter(|(_, transaction)| transaction.returned != u64::MAX);
         self.operations.values().flatten().filter(known).count() + transfers.count()
     }
 }
 
 /// An action with the value that reads will show: for a file, that is a part of its digest.
-fn seen(register: Register, action: Action) -> Action {
+fn seen(register: Register, action: RegisterAction) -> RegisterAction {
     match (register, action) {
-        (Register::File(_), Action::Write(value)) => Action::Write(file_value(&workload::blob(value).digest)),
+        (Register::File(_), RegisterAction::Write(value)) => {
+            RegisterAction::Write(file_value(&workload::blob(value).digest))
+        }
         (_, action) => action,
     }
 }
 
-impl Client {
+impl SimClient {
     #[must_use]
-    pub fn new(random: Random) -> Client {
-        Client { random, stage: Stage::Resting, script: None, turn: 0 }
+    pub fn new(random: Random) -> SimClient {
+        SimClient { random, stage: ClientStage::Resting, script: None, turn: 0 }
     }
 
     /// Draws the next request.
-    pub fn draw(&mut self, scenario: &Scenario, history: &mut History, now: u64) -> Request {
+    pub fn draw(&mut self, scenario: &Scenario, history: &mut ClientHistory, now: u64) -> SimRequest {
         let random = &mut self.random;
         let transfers = scenario.transfers_percent;
         let register = if transfers > 0 && random.percent(transfers) {
@@ -207,17 +217,17 @@ impl Client {
         let token = history.token();
         let last = history.last_value(register);
         let action = if random.percent(scenario.reads_percent) {
-            Action::Read
+            RegisterAction::Read
         } else {
             match (random.below(10), register, last) {
-                (0..2, Register::Row(_), Some(from)) => Action::Swap { from, to: token },
-                (2..4, _, Some(_)) => Action::Delete,
-                _ => Action::Write(token),
+                (0..2, Register::Row(_), Some(from)) => RegisterAction::Swap { from, to: token },
+                (2..4, _, Some(_)) => RegisterAction::Delete,
+                _ => RegisterAction::Write(token),
             }
         };
         let keyless = random.percent(scenario.keyless_percent) && register != Register::Accounts;
         let key = (!keyless).then(|| key(token, now, random));
-        Request::new(register, action, token, key, now)
+        SimRequest::new(register, action, token, key, now)
     }
 }
 
@@ -236,12 +246,12 @@ fn key(token: u64, now: u64, random: &mut Random) -> IdempotencyKey {
 
 /// What the outcome of a write means for the history; `None` if the write had no effect at all.
 #[must_use]
-pub fn observe(request: &Request, outcome: &Outcome) -> Option<Observed> {
+pub fn observe(request: &SimRequest, outcome: &Outcome) -> Option<Observed> {
     match outcome {
         Ok(_) => Some(Observed::Done(true)),
         Err(rejection) => match (request.action, rejection.code) {
-            (Action::Swap { .. } | Action::Delete, Code::ExpectationFailed)
-            | (Action::Delete, Code::MediaNotFound | Code::DatabaseNotFound)
+            (RegisterAction::Swap { .. } | RegisterAction::Delete, Code::ExpectationFailed)
+            | (RegisterAction::Delete, Code::MediaNotFound | Code::DatabaseNotFound)
             | (_, Code::Conflict) => Some(Observed::Done(false)),
             // For example, the key's date was too far ahead. An earlier attempt may still be executed.
             _ if request.in_doubt || request.attempts > 1 => Some(Observed::Unknown),
@@ -261,7 +271,7 @@ pub fn leaves_doubt(failure: &WriteFailure) -> bool {
 
 /// Whether a client sends a request again after an attempt that gave nothing.
 #[must_use]
-pub fn may_repeat(request: &Request) -> bool {
-    let keyed = request.key.is_some() || request.action == Action::Read;
+pub fn may_repeat(request: &SimRequest) -> bool {
+    let keyed = request.key.is_some() || request.action == RegisterAction::Read;
     request.attempts < ATTEMPTS_MAX && (keyed || !request.in_doubt)
 }

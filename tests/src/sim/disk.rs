@@ -101,7 +101,7 @@ impl LogFile {
     }
 
     /// Begins the log anew with the record at a snapshot's slot, by the rules of the shipped log. Returns false if the
-    /// log begins later already. `careless` plants the bug of [`super::Planted::CarelessManifest`].
+    /// log begins later already. `careless` plants the bug of [`super::SimBug::CarelessManifest`].
     #[must_use]
     pub fn begin_at(&self, record: &Record, configuration: &Configuration, careless: bool) -> bool {
         if self.base() > record.slot {

@@ -20,15 +20,15 @@ use d3b_engine::scrub::{Pace, Scrubbed};
 use d3b_engine::{ApplyResult, Blobs, Engine, Options, Readers, SnapshotError, SnapshotSource};
 use tempfile::TempDir;
 
-use super::Planted;
-use super::machine::{Audit, Content, Machine, file_value};
+use super::SimBug;
+use super::machine::{Audit, Machine, ScrubbedContent, file_value};
 use super::random::Random;
-use super::transfers::{Account, Branch};
+use super::transfers::{BankAccount, BankBranch};
 use super::workload::{self, DATABASE, Register, TEMPORARY};
 
 /// The files of one replica's databases.
 #[derive(Debug)]
-pub struct Files {
+pub struct EngineFiles {
     directory: TempDir,
     generation: u32,
     synced: Synced,
@@ -37,7 +37,7 @@ pub struct Files {
 /// The write-ahead logs by file name, as they were at the last sync.
 type Synced = BTreeMap<String, Vec<u8>>;
 
-impl Files {
+impl EngineFiles {
     fn current(&self) -> PathBuf {
         self.directory.path().join(self.generation.to_string())
     }
@@ -63,21 +63,21 @@ fn temporary_directory() -> TempDir {
 }
 
 impl Machine for Real {
-    type Image = Files;
+    type Image = EngineFiles;
     type Taking = SnapshotSource;
     type Copy = TempDir;
     type Branch = d3b_engine::branch::Branch;
     const REAL: bool = true;
 
-    fn blank() -> Files {
-        Files { directory: temporary_directory(), generation: 0, synced: BTreeMap::new() }
+    fn blank() -> EngineFiles {
+        EngineFiles { directory: temporary_directory(), generation: 0, synced: BTreeMap::new() }
     }
 
-    fn copy_of(_: &Files) -> Option<Files> {
+    fn copy_of(_: &EngineFiles) -> Option<EngineFiles> {
         None
     }
 
-    fn open(image: &mut Files, execution: u32, lane_order: u64, _: Option<Planted>) -> Result<Real, String> {
+    fn open(image: &mut EngineFiles, execution: u32, lane_order: u64, _: Option<SimBug>) -> Result<Real, String> {
         let directory = image.current();
         let options = Options {
             connections_max: 2,
@@ -186,7 +186,7 @@ impl Machine for Real {
         }
     }
 
-    fn install(image: &mut Files, _slot: Slot, copy: &TempDir) {
+    fn install(image: &mut EngineFiles, _slot: Slot, copy: &TempDir) {
         let before = image.current();
         image.generation += 1;
         let after = image.current();
@@ -225,17 +225,17 @@ impl Machine for Real {
         Ok(rotten)
     }
 
-    fn scrub(&self) -> Vec<Content> {
+    fn scrub(&self) -> Vec<ScrubbedContent> {
         let pace: Arc<dyn Pace> = Arc::new(Unhurried);
         let readers = self.readers();
         let read = |database: DatabaseId| match readers.scrub(database, &pace) {
-            Scrubbed::Sound { slot, chain, digest } => Some(Content { database, slot, chain: chain.0, digest }),
+            Scrubbed::Sound { slot, chain, digest } => Some(ScrubbedContent { database, slot, chain: chain.0, digest }),
             Scrubbed::Broken { .. } | Scrubbed::Unread(_) => None,
         };
         readers.ids().unwrap_or_default().into_iter().filter_map(read).collect()
     }
 
-    fn crash(self, image: &mut Files, power_cut: bool, random: &mut Random) {
+    fn crash(self, image: &mut EngineFiles, power_cut: bool, random: &mut Random) {
         let before = image.current();
         image.generation += 1;
         let after = image.current();
@@ -277,10 +277,10 @@ impl Machine for Real {
         }
     }
 
-    fn accounts(&self) -> Result<Vec<Account>, String> {
+    fn accounts(&self) -> Result<Vec<BankAccount>, String> {
         let account = |row: String| {
             let (amount, version) = row.split_once(" | ")?;
-            Some(Account { amount: amount.parse().ok()?, version: version.parse().ok()? })
+            Some(BankAccount { amount: amount.parse().ok()?, version: version.parse().ok()? })
         };
         let rows = self.rows(DATABASE, "SELECT amount, version FROM account ORDER BY id")?;
         rows.into_iter().map(account).collect::<Option<_>>().ok_or_else(|| "an account holds no numbers".to_owned())
@@ -324,7 +324,7 @@ impl Machine for Real {
     }
 }
 
-impl Branch for d3b_engine::branch::Branch {
+impl BankBranch for d3b_engine::branch::Branch {
     fn run(&mut self, statement: Statement, moment: (u64, u64)) -> Result<StatementResult, Rejection> {
         self.run(statement, Shown::ALL, moment, Duration::from_secs(60)).result
     }
@@ -346,7 +346,7 @@ impl Real {
     fn rows(&self, db: &str, sql: &str) -> Result<Vec<String>, String> {
         let statement = Statement { sql: sql.to_owned(), arguments: Arguments::default(), expect: None };
         let wanted = CancelToken::until(Instant::now() + Duration::from_secs(60));
-        let mut lines = Lines(Vec::new());
+        let mut lines = RowLines(Vec::new());
         self.readers()
             .query(&workload::name(db), &statement, &wanted, None, &mut lines)
             .map_err(|rejection| rejection.detail)?;
@@ -364,9 +364,9 @@ impl Pace for Unhurried {
 }
 
 /// Keeps rows as lines of text.
-struct Lines(Vec<String>);
+struct RowLines(Vec<String>);
 
-impl RowSink for Lines {
+impl RowSink for RowLines {
     fn columns(&mut self, _names: &[String], _types: &[String]) -> Result<(), SinkClosed> {
         Ok(())
     }

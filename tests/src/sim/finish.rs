@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use d3b::ReplicaId;
 use d3b_driver::Load;
 
-use super::clients::{Fate, Stage};
+use super::clients::{ClientStage, Fate};
 use super::machine::{Audit, Machine};
 use super::members::ASKED_US;
 use super::oracle::{Violation, demand};
 use super::workload::Register;
 use super::world::{Happening, World};
-use crate::linearizability::{self, Action};
+use crate::linearizability::{self, RegisterAction};
 
 /// How long a healed cluster may take for each demanded step, in microseconds of simulated time. One replica alone may
 /// wait thirty seconds before it gives up a snapshot that makes no progress.
@@ -51,10 +51,13 @@ impl<M: Machine> World<'_, M> {
     /// Creates the tables before the faults begin.
     fn set_up(&mut self) -> Result<(), Violation> {
         let first = self.ids()[0];
-        self.add_scripted(first, vec![(Register::SetUp(0), Action::Write(0)), (Register::SetUp(1), Action::Write(0))]);
+        self.add_scripted(
+            first,
+            vec![(Register::SetUp(0), RegisterAction::Write(0)), (Register::SetUp(1), RegisterAction::Write(0))],
+        );
         let end = self.time + PROGRESS_US;
         let index = self.clients.len() - 1;
-        let done = self.run_until(end, |world| matches!(world.clients[index].stage, Stage::Done))?;
+        let done = self.run_until(end, |world| matches!(world.clients[index].stage, ClientStage::Done))?;
         demand!(done, "the tables were not made in time");
         Ok(())
     }
@@ -107,20 +110,24 @@ impl<M: Machine> World<'_, M> {
 
     /// Demands that each of these replicas answers writes and reads.
     fn demand_answers(&mut self, replicas: &[ReplicaId]) -> Result<(), Violation> {
-        let files = (0..self.scenario.registers).map(|file| (Register::File(file), Action::Read));
-        let rows = (0..self.scenario.registers).map(|row| (Register::Row(row), Action::Read));
-        let looks: Vec<_> = files.chain(rows).chain([(Register::Database, Action::Read)]).collect();
+        let files = (0..self.scenario.registers).map(|file| (Register::File(file), RegisterAction::Read));
+        let rows = (0..self.scenario.registers).map(|row| (Register::Row(row), RegisterAction::Read));
+        let looks: Vec<_> = files.chain(rows).chain([(Register::Database, RegisterAction::Read)]).collect();
         for id in replicas {
-            let mut todo = vec![(Register::Row(0), Action::Write(0)), (Register::File(0), Action::Write(0))];
+            let mut todo =
+                vec![(Register::Row(0), RegisterAction::Write(0)), (Register::File(0), RegisterAction::Write(0))];
             todo.extend(looks.iter().copied());
             if self.scenario.transfers_percent > 0 {
-                todo.extend([(Register::Accounts, Action::Write(0)), (Register::Accounts, Action::Read)]);
+                todo.extend([
+                    (Register::Accounts, RegisterAction::Write(0)),
+                    (Register::Accounts, RegisterAction::Read),
+                ]);
             }
             self.add_scripted(*id, todo);
         }
         let done = self.progress(|world| {
             let scripted = world.clients.iter().filter(|client| client.script.is_some());
-            scripted.into_iter().all(|client| matches!(client.stage, Stage::Done))
+            scripted.into_iter().all(|client| matches!(client.stage, ClientStage::Done))
         })?;
         demand!(done, "{replicas:?} are healthy, and do not answer: {}", self.complaints());
         Ok(())
@@ -202,7 +209,7 @@ impl<M: Machine> World<'_, M> {
     pub(super) fn complaints(&self) -> String {
         let mut lines = Vec::new();
         for client in self.clients.iter().filter(|client| client.script.is_some()) {
-            if let Stage::Sending(request) | Stage::Waiting { request, .. } = &client.stage {
+            if let ClientStage::Sending(request) | ClientStage::Waiting { request, .. } = &client.stage {
                 let replica = client.script.as_ref().map(|(replica, _)| *replica);
                 lines.push(format!("{replica:?} {:?} {:?} x{}", request.action, request.register, request.attempts));
             }

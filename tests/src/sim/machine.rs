@@ -14,9 +14,9 @@ use d3b::{
 };
 use d3b_engine::{ApplyResult, Blobs};
 
-use super::Planted;
+use super::SimBug;
 use super::random::Random;
-use super::transfers::{Account, Branch};
+use super::transfers::{BankAccount, BankBranch};
 use super::workload::{
     self, ACCOUNT, ACCOUNTS, CHANGE, DATABASE, DELETE, POISON, Register, SWAP, TOKEN, TOTAL, TRANSFERRED, WRITE,
 };
@@ -32,7 +32,7 @@ pub struct Audit {
 
 /// The digest of a whole database, as a scrubber reads it.
 #[derive(Debug, Clone, Copy)]
-pub struct Content {
+pub struct ScrubbedContent {
     pub database: DatabaseId,
     /// The last slot that concerned the database.
     pub slot: Slot,
@@ -53,7 +53,7 @@ pub trait Machine: Sized {
     type Copy;
 
     /// A private copy of the data for an interactive transaction.
-    type Branch: Branch;
+    type Branch: BankBranch;
 
     /// An empty disk.
     fn blank() -> Self::Image;
@@ -66,8 +66,7 @@ pub trait Machine: Sized {
     ///
     /// # Errors
     /// The files cannot be read.
-    fn open(image: &mut Self::Image, execution: u32, lane_order: u64, planted: Option<Planted>)
-    -> Result<Self, String>;
+    fn open(image: &mut Self::Image, execution: u32, lane_order: u64, planted: Option<SimBug>) -> Result<Self, String>;
 
     /// Whether this is the shipped engine. Then databases need a schema, uploads of whole databases carry no file, and
     /// no entry kills the process.
@@ -168,7 +167,7 @@ pub trait Machine: Sized {
     fn rot(&mut self, registers: u64, random: &mut Random) -> Result<bool, String>;
 
     /// Reads every database completely.
-    fn scrub(&self) -> Vec<Content>;
+    fn scrub(&self) -> Vec<ScrubbedContent>;
 
     /// Ends the process. A power cut can undo what was not synced.
     fn crash(self, image: &mut Self::Image, power_cut: bool, random: &mut Random);
@@ -183,7 +182,7 @@ pub trait Machine: Sized {
     ///
     /// # Errors
     /// They cannot be read.
-    fn accounts(&self) -> Result<Vec<Account>, String>;
+    fn accounts(&self) -> Result<Vec<BankAccount>, String>;
 
     /// Begins an interactive transaction on the data as it is now, which is to be applied by this execution version.
     ///
@@ -211,12 +210,12 @@ pub fn file_value(digest: &Digest) -> u64 {
 
 /// The data of the stand-in: just what the operations of [`workload`] need.
 #[derive(Debug, Clone, Default)]
-pub struct State {
+pub struct StandInData {
     applied: Slot,
     rows: BTreeMap<i64, i64>,
     files: BTreeMap<FileId, Digest>,
     tokens: BTreeMap<i64, u32>,
-    accounts: [Account; ACCOUNTS as usize],
+    accounts: [BankAccount; ACCOUNTS as usize],
     /// The value of the database that clients upload and delete.
     database: Option<u64>,
     requests: BTreeMap<IdempotencyKey, (Digest, Slot, Outcome)>,
@@ -228,7 +227,7 @@ pub struct State {
 /// The disk of a stand-in while no process runs.
 #[derive(Debug, Clone, Default)]
 pub struct StandInImage {
-    state: Rc<State>,
+    state: Rc<StandInData>,
     durable: Slot,
 }
 
@@ -236,11 +235,11 @@ pub struct StandInImage {
 /// may be ahead of its durable slot after a crash. Entries that the data contains already are not applied again.
 #[derive(Debug)]
 pub struct StandIn {
-    state: Rc<State>,
-    synced: Rc<State>,
+    state: Rc<StandInData>,
+    synced: Rc<StandInData>,
     applied: Slot,
     execution: u32,
-    planted: Option<Planted>,
+    planted: Option<SimBug>,
     replica: u64,
 }
 
@@ -248,11 +247,11 @@ pub struct StandIn {
 #[derive(Debug)]
 pub struct StandInBranch {
     /// Just the accounts.
-    state: State,
+    state: StandInData,
     transaction: Transaction,
 }
 
-impl Branch for StandInBranch {
+impl BankBranch for StandInBranch {
     fn run(&mut self, statement: Statement, (time_ms, seed): (u64, u64)) -> Result<StatementResult, Rejection> {
         let result = self.state.run(&statement, &mut Vec::new());
         let (reads, answer) = (statement.sql.starts_with("SELECT"), digest(&result));
@@ -275,10 +274,10 @@ fn digest(answer: &Result<StatementResult, Rejection>) -> AnswerDigest {
 enum Undo {
     Token(i64),
     Row(i64, Option<i64>),
-    Account(usize, Account),
+    Account(usize, BankAccount),
 }
 
-impl State {
+impl StandInData {
     fn run(&mut self, statement: &Statement, undo: &mut Vec<Undo>) -> Result<StatementResult, Rejection> {
         let mut result = StatementResult::default();
         let Arguments::Positional(values) = &statement.arguments else { return Ok(result) };
@@ -307,7 +306,7 @@ impl State {
                 u64::from(before.is_some())
             }
             ACCOUNT => {
-                let Account { amount, version } = self.accounts[account];
+                let BankAccount { amount, version } = self.accounts[account];
                 result.rows = vec![vec![workload::integer(amount), workload::integer(version)]];
                 0
             }
@@ -318,7 +317,7 @@ impl State {
             CHANGE => {
                 undo.push(Undo::Account(account, self.accounts[account]));
                 let (amount, version) = (integer(1).unsigned_abs(), integer(2).unsigned_abs());
-                self.accounts[account] = Account { amount, version };
+                self.accounts[account] = BankAccount { amount, version };
                 1
             }
             _ => 0,
@@ -336,12 +335,12 @@ impl State {
         &mut self,
         transaction: &Transaction,
         undo: &mut Vec<Undo>,
-        planted: Option<Planted>,
+        planted: Option<SimBug>,
     ) -> Result<(), Rejection> {
-        let is_unchanged = self.changed == transaction.began || planted == Some(Planted::ReadsNotReplayed);
+        let is_unchanged = self.changed == transaction.began || planted == Some(SimBug::ReadsNotReplayed);
         for step in transaction.steps.iter().filter(|step| !(is_unchanged && step.reads)) {
             let answer = digest(&self.run(&step.statement, undo));
-            if answer != step.answer && planted != Some(Planted::AnswersNotCompared) {
+            if answer != step.answer && planted != Some(SimBug::AnswersNotCompared) {
                 return Err(Rejection::new(Code::Conflict, "another answer"));
             }
         }
@@ -361,7 +360,7 @@ impl State {
     }
 
     /// Executes an operation completely, or changes nothing.
-    fn execute(&mut self, operation: &Operation, planted: Option<Planted>) -> Outcome {
+    fn execute(&mut self, operation: &Operation, planted: Option<SimBug>) -> Outcome {
         match operation {
             Operation::Sql { statements, media, .. } => {
                 let mut undo = Vec::new();
@@ -430,7 +429,7 @@ impl State {
         chain
     }
 
-    fn apply(&mut self, entry: &ChosenEntry<'_>, planted: Option<Planted>, replica: u64) -> Applied {
+    fn apply(&mut self, entry: &ChosenEntry<'_>, planted: Option<SimBug>, replica: u64) -> Applied {
         self.applied = entry.slot;
         let mut applied = Applied {
             slot: entry.slot,
@@ -445,7 +444,7 @@ impl State {
         let Some(Ok(command)) = entry.command.map(command::decode) else { return applied };
         let keyed = command.keyed;
         let is_forgotten =
-            planted == Some(Planted::CommitRepeated) && matches!(keyed.operation, Operation::Transaction(_));
+            planted == Some(SimBug::CommitRepeated) && matches!(keyed.operation, Operation::Transaction(_));
         let outcome = match self.requests.get(&keyed.key).filter(|_| !is_forgotten) {
             Some((request, slot, outcome)) if *request == keyed.request => {
                 applied.executed_at = *slot;
@@ -454,7 +453,7 @@ impl State {
             Some(_) => Err(Rejection::new(Code::KeyReused, "another request")),
             None => {
                 let voided = || Err(Rejection::new(Code::Voided, "the cluster has voided it"));
-                let careless = planted == Some(Planted::OwnRoomDecides) && replica.is_multiple_of(2);
+                let careless = planted == Some(SimBug::OwnRoomDecides) && replica.is_multiple_of(2);
                 let room = entry.budget.filter(|_| !careless).map_or(u64::MAX, |budget| budget.bytes);
                 let outcome = match &keyed.operation {
                     _ if entry.voided => voided(),
@@ -489,7 +488,7 @@ fn bytes_of(operation: &Operation) -> u64 {
 impl Machine for StandIn {
     type Image = StandInImage;
     type Taking = ();
-    type Copy = Rc<State>;
+    type Copy = Rc<StandInData>;
     type Branch = StandInBranch;
     const REAL: bool = false;
 
@@ -505,7 +504,7 @@ impl Machine for StandIn {
         image: &mut StandInImage,
         execution: u32,
         lane_order: u64,
-        planted: Option<Planted>,
+        planted: Option<SimBug>,
     ) -> Result<StandIn, String> {
         let StandInImage { state, durable } = image.clone();
         let replica = lane_order >> 32;
@@ -568,11 +567,11 @@ impl Machine for StandIn {
         Ok((self.applied, ()))
     }
 
-    fn copy(&self, (): ()) -> Result<Option<Rc<State>>, String> {
+    fn copy(&self, (): ()) -> Result<Option<Rc<StandInData>>, String> {
         Ok(Some(Rc::clone(&self.state)))
     }
 
-    fn install(image: &mut StandInImage, slot: Slot, copy: &Rc<State>) {
+    fn install(image: &mut StandInImage, slot: Slot, copy: &Rc<StandInData>) {
         *image = StandInImage { state: Rc::clone(copy), durable: slot };
     }
 
@@ -594,15 +593,15 @@ impl Machine for StandIn {
         Ok(true)
     }
 
-    fn scrub(&self) -> Vec<Content> {
-        let State { rows, files, tokens, accounts, database, changed, .. } = &*self.state;
+    fn scrub(&self) -> Vec<ScrubbedContent> {
+        let StandInData { rows, files, tokens, accounts, database, changed, .. } = &*self.state;
         if *changed == Slot::ZERO {
             return Vec::new();
         }
         let mut digest = [0; 16];
         let data = format!("{rows:?} {files:?} {tokens:?} {accounts:?} {database:?}");
         digest.copy_from_slice(&Digest::of(data.as_bytes()).0[..16]);
-        vec![Content { database: DatabaseId::catalogue(), slot: *changed, chain: self.state.chain(), digest }]
+        vec![ScrubbedContent { database: DatabaseId::catalogue(), slot: *changed, chain: self.state.chain(), digest }]
     }
 
     fn crash(self, image: &mut StandInImage, power_cut: bool, random: &mut Random) {
@@ -623,12 +622,12 @@ impl Machine for StandIn {
         })
     }
 
-    fn accounts(&self) -> Result<Vec<Account>, String> {
+    fn accounts(&self) -> Result<Vec<BankAccount>, String> {
         Ok(self.state.accounts.to_vec())
     }
 
     fn branch(&self, _execution: u32) -> Result<StandInBranch, String> {
-        let State { accounts, changed, .. } = *self.state;
+        let StandInData { accounts, changed, .. } = *self.state;
         let transaction = Transaction {
             db: workload::name(DATABASE),
             began: changed,
@@ -636,7 +635,7 @@ impl Machine for StandIn {
             counters: Counters::default(),
             steps: Vec::new(),
         };
-        Ok(StandInBranch { state: State { accounts, ..State::default() }, transaction })
+        Ok(StandInBranch { state: StandInData { accounts, ..StandInData::default() }, transaction })
     }
 
     fn referenced(&self) -> Result<Vec<Digest>, String> {
@@ -644,7 +643,7 @@ impl Machine for StandIn {
     }
 
     fn audit(&self) -> Result<Audit, String> {
-        let State { rows, files, tokens, accounts, database, fingerprint, .. } = &*self.state;
+        let StandInData { rows, files, tokens, accounts, database, fingerprint, .. } = &*self.state;
         let tokens = tokens.iter().map(|(token, count)| (token.unsigned_abs(), *count)).collect();
         Ok(Audit { tokens, contents: format!("{rows:?} {files:?} {accounts:?} {database:?} {fingerprint:x}") })
     }

@@ -17,7 +17,7 @@
 //! Some runs have accounts, between which clients transfer amounts by interactive transactions ([`transfers`]).
 //!
 //! The state machine is the real engine ([`engine`]) or a small stand-in ([`machine`]), which is so much faster that
-//! many more schedules can be tried. Equal seeds give equal runs, event by event; [`Report::digest`] shows it.
+//! many more schedules can be tried. Equal seeds give equal runs, event by event; [`RunReport::digest`] shows it.
 
 mod blobs;
 mod clients;
@@ -55,7 +55,7 @@ use world::{Prepare, World};
 
 /// Which state machine the replicas of a run have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Engine {
+pub enum MachineKind {
     /// The SQL engine.
     Real,
     /// A small stand-in.
@@ -64,7 +64,7 @@ pub enum Engine {
 
 /// A planted bug: a rule that the simulated replicas break outside of the driver, or in the stand-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Planted {
+pub enum SimBug {
     /// Files are dropped as soon as no row names them, although a client waits for them or an entry of the log names
     /// them.
     CarelessSweep,
@@ -85,34 +85,34 @@ pub enum Planted {
     OwnRoomDecides,
 }
 
-impl Planted {
+impl SimBug {
     /// Every planted bug.
-    pub const ALL: [Planted; 8] = [
-        Planted::CarelessSweep,
-        Planted::CarelessManifest,
-        Planted::CarelessQuarantine,
-        Planted::YoungerBranch,
-        Planted::AnswersNotCompared,
-        Planted::ReadsNotReplayed,
-        Planted::CommitRepeated,
-        Planted::OwnRoomDecides,
+    pub const ALL: [SimBug; 8] = [
+        SimBug::CarelessSweep,
+        SimBug::CarelessManifest,
+        SimBug::CarelessQuarantine,
+        SimBug::YoungerBranch,
+        SimBug::AnswersNotCompared,
+        SimBug::ReadsNotReplayed,
+        SimBug::CommitRepeated,
+        SimBug::OwnRoomDecides,
     ];
 }
 
 /// How to run a seed.
 #[derive(Debug, Clone, Copy)]
-pub struct Options {
-    pub engine: Engine,
+pub struct RunOptions {
+    pub engine: MachineKind,
     pub scale: Scale,
     /// Whether to record a readable trace of the events.
     pub tell: bool,
     /// A planted bug of the simulated replicas, for a mutation test.
-    pub planted: Option<Planted>,
+    pub planted: Option<SimBug>,
 }
 
 /// What a run did.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
+pub struct RunReport {
     pub seed: u64,
     /// A digest of all events. Equal runs have equal digests.
     pub digest: u64,
@@ -146,21 +146,21 @@ pub struct Report {
 /// A run that broke an invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("seed {seed} at {time_us} us: {violation}")]
-pub struct Failure {
+pub struct RunFailure {
     pub seed: u64,
     pub time_us: u64,
     /// How many events had happened.
     pub events: u64,
     /// The invariant that was broken.
     pub violation: String,
-    /// The trace, if [`Options::tell`] was set.
+    /// The trace, if [`RunOptions::tell`] was set.
     pub story: String,
 }
 
 ///
 /// # Errors
 /// An invariant was broken.
-pub fn run(seed: u64, options: Options) -> Result<Report, Failure> {
+pub fn run(seed: u64, options: RunOptions) -> Result<RunReport, RunFailure> {
     run_with(seed, options, None)
 }
 
@@ -168,18 +168,18 @@ pub fn run(seed: u64, options: Options) -> Result<Report, Failure> {
 ///
 /// # Errors
 /// An invariant was broken.
-pub fn run_planted(seed: u64, options: Options, plant: impl Fn(&mut SimDriver)) -> Result<Report, Failure> {
+pub fn run_planted(seed: u64, options: RunOptions, plant: impl Fn(&mut SimDriver)) -> Result<RunReport, RunFailure> {
     run_with(seed, options, Some(&plant))
 }
 
-fn run_with(seed: u64, options: Options, prepare: Option<&Prepare<'_>>) -> Result<Report, Failure> {
+fn run_with(seed: u64, options: RunOptions, prepare: Option<&Prepare<'_>>) -> Result<RunReport, RunFailure> {
     match options.engine {
-        Engine::Real => run_on::<Real>(seed, options, prepare),
-        Engine::StandIn => run_on::<StandIn>(seed, options, prepare),
+        MachineKind::Real => run_on::<Real>(seed, options, prepare),
+        MachineKind::StandIn => run_on::<StandIn>(seed, options, prepare),
     }
 }
 
-fn run_on<M: Machine>(seed: u64, options: Options, prepare: Option<&Prepare<'_>>) -> Result<Report, Failure> {
+fn run_on<M: Machine>(seed: u64, options: RunOptions, prepare: Option<&Prepare<'_>>) -> Result<RunReport, RunFailure> {
     let mut random = Random::new(seed);
     let scenario = Scenario::draw(&mut random, options.scale);
     let mut world = World::<M>::new(scenario, random, prepare, options.tell);
@@ -187,7 +187,7 @@ fn run_on<M: Machine>(seed: u64, options: Options, prepare: Option<&Prepare<'_>>
     let result = world.live();
     let story = world.take_story();
     match result {
-        Ok(()) => Ok(Report {
+        Ok(()) => Ok(RunReport {
             seed,
             digest: world.digest(),
             events: world.events,
@@ -206,7 +206,7 @@ fn run_on<M: Machine>(seed: u64, options: Options, prepare: Option<&Prepare<'_>>
             story,
         }),
         Err(violation) => {
-            Err(Failure { seed, time_us: world.time, events: world.events, violation: violation.0, story })
+            Err(RunFailure { seed, time_us: world.time, events: world.events, violation: violation.0, story })
         }
     }
 }

@@ -12,7 +12,7 @@ pub type Link = (ReplicaId, ReplicaId);
 
 /// The state of all links.
 #[derive(Debug)]
-pub struct Network {
+pub struct SimNetwork {
     random: Random,
     delay_min_us: u64,
     delay_max_us: u64,
@@ -28,11 +28,11 @@ pub struct Network {
     isolated: BTreeSet<ReplicaId>,
 }
 
-impl Network {
+impl SimNetwork {
     /// The network of a scenario.
     #[must_use]
-    pub fn new(scenario: &Scenario, random: Random) -> Network {
-        Network {
+    pub fn new(scenario: &Scenario, random: Random) -> SimNetwork {
+        SimNetwork {
             random,
             delay_min_us: scenario.delay_min_us,
             delay_max_us: scenario.delay_max_us,

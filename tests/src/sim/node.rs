@@ -11,7 +11,7 @@ use d3b_paxos::types::{Configuration, Now, Ticks};
 
 use super::disk::{Disk, LogFile, Written};
 use super::machine::Machine;
-use super::snapshots::{Offered, Snapshot, Staged, Taking};
+use super::snapshots::{Offered, Snapshot, SnapshotJob, Staged};
 
 /// The shipped driver on a simulated disk.
 pub type SimDriver = Driver<LogFile, Written>;
@@ -28,7 +28,7 @@ pub struct Node<M: Machine> {
     /// An earlier copy of `disk` and `image`, for the fault that puts an old disk back.
     pub copy: Option<(Disk, M::Image)>,
     /// The process, while one runs.
-    pub process: Option<Running<M>>,
+    pub process: Option<SimProcess<M>>,
     /// Whether the replica joins a cluster that exists already.
     pub joins: bool,
     /// The replicas to greet while it forms or joins a cluster, with their addresses.
@@ -86,7 +86,7 @@ pub struct Node<M: Machine> {
 /// The room on a disk that limits no write.
 pub const AMPLE_ROOM: u64 = 1 << 50;
 
-pub struct Running<M: Machine> {
+pub struct SimProcess<M: Machine> {
     /// The shipped driver, which contains the shipped consensus core.
     pub driver: SimDriver,
     pub machine: M,
@@ -101,7 +101,7 @@ pub struct Running<M: Machine> {
     /// The newest configuration that this process knows to be in effect.
     pub adopted: Option<Configuration>,
     /// The snapshot that is being taken.
-    pub taking: Option<Taking<M::Taking>>,
+    pub taking: Option<SnapshotJob<M::Taking>>,
     /// Whether the process is fetching a snapshot.
     pub fetches_snapshot: bool,
     /// Files that applied entries name and that are missing here. The process tries to fetch them again and again.
@@ -221,7 +221,7 @@ impl<M: Machine> Node<M> {
     }
 }
 
-impl<M: Machine> Running<M> {
+impl<M: Machine> SimProcess<M> {
     /// Notes a configuration that is in effect.
     pub fn learn(&mut self, configuration: &Configuration) {
         if self.adopted.as_ref().is_none_or(|known| known.epoch < configuration.epoch) {

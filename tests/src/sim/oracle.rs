@@ -11,7 +11,7 @@ use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::types::{Ballot, Configuration, Entry, Payload};
 
-use super::machine::Content;
+use super::machine::ScrubbedContent;
 use crate::oracle;
 
 /// A broken invariant.
@@ -38,9 +38,9 @@ pub use demand;
 
 /// What is known of all replicas.
 #[derive(Debug)]
-pub struct Oracle {
+pub struct SimOracle {
     /// What is chosen and promised.
-    pub core: oracle::Oracle,
+    pub core: oracle::LogOracle,
     /// Configurations that were proposed, and may be chosen.
     proposed: Vec<Configuration>,
     fingerprints: BTreeMap<(DatabaseId, Slot), ([u8; 16], ReplicaId)>,
@@ -52,12 +52,12 @@ pub struct Oracle {
     told: Slot,
 }
 
-impl Oracle {
+impl SimOracle {
     /// The oracle of a cluster with this founding configuration.
     #[must_use]
-    pub fn new(founding: Configuration) -> Oracle {
-        Oracle {
-            core: oracle::Oracle::new(founding),
+    pub fn new(founding: Configuration) -> SimOracle {
+        SimOracle {
+            core: oracle::LogOracle::new(founding),
             proposed: Vec::new(),
             fingerprints: BTreeMap::new(),
             contents: BTreeMap::new(),
@@ -126,8 +126,8 @@ impl Oracle {
     ///
     /// # Errors
     /// The digest on another replica is different.
-    pub fn content(&mut self, replica: ReplicaId, content: &Content) -> Result<(), Violation> {
-        let Content { database, slot, digest, .. } = content;
+    pub fn content(&mut self, replica: ReplicaId, content: &ScrubbedContent) -> Result<(), Violation> {
+        let ScrubbedContent { database, slot, digest, .. } = content;
         let (known, by) = *self.contents.entry((*database, *slot)).or_insert((*digest, replica));
         demand!(known == *digest, "{by} and {replica} hold different data after slot {slot} in database {database}");
         Ok(())

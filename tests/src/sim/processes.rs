@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use d3b::ReplicaId;
 use d3b_driver::{Driver, Event, Phase, Process, Repair, Serials, Start};
-use d3b_paxos::Settings;
+use d3b_paxos::CoreSettings;
 use d3b_paxos::types::Ticks;
 
 use super::machine::Machine;
-use super::node::{Running, SimDriver};
+use super::node::{SimDriver, SimProcess};
 use super::oracle::{Violation, demand};
 use super::stalls::PERSON_US;
 use super::world::{Happening, World};
@@ -49,7 +49,7 @@ impl<M: Machine> World<'_, M> {
         let lane_order = u64::from(id.0) << 32 | start;
         let mut machine = M::open(&mut node.image, node.execution, lane_order, planted).map_err(Violation)?;
         let stall = node.find_stall(&mut machine);
-        let settings = Settings {
+        let settings = CoreSettings {
             id,
             disk: node.disk.id,
             heartbeat: Ticks(50),
@@ -94,7 +94,7 @@ impl<M: Machine> World<'_, M> {
             prepare(&mut driver);
         }
         let retention = driver.retention();
-        node.process = Some(Running {
+        node.process = Some(SimProcess {
             driver,
             machine,
             identity: Process { replica: id, incarnation },

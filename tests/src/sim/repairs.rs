@@ -10,7 +10,7 @@ use d3b_driver::{ApplyReport, Event, Phase, RepairFailure};
 use d3b_driver::{ForwardResult, PeerMessage};
 use d3b_paxos::starts::StartMessage;
 
-use super::Planted;
+use super::SimBug;
 use super::machine::Machine;
 use super::oracle::{Violation, demand};
 use super::world::{Happening, World};
@@ -110,7 +110,7 @@ impl<M: Machine> World<'_, M> {
             if !rotten {
                 self.oracle.content(id, &content)?;
             }
-            let super::machine::Content { database, slot, chain, digest } = content;
+            let super::machine::ScrubbedContent { database, slot, chain, digest } = content;
             self.event(id, Event::ContentRead { database, slot, chain, digest })?;
         }
         Ok(())
@@ -122,7 +122,7 @@ impl<M: Machine> World<'_, M> {
         let node = self.node(id);
         demand!(node.is_ill(), "{id} holds what was chosen, and is quarantined: {reason}");
         let rotten = node.rotten;
-        let (auto, careless) = (self.scenario.auto_rebuild, self.planted == Some(Planted::CarelessQuarantine));
+        let (auto, careless) = (self.scenario.auto_rebuild, self.planted == Some(SimBug::CarelessQuarantine));
         self.note(1_600 + u64::from(id.0), |_| format!("*** {id} is quarantined: {reason}"));
         if self.is_rough && self.random.below(8) == 0 {
             // The process dies before the quarantine is on disk, so the next one has to find the corruption again.

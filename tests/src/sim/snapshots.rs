@@ -8,7 +8,7 @@ use d3b_driver::Event;
 use d3b_paxos::Storage;
 use d3b_paxos::types::{Configuration, Payload, Record};
 
-use super::Planted;
+use super::SimBug;
 use super::machine::Machine;
 use super::oracle::{Violation, demand};
 use super::world::{Happening, World};
@@ -50,7 +50,7 @@ pub struct Staged<C> {
 
 /// A snapshot that is being taken.
 #[derive(Debug)]
-pub struct Taking<T> {
+pub struct SnapshotJob<T> {
     slot: Slot,
     record: Record,
     configuration: Configuration,
@@ -93,7 +93,7 @@ impl<M: Machine> World<'_, M> {
                     Err(error) => return self.lose(id, &error.message),
                 };
                 if let (Some(configuration), Some(record)) = (adopted, record) {
-                    process.taking = Some(Taking { slot, record, configuration, source });
+                    process.taking = Some(SnapshotJob { slot, record, configuration, source });
                     let delay = self.random.around(self.scenario.snapshot_us);
                     self.after(delay, Happening::Taken { at: id, start, to });
                     return Ok(());
@@ -110,7 +110,7 @@ impl<M: Machine> World<'_, M> {
         let time = self.time;
         let node = self.node(id);
         let Some(process) = &mut node.process else { return Ok(()) };
-        let Some(Taking { slot, record, configuration, source }) = process.taking.take() else { return Ok(()) };
+        let Some(SnapshotJob { slot, record, configuration, source }) = process.taking.take() else { return Ok(()) };
         let files = process.machine.copy(source).map_err(Violation)?;
         let reference = BlobReference { digest, size: PIECES };
         let result = match files {
@@ -234,7 +234,7 @@ impl<M: Machine> World<'_, M> {
     /// Installs a snapshot that was chosen for this start, if there is one. Returns false if the process dies during
     /// that.
     pub(super) fn install(&mut self, id: ReplicaId) -> Result<bool, Violation> {
-        let careless = self.planted == Some(Planted::CarelessManifest);
+        let careless = self.planted == Some(SimBug::CarelessManifest);
         let dies = if self.is_rough { self.random.below(8) } else { 8 };
         let Some(snapshot) = self.node(id).install.clone() else { return Ok(true) };
         let Snapshot { slot, record, configuration, files, rotten } = &*snapshot;

@@ -8,32 +8,32 @@
 use d3b::{Rejection, ReplicaId, Statement, StatementResult, Transaction, Value};
 use d3b_engine::EXECUTION;
 
-use super::Planted;
-use super::clients::Request;
+use super::SimBug;
+use super::clients::SimRequest;
 use super::machine::{Audit, Machine};
 use super::oracle::{Violation, demand};
 use super::random::Random;
 use super::workload::{ACCOUNT, ACCOUNTS, AMOUNT, CHANGE, TOTAL, TRANSFERRED, statement};
 use super::world::World;
-use crate::serializability::{self, Version};
+use crate::serializability::{self, RowVersion};
 
 /// An account, as a client reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Account {
+pub struct BankAccount {
     pub amount: u64,
     /// How often it was changed.
     pub version: u64,
 }
 
 /// An account before the first transfer.
-impl Default for Account {
-    fn default() -> Account {
-        Account { amount: AMOUNT, version: 0 }
+impl Default for BankAccount {
+    fn default() -> BankAccount {
+        BankAccount { amount: AMOUNT, version: 0 }
     }
 }
 
 /// A private copy of a replica's data, on which a client runs a transaction.
-pub trait Branch {
+pub trait BankBranch {
     /// Runs a statement, which sees a time and random values from a seed.
     ///
     /// # Errors
@@ -46,16 +46,21 @@ pub trait Branch {
 
 /// A transfer that is ready to be committed.
 #[derive(Debug, Clone)]
-pub struct Transfer {
+pub struct BankTransfer {
     pub transaction: Transaction,
     /// The accounts that the client has read, with their versions.
-    pub read: Vec<Version>,
+    pub read: Vec<RowVersion>,
     pub written: Vec<u64>,
 }
 
-impl Transfer {
+impl BankTransfer {
     /// Runs the statements of a transfer between random accounts.
-    fn run(mut branch: impl Branch, token: u64, clock_ms: u64, random: &mut Random) -> Result<Transfer, Violation> {
+    fn run(
+        mut branch: impl BankBranch,
+        token: u64,
+        clock_ms: u64,
+        random: &mut Random,
+    ) -> Result<BankTransfer, Violation> {
         let from = random.below(ACCOUNTS);
         let to = (from + random.between(1, ACCOUNTS - 1)) % ACCOUNTS;
         let others = (0..ACCOUNTS).filter(|account| ![from, to].contains(account));
@@ -71,7 +76,7 @@ impl Transfer {
             let [Value::Integer(amount), Value::Integer(version)] = answer.rows.concat()[..] else {
                 return Err(Violation(format!("account {id} is {:?} on a branch", answer.rows)));
             };
-            found.push(Account { amount: amount.unsigned_abs(), version: version.unsigned_abs() });
+            found.push(BankAccount { amount: amount.unsigned_abs(), version: version.unsigned_abs() });
         }
         let amount = token % (found[0].amount + 1);
         run(TRANSFERRED, &[token])?;
@@ -81,7 +86,7 @@ impl Transfer {
         let total = run(TOTAL, &[])?.rows.concat();
         demand!(total == [Value::Integer(TOTAL_AMOUNT.cast_signed())], "the total is {total:?} on a branch");
         let read = accounts.into_iter().zip(found.iter().map(|account| account.version)).collect();
-        Ok(Transfer { transaction: branch.into_transaction(), read, written: vec![from, to] })
+        Ok(BankTransfer { transaction: branch.into_transaction(), read, written: vec![from, to] })
     }
 }
 
@@ -91,7 +96,7 @@ const TOTAL_AMOUNT: u64 = ACCOUNTS * AMOUNT;
 impl<M: Machine> World<'_, M> {
     /// Runs the statements of a client's transfer on a branch of a replica's data. Returns false if there is no branch
     /// to be had, because the replica does not have the table yet or hangs.
-    pub(super) fn begin_transfer(&mut self, id: ReplicaId, request: &mut Request) -> Result<bool, Violation> {
+    pub(super) fn begin_transfer(&mut self, id: ReplicaId, request: &mut SimRequest) -> Result<bool, Violation> {
         let time = self.time;
         let mut random = self.random.fork();
         let node = &self.nodes[&id];
@@ -100,14 +105,14 @@ impl<M: Machine> World<'_, M> {
         let (Ok(_), Ok(branch)) = (process.machine.accounts(), process.machine.branch(execution)) else {
             return Ok(false);
         };
-        request.transfer = Some(Transfer::run(branch, request.token, node.now(time).clock_ms, &mut random)?);
+        request.transfer = Some(BankTransfer::run(branch, request.token, node.now(time).clock_ms, &mut random)?);
         Ok(true)
     }
 
     /// What a client proposes to commit a transfer.
-    pub(super) fn commit(&self, id: ReplicaId, transfer: &Transfer) -> Transaction {
+    pub(super) fn commit(&self, id: ReplicaId, transfer: &BankTransfer) -> Transaction {
         let mut transaction = transfer.transaction.clone();
-        if self.planted == Some(Planted::YoungerBranch)
+        if self.planted == Some(SimBug::YoungerBranch)
             && let Some(process) = &self.nodes[&id].process
             && let Ok(branch) = process.machine.branch(EXECUTION)
         {
@@ -117,7 +122,7 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// Reads all accounts of a replica at once, and demands that nothing was lost between them.
-    pub(super) fn read_accounts(&self, id: ReplicaId) -> Result<Vec<Version>, Violation> {
+    pub(super) fn read_accounts(&self, id: ReplicaId) -> Result<Vec<RowVersion>, Violation> {
         let Some(process) = &self.nodes[&id].process else { return Ok(Vec::new()) };
         // The table may not exist yet.
         let Ok(accounts) = process.machine.accounts() else { return Ok(Vec::new()) };

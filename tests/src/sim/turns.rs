@@ -11,13 +11,13 @@ use d3b::{Digest, IdempotencyKey, Operation, Outcome, ReplicaId, Slot};
 use d3b_driver::{Event, ReadRequest, Ticket, Turn, TurnRequest, Unavailable, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
 
-use super::clients::{Client, Request, Stage, leaves_doubt, may_repeat, observe};
+use super::clients::{ClientStage, SimClient, SimRequest, leaves_doubt, may_repeat, observe};
 use super::machine::Machine;
 use super::oracle::{Violation, demand};
 use super::workload::{self, Register};
 use super::world::{Happening, World};
-use crate::linearizability::{Action, Observed};
-use crate::serializability::Transaction;
+use crate::linearizability::{Observed, RegisterAction};
+use crate::serializability::ObservedTransaction;
 
 impl<M: Machine> World<'_, M> {
     /// Schedules a client's next step.
@@ -33,42 +33,42 @@ impl<M: Machine> World<'_, M> {
         if self.clients[index].turn != turn {
             return Ok(());
         }
-        match std::mem::replace(&mut self.clients[index].stage, Stage::Resting) {
-            Stage::Resting => {
+        match std::mem::replace(&mut self.clients[index].stage, ClientStage::Resting) {
+            ClientStage::Resting => {
                 let Some(request) = self.next_request(index) else { return Ok(()) };
                 self.history.begin(&request);
                 self.submit(index, request)
             }
-            Stage::Sending(request) => self.submit(index, request),
-            stage @ (Stage::Waiting { .. } | Stage::Done) => {
+            ClientStage::Sending(request) => self.submit(index, request),
+            stage @ (ClientStage::Waiting { .. } | ClientStage::Done) => {
                 self.clients[index].stage = stage;
                 Ok(())
             }
         }
     }
 
-    fn next_request(&mut self, index: usize) -> Option<Request> {
+    fn next_request(&mut self, index: usize) -> Option<SimRequest> {
         let time = self.time;
         let client = &mut self.clients[index];
         if let Some((_, todo)) = &mut client.script {
             let Some((register, action)) = (!todo.is_empty()).then(|| todo.remove(0)) else {
-                client.stage = Stage::Done;
+                client.stage = ClientStage::Done;
                 return None;
             };
             let token = self.history.token();
-            let action = if let Action::Write(_) = action { Action::Write(token) } else { action };
+            let action = if let RegisterAction::Write(_) = action { RegisterAction::Write(token) } else { action };
             let key = Some(IdempotencyKey::new(format!("script {token}")).expect("a key that is well formed"));
-            return Some(Request::new(register, action, token, key, time));
+            return Some(SimRequest::new(register, action, token, key, time));
         }
         if !self.is_rough {
-            client.stage = Stage::Done;
+            client.stage = ClientStage::Done;
             return None;
         }
         Some(client.draw(&self.scenario, &mut self.history, time))
     }
 
     /// Sends a request to a random replica, or to the one of the client's script.
-    fn submit(&mut self, index: usize, mut request: Request) -> Result<(), Violation> {
+    fn submit(&mut self, index: usize, mut request: SimRequest) -> Result<(), Violation> {
         let ids = self.ids();
         let client = &mut self.clients[index];
         let id = match (&client.script, &request.turn) {
@@ -76,7 +76,10 @@ impl<M: Machine> World<'_, M> {
             (None, Some((replica, _))) if request.transfer.is_none() => *replica,
             (None, _) => *client.random.pick(&ids),
         };
-        if request.register == Register::Accounts && request.action != Action::Read && request.transfer.is_none() {
+        if request.register == Register::Accounts
+            && request.action != RegisterAction::Read
+            && request.transfer.is_none()
+        {
             return self.transfer(index, id, request);
         }
         let patience_ms = client.random.between(100, 5_000);
@@ -87,7 +90,7 @@ impl<M: Machine> World<'_, M> {
         let now = node.now(time);
         let Some(process) = &mut node.process else {
             // The replica is down. The client soon tries another one.
-            self.clients[index].stage = Stage::Sending(request);
+            self.clients[index].stage = ClientStage::Sending(request);
             let delay = self.random.between(1_000, 50_000);
             self.wake(index, delay);
             return Ok(());
@@ -101,8 +104,8 @@ impl<M: Machine> World<'_, M> {
         let ticket = Ticket(process.next_ticket);
         let deadline = Ticks(now.ticks.0 + patience_ms);
         let event = match request.action {
-            Action::Read => Event::Read(ReadRequest { ticket, deadline }),
-            Action::Write(_) | Action::Swap { .. } | Action::Delete => {
+            RegisterAction::Read => Event::Read(ReadRequest { ticket, deadline }),
+            RegisterAction::Write(_) | RegisterAction::Swap { .. } | RegisterAction::Delete => {
                 let identity = process.identity;
                 let origin = Origin { replica: id, incarnation: identity.incarnation, sequence: ticket.0 };
                 let operation = match transaction {
@@ -134,11 +137,11 @@ impl<M: Machine> World<'_, M> {
             }
         };
         self.note(700 + request.token, |_| {
-            let Request { register, action, token, .. } = &request;
+            let SimRequest { register, action, token, .. } = &request;
             format!("client {index} asks {id}: {action:?} on {register:?}, token {token}")
         });
         self.waiting.insert((id, ticket.0), index);
-        self.clients[index].stage = Stage::Waiting { request, replica: id, ticket };
+        self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
         self.clients[index].turn += 1;
         let turn = self.clients[index].turn;
         self.after(patience_ms * 1_000 + 1_000_000, Happening::Patience { index, turn });
@@ -146,25 +149,25 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// A client runs a transfer on a branch of a replica's data. It commits it at once, or thinks about it for a while.
-    fn transfer(&mut self, index: usize, id: ReplicaId, mut request: Request) -> Result<(), Violation> {
+    fn transfer(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
         if request.turn.is_none() && self.random.percent(70) {
             return self.ask_turn(index, id, request);
         } else if self.begin_transfer(id, &mut request)? && self.random.percent(50) {
             return self.submit(index, request);
         }
-        self.clients[index].stage = Stage::Sending(request);
+        self.clients[index].stage = ClientStage::Sending(request);
         let delay = self.random.around(20_000);
         self.wake(index, delay);
         Ok(())
     }
 
     /// A client waits for its turn before it looks at the accounts.
-    fn ask_turn(&mut self, index: usize, id: ReplicaId, mut request: Request) -> Result<(), Violation> {
+    fn ask_turn(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
         let patience_ms = self.random.between(100, 5_000);
         let node = self.nodes.get_mut(&id).expect("a replica of this world");
         let now = node.now(self.time);
         let Some(process) = &mut node.process else {
-            self.clients[index].stage = Stage::Sending(request);
+            self.clients[index].stage = ClientStage::Sending(request);
             self.wake(index, 20_000);
             return Ok(());
         };
@@ -175,7 +178,7 @@ impl<M: Machine> World<'_, M> {
         let turn = Turn { db: workload::name(workload::DATABASE), key, client };
         request.turn = Some((id, turn.clone()));
         self.waiting.insert((id, ticket.0), index);
-        self.clients[index].stage = Stage::Waiting { request, replica: id, ticket };
+        self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
         self.clients[index].turn += 1;
         let number = self.clients[index].turn;
         self.after(patience_ms * 1_000 + 1_000_000, Happening::Patience { index, turn: number });
@@ -189,7 +192,7 @@ impl<M: Machine> World<'_, M> {
             self.history.end(&request, None, self.time);
             return self.rest(index);
         }
-        self.clients[index].stage = Stage::Sending(request);
+        self.clients[index].stage = ClientStage::Sending(request);
         let usual = if self.random.percent(10) { 1_000_000 } else { 5_000 };
         let delay = self.random.around(usual);
         self.wake(index, delay);
@@ -216,11 +219,16 @@ impl<M: Machine> World<'_, M> {
     pub(super) fn pinned(&self, id: ReplicaId) -> BTreeSet<Digest> {
         let waiting = self.waiting.range((id, 0)..=(id, u64::MAX));
         let files = waiting.filter_map(|(_, index)| match &self.clients[*index].stage {
-            Stage::Waiting {
-                request: Request { register: Register::File(_) | Register::Database, action: Action::Write(value), .. },
+            ClientStage::Waiting {
+                request:
+                    SimRequest {
+                        register: Register::File(_) | Register::Database,
+                        action: RegisterAction::Write(value),
+                        ..
+                    },
                 ..
             } => Some(workload::blob(*value).digest),
-            Stage::Waiting { .. } | Stage::Resting | Stage::Sending(_) | Stage::Done => None,
+            ClientStage::Waiting { .. } | ClientStage::Resting | ClientStage::Sending(_) | ClientStage::Done => None,
         });
         files.collect()
     }
@@ -228,28 +236,28 @@ impl<M: Machine> World<'_, M> {
     /// Ends all requests at the end of the run. Without an answer, their outcome is unknown.
     pub(super) fn abandon_everything(&mut self) {
         for client in &mut self.clients {
-            if let Stage::Waiting { request, .. } | Stage::Sending(request) = &client.stage
+            if let ClientStage::Waiting { request, .. } | ClientStage::Sending(request) = &client.stage
                 && request.attempts > 0
             {
                 self.history.end(request, Some(Observed::Unknown), self.time);
             }
-            client.stage = Stage::Done;
+            client.stage = ClientStage::Done;
         }
     }
 
     /// A client stops waiting for an answer. Its request may still have an effect.
     fn give_up(&mut self, index: usize) {
-        let stage = std::mem::replace(&mut self.clients[index].stage, Stage::Resting);
-        let Stage::Waiting { request, replica, ticket } = stage else { return };
+        let stage = std::mem::replace(&mut self.clients[index].stage, ClientStage::Resting);
+        let ClientStage::Waiting { request, replica, ticket } = stage else { return };
         self.waiting.remove(&(replica, ticket.0));
         self.take_back(index, request, true);
     }
 
     /// An attempt has failed. The request is sent again, or ends.
-    fn take_back(&mut self, index: usize, mut request: Request, in_doubt: bool) {
+    fn take_back(&mut self, index: usize, mut request: SimRequest, in_doubt: bool) {
         request.in_doubt |= in_doubt;
         if may_repeat(&request) || self.clients[index].script.is_some() {
-            self.clients[index].stage = Stage::Sending(request);
+            self.clients[index].stage = ClientStage::Sending(request);
             let delay = self.random.between(1_000, 100_000);
             self.wake(index, delay);
             return;
@@ -258,13 +266,13 @@ impl<M: Machine> World<'_, M> {
     }
 
     fn rest(&mut self, index: usize) {
-        self.clients[index].stage = Stage::Resting;
+        self.clients[index].stage = ClientStage::Resting;
         let usual = if self.clients[index].script.is_some() { 1_000 } else { self.scenario.rest_us };
         let delay = self.random.around(usual);
         self.wake(index, delay);
     }
 
-    fn over(&mut self, index: usize, request: Request, observed: Option<Observed>) {
+    fn over(&mut self, index: usize, request: SimRequest, observed: Option<Observed>) {
         let observed = observed.or(request.in_doubt.then_some(Observed::Unknown));
         if let Some((at, turn)) = request.turn.clone().filter(|_| self.random.percent(70)) {
             self.after(0, Happening::TurnEnd { at, turn, committed: observed == Some(Observed::Done(true)) });
@@ -274,11 +282,11 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// The client that waits for an answer, with its request; `None` if it has given up.
-    fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, Request)> {
+    fn addressee(&mut self, id: ReplicaId, ticket: Ticket) -> Option<(usize, SimRequest)> {
         let index = self.waiting.remove(&(id, ticket.0))?;
-        match std::mem::replace(&mut self.clients[index].stage, Stage::Resting) {
-            Stage::Waiting { request, .. } => Some((index, request)),
-            Stage::Resting | Stage::Sending(_) | Stage::Done => None,
+        match std::mem::replace(&mut self.clients[index].stage, ClientStage::Resting) {
+            ClientStage::Waiting { request, .. } => Some((index, request)),
+            ClientStage::Resting | ClientStage::Sending(_) | ClientStage::Done => None,
         }
     }
 
@@ -301,8 +309,8 @@ impl<M: Machine> World<'_, M> {
                 demand!(!self.node(id).condemned, "{id} is quarantined and answers a write");
                 let observed = observe(&request, &outcome);
                 // The outcome depends on the data, and that of a corrupted replica is wrong.
-                let depends =
-                    matches!(request.action, Action::Swap { .. } | Action::Delete) || request.transfer.is_some();
+                let depends = matches!(request.action, RegisterAction::Swap { .. } | RegisterAction::Delete)
+                    || request.transfer.is_some();
                 let observed = if depends && self.node(id).rotten { Some(Observed::Unknown) } else { observed };
                 if outcome.is_ok() {
                     self.check_media(id, slot, &request)?;
@@ -315,8 +323,10 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// Demands that a majority holds a file that was just acknowledged, unless it is overwritten already.
-    fn check_media(&mut self, id: ReplicaId, slot: Slot, request: &Request) -> Result<(), Violation> {
-        let (Register::File(_), Action::Write(value)) = (request.register, request.action) else { return Ok(()) };
+    fn check_media(&mut self, id: ReplicaId, slot: Slot, request: &SimRequest) -> Result<(), Violation> {
+        let (Register::File(_), RegisterAction::Write(value)) = (request.register, request.action) else {
+            return Ok(());
+        };
         let digest = workload::blob(value).digest;
         let has_another = |node: &super::node::Node<M>| {
             let value = node.process.as_ref().map(|process| process.machine.look(request.register));
@@ -376,12 +386,13 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// A client reads all accounts.
-    fn accounts_read(&mut self, id: ReplicaId, index: usize, request: Request) -> Result<(), Violation> {
+    fn accounts_read(&mut self, id: ReplicaId, index: usize, request: SimRequest) -> Result<(), Violation> {
         let read = self.read_accounts(id)?;
         self.oracle.tells(self.nodes[&id].applied());
         self.note(900 + request.token, |_| format!("{id} answers client {index}, token {}: {read:?}", request.token));
         if !self.nodes[&id].rotten {
-            let transaction = Transaction { read, written: Vec::new(), called: request.called, returned: self.time };
+            let transaction =
+                ObservedTransaction { read, written: Vec::new(), called: request.called, returned: self.time };
             self.history.transfers.push((None, transaction));
         }
         self.over(index, request, None);
@@ -403,8 +414,8 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// Adds a client that sends these requests to one replica, one after another.
-    pub(super) fn add_scripted(&mut self, replica: ReplicaId, todo: Vec<(Register, Action)>) {
-        let mut client = Client::new(self.random.fork());
+    pub(super) fn add_scripted(&mut self, replica: ReplicaId, todo: Vec<(Register, RegisterAction)>) {
+        let mut client = SimClient::new(self.random.fork());
         client.script = Some((replica, todo));
         self.clients.push(client);
         self.wake(self.clients.len() - 1, 0);

@@ -6,7 +6,7 @@ use d3b::{
     Operation, Statement, Value,
 };
 
-use crate::linearizability::Action;
+use crate::linearizability::RegisterAction;
 
 /// The database of rows and media.
 pub const DATABASE: &str = "kv";
@@ -30,11 +30,11 @@ pub const SCHEMA: [&str; 8] = [
 ];
 /// Stores the token of a request, so that a request which takes effect twice is found.
 pub const TOKEN: &str = "INSERT INTO done(token) VALUES(?1)";
-/// [`Action::Write`] on a row.
+/// [`RegisterAction::Write`] on a row.
 pub const WRITE: &str = "INSERT INTO kv(k, v) VALUES(?1, ?2) ON CONFLICT(k) DO UPDATE SET v = excluded.v";
-/// [`Action::Swap`] on a row.
+/// [`RegisterAction::Swap`] on a row.
 pub const SWAP: &str = "UPDATE kv SET v = ?3 WHERE k = ?1 AND v = ?2";
-/// [`Action::Delete`] on a row.
+/// [`RegisterAction::Delete`] on a row.
 pub const DELETE: &str = "DELETE FROM kv WHERE k = ?1";
 /// Reads an account.
 pub const ACCOUNT: &str = "SELECT amount, version FROM account WHERE id = ?1";
@@ -111,36 +111,42 @@ pub fn statement(sql: &str, arguments: &[u64], expect: Option<Expectation>) -> S
 /// # Panics
 /// For reads, and for what a register cannot do.
 #[must_use]
-pub fn operation(register: Register, action: Action, token: u64, files: bool) -> Operation {
+pub fn operation(register: Register, action: RegisterAction, token: u64, files: bool) -> Operation {
     let done = statement(TOKEN, &[token], None);
     let sql =
         |statements, media| Operation::Sql { db: name(DATABASE), statements, deferred_foreign_keys: false, media };
     let one = Some(Expectation::RowsAffected(1));
     match (register, action) {
-        (Register::Row(row), Action::Write(value)) => sql(vec![done, statement(WRITE, &[row, value], None)], None),
-        (Register::Row(row), Action::Swap { from, to }) => {
+        (Register::Row(row), RegisterAction::Write(value)) => {
+            sql(vec![done, statement(WRITE, &[row, value], None)], None)
+        }
+        (Register::Row(row), RegisterAction::Swap { from, to }) => {
             sql(vec![done, statement(SWAP, &[row, from, to], one)], None)
         }
-        (Register::Row(row), Action::Delete) => sql(vec![done, statement(DELETE, &[row], one)], None),
-        (Register::File(file), Action::Write(value)) => {
+        (Register::Row(row), RegisterAction::Delete) => sql(vec![done, statement(DELETE, &[row], one)], None),
+        (Register::File(file), RegisterAction::Write(value)) => {
             let media_type = "image/jpeg".to_owned();
             let upload = MediaChange::Upload { file_id: file_id(file), blob: blob(value), media_type };
             sql(vec![done], Some(upload))
         }
-        (Register::File(file), Action::Delete) => sql(vec![done], Some(MediaChange::Delete { file_id: file_id(file) })),
-        (Register::Database, Action::Write(value)) => Operation::Catalogue(CatalogueChange::Upload {
+        (Register::File(file), RegisterAction::Delete) => {
+            sql(vec![done], Some(MediaChange::Delete { file_id: file_id(file) }))
+        }
+        (Register::Database, RegisterAction::Write(value)) => Operation::Catalogue(CatalogueChange::Upload {
             name: name(TEMPORARY),
             owner: value.to_string(),
             file_id: FileId::new(format!("image {value}")).expect("a file id that is well formed"),
             blob: files.then(|| blob(value)),
             mode: InsertMode::Replace,
         }),
-        (Register::Database, Action::Delete) => Operation::Catalogue(CatalogueChange::Delete { name: name(TEMPORARY) }),
-        (Register::SetUp(step), Action::Write(_)) => set_up(step),
+        (Register::Database, RegisterAction::Delete) => {
+            Operation::Catalogue(CatalogueChange::Delete { name: name(TEMPORARY) })
+        }
+        (Register::SetUp(step), RegisterAction::Write(_)) => set_up(step),
         (Register::Accounts, _)
-        | (Register::File(_) | Register::Database | Register::SetUp(_), Action::Swap { .. })
-        | (Register::SetUp(_), Action::Delete)
-        | (_, Action::Read) => panic!("{action:?} is no operation on {register:?}"),
+        | (Register::File(_) | Register::Database | Register::SetUp(_), RegisterAction::Swap { .. })
+        | (Register::SetUp(_), RegisterAction::Delete)
+        | (_, RegisterAction::Read) => panic!("{action:?} is no operation on {register:?}"),
     }
 }
 

@@ -9,14 +9,14 @@ use d3b_driver::{Effect, Event, PeerMessage, Turn};
 use d3b_paxos::message::Message;
 use d3b_paxos::types::{Configuration, Member};
 
-use super::Planted;
-use super::clients::{Client, History};
+use super::SimBug;
+use super::clients::{ClientHistory, SimClient};
 use super::disk::Written;
 use super::machine::Machine;
 use super::members::Operator;
-use super::network::Network;
+use super::network::SimNetwork;
 use super::node::{AMPLE_ROOM, Node, SimDriver};
-use super::oracle::{Oracle, Violation, demand};
+use super::oracle::{SimOracle, Violation, demand};
 use super::queue::Queue;
 use super::random::Random;
 use super::repairs::stays_away;
@@ -94,10 +94,10 @@ pub struct World<'p, M: Machine> {
     pub(super) time: u64,
     queue: Queue,
     pub(super) nodes: BTreeMap<ReplicaId, Node<M>>,
-    pub(super) network: Network,
-    pub(super) oracle: Oracle,
-    pub(super) clients: Vec<Client>,
-    pub(super) history: History,
+    pub(super) network: SimNetwork,
+    pub(super) oracle: SimOracle,
+    pub(super) clients: Vec<SimClient>,
+    pub(super) history: ClientHistory,
     pub(super) operator: Operator,
     /// The clients that wait for an answer, by replica and ticket.
     pub(super) waiting: BTreeMap<(ReplicaId, u64), usize>,
@@ -107,7 +107,7 @@ pub struct World<'p, M: Machine> {
     pub(super) is_rough: bool,
     /// Whether blobs are damaged on their way.
     pub(super) flips_blobs: bool,
-    pub(super) planted: Option<Planted>,
+    pub(super) planted: Option<SimBug>,
     /// How many replicas were quarantined because of their data.
     pub(super) quarantined: u32,
     /// How many quarantined replicas were rebuilt.
@@ -136,10 +136,10 @@ impl<'p, M: Machine> World<'p, M> {
         let nodes: BTreeMap<ReplicaId, Node<M>> = greets.keys().map(founder).collect();
         let voter = |node: &Node<M>| (node.id, Member::voter(node.disk.id, address(node.id)));
         let founding = Configuration::founding(ClusterId([7; 16]), nodes.values().map(voter).collect());
-        let network = Network::new(&scenario, random.fork());
-        let clients = (0..scenario.clients).map(|_| Client::new(random.fork())).collect();
+        let network = SimNetwork::new(&scenario, random.fork());
+        let clients = (0..scenario.clients).map(|_| SimClient::new(random.fork())).collect();
         let operator = Operator::new(random.fork());
-        let oracle = Oracle::new(founding);
+        let oracle = SimOracle::new(founding);
         World {
             random,
             time: 0,
@@ -148,7 +148,7 @@ impl<'p, M: Machine> World<'p, M> {
             network,
             oracle,
             clients,
-            history: History::default(),
+            history: ClientHistory::default(),
             operator,
             waiting: BTreeMap::new(),
             faults: BTreeMap::new(),

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::{Handle, stopping};
 use crate::apply::ApplierRequest;
 use crate::blocking::blocking;
-use crate::log::{Checked, LogReader};
+use crate::log::{LogCheck, LogReader};
 use d3b_driver::DriverStatus;
 
 /// How often [`Handle::compact`] checks whether the log was cut.
@@ -104,18 +104,18 @@ fn read_log(log: &LogReader) -> Result<LogVerified, Problem> {
     let mut damaged = None;
     while next <= last {
         match log.check(next, last, PIECE) {
-            Checked::Sound { last: end, .. } if end >= next => next = end.next(),
-            Checked::Sound { .. } => break,
-            Checked::Damaged { slot, .. } if slot < log.base() => {
+            LogCheck::Sound { last: end, .. } if end >= next => next = end.next(),
+            LogCheck::Sound { .. } => break,
+            LogCheck::Damaged { slot, .. } if slot < log.base() => {
                 // The log was cut in the meantime, so this record is gone and not damaged.
                 base = log.base();
                 next = next.max(base);
             }
-            Checked::Damaged { slot, problem } => {
+            LogCheck::Damaged { slot, problem } => {
                 damaged = Some(LogDamage { slot: slot.0, problem });
                 break;
             }
-            Checked::Unread(problem) => {
+            LogCheck::Unread(problem) => {
                 return Err(Problem::new(Code::Internal, format!("the log cannot be read: {problem}")));
             }
         }

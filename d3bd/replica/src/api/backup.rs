@@ -13,8 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, stopping};
 use crate::apply::ApplierRequest;
-use crate::backup::{self, About, Prepared, RestorePoint, Restored, Unpacked};
-use crate::blocking::{Running, blocking};
+use crate::backup::{self, BackupRequest, PreparedBackup, RestorePoint, RestoredFiles, Unpacked};
+use crate::blocking::{BlockingTask, blocking};
 use crate::snapshot::exchange::CopyPurpose;
 use d3b_driver::WriteRequest;
 use d3b_engine::reader::DatabasePage;
@@ -41,7 +41,7 @@ impl Default for Places {
 
 /// A backup that is ready to be sent to a client.
 pub struct BackupStream {
-    prepared: Prepared,
+    prepared: PreparedBackup,
     place: OwnedSemaphorePermit,
 }
 
@@ -100,7 +100,7 @@ impl Write for Pieces {
 /// Passes the bytes of an archive to the thread that unpacks it.
 pub struct Intake {
     sender: Option<mpsc::Sender<Bytes>>,
-    unpacked: Running<Result<Unpacked, Problem>>,
+    unpacked: BlockingTask<Result<Unpacked, Problem>>,
     _place: OwnedSemaphorePermit,
 }
 
@@ -190,7 +190,7 @@ impl Handle {
             .map_err(|_| Problem::new(Code::Overloaded, "too many copies are being taken"))?;
         let source = source.await.map_err(|_| stopping())?;
         let members = self.cluster();
-        let about = About {
+        let about = BackupRequest {
             whole,
             time,
             cluster: members.cluster,
@@ -287,7 +287,7 @@ impl Handle {
         let identity = serde_json::to_vec(&(&unpacked.header, format!("{point:?}")));
         let identity = Digest::of(&identity.map_err(|error| Problem::new(Code::Internal, error.to_string()))?);
         let restored = blocking(move || backup::replay(&unpacked, point, &blobs)).await??;
-        let Restored { manifest, reference, time_ms, left_out, kept } = restored;
+        let RestoredFiles { manifest, reference, time_ms, left_out, kept } = restored;
         let options = options(&identity)?;
         let files: Vec<BlobReference> = manifest.files().chain(manifest.media.iter().copied()).collect();
         // With many files, the grace period of the first ones may be nearly over at the end. The second round renews

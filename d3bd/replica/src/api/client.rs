@@ -14,12 +14,12 @@ use crate::time::now_ms;
 const LOOK: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
-    static REQUEST: Arc<Request>;
+    static REQUEST: Arc<ClientRequest>;
 }
 
 /// A request of a client.
 #[derive(Debug)]
-pub struct Request {
+pub struct ClientRequest {
     /// The id that its answer and the log have.
     pub id: String,
     pub author: Author,
@@ -31,12 +31,12 @@ pub struct Request {
     cancelled: CancellationToken,
 }
 
-impl Request {
+impl ClientRequest {
     /// The caller must keep the socket open until the whole answer is sent, also if the answer is a stream.
     #[must_use]
-    pub fn new(id: String, author: Author, rights: Option<Rights>, socket: RawFd) -> Request {
+    pub fn new(id: String, author: Author, rights: Option<Rights>, socket: RawFd) -> ClientRequest {
         let client = Client::of(&author.identity, author.address);
-        Request { id, author, rights, client, socket, cancelled: CancellationToken::new() }
+        ClientRequest { id, author, rights, client, socket, cancelled: CancellationToken::new() }
     }
 
     pub(super) fn cancel(&self) {
@@ -45,12 +45,12 @@ impl Request {
 }
 
 /// Does the work of a request.
-pub async fn serve<R>(request: Request, work: impl Future<Output = R>) -> R {
+pub async fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> R {
     REQUEST.scope(Arc::new(request), work).await
 }
 
 /// The request of this task.
-pub(super) fn current() -> Option<Arc<Request>> {
+pub(super) fn current() -> Option<Arc<ClientRequest>> {
     REQUEST.try_with(Arc::clone).ok()
 }
 
@@ -61,7 +61,7 @@ pub(super) fn current_client() -> Client {
 
 /// The request for which a streamed answer is made. Another task sends the answer, and makes it on the way.
 #[derive(Debug)]
-pub struct Answering(Option<Arc<Request>>);
+pub struct Answering(Option<Arc<ClientRequest>>);
 
 impl Answering {
     /// The answer to the request of this task.
@@ -80,7 +80,7 @@ impl Answering {
 }
 
 /// Refuses to begin or to go on with anything for a request that was cancelled.
-pub(super) fn check(request: Option<&Request>) -> Result<(), Rejection> {
+pub(super) fn check(request: Option<&ClientRequest>) -> Result<(), Rejection> {
     if request.is_some_and(|request| request.cancelled.is_cancelled()) {
         return Err(Rejection::new(Code::Cancelled, "the request was cancelled"));
     }
@@ -88,7 +88,7 @@ pub(super) fn check(request: Option<&Request>) -> Result<(), Rejection> {
 }
 
 /// Refuses a request if its author has lost rights since it arrived, as far as this replica knows now.
-pub(super) fn check_rights(request: Option<&Request>, accounts: &Accounts) -> Result<(), Rejection> {
+pub(super) fn check_rights(request: Option<&ClientRequest>, accounts: &Accounts) -> Result<(), Rejection> {
     let Some(request) = request.filter(|request| request.author.checked_at < accounts.changed) else { return Ok(()) };
     let Some(before) = &request.rights else { return Ok(()) };
     match accounts.rights_of(&request.author, now_ms()) {
@@ -103,7 +103,7 @@ pub(super) fn check_rights(request: Option<&Request>, accounts: &Accounts) -> Re
 }
 
 /// Waits until a request is cancelled.
-pub(super) async fn cancelled(request: Option<&Request>) {
+pub(super) async fn cancelled(request: Option<&ClientRequest>) {
     match request {
         Some(request) => request.cancelled.cancelled().await,
         None => std::future::pending().await,
@@ -113,7 +113,7 @@ pub(super) async fn cancelled(request: Option<&Request>) {
 /// Waits until a request is cancelled, or until its client has closed its side of the connection. A client that only
 /// shuts down its sending side looks the same. Such a client still gets its answer if the request takes less than
 /// [`LOOK`].
-pub(super) async fn gone(request: Option<&Request>) {
+pub(super) async fn gone(request: Option<&ClientRequest>) {
     while tokio::time::timeout(LOOK, cancelled(request)).await.is_err() {
         if request.is_some_and(|request| is_closed(request.socket)) {
             return;

@@ -36,13 +36,13 @@ use tokio::sync::{Semaphore, mpsc, watch};
 pub use crate::apply::Progress;
 use crate::blobs::{BlobStore, Fetcher, Forwarder, Kept};
 use crate::blocking::blocking;
-use crate::describe::{LogQuery, LogRange};
+use crate::describe::{LogQuery, PageAnchor};
 use crate::error::io_problem;
 use crate::events::Events;
 use crate::log::LogReader;
 use crate::mailbox::Refused;
 use crate::measure;
-use crate::peer::{PeerStream, Peers};
+use crate::peer::{PeerNetwork, PeerStream};
 use crate::replies::Replies;
 use crate::shares::Share;
 use crate::steps::Steps;
@@ -54,7 +54,7 @@ pub(crate) use backup::Places;
 pub use backup::{BackupStream, RestoreAnswer};
 use limits::{Limits, SMALL_WRITE, place};
 pub use measurements::Measurements;
-use running::{Running, Work};
+use running::{StatementKind, StatementList};
 use transactions::WeakHandle;
 pub use upload::BlobUpload;
 
@@ -151,7 +151,7 @@ pub(crate) struct Parts {
     pub(crate) blobs: BlobStore,
     pub(crate) fetcher: Fetcher,
     pub(crate) forwarder: Forwarder,
-    pub(crate) peers: Peers,
+    pub(crate) peers: PeerNetwork,
     /// The streams on which other replicas pass requests of their clients on, until the server of HTTP takes them.
     pub(crate) relayed: Mutex<Option<mpsc::Receiver<PeerStream>>>,
     pub(crate) transactions: Arc<Transactions>,
@@ -169,7 +169,7 @@ pub(crate) struct Parts {
 
 struct Inner {
     parts: Parts,
-    running: Running,
+    running: StatementList,
     next_ticket: AtomicU64,
     limits: Limits,
 }
@@ -185,7 +185,7 @@ impl Handle {
         // Each process starts its tickets at a random number: peers may still send answers to requests of the process
         // before.
         let next_ticket = AtomicU64::new(parts.incarnation >> 1);
-        let running = Running::new(parts.slow);
+        let running = StatementList::new(parts.slow);
         let handle = Handle { inner: Arc::new(Inner { parts, running, next_ticket, limits: Limits::default() }) };
         handle.parts().transactions.start(WeakHandle(Arc::downgrade(&handle.inner)));
         handle
@@ -229,7 +229,7 @@ impl Handle {
         Ok(time.after(Ticks(elapsed)))
     }
 
-    fn send(&self, event: crate::events::Event) -> Result<(), Problem> {
+    fn send(&self, event: crate::events::DriverEvent) -> Result<(), Problem> {
         self.parts().events.try_send(event).map_err(|refused| match refused {
             Refused::Full => Problem::new(Code::Overloaded, "the queue of requests is full"),
             Refused::Closed => stopping(),
@@ -265,7 +265,7 @@ impl Handle {
         let command = Command { origin, author, serial, counters: options.counters, keyed };
         let command = Bytes::from(d3b::command::encode(&command));
         let share = self.place_for_write(&db, command.len(), options.deadline).await?;
-        let running = self.inner.running.begin(&db, Work::Write(command.clone()));
+        let running = self.inner.running.begin(&db, StatementKind::Write(command.clone()));
         let sent = self.check_room(need, command.len()).and_then(|()| {
             let kept = blob.map(|blob| self.keep_blob(&blob)).transpose()?;
             let answer = parts.replies.expect_write(ticket, (kept, share));
@@ -543,7 +543,7 @@ impl Handle {
     /// `slot-compacted` if `from` is below the log base, `internal` if the log cannot be read.
     pub async fn log_page(
         &self,
-        range: LogRange,
+        range: PageAnchor,
         limit: u64,
         since_ms: u64,
         select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use d3b::{Code, DatabaseName, Operation, Problem, Rejection, RowSink, Slot, Statement};
 use d3b_engine::reader::{CancelToken, Inspection, Kind, Readers, timed_out};
 
-use super::running::{Counted, Work};
+use super::running::{Counted, StatementKind};
 use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, client, place, stopping, unavailable};
 use crate::blocking::blocking;
 use d3b_driver::{Event, ReadRequest};
@@ -164,7 +164,7 @@ impl Handle {
                 Some(place(&self.inner.limits.streams, Some(deadline)).await?)
             }
         };
-        let running = self.inner.running.begin(&db, Work::read(&statement.sql));
+        let running = self.inner.running.begin(&db, StatementKind::read(&statement.sql));
         let noted = Arc::clone(&running.statement);
         self.on_database(db, options, move |readers, db, token| {
             let _stream = stream;

@@ -10,33 +10,33 @@ use d3b::api::{RequestList, RunningRequest};
 use d3b::{Answer, Code, DatabaseName, Identity, Outcome, Problem, RowSink, SinkClosed, Slot, ValueRef};
 
 use super::Handle;
-use super::client::{self, Request};
+use super::client::{self, ClientRequest};
 use crate::describe::command_text;
 
 /// The most bytes of a statement in a list or in the log.
 const TEXT_BYTES_MAX: usize = 2_000;
 
-pub(super) enum Work {
+pub(super) enum StatementKind {
     /// The text of a statement.
     Read(String),
     /// A command that was proposed. Its text is only made when it is asked for.
     Write(Bytes),
 }
 
-impl Work {
-    pub fn read(sql: &str) -> Work {
-        Work::Read(d3b::beginning(sql, TEXT_BYTES_MAX).to_owned())
+impl StatementKind {
+    pub fn read(sql: &str) -> StatementKind {
+        StatementKind::Read(d3b::beginning(sql, TEXT_BYTES_MAX).to_owned())
     }
 
     fn text(&self) -> String {
         match self {
-            Work::Read(text) => text.clone(),
-            Work::Write(command) => command_text(command),
+            StatementKind::Read(text) => text.clone(),
+            StatementKind::Write(command) => command_text(command),
         }
     }
 }
 
-pub(super) struct Running {
+pub(super) struct StatementList {
     /// Statements that take at least so long are logged.
     slow: Option<Duration>,
     next: AtomicU64,
@@ -46,28 +46,28 @@ pub(super) struct Running {
 
 pub(super) struct RunningStatement {
     /// `None` for the replica's own work.
-    request: Option<Arc<Request>>,
+    request: Option<Arc<ClientRequest>>,
     db: DatabaseName,
     began: Instant,
-    work: Work,
+    work: StatementKind,
     rows: AtomicU64,
     /// The slot of a write; 0 until it has an outcome.
     slot: AtomicU64,
 }
 
-impl Running {
-    pub fn new(slow: Option<Duration>) -> Running {
-        Running { slow, next: AtomicU64::new(0), statements: Mutex::default() }
+impl StatementList {
+    pub fn new(slow: Option<Duration>) -> StatementList {
+        StatementList { slow, next: AtomicU64::new(0), statements: Mutex::default() }
     }
 
     /// Notes a statement of this task's request, until the result is dropped.
-    pub fn begin(&self, db: &DatabaseName, work: Work) -> Entry<'_> {
+    pub fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
         let (rows, slot) = (AtomicU64::new(0), AtomicU64::new(0));
         let (request, db, began) = (client::current(), db.clone(), Instant::now());
         let statement = Arc::new(RunningStatement { request, db, began, work, rows, slot });
         let number = self.next.fetch_add(1, Relaxed);
         self.statements().insert(number, Arc::clone(&statement));
-        Entry { running: self, number, statement }
+        ListedStatement { running: self, number, statement }
     }
 
     fn statements(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<RunningStatement>>> {
@@ -76,13 +76,13 @@ impl Running {
 }
 
 /// A statement in the list of those that run.
-pub(super) struct Entry<'r> {
-    running: &'r Running,
+pub(super) struct ListedStatement<'r> {
+    running: &'r StatementList,
     number: u64,
     pub statement: Arc<RunningStatement>,
 }
 
-impl Drop for Entry<'_> {
+impl Drop for ListedStatement<'_> {
     fn drop(&mut self) {
         self.running.statements().remove(&self.number);
         self.statement.log(self.running.slow);
@@ -154,7 +154,7 @@ impl Handle {
                 account: request.author.identity.name(),
                 db: statement.db.to_string(),
                 since: crate::time::rfc3339(u64::try_from(began.as_millis()).ok()?),
-                kind: if matches!(statement.work, Work::Write(_)) { "write" } else { "read" }.to_owned(),
+                kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
                 statement: d3b::beginning(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
             })
         });
@@ -174,7 +174,7 @@ impl Handle {
             return Err(Problem::new(Code::NotFound, format!("no request {id} runs on replica {}", self.replica()))
                 .with_hint("it has ended, or runs on another replica: the id begins with that replica's"));
         };
-        if matches!(statement.work, Work::Write(_)) {
+        if matches!(statement.work, StatementKind::Write(_)) {
             return Err(Problem::new(Code::Precondition, "this write was proposed, and cannot be taken back")
                 .with_hint("its outcome will be in the log: d3bctl log tail"));
         }

@@ -13,10 +13,12 @@ use d3b_engine::reader::{Readers, timed_out};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
-use super::{Handle, Inner, Level, ReadOptions, Work, WriteOptions, about, client, place, stopping};
+use super::{Handle, Inner, Level, ReadOptions, StatementKind, WriteOptions, about, client, place, stopping};
 use crate::blocking::blocking;
 use crate::measure;
-use crate::transactions::{Action, BeginOptions, Finished, HeldTurn, Host, Reply, TransactionId};
+use crate::transactions::{
+    BeginOptions, Finished, HeldTurn, TransactionAction, TransactionHost, TransactionId, TransactionReply,
+};
 
 /// How long a transaction waits for its turn. Then it goes on without.
 const TURN_PATIENCE: Duration = Duration::from_secs(10);
@@ -92,14 +94,14 @@ impl Handle {
         after: Option<u64>,
         deadline: Instant,
     ) -> Result<Answered, Problem> {
-        let running = self.inner.running.begin(&db, Work::read(&statement.sql));
-        let reply = self.act(&db, id, Action::Run { statement, shown, after }, deadline).await;
+        let running = self.inner.running.begin(&db, StatementKind::read(&statement.sql));
+        let reply = self.act(&db, id, TransactionAction::Run { statement, shown, after }, deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
             self.end_transaction(&db, id);
             return Err(about(&db, cancelled));
         }
         match reply {
-            Ok(Reply::Ran { result, open }) => {
+            Ok(TransactionReply::Ran { result, open }) => {
                 if let Ok(result) = &result {
                     running.statement.set_rows(result.rows_affected.max(result.rows.len() as u64));
                 }
@@ -123,12 +125,12 @@ impl Handle {
         author: Result<Author, Box<Problem>>,
         deadline: Instant,
     ) -> Result<Slot, Problem> {
-        let transaction = match self.act(&db, id, Action::Finish, deadline).await {
-            Ok(Reply::Finished(Finished::Reads(slot))) => {
+        let transaction = match self.act(&db, id, TransactionAction::Finish, deadline).await {
+            Ok(TransactionReply::Finished(Finished::Reads(slot))) => {
                 self.end_transaction(&db, id);
                 return Ok(slot);
             }
-            Ok(Reply::Finished(Finished::Writes(transaction))) => transaction,
+            Ok(TransactionReply::Finished(Finished::Writes(transaction))) => transaction,
             Ok(other) => return Err(unexpected(&other)),
             // An earlier request may have committed it. If not, this one makes sure that none will.
             Err(rejection) if matches!(rejection.code, Code::TransactionNotFound | Code::NotReady) => {
@@ -163,7 +165,7 @@ impl Handle {
         id: &TransactionId,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        self.act(&db, id, Action::End, deadline).await.map(|_| ()).map_err(|rejection| about(&db, rejection))
+        self.act(&db, id, TransactionAction::End, deadline).await.map(|_| ()).map_err(|rejection| about(&db, rejection))
     }
 
     /// Lets the replica that holds a committed transaction forget it, without waiting for that.
@@ -172,20 +174,20 @@ impl Handle {
         if id.replica() == self.replica() {
             return self.parts().transactions.end(&id);
         }
-        tokio::spawn(async move { handle.act(&db, &id, Action::End, Instant::now()).await });
+        tokio::spawn(async move { handle.act(&db, &id, TransactionAction::End, Instant::now()).await });
     }
 
     async fn act(
         &self,
         db: &DatabaseName,
         id: &TransactionId,
-        action: Action,
+        action: TransactionAction,
         deadline: Instant,
-    ) -> Result<Reply, Rejection> {
+    ) -> Result<TransactionReply, Rejection> {
         let time_max = deadline.saturating_duration_since(Instant::now());
         let parts = self.parts();
         // Only statements can be cancelled. A commit and the end of a transaction take no time.
-        let request = client::current().filter(|_| matches!(action, Action::Run { .. }));
+        let request = client::current().filter(|_| matches!(action, TransactionAction::Run { .. }));
         let cancelled = client::cancelled(request.as_deref());
         if id.replica() == parts.replica {
             return parts.transactions.act(id, db, (time_max, cancelled), action).await;
@@ -208,7 +210,7 @@ impl WeakHandle {
     }
 }
 
-impl Host for WeakHandle {
+impl TransactionHost for WeakHandle {
     fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> BoxFuture<'a, Result<(), Rejection>> {
         let handle = self.upgrade();
         async move { handle.ok_or_else(stopping)?.wait_until_newest(db, deadline).await }.boxed()
@@ -229,6 +231,6 @@ impl Host for WeakHandle {
     }
 }
 
-fn unexpected(reply: &Reply) -> Problem {
+fn unexpected(reply: &TransactionReply) -> Problem {
     Problem::new(Code::Internal, format!("another replica gave a wrong answer: {reply:?}"))
 }

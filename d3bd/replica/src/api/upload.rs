@@ -8,7 +8,7 @@ use d3b::{BlobReference, Code, Problem};
 use super::reads::run_cancellable;
 use super::{Handle, place};
 use crate::blobs::BlobWriter;
-use crate::blocking::{Running, blocking};
+use crate::blocking::{BlockingTask, blocking};
 use crate::error::io_problem;
 use crate::shares::Share;
 
@@ -49,7 +49,7 @@ pub struct BlobUpload {
 #[derive(Debug)]
 enum UploadState {
     Idle(Box<BlobWriter>),
-    Writing(Running<std::io::Result<Box<BlobWriter>>>),
+    Writing(BlockingTask<std::io::Result<Box<BlobWriter>>>),
     Failed,
 }
 

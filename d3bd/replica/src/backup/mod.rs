@@ -14,8 +14,8 @@ mod take;
 mod unpack;
 
 pub use replay::RestorePoint;
-pub(crate) use replay::{Restored, replay};
-pub(crate) use take::{About, BackupContext, Prepared, prepare};
+pub(crate) use replay::{RestoredFiles, replay};
+pub(crate) use take::{BackupContext, BackupRequest, PreparedBackup, prepare};
 pub(crate) use unpack::Unpacked;
 
 use d3b::archive::ArchiveError;

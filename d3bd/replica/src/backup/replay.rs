@@ -27,7 +27,7 @@ pub enum RestorePoint {
 }
 
 /// The restored files, which are blobs now and all stand at one slot.
-pub(crate) struct Restored {
+pub(crate) struct RestoredFiles {
     pub(crate) manifest: RestoreManifest,
     /// The blob that holds the manifest.
     pub(crate) reference: BlobReference,
@@ -44,7 +44,7 @@ pub(crate) struct Restored {
 /// # Errors
 /// The archive does not contain the wanted state or a file that is needed for it, the archive is damaged, or this
 /// replica's disk is full.
-pub(crate) fn replay(unpacked: &Unpacked, point: RestorePoint, store: &BlobStore) -> Result<Restored, Problem> {
+pub(crate) fn replay(unpacked: &Unpacked, point: RestorePoint, store: &BlobStore) -> Result<RestoredFiles, Problem> {
     let log = ArchivedLog { unpacked };
     let (slot, time_ms) = log.find(point)?;
     let mut engine = Engine::open(&unpacked.databases(), d3b_engine::Options::default()).map_err(unusable)?;
@@ -225,7 +225,7 @@ impl Collecting<'_> {
         media: Vec<BlobReference>,
         slot: Slot,
         time_ms: u64,
-    ) -> Result<Restored, Problem> {
+    ) -> Result<RestoredFiles, Problem> {
         let mut source = engine.begin_snapshot().map_err(unusable)?;
         source.accept_damaged();
         let mut pace = |bytes| self.store.room()?.for_file(bytes);
@@ -275,7 +275,7 @@ impl Collecting<'_> {
             writer.finish()
         };
         let reference = write().map_err(io_problem)?;
-        Ok(Restored { manifest, reference, time_ms, left_out, kept: self.kept })
+        Ok(RestoredFiles { manifest, reference, time_ms, left_out, kept: self.kept })
     }
 
     fn import(&mut self, path: &Path) -> Result<BlobReference, Problem> {

@@ -26,7 +26,7 @@ const LOG_BYTES: usize = 4 << 20;
 const PIECE: usize = 1 << 20;
 
 /// What the client wants, and the facts about the cluster for the archive's header.
-pub(crate) struct About {
+pub(crate) struct BackupRequest {
     pub(crate) cluster: String,
     pub(crate) members: Vec<archive::Member>,
     /// Whether to fail if a database is damaged on this replica. Another one may have it whole.
@@ -48,7 +48,7 @@ pub(crate) struct BackupContext<'a> {
 }
 
 /// A backup that is ready to be streamed. Its files are not deleted and the log is not cut until this is dropped.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedBackup {
     pub(crate) header: Header,
     files: Vec<Temporary>,
     _kept: Vec<Kept>,
@@ -65,9 +65,9 @@ pub(crate) struct Prepared {
 /// the client has given up.
 pub(crate) fn prepare(
     mut backup: BackupSource,
-    about: About,
+    about: BackupRequest,
     context: &BackupContext<'_>,
-) -> Result<Prepared, Problem> {
+) -> Result<PreparedBackup, Problem> {
     if !about.whole {
         backup.source.accept_damaged();
     }
@@ -132,7 +132,7 @@ pub(crate) fn prepare(
         log: LogRange { first: scanned.first.0, last: slot.0 },
     };
     let (log, blobs) = (context.log.clone(), context.blobs.clone());
-    Ok(Prepared { header, files, _kept: kept, _backup: backup, log, blobs })
+    Ok(PreparedBackup { header, files, _kept: kept, _backup: backup, log, blobs })
 }
 
 fn internal(detail: String) -> Problem {
@@ -251,7 +251,7 @@ fn scan(
     Ok(scanned)
 }
 
-impl Prepared {
+impl PreparedBackup {
     /// Writes the archive. Blocks.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ mod writeback;
 pub use fetcher::{Connect, FetchError, Fetcher};
 pub use forward::Forwarder;
 pub use prefetch::Prefetcher;
-pub use server::{Body, OnServed, answer, status};
+pub use server::{BlobBody, OnServed, answer, status};
 pub use store::{BlobStore, BlobWriter, Kept};
 pub use stream::{blob_stream, file_stream};
 

@@ -17,13 +17,13 @@ use super::{BlobStore, blob_stream, forward};
 use crate::blocking::blocking;
 use crate::rate::Rate;
 
-pub type Body = UnsyncBoxBody<Bytes, std::io::Error>;
+pub type BlobBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
 /// Called for each blob that a peer requests, and for each piece of it that is sent. Returns the rate that bounds the
 /// transfer, if there is one.
 pub type OnServed = Arc<dyn Fn(&Digest) -> Option<Arc<Rate>> + Send + Sync>;
 
-pub fn status(status: StatusCode) -> Response<Body> {
+pub fn status(status: StatusCode) -> Response<BlobBody> {
     let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -31,7 +31,11 @@ pub fn status(status: StatusCode) -> Response<Body> {
 }
 
 /// Answers a request for a blob, or one that forwards an upload.
-pub async fn answer(request: Request<hyper::body::Incoming>, store: BlobStore, on_served: OnServed) -> Response<Body> {
+pub async fn answer(
+    request: Request<hyper::body::Incoming>,
+    store: BlobStore,
+    on_served: OnServed,
+) -> Response<BlobBody> {
     let number = request.uri().path().strip_prefix(forward::PATH).and_then(|number| number.parse().ok());
     if let (&Method::POST, Some(number)) = (request.method(), number) {
         return status(forward::receive(number, request.into_body(), store).await);

@@ -16,7 +16,7 @@ const REMEMBERED_MAX: usize = 4_096;
 
 /// Identifies a file and its state. Writing to the file, or replacing it, changes at least one of these fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Identity {
+pub(super) struct FileStamp {
     device: u64,
     inode: u64,
     size: u64,
@@ -24,10 +24,10 @@ pub(super) struct Identity {
     changed: (i64, i64),
 }
 
-impl Identity {
-    pub(super) fn of(file: &File) -> io::Result<Identity> {
+impl FileStamp {
+    pub(super) fn of(file: &File) -> io::Result<FileStamp> {
         let metadata = file.metadata()?;
-        Ok(Identity {
+        Ok(FileStamp {
             device: metadata.dev(),
             inode: metadata.ino(),
             size: metadata.size(),
@@ -45,21 +45,21 @@ impl Identity {
 /// processes can load pages from the disk unnoticed, so an entry also expires.
 #[derive(Debug, Default)]
 pub(super) struct Sound {
-    blobs: Mutex<HashMap<Digest, (Identity, Instant)>>,
+    blobs: Mutex<HashMap<Digest, (FileStamp, Instant)>>,
 }
 
 impl Sound {
-    fn blobs(&self) -> MutexGuard<'_, HashMap<Digest, (Identity, Instant)>> {
+    fn blobs(&self) -> MutexGuard<'_, HashMap<Digest, (FileStamp, Instant)>> {
         // A panic can at worst leave one entry too many or too few.
         self.blobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a file has the right digest. `identity` must have been taken before the file was read.
-    pub(super) fn remember(&self, digest: Digest, identity: Identity) {
+    pub(super) fn remember(&self, digest: Digest, identity: FileStamp) {
         self.remember_at(digest, identity, Instant::now());
     }
 
-    fn remember_at(&self, digest: Digest, identity: Identity, now: Instant) {
+    fn remember_at(&self, digest: Digest, identity: FileStamp, now: Instant) {
         let mut blobs = self.blobs();
         if blobs.len() >= REMEMBERED_MAX && !blobs.contains_key(&digest) {
             let oldest = blobs.iter().min_by_key(|(_, (_, at))| *at).map(|(digest, _)| *digest);
@@ -74,11 +74,11 @@ impl Sound {
     }
 
     /// Whether this very file was checked lately.
-    pub(super) fn knows(&self, digest: &Digest, identity: Identity) -> bool {
+    pub(super) fn knows(&self, digest: &Digest, identity: FileStamp) -> bool {
         self.knows_at(digest, identity, Instant::now())
     }
 
-    fn knows_at(&self, digest: &Digest, identity: Identity, now: Instant) -> bool {
+    fn knows_at(&self, digest: &Digest, identity: FileStamp, now: Instant) -> bool {
         let blobs = self.blobs();
         let Some((found, at)) = blobs.get(digest) else { return false };
         *found == identity && now.saturating_duration_since(*at) < BELIEVED
@@ -95,21 +95,21 @@ mod tests {
     fn replaced_and_changed_files_and_expired_checks_are_not_trusted() {
         let (mut file, other) = (tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap());
         let (sound, digest, now) = (Sound::default(), Digest::of(b""), Instant::now());
-        let identity = Identity::of(&file).unwrap();
+        let identity = FileStamp::of(&file).unwrap();
         assert!(!sound.knows_at(&digest, identity, now));
         sound.remember_at(digest, identity, now);
-        assert!(sound.knows_at(&digest, Identity::of(&file).unwrap(), now));
-        assert!(!sound.knows_at(&digest, Identity::of(&other).unwrap(), now));
+        assert!(sound.knows_at(&digest, FileStamp::of(&file).unwrap(), now));
+        assert!(!sound.knows_at(&digest, FileStamp::of(&other).unwrap(), now));
         assert!(!sound.knows_at(&digest, identity, now + BELIEVED));
         file.write_all(b"x").unwrap();
-        assert!(!sound.knows_at(&digest, Identity::of(&file).unwrap(), now));
+        assert!(!sound.knows_at(&digest, FileStamp::of(&file).unwrap(), now));
         sound.forget(&digest);
         assert!(!sound.knows_at(&digest, identity, now));
     }
 
     #[test]
     fn memory_is_bounded() {
-        let identity = Identity::of(&tempfile::tempfile().unwrap()).unwrap();
+        let identity = FileStamp::of(&tempfile::tempfile().unwrap()).unwrap();
         let (sound, now) = (Sound::default(), Instant::now());
         let digest = |n: usize| Digest::of(&n.to_le_bytes());
         for n in 0..REMEMBERED_MAX + 10 {

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use d3b::{BlobReference, Digest, Hasher};
 
 use super::forward::{self, Forwarder, Forwarding, Travelling};
-use super::sound::{Identity, Sound};
+use super::sound::{FileStamp, Sound};
 use super::writeback::Writeback;
 use crate::disk::{Room, sync_directory};
 
@@ -225,7 +225,7 @@ impl BlobStore {
     /// `NotFound` if the blob is not here, or any error of the disk.
     pub(crate) fn check(&self, digest: &Digest, pace: &mut dyn FnMut(u64) -> bool) -> io::Result<Option<(u64, bool)>> {
         let mut file = self.open_file(digest)?;
-        let identity = Identity::of(&file)?;
+        let identity = FileStamp::of(&file)?;
         // The file counts as unchecked until all of it was read.
         self.sound().forget(digest);
         let mut hasher = Hasher::new();
@@ -344,7 +344,7 @@ impl BlobStore {
             std::fs::rename(path, &place)?;
         }
         // Taken after the rename, because that changes the file's ctime.
-        self.sound().remember(*digest, Identity::of(file)?);
+        self.sound().remember(*digest, FileStamp::of(file)?);
         sync_directory(parent)
     }
 

@@ -12,8 +12,8 @@ use futures_util::Stream;
 
 use super::BlobStore;
 use super::buffers::{Buffer, Buffers};
-use super::sound::Identity;
-use crate::blocking::{Running, blocking};
+use super::sound::FileStamp;
+use crate::blocking::{BlockingTask, blocking};
 
 /// How many bytes are read at once: enough to make the cost of system calls small, and few enough to stay in the CPU's
 /// caches.
@@ -49,7 +49,7 @@ pub fn blob_stream(
     offset: u64,
     length: u64,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
-    let identity = Identity::of(&file).ok();
+    let identity = FileStamp::of(&file).ok();
     let check = Check { store: store.clone(), blob, identity, hasher: Hasher::new() };
     let trust = if offset != 0 || length != blob.size {
         Trust::Part(check)
@@ -90,7 +90,7 @@ struct FileReading {
     at: u64,
     end: u64,
     /// The read of the next piece, which runs while the socket takes the piece before it.
-    ahead: Option<Running<(io::Result<Bytes>, Option<Check>)>>,
+    ahead: Option<BlockingTask<(io::Result<Bytes>, Option<Check>)>>,
     trust: Trust,
     buffers: Buffers,
     /// How many pieces were read since the task last yielded.
@@ -102,7 +102,7 @@ struct Check {
     store: BlobStore,
     blob: BlobReference,
     /// The file before it was read; `None` if its metadata could not be read.
-    identity: Option<Identity>,
+    identity: Option<FileStamp>,
     hasher: Hasher,
 }
 
@@ -333,7 +333,7 @@ mod tests {
     async fn bytes_from_the_disk_are_hashed_even_if_the_file_was_checked() {
         let bytes: Vec<u8> = (0..4 * PIECE).map(|n| n.to_le_bytes()[1]).collect();
         let (_directory, store, blob) = stored(&bytes);
-        let knows = |file: &File| store.sound().knows(&blob.digest, Identity::of(file).unwrap());
+        let knows = |file: &File| store.sound().knows(&blob.digest, FileStamp::of(file).unwrap());
         let file = store.open_file(&blob.digest).unwrap();
         assert!(knows(&file), "it was hashed when it was received");
         assert!(read(&store, blob, 0, blob.size).await.unwrap() == bytes);
@@ -347,7 +347,7 @@ mod tests {
         // A disk changes bytes without changing the file's metadata.
         let changed = OpenOptions::new().write(true).open(store.path(&blob.digest).unwrap()).unwrap();
         changed.write_all_at(&[!bytes[7]], 7).unwrap();
-        store.sound().remember(blob.digest, Identity::of(&file).unwrap());
+        store.sound().remember(blob.digest, FileStamp::of(&file).unwrap());
         if !evict_all_but_the_first_piece(&file) {
             return;
         }

@@ -6,15 +6,16 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
 use d3b::{BlobReference, ClusterId, ReplicaId};
+use d3b_driver::{Effect, Event};
 use d3b_paxos::types::Configuration;
 use tokio::sync::watch;
 
 use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, Damage, Work};
 use crate::blobs::{BlobStore, Fetcher};
 use crate::blocking::blocking;
-use crate::events::{Effect, Event, Events};
-use crate::log::{Log, LogReader};
-use crate::peer::Peers;
+use crate::events::{DriverEvent, Events};
+use crate::log::{Durable, Log, LogReader};
+use crate::peer::PeerNetwork;
 use crate::process::Stop;
 use crate::quarantine;
 use crate::repair::Repairer;
@@ -29,7 +30,7 @@ pub(crate) struct EffectRunner {
     pub(crate) reader: LogReader,
     /// When this replica reached which slots.
     pub(crate) steps: Arc<Mutex<Steps>>,
-    pub(crate) peers: Peers,
+    pub(crate) peers: PeerNetwork,
     /// The peer addresses that the operator has given.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) applier: Arc<Sender<Work>>,
@@ -53,7 +54,7 @@ pub(crate) struct EffectRunner {
 
 impl EffectRunner {
     /// Carries out one effect. If the result is known at once, returns it as an event.
-    pub(crate) fn carry_out(&mut self, effect: Effect) -> Option<Event> {
+    pub(crate) fn carry_out(&mut self, effect: Effect<Durable>) -> Option<DriverEvent> {
         match effect {
             Effect::Persist(batch) => self.log.persist(batch),
             Effect::PersistConfiguration(configuration) => {
@@ -136,7 +137,7 @@ impl EffectRunner {
     }
 
     /// Fetches a blob that a peer offers, and tells the driver when it is durable on this disk.
-    fn fetch(&self, from: ReplicaId, reference: BlobReference) -> Option<Event> {
+    fn fetch(&self, from: ReplicaId, reference: BlobReference) -> Option<DriverEvent> {
         if !self.fetching.lock().expect("no panic while held").insert((from, reference.digest)) {
             // The peer has repeated its offer, and the fetch is still under way. The driver tells the peer so.
             return Some(Event::BlobUnderWay { from, reference });

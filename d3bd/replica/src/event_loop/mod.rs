@@ -8,12 +8,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b_driver::{Driver, DriverStatus, PeerMessage};
+use d3b_driver::{Driver, DriverStatus, Event, PeerMessage};
 use d3b_paxos::types::Ticks;
 use tokio::sync::watch;
 
 use crate::apply::watchdog::Watchdog;
-use crate::events::Event;
+use crate::events::DriverEvent;
 use crate::log::{Durable, LogReader};
 use crate::mailbox::{After, Handler};
 use crate::process::{Clock, Stop};
@@ -34,7 +34,7 @@ const WITH_ROUND: u8 = 2;
 const AT_ONCE: u8 = 4;
 
 /// The kind of an event, as one bit; see [`After::waiting`].
-pub(crate) fn kind(event: &Event) -> u8 {
+pub(crate) fn kind(event: &DriverEvent) -> u8 {
     match event {
         Event::Write(_) | Event::Peer { message: PeerMessage::Forward { .. }, .. } => WITH_LOG,
         Event::Read(_) => WITH_ROUND,
@@ -74,7 +74,7 @@ impl EventLoop {
         self.effects
     }
 
-    fn run(&mut self, burst: VecDeque<Event>) -> Result<(), d3b_paxos::StorageError> {
+    fn run(&mut self, burst: VecDeque<DriverEvent>) -> Result<(), d3b_paxos::StorageError> {
         let now = self.clock.now();
         for event in burst {
             self.driver.handle(now, event)?;
@@ -108,8 +108,8 @@ impl EventLoop {
     }
 }
 
-impl Handler<Event> for EventLoop {
-    fn handle(&mut self, burst: VecDeque<Event>) -> After {
+impl Handler<DriverEvent> for EventLoop {
+    fn handle(&mut self, burst: VecDeque<DriverEvent>) -> After {
         if let Err(error) = self.run(burst) {
             self.stop.fatal(format!("the log cannot be read: {error}"));
         }

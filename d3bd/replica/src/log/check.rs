@@ -8,7 +8,7 @@ use super::store;
 
 /// The result of checking a part of the log's file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Checked {
+pub enum LogCheck {
     /// Every record up to `last` is what was written. The check ends early if `upto` or the end of the log is reached.
     Sound {
         /// The last slot that was checked; the slot before the first one if there was none.
@@ -27,16 +27,16 @@ pub enum Checked {
 }
 
 /// Checks the records `from..=upto` until `bytes_max` bytes were read.
-pub(super) fn check(connection: &Connection, disk: DiskId, from: Slot, upto: Slot, bytes_max: u64) -> Checked {
+pub(super) fn check(connection: &Connection, disk: DiskId, from: Slot, upto: Slot, bytes_max: u64) -> LogCheck {
     let (mut last, mut bytes) = (from.previous(), 0);
     match walk(connection, disk, upto, bytes_max, &mut last, &mut bytes) {
-        Ok(None) => Checked::Sound { last, bytes },
-        Ok(Some(problem)) => Checked::Damaged { slot: last.next(), problem },
+        Ok(None) => LogCheck::Sound { last, bytes },
+        Ok(Some(problem)) => LogCheck::Damaged { slot: last.next(), problem },
         Err(error) => match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-                Checked::Damaged { slot: last.next(), problem: error.to_string() }
+                LogCheck::Damaged { slot: last.next(), problem: error.to_string() }
             }
-            _ => Checked::Unread(error.to_string()),
+            _ => LogCheck::Unread(error.to_string()),
         },
     }
 }

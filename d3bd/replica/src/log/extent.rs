@@ -13,7 +13,7 @@ pub(super) const ROW_BYTES: u64 = 32;
 
 /// The size and age of one record.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Size {
+pub(super) struct RecordSize {
     pub(super) slot: Slot,
     /// Log time of the entry's stamp, in milliseconds since 1970.
     pub(super) time_ms: u64,
@@ -21,10 +21,10 @@ pub(super) struct Size {
     pub(super) bytes: u64,
 }
 
-impl Size {
-    pub(super) fn of(record: &Record) -> Size {
+impl RecordSize {
+    pub(super) fn of(record: &Record) -> RecordSize {
         let bytes = record.entry.size() as u64 + ROW_BYTES;
-        Size { slot: record.slot, time_ms: record.entry.stamp.time_ms, bytes }
+        RecordSize { slot: record.slot, time_ms: record.entry.stamp.time_ms, bytes }
     }
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Extent {
 }
 
 impl Extent {
-    pub(super) fn add(&mut self, size: Size) {
+    pub(super) fn add(&mut self, size: RecordSize) {
         self.bytes += size.bytes;
         match self.segments.back_mut() {
             Some(last) if last.records < SEGMENT_RECORDS && last.bytes < SEGMENT_BYTES => {
@@ -57,7 +57,7 @@ impl Extent {
                 last.bytes += size.bytes;
             }
             Some(_) | None => {
-                let Size { slot: first, time_ms, bytes } = size;
+                let RecordSize { slot: first, time_ms, bytes } = size;
                 self.segments.push_back(Segment { first, time_ms, records: 1, bytes });
             }
         }
@@ -108,7 +108,7 @@ mod tests {
     fn extent(slots: std::ops::RangeInclusive<u64>, bytes: u64) -> Extent {
         let mut extent = Extent::default();
         for slot in slots {
-            extent.add(Size { slot: Slot(slot), time_ms: slot, bytes });
+            extent.add(RecordSize { slot: Slot(slot), time_ms: slot, bytes });
         }
         extent
     }

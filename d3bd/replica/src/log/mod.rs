@@ -26,7 +26,7 @@ use d3b_driver::Proof;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, Configuration, PersistId};
 
-pub use check::Checked;
+pub use check::LogCheck;
 pub use reader::LogReader;
 pub use recovery::Survivor;
 pub(crate) use spare::Spare;
@@ -34,7 +34,7 @@ pub use store::Beginning;
 pub use writer::Log;
 
 use directory::Directory;
-use reader::Cache;
+use reader::RecordCache;
 use store::Store;
 
 /// Proof that a batch, and every batch before it, is on disk.
@@ -54,7 +54,7 @@ pub type OnDurable = Box<dyn Fn(Result<Durable, LogError>) + Send>;
 
 /// An open log, and the state of this replica that it holds.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenLog {
     pub log: Log,
     pub reader: LogReader,
     /// The disk id, made when the directory was formatted.
@@ -158,7 +158,7 @@ pub fn open(
     replica: ReplicaId,
     fresh_disk: DiskId,
     on_durable: OnDurable,
-) -> Result<Opened, LogError> {
+) -> Result<OpenLog, LogError> {
     lock(directory, replica, fresh_disk)?.start(on_durable)
 }
 
@@ -197,7 +197,7 @@ impl Locked {
     ///
     /// # Errors
     /// The log is damaged or cannot be read.
-    pub fn start(self, on_durable: OnDurable) -> Result<Opened, LogError> {
+    pub fn start(self, on_durable: OnDurable) -> Result<OpenLog, LogError> {
         let Locked { path, lock, store } = self;
         let identity = store.identity()?;
         let (base, last, snapshot_applied_max) = (store.base()?, store.last()?, store.snapshot_applied_max()?);
@@ -205,12 +205,12 @@ impl Locked {
             // A log that was cut always keeps the record at its base.
             return Err(store::missing(base));
         }
-        let cache = Arc::new(Cache::new(base, last));
+        let cache = Arc::new(RecordCache::new(base, last));
         let reader = LogReader::new(&path, Arc::clone(&cache))?;
         let log = Log::start(store, lock, cache, on_durable)?;
         let covered = identity.configuration.as_ref().filter(|adopted| adopted.covered_by_log);
         let commit_durable = covered.map_or(Slot::ZERO, |adopted| adopted.configuration.slot);
-        Ok(Opened {
+        Ok(OpenLog {
             log,
             reader,
             disk: identity.disk,
@@ -253,7 +253,7 @@ pub fn forget(directory: &Path) -> Result<(), LogError> {
 /// There is no log, it is of another version, or it cannot be read.
 pub fn open_offline(directory: &Path) -> Result<LogReader, LogError> {
     let (base, last) = store::ends_offline(directory)?;
-    LogReader::new(directory, Arc::new(Cache::new(base, last)))
+    LogReader::new(directory, Arc::new(RecordCache::new(base, last)))
 }
 
 /// Turns a SQLite error into a [`LogError`]; `doing` completes "the log failed while".

@@ -10,15 +10,15 @@ use d3b_paxos::types::Record;
 use d3b_paxos::{Storage, StorageError};
 use rusqlite::Connection;
 
-use super::extent::{Extent, Size};
-use super::{Checked, LogError, check, store};
+use super::extent::{Extent, RecordSize};
+use super::{LogCheck, LogError, check, store};
 
 /// How many bytes of the newest records are kept in memory.
 const CACHE_BYTES: usize = 64 << 20;
 
 /// The newest durable records, shared by the writer and all readers.
 #[derive(Debug)]
-pub(super) struct Cache {
+pub(super) struct RecordCache {
     newest: Mutex<Newest>,
 }
 
@@ -35,10 +35,10 @@ struct Newest {
     extent: Extent,
 }
 
-impl Cache {
-    pub(super) fn new(base: Slot, last: Slot) -> Cache {
+impl RecordCache {
+    pub(super) fn new(base: Slot, last: Slot) -> RecordCache {
         let extent = Extent::default();
-        Cache { newest: Mutex::new(Newest { records: VecDeque::new(), bytes: 0, base, last, extent }) }
+        RecordCache { newest: Mutex::new(Newest { records: VecDeque::new(), bytes: 0, base, last, extent }) }
     }
 
     fn newest(&self) -> MutexGuard<'_, Newest> {
@@ -75,7 +75,7 @@ impl Cache {
         let mut newest = self.newest();
         for record in records {
             if record.slot > newest.last {
-                newest.extent.add(Size::of(&record));
+                newest.extent.add(RecordSize::of(&record));
             }
             newest.add(record);
         }
@@ -141,12 +141,12 @@ impl Newest {
 /// the file.
 pub struct LogReader {
     directory: PathBuf,
-    cache: Arc<Cache>,
+    cache: Arc<RecordCache>,
     file: Mutex<Option<(Connection, DiskId)>>,
 }
 
 impl LogReader {
-    pub(super) fn new(directory: &Path, cache: Arc<Cache>) -> Result<LogReader, LogError> {
+    pub(super) fn new(directory: &Path, cache: Arc<RecordCache>) -> Result<LogReader, LogError> {
         let file = store::open_reader(directory)?;
         Ok(LogReader { directory: directory.to_owned(), cache, file: Mutex::new(Some(file)) })
     }
@@ -201,17 +201,17 @@ impl LogReader {
 
     /// Reads records from the file, never from memory, and checks that they are what was written.
     #[must_use]
-    pub fn check(&self, from: Slot, upto: Slot, bytes_max: u64) -> Checked {
+    pub fn check(&self, from: Slot, upto: Slot, bytes_max: u64) -> LogCheck {
         let mut file = self.file.lock().expect("no panic while held");
         if file.is_none() {
             match store::open_reader(&self.directory) {
                 Ok(open) => *file = Some(open),
-                Err(error) => return Checked::Unread(error.to_string()),
+                Err(error) => return LogCheck::Unread(error.to_string()),
             }
         }
         match &*file {
             Some((connection, disk)) => check::check(connection, *disk, from.max(Slot(1)), upto, bytes_max),
-            None => Checked::Unread("it is not open".to_owned()),
+            None => LogCheck::Unread("it is not open".to_owned()),
         }
     }
 

@@ -18,7 +18,7 @@ use d3b_paxos::types::{Ballot, Configuration, Entry, Record};
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension as _, params};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::extent::{ROW_BYTES, Size};
+use super::extent::{ROW_BYTES, RecordSize};
 use super::{LogError, preallocate, sqlite};
 
 /// The log's file in the data directory.
@@ -32,7 +32,7 @@ const ENTRY_VERSION: u8 = 1;
 
 /// The identity and state that `meta` holds.
 #[derive(Debug, Clone)]
-pub(super) struct Identity {
+pub(super) struct LogMeta {
     pub(super) disk: DiskId,
     pub(super) configuration: Option<Adopted>,
     pub(super) promised: Ballot,
@@ -79,7 +79,7 @@ impl Store {
         Ok(Store { path, connection, disk })
     }
 
-    pub(super) fn identity(&self) -> Result<Identity, LogError> {
+    pub(super) fn identity(&self) -> Result<LogMeta, LogError> {
         read_identity(&self.connection)
     }
 
@@ -351,7 +351,7 @@ fn check_replica(directory: &Path, connection: &Connection, wanted: ReplicaId) -
     Err(LogError::ForeignReplica { path: directory.to_owned(), found, wanted })
 }
 
-fn read_identity(connection: &Connection) -> Result<Identity, LogError> {
+fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
     let damaged = |key: &str| LogError::Damaged {
         place: format!("in its {key}"),
         problem: "it does not parse, or its checksum is wrong".to_owned(),
@@ -372,7 +372,7 @@ fn read_identity(connection: &Connection) -> Result<Identity, LogError> {
         Some(bytes) => unseal(disk, "starts", &bytes).and_then(decode).ok_or_else(|| damaged("starts"))?,
         None => Starts::default(),
     };
-    Ok(Identity { disk, configuration, promised, starts })
+    Ok(LogMeta { disk, configuration, promised, starts })
 }
 
 /// The replica that a log belongs to, whether or not that replica runs.
@@ -411,7 +411,12 @@ fn base(connection: &Connection, disk: DiskId) -> Result<Slot, LogError> {
 }
 
 /// Sizes and log times of the records `from..=upto`, in the order of their slots; at most `rows_max`.
-pub(super) fn sizes(connection: &Connection, from: Slot, upto: Slot, rows_max: u32) -> Result<Vec<Size>, LogError> {
+pub(super) fn sizes(
+    connection: &Connection,
+    from: Slot,
+    upto: Slot,
+    rows_max: u32,
+) -> Result<Vec<RecordSize>, LogError> {
     let reading = || sqlite("reading the sizes of records");
     // The stamp is at the beginning of an entry, so the rest of a large entry is not read.
     let sql = "SELECT slot, length(entry), substr(entry, 1, 11) FROM records WHERE slot BETWEEN ? AND ? \
@@ -420,7 +425,7 @@ pub(super) fn sizes(connection: &Connection, from: Slot, upto: Slot, rows_max: u
     let rows = select.query_map(params![slot_to_sql(from), slot_to_sql(upto), rows_max], |row| {
         let head: Vec<u8> = row.get(2)?;
         let time_ms = head.split_first().and_then(|(_, stamp)| postcard::take_from_bytes(stamp).ok());
-        Ok(Size {
+        Ok(RecordSize {
             slot: slot_from_sql(row.get(0)?),
             time_ms: time_ms.map_or(0, |(time_ms, _)| time_ms),
             bytes: row.get::<_, u64>(1)? + ROW_BYTES,

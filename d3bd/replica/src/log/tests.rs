@@ -12,7 +12,7 @@ use super::*;
 
 const DISK: DiskId = DiskId([3; 16]);
 
-fn open_at(path: &Path) -> (Opened, Receiver<Result<Durable, LogError>>) {
+fn open_at(path: &Path) -> (OpenLog, Receiver<Result<Durable, LogError>>) {
     let (sender, receiver) = channel();
     let opened = open(path, ReplicaId(1), DISK, Box::new(move |result| drop(sender.send(result)))).unwrap();
     (opened, receiver)
@@ -36,7 +36,7 @@ fn batch(id: u64, promised: Option<u64>, records: Vec<Record>) -> PersistBatch {
     PersistBatch { id: PersistId(id), promised: promised.map(ballot), records, configuration: None }
 }
 
-fn write(opened: &Opened, durable: &Receiver<Result<Durable, LogError>>, batch: PersistBatch) {
+fn write(opened: &OpenLog, durable: &Receiver<Result<Durable, LogError>>, batch: PersistBatch) {
     let id = batch.id;
     opened.log.persist(batch);
     assert_eq!(durable.recv().unwrap().unwrap().id(), id);

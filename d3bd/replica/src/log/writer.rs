@@ -16,7 +16,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::directory::Directory;
 use super::extent::Extent;
-use super::reader::Cache;
+use super::reader::RecordCache;
 use super::spare::Spare;
 use super::store::Store;
 use super::{Durable, LogError, OnDurable, sqlite};
@@ -82,7 +82,7 @@ impl Log {
     pub(super) fn start(
         store: Store,
         directory: Directory,
-        cache: Arc<Cache>,
+        cache: Arc<RecordCache>,
         on_durable: OnDurable,
     ) -> Result<Log, LogError> {
         // Unbounded, because a callback on the log thread may send a request too, and must not wait for its own thread.
@@ -184,7 +184,7 @@ impl Log {
 /// The state of the log thread.
 struct LogThread {
     store: Store,
-    cache: Arc<Cache>,
+    cache: Arc<RecordCache>,
     wal: Arc<Wal>,
     /// Records below this slot are being removed.
     cutting: Option<Slot>,
@@ -331,7 +331,7 @@ impl LogThread {
 
 /// Adds up the sizes of the records that were there at the start, one portion after the other. Nothing waits for the
 /// result.
-fn survey(path: &Path, cache: &Cache, closed: &AtomicBool) {
+fn survey(path: &Path, cache: &RecordCache, closed: &AtomicBool) {
     let (base, last) = cache.ends();
     match sizes(path, base, last, closed) {
         Ok(Some(older)) => cache.complete(older),

@@ -37,11 +37,11 @@ impl fmt::Display for Who {
 
 /// The complaints that were logged within the last [`INTERVAL`].
 #[derive(Debug, Default)]
-pub(super) struct Complaints {
+pub(super) struct RecentWarnings {
     recent: BTreeMap<(Who, &'static str), Instant>,
 }
 
-impl Complaints {
+impl RecentWarnings {
     /// Logs a complaint, unless the same one was logged within the last [`INTERVAL`].
     pub(super) fn complain(&mut self, who: Who, address: Option<SocketAddr>, error: &HandshakeError) {
         if !self.is_due(who, error.kind(), Instant::now()) {
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn complaints_about_unknown_hosts_are_bounded() {
-        let mut complaints = Complaints::default();
+        let mut complaints = RecentWarnings::default();
         let now = Instant::now();
         let logged = |n: u8| complaints.is_due(Who::Stranger(IpAddr::from([10, 0, 0, n])), "key", now);
         assert_eq!((0..=255).map(logged).filter(|due| *due).count(), STRANGERS_MAX);

@@ -20,7 +20,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const MAGIC: [u8; 3] = *b"d3b";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Purpose {
+pub(super) enum ConnectionPurpose {
     /// Messages from the connecting side.
     Messages,
     /// HTTP requests for blobs from the connecting side.
@@ -42,7 +42,7 @@ pub(super) struct Myself {
 
 /// A peer that has proved to know the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Peer {
+pub(super) struct VerifiedPeer {
     pub(super) replica: ReplicaId,
     pub(super) http: String,
 }
@@ -153,7 +153,7 @@ impl From<FrameError> for HandshakeError {
 struct HandshakeHello {
     magic: [u8; 3],
     version: u8,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     replica: ReplicaId,
     cluster: Option<ClusterId>,
     http: String,
@@ -240,10 +240,10 @@ pub(super) async fn connect(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     myself: &Myself,
     version: u8,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     expected: ReplicaId,
     limit: Duration,
-) -> Result<Peer, HandshakeError> {
+) -> Result<VerifiedPeer, HandshakeError> {
     within(limit, async {
         let Myself { replica, cluster, http, key, .. } = myself.clone();
         let hello = HandshakeHello { magic: MAGIC, version, purpose, replica, cluster, http, nonce: nonce()? };
@@ -263,7 +263,7 @@ pub(super) async fn connect(
         let proof = KeyProof { proof: transcript.proof(&key, b"connects") };
         stream.write_all(&frame::encode(&proof)).await?;
         match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
-            HandshakeVerdict::Welcome => Ok(Peer { replica, http }),
+            HandshakeVerdict::Welcome => Ok(VerifiedPeer { replica, http }),
             HandshakeVerdict::Refused { reason } => Err(HandshakeError::Refused(reason)),
         }
     })
@@ -275,7 +275,7 @@ pub(super) async fn accept(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     myself: &Myself,
     expected: impl Fn(ReplicaId, Option<ClusterId>) -> bool,
-) -> Result<(Peer, Purpose), HandshakeError> {
+) -> Result<(VerifiedPeer, ConnectionPurpose), HandshakeError> {
     within(TIMEOUT, async {
         let mut body = Vec::new();
         let hello: HandshakeHello = frame::read(stream, HANDSHAKE_MAX, &mut body).await?;
@@ -307,7 +307,7 @@ pub(super) async fn accept(
             return Err(error);
         }
         stream.write_all(&frame::encode(&HandshakeVerdict::Welcome)).await?;
-        Ok((Peer { replica: hello.replica, http: hello.http }, hello.purpose))
+        Ok((VerifiedPeer { replica: hello.replica, http: hello.http }, hello.purpose))
     })
     .await
 }
@@ -332,7 +332,7 @@ mod tests {
         one: Myself,
         other: Myself,
         expected: u32,
-    ) -> (Result<Peer, HandshakeError>, Result<(Peer, Purpose), HandshakeError>) {
+    ) -> (Result<VerifiedPeer, HandshakeError>, Result<(VerifiedPeer, ConnectionPurpose), HandshakeError>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let accepting = async {
@@ -341,7 +341,7 @@ mod tests {
         };
         let connecting = async {
             let mut stream = TcpStream::connect(address).await.unwrap();
-            connect(&mut stream, &one, 1, Purpose::Messages, ReplicaId(expected), TIMEOUT).await
+            connect(&mut stream, &one, 1, ConnectionPurpose::Messages, ReplicaId(expected), TIMEOUT).await
         };
         tokio::join!(connecting, accepting)
     }

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio_util::either::Either;
 
 use super::complaints::Who;
-use super::handshake::{HandshakeError, Purpose};
-use super::{Line, LineEnd, PeerEvent, PeerStream, Shared};
+use super::handshake::{ConnectionPurpose, HandshakeError};
+use super::{FrameSink, LineEnd, NetworkState, PeerEvent, PeerStream};
 
 /// How many messages, and about how many bytes of them, are copied into one write. Much more may wait for a peer that
 /// was away, and must not be copied as a whole.
@@ -27,13 +27,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(250));
 
 /// The receiving end of the queue of one peer.
-pub(super) struct End {
+pub(super) struct QueueReceiver {
     pub(super) waiting: mpsc::UnboundedReceiver<Vec<u8>>,
     pub(super) bytes: Arc<AtomicUsize>,
-    pub(super) line: Arc<Mutex<Line>>,
+    pub(super) line: Arc<Mutex<FrameSink>>,
 }
 
-impl End {
+impl QueueReceiver {
     /// Tells senders how to write to the new connection, or with `None` that there is none.
     fn open(&self, connection: Option<LineEnd>) {
         self.line.lock().expect("no panic while held").connection = connection;
@@ -47,10 +47,10 @@ impl End {
 }
 
 /// Keeps a connection to one peer, and writes to it what is in the queue.
-pub(super) async fn keep_connected(shared: Arc<Shared>, to: ReplicaId, mut end: End) {
+pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, mut end: QueueReceiver) {
     let mut pause = RECONNECT.0;
     loop {
-        match shared.connect(to, Purpose::Messages).await {
+        match shared.connect(to, ConnectionPurpose::Messages).await {
             Ok(stream) => {
                 tracing::debug!(peer = %to, "connected");
                 pause = RECONNECT.0;
@@ -96,7 +96,7 @@ fn jittered(pause: Duration) -> Duration {
 }
 
 /// Writes until the connection ends. False if the link was closed, so that there is nothing left to write.
-async fn write_all(stream: PeerStream, end: &mut End) -> bool {
+async fn write_all(stream: PeerStream, end: &mut QueueReceiver) -> bool {
     let is_open = match stream {
         Either::Left(stream) => {
             let (incoming, outgoing) = stream.into_split();
@@ -118,7 +118,7 @@ async fn write_all(stream: PeerStream, end: &mut End) -> bool {
 async fn write_what_waits(
     mut incoming: impl AsyncRead + Unpin,
     mut outgoing: Either<Arc<OwnedWriteHalf>, impl AsyncWrite + Unpin>,
-    end: &mut End,
+    end: &mut QueueReceiver,
 ) -> bool {
     let mut frames = Vec::new();
     let mut buffer = Vec::new();

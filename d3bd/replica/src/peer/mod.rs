@@ -29,8 +29,8 @@ use tokio_util::either::Either;
 use crate::handshakes::Handshakes;
 use crate::log::Durable;
 use crate::tls::Certificates;
-use complaints::{Complaints, Who};
-use handshake::{HandshakeError, Myself, Peer, Purpose};
+use complaints::{RecentWarnings, Who};
+use handshake::{ConnectionPurpose, HandshakeError, Myself, VerifiedPeer};
 
 /// The newest version of the protocol between replicas. Two replicas speak the newest one that both know.
 pub(crate) const VERSION: u8 = 1;
@@ -122,11 +122,11 @@ pub type OnEvent = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
 /// The handle to the transport; clones share it.
 #[derive(Clone)]
-pub struct Peers {
-    shared: Arc<Shared>,
+pub struct PeerNetwork {
+    shared: Arc<NetworkState>,
 }
 
-struct Shared {
+struct NetworkState {
     replica: ReplicaId,
     version: u8,
     key: Vec<u8>,
@@ -140,7 +140,7 @@ struct Shared {
     https: Mutex<BTreeMap<ReplicaId, String>>,
     /// How many connections for messages each peer has opened. The peer uses only the latest one.
     heard_on: Mutex<BTreeMap<ReplicaId, u64>>,
-    complaints: Mutex<Complaints>,
+    complaints: Mutex<RecentWarnings>,
     events: OnEvent,
 }
 
@@ -152,7 +152,7 @@ struct Outgoing {
     queue: mpsc::UnboundedSender<Vec<u8>>,
     /// The bytes that are in the queue, or were taken from it and are not written yet.
     bytes: Arc<AtomicUsize>,
-    line: Arc<Mutex<Line>>,
+    line: Arc<Mutex<FrameSink>>,
     /// Notified when the peer has connected to this replica. Attempts to connect to it then stop waiting, because it is
     /// reachable.
     came: Notify,
@@ -160,7 +160,7 @@ struct Outgoing {
 
 /// The write side of a connection.
 #[derive(Default)]
-struct Line {
+struct FrameSink {
     /// Frames that the next flush writes in one call.
     frames: Vec<u8>,
     connection: Option<LineEnd>,
@@ -174,7 +174,7 @@ enum LineEnd {
     Queue,
 }
 
-impl Line {
+impl FrameSink {
     fn direct(&self) -> Option<&OwnedWriteHalf> {
         match &self.connection {
             Some(LineEnd::Direct(connection)) => Some(connection),
@@ -184,7 +184,7 @@ impl Line {
 }
 
 impl Outgoing {
-    fn line(&self) -> MutexGuard<'_, Line> {
+    fn line(&self) -> MutexGuard<'_, FrameSink> {
         self.line.lock().expect("no panic while held")
     }
 
@@ -216,10 +216,10 @@ impl Outgoing {
 }
 
 /// Starts to accept connections and to connect to the peers.
-pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> Peers {
+pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Handle) -> PeerNetwork {
     let PeerConfig { replica, version, listener, peers, key, tls, http_address, cluster, patience, on_stream, relays } =
         config;
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(NetworkState {
         replica,
         version,
         key,
@@ -235,12 +235,12 @@ pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Hand
         events,
     });
     runtime.spawn(accept_all(Arc::clone(&shared), listener, (on_stream, relays)));
-    let transport = Peers { shared };
+    let transport = PeerNetwork { shared };
     transport.connect_with(&peers);
     transport
 }
 
-impl Peers {
+impl PeerNetwork {
     /// Sets the other replicas of the cluster. Links to new ones are opened, and links to all others are closed.
     pub fn connect_with(&self, peers: &BTreeMap<ReplicaId, String>) {
         let mut outgoing = self.shared.outgoing.lock().expect("no panic while held");
@@ -259,13 +259,14 @@ impl Peers {
                 line: Arc::default(),
                 came: Notify::new(),
             };
-            let link_end = link::End { waiting, bytes: Arc::clone(&link.bytes), line: Arc::clone(&link.line) };
+            let link_end =
+                link::QueueReceiver { waiting, bytes: Arc::clone(&link.bytes), line: Arc::clone(&link.line) };
             outgoing.insert(*id, Arc::new(link));
             self.shared.runtime.spawn(link::keep_connected(Arc::clone(&self.shared), *id, link_end));
         }
     }
 
-    /// Sends a message with the next [`Peers::flush`]. The message is lost if the peer is not connected, or its queue is full.
+    /// Sends a message with the next [`PeerNetwork::flush`]. The message is lost if the peer is not connected, or its queue is full.
     pub fn send(&self, to: ReplicaId, message: &PeerMessage) {
         let Some(outgoing) = self.shared.link(to) else { return };
         let mut line = outgoing.line();
@@ -303,7 +304,7 @@ impl Peers {
     /// # Errors
     /// The peer cannot be reached, or the handshake fails.
     pub async fn open_stream(&self, to: ReplicaId) -> std::io::Result<PeerStream> {
-        self.shared.connect(to, Purpose::Http).await.map_err(|error| std::io::Error::other(error.to_string()))
+        self.shared.connect(to, ConnectionPurpose::Http).await.map_err(|error| std::io::Error::other(error.to_string()))
     }
 
     /// Opens a stream on which the peer answers requests of this replica's clients.
@@ -311,11 +312,14 @@ impl Peers {
     /// # Errors
     /// The peer cannot be reached, or the handshake fails.
     pub async fn open_relay(&self, to: ReplicaId) -> std::io::Result<PeerStream> {
-        self.shared.connect(to, Purpose::Relay).await.map_err(|error| std::io::Error::other(error.to_string()))
+        self.shared
+            .connect(to, ConnectionPurpose::Relay)
+            .await
+            .map_err(|error| std::io::Error::other(error.to_string()))
     }
 }
 
-impl Shared {
+impl NetworkState {
     fn myself(&self) -> Myself {
         Myself {
             replica: self.replica,
@@ -326,7 +330,7 @@ impl Shared {
         }
     }
 
-    async fn connect(&self, to: ReplicaId, purpose: Purpose) -> Result<PeerStream, HandshakeError> {
+    async fn connect(&self, to: ReplicaId, purpose: ConnectionPurpose) -> Result<PeerStream, HandshakeError> {
         let link = self.link(to).ok_or(HandshakeError::Unexpected(to))?;
         let Patience { dial, silence } = self.patience;
         let stream = loop {
@@ -342,7 +346,7 @@ impl Shared {
             }
         };
         // The handshake takes two round trips, and up to two more with TLS.
-        let unacknowledged_max = if purpose == Purpose::Messages { silence } else { UNACKNOWLEDGED_MAX };
+        let unacknowledged_max = if purpose == ConnectionPurpose::Messages { silence } else { UNACKNOWLEDGED_MAX };
         prepare(&stream, unacknowledged_max)?;
         let mut stream = match &self.tls {
             None => Either::Left(stream),
@@ -425,7 +429,7 @@ fn give_up_after(stream: &TcpStream, unacknowledged: Duration) -> std::io::Resul
     Ok(())
 }
 
-async fn accept_all(shared: Arc<Shared>, listener: TcpListener, takers: Takers) {
+async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, takers: Takers) {
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => return tracing::error!(%error, "cannot listen for connections from peers"),
@@ -453,7 +457,7 @@ async fn accept_all(shared: Arc<Shared>, listener: TcpListener, takers: Takers) 
 
 /// Runs the handshake, and starts a task for the connection if the other side is a replica.
 async fn accept_one(
-    shared: Arc<Shared>,
+    shared: Arc<NetworkState>,
     stream: TcpStream,
     address: SocketAddr,
     places: Arc<Semaphore>,
@@ -488,8 +492,8 @@ async fn accept_one(
     let who = Who::Replica(peer.replica);
     let place = match purpose {
         // What clients ask for must not keep replicas from agreeing.
-        Purpose::Messages => None,
-        Purpose::Http | Purpose::Relay => match places.try_acquire_owned() {
+        ConnectionPurpose::Messages => None,
+        ConnectionPurpose::Http | ConnectionPurpose::Relay => match places.try_acquire_owned() {
             Ok(place) => Some(place),
             Err(_) => return shared.complain(who, Some(address), &HandshakeError::Crowded),
         },
@@ -504,24 +508,24 @@ async fn accept_one(
 
 /// Receives a replica's messages, or serves it blobs, until the connection ends.
 async fn serve_connection(
-    shared: &Shared,
+    shared: &NetworkState,
     stream: PeerStream,
-    peer: Peer,
-    purpose: Purpose,
+    peer: VerifiedPeer,
+    purpose: ConnectionPurpose,
     (on_stream, relays): &Takers,
 ) -> Result<(), HandshakeError> {
     shared.note_claimed_address(peer.replica, peer.http);
     match purpose {
-        Purpose::Http => {
+        ConnectionPurpose::Http => {
             on_stream(stream).await;
             Ok(())
         }
         // If too many wait, the peer finds this one closed, and asks another replica.
-        Purpose::Relay => {
+        ConnectionPurpose::Relay => {
             let _ = relays.try_send(stream);
             Ok(())
         }
-        Purpose::Messages => {
+        ConnectionPurpose::Messages => {
             let number = shared.count_connection(peer.replica);
             if let Some(outgoing) = shared.link(peer.replica) {
                 outgoing.came.notify_waiters();
@@ -542,7 +546,7 @@ async fn serve_connection(
 
 /// Receives a peer's messages. The end of its connection is no error, but a malformed frame is.
 async fn receive_messages(
-    shared: &Shared,
+    shared: &NetworkState,
     from: ReplicaId,
     stream: impl AsyncRead + Unpin,
 ) -> Result<(), HandshakeError> {

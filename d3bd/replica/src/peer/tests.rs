@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 
 struct Side {
-    peers: Peers,
+    peers: PeerNetwork,
     heard: mpsc::UnboundedReceiver<PeerEvent>,
 }
 
@@ -151,7 +151,9 @@ fn the_end_of_an_older_connection_says_nothing_about_a_peer_that_has_a_newer_one
     let connect = async || {
         let mut stream = TcpStream::connect(&peers[&ReplicaId(1)]).await.unwrap();
         let limit = Duration::from_secs(60);
-        handshake::connect(&mut stream, &two_says, VERSION, Purpose::Messages, ReplicaId(1), limit).await.unwrap();
+        handshake::connect(&mut stream, &two_says, VERSION, ConnectionPurpose::Messages, ReplicaId(1), limit)
+            .await
+            .unwrap();
         stream.write_all(&frame::encode(&held())).await.unwrap();
         stream
     };

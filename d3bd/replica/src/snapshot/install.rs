@@ -20,7 +20,7 @@ const OLD: &str = "databases.old";
 
 /// Why the snapshot cannot be installed.
 #[derive(Debug, thiserror::Error)]
-pub enum InstallError {
+pub enum SnapshotInstallError {
     #[error("the manifest in {} cannot be used", path.display())]
     Manifest {
         path: PathBuf,
@@ -41,8 +41,8 @@ pub enum InstallError {
 /// log or the databases yet.
 ///
 /// # Errors
-/// See [`InstallError`]. The next start tries again.
-pub fn install(log: &mut Locked) -> Result<Option<Slot>, InstallError> {
+/// See [`SnapshotInstallError`]. The next start tries again.
+pub fn install(log: &mut Locked) -> Result<Option<Slot>, SnapshotInstallError> {
     install_by_steps(log, &mut || Ok(()))
 }
 
@@ -50,17 +50,18 @@ pub fn install(log: &mut Locked) -> Result<Option<Slot>, InstallError> {
 pub(super) fn install_by_steps(
     log: &mut Locked,
     step: &mut dyn FnMut() -> io::Result<()>,
-) -> Result<Option<Slot>, InstallError> {
+) -> Result<Option<Slot>, SnapshotInstallError> {
     let data = log.directory().to_owned();
     let path = data.join(INSTALL);
     if !path.exists() {
         return Ok(None);
     }
-    let failed = |source| InstallError::Io { path: path.clone(), source };
+    let failed = |source| SnapshotInstallError::Io { path: path.clone(), source };
     let mut installed = None;
     // The snapshot's databases are moved last. As long as they are here, all steps are repeated.
     if path.join(DATABASES).exists() {
-        let manifest = read_manifest(&path).map_err(|source| InstallError::Manifest { path: path.clone(), source })?;
+        let manifest =
+            read_manifest(&path).map_err(|source| SnapshotInstallError::Manifest { path: path.clone(), source })?;
         step().map_err(failed)?;
         if log.begin_at(&manifest.beginning())? {
             // The old databases may be the reason of a quarantine. They are about to be replaced, so the quarantine

@@ -23,7 +23,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-pub use install::{InstallError, install};
+pub use install::{SnapshotInstallError, install};
 pub use manifest::{Manifest, ManifestDatabase, ManifestError};
 pub use published::{PublishedSnapshot, Reservation};
 pub use staging::Staging;

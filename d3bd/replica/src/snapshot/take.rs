@@ -59,7 +59,7 @@ pub fn make_snapshot(
     }
     let known = earlier.into_iter().flat_map(|manifest| &manifest.databases);
     let known = known.map(|database| ((database.id, database.slot), database.file)).collect();
-    let mut taking = Taking { blobs, known, pace, kept: Vec::new(), databases: Vec::new() };
+    let mut taking = SnapshotDraft { blobs, known, pace, kept: Vec::new(), databases: Vec::new() };
     let listed = taking.add(|to, _, pace| source.copy_catalogue(to, pace))?;
     for one in listed {
         let added = taking.add(|to, known, pace| {
@@ -73,7 +73,7 @@ pub fn make_snapshot(
             added => added?,
         }
     }
-    let Taking { mut kept, databases, .. } = taking;
+    let SnapshotDraft { mut kept, databases, .. } = taking;
     let manifest = Manifest { slot, record, configuration, databases };
     let (reference, keep) = write(blobs, &manifest.encode()).map_err(TakeError::Blobs)?;
     kept.push(keep);
@@ -88,7 +88,7 @@ fn write(blobs: &BlobStore, bytes: &[u8]) -> io::Result<(BlobReference, Kept)> {
 }
 
 /// The state of a snapshot while it is taken.
-struct Taking<'a> {
+struct SnapshotDraft<'a> {
     blobs: &'a BlobStore,
     known: HashMap<(DatabaseId, Slot), BlobReference>,
     pace: Pace<'a>,
@@ -96,7 +96,7 @@ struct Taking<'a> {
     databases: Vec<ManifestDatabase>,
 }
 
-impl Taking<'_> {
+impl SnapshotDraft<'_> {
     fn add<T>(
         &mut self,
         copy: impl FnOnce(&Path, &dyn Fn(DatabaseId, Slot) -> bool, Pace<'_>) -> Result<(Copied, T), SnapshotError>,

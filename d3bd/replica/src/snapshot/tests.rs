@@ -22,7 +22,7 @@ use super::install::install_by_steps;
 use super::*;
 use crate::blobs::{BlobStore, Connect, Fetcher};
 use crate::events::Events;
-use crate::log::{self, Opened};
+use crate::log::{self, OpenLog};
 use crate::peer::PeerStream;
 use crate::snapshot::exchange::SnapshotFetcher;
 use d3b_driver::Event;
@@ -108,7 +108,7 @@ fn replica(last: usize, applied: usize) -> TempDir {
 
 type DurableReceiver = std::sync::mpsc::Receiver<Result<log::Durable, log::LogError>>;
 
-fn open_log(data: &Path) -> (Opened, DurableReceiver) {
+fn open_log(data: &Path) -> (OpenLog, DurableReceiver) {
     let (sender, receiver) = std::sync::mpsc::channel();
     let opened = log::open(data, ReplicaId(1), DISK, Box::new(move |result| drop(sender.send(result)))).unwrap();
     (opened, receiver)

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseName, Rejection};
 
-use super::{Host, Open, Stage, Transactions, lock};
+use super::{Open, TransactionHost, TransactionStage, Transactions, lock};
 use crate::blocking::blocking;
 
 /// How long a write-ahead log may become while transactions are open. It is longer than a log that has started over, which
@@ -76,7 +76,7 @@ impl Transactions {
             loop {
                 tokio::time::sleep(LOOK).await;
                 let Some(transactions) = transactions.upgrade() else { return };
-                let Ok((readers, _)) = transactions.host().and_then(Host::readers) else { return };
+                let Ok((readers, _)) = transactions.host().and_then(TransactionHost::readers) else { return };
                 let databases = lock(&transactions.open).values().map(|open| open.db.clone()).collect::<Vec<_>>();
                 let lengths: HashMap<DatabaseName, u64> =
                     databases.into_iter().map(|db| (db.clone(), readers.log_bytes(&db))).collect();
@@ -108,8 +108,8 @@ impl Transactions {
         }
         for open in &open {
             let Ok(mut stage) = open.lock_stage(Instant::now() + START_OVER_MAX).await else { continue };
-            match std::mem::replace(&mut *stage, Stage::Outgrown) {
-                ended @ Stage::Open { .. } => {
+            match std::mem::replace(&mut *stage, TransactionStage::Outgrown) {
+                ended @ TransactionStage::Open { .. } => {
                     open.end_turn();
                     let _ = blocking(move || drop(ended)).await;
                 }
@@ -119,7 +119,7 @@ impl Transactions {
                 }
             }
         }
-        if let Ok((readers, _)) = self.host().and_then(Host::readers) {
+        if let Ok((readers, _)) = self.host().and_then(TransactionHost::readers) {
             let (folded, name) = (readers.clone(), db.clone());
             let _ = blocking(move || folded.fold_log(&name)).await;
             let until = Instant::now() + START_OVER_MAX;

@@ -22,6 +22,7 @@ use d3b::{
     Client, Code, Counters, DatabaseName, IdempotencyKey, Problem, Rejection, ReplicaId, Shown, Slot, Statement,
     Transaction,
 };
+use d3b_driver::Event;
 use d3b_driver::Turn;
 use d3b_engine::branch::{Answered, Branch, may_write};
 use d3b_engine::reader::{Readers, timed_out};
@@ -30,10 +31,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::blocking::blocking;
-use crate::events::{Event, Events};
+use crate::events::Events;
 use crate::shares::{Share, Shares};
 use logs::Logs;
-pub(crate) use remote::{Action, PATH, Remote, Reply, answer};
+pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, answer};
 
 /// A transaction that gets no statement for so long is rolled back.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -116,7 +117,7 @@ pub struct BeginOptions {
 }
 
 /// What transactions need of their replica.
-pub(crate) trait Host: Send + Sync {
+pub(crate) trait TransactionHost: Send + Sync {
     /// Waits until the replica has applied every write to a database that was acknowledged before.
     fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> BoxFuture<'a, Result<(), Rejection>>;
 
@@ -139,7 +140,7 @@ pub(crate) struct Transactions {
     /// When transactions on a database were last in conflict with other writes.
     conflicts: Mutex<HashMap<DatabaseName, Instant>>,
     /// Set when the replica has started.
-    host: OnceLock<Box<dyn Host>>,
+    host: OnceLock<Box<dyn TransactionHost>>,
     logs: Logs,
 }
 
@@ -151,7 +152,7 @@ pub(crate) struct Open {
     /// Whether its client may write to the database. If not, it gets no turn.
     may_write: bool,
     client: Client,
-    stage: Arc<tokio::sync::Mutex<Stage>>,
+    stage: Arc<tokio::sync::Mutex<TransactionStage>>,
     began: Instant,
     /// When a statement of it was last answered.
     used: Mutex<Instant>,
@@ -167,7 +168,7 @@ pub(crate) struct Open {
     _place: Share,
 }
 
-enum Stage {
+enum TransactionStage {
     /// It has not looked at the database yet.
     New,
     Open {
@@ -208,12 +209,12 @@ impl Transactions {
         })
     }
 
-    pub fn start(&self, host: impl Host + 'static) {
+    pub fn start(&self, host: impl TransactionHost + 'static) {
         // A replica starts once.
         let _ = self.host.set(Box::new(host));
     }
 
-    fn host(&self) -> Result<&dyn Host, Rejection> {
+    fn host(&self) -> Result<&dyn TransactionHost, Rejection> {
         let host = self.host.get().map(AsRef::as_ref);
         host.ok_or_else(|| Rejection::new(Code::NotReady, "this replica is starting"))
     }
@@ -235,7 +236,7 @@ impl Transactions {
             counters,
             may_write,
             client,
-            stage: Arc::new(tokio::sync::Mutex::new(Stage::New)),
+            stage: Arc::new(tokio::sync::Mutex::new(TransactionStage::New)),
             began: now,
             used: Mutex::new(now),
             statements: AtomicU64::new(0),
@@ -278,7 +279,7 @@ impl Transactions {
         let open = self.find(id, db)?;
         let deadline = Instant::now() + time_max;
         let mut stage = open.lock_stage(deadline).await?;
-        if matches!(*stage, Stage::Outgrown) {
+        if matches!(*stage, TransactionStage::Outgrown) {
             return Err(logs::outgrown());
         }
         let statements = open.statements.load(Ordering::Relaxed);
@@ -290,7 +291,7 @@ impl Transactions {
         let host = self.host()?;
         let wants_turn = open.wants_turn(&stage, &statement.sql, || self.is_contended(db));
         let mut cancelled = std::pin::pin!(cancelled);
-        let is_first = matches!(*stage, Stage::New);
+        let is_first = matches!(*stage, TransactionStage::New);
         let mut looks_anew = is_first;
         if is_first || wants_turn {
             looks_anew |= tokio::select! {
@@ -308,7 +309,7 @@ impl Transactions {
         // If the client goes away, the statement still ends and leaves the branch in order.
         let mut answered = blocking(move || {
             let is_newest = !looks_anew || stage.renew(&source)?;
-            let Stage::Open { branch, took } = &mut *stage else { return Err(not_found()) };
+            let TransactionStage::Open { branch, took } = &mut *stage else { return Err(not_found()) };
             *lock(&running.cancel) = Some(Box::new(branch.canceller()));
             let began = Instant::now();
             let answered = branch.run(statement, shown, moment, deadline.saturating_duration_since(began));
@@ -316,7 +317,7 @@ impl Transactions {
             *lock(&running.cancel) = None;
             if !answered.open {
                 let is_outgrown = running.is_outgrown.load(Ordering::Relaxed);
-                *stage = if is_outgrown { Stage::Outgrown } else { Stage::Ended };
+                *stage = if is_outgrown { TransactionStage::Outgrown } else { TransactionStage::Ended };
                 if is_outgrown {
                     return Err(logs::outgrown());
                 }
@@ -359,18 +360,18 @@ impl Transactions {
     ) -> Result<Finished, Rejection> {
         let open = self.find(id, db)?;
         let mut stage = open.lock_stage(Instant::now() + time_max).await?;
-        let branch = match std::mem::replace(&mut *stage, Stage::Ended) {
-            Stage::New => return Ok(Finished::Reads(self.host()?.readers()?.0.visible())),
-            Stage::Open { branch, took } => match branch.check_commit() {
+        let branch = match std::mem::replace(&mut *stage, TransactionStage::Ended) {
+            TransactionStage::New => return Ok(Finished::Reads(self.host()?.readers()?.0.visible())),
+            TransactionStage::Open { branch, took } => match branch.check_commit() {
                 Ok(()) => branch,
                 Err(rejection) => {
-                    *stage = Stage::Open { branch, took };
+                    *stage = TransactionStage::Open { branch, took };
                     return Err(rejection);
                 }
             },
-            Stage::Ended => return Err(not_found()),
-            Stage::Outgrown => {
-                *stage = Stage::Outgrown;
+            TransactionStage::Ended => return Err(not_found()),
+            TransactionStage::Outgrown => {
+                *stage = TransactionStage::Outgrown;
                 return Err(logs::outgrown());
             }
         };
@@ -409,7 +410,7 @@ impl Transactions {
 }
 
 impl Open {
-    async fn lock_stage(&self, deadline: Instant) -> Result<OwnedMutexGuard<Stage>, Rejection> {
+    async fn lock_stage(&self, deadline: Instant) -> Result<OwnedMutexGuard<TransactionStage>, Rejection> {
         let stage = tokio::time::timeout_at(deadline.into(), Arc::clone(&self.stage).lock_owned()).await;
         stage.map_err(|_| {
             Rejection::new(Code::RequestTimeout, "another statement of this transaction was running all the time")
@@ -418,13 +419,13 @@ impl Open {
 
     /// Whether the transaction should have a turn before it runs a statement: the first one that writes, or if there were
     /// conflicts lately, the first one of all.
-    fn wants_turn(&self, stage: &Stage, sql: &str, is_contended: impl FnOnce() -> bool) -> bool {
+    fn wants_turn(&self, stage: &TransactionStage, sql: &str, is_contended: impl FnOnce() -> bool) -> bool {
         let may_ask = self.may_write && !self.has_asked.load(Ordering::Relaxed);
         may_ask
             && match stage {
-                Stage::New => may_write(sql) || is_contended(),
-                Stage::Open { took, .. } => *took <= REPEATED_MAX && may_write(sql),
-                Stage::Ended | Stage::Outgrown => false,
+                TransactionStage::New => may_write(sql) || is_contended(),
+                TransactionStage::Open { took, .. } => *took <= REPEATED_MAX && may_write(sql),
+                TransactionStage::Ended | TransactionStage::Outgrown => false,
             }
     }
 
@@ -433,7 +434,12 @@ impl Open {
     }
 
     /// Waits until the transaction may look at the database. Returns whether it has got a turn.
-    async fn prepare(&self, host: &dyn Host, wants_turn: bool, deadline: Instant) -> Result<bool, Rejection> {
+    async fn prepare(
+        &self,
+        host: &dyn TransactionHost,
+        wants_turn: bool,
+        deadline: Instant,
+    ) -> Result<bool, Rejection> {
         let fresh = host.wait_until_newest(&self.db, deadline);
         if !wants_turn {
             return fresh.await.map(|()| false);
@@ -446,7 +452,7 @@ impl Open {
         fresh.map(|()| has_turn)
     }
 
-    fn source(&self, host: &dyn Host) -> Result<BranchSource, Rejection> {
+    fn source(&self, host: &dyn TransactionHost) -> Result<BranchSource, Rejection> {
         let (readers, execution) = host.readers()?;
         Ok(BranchSource {
             readers,
@@ -477,12 +483,12 @@ struct BranchSource {
     execution: u32,
 }
 
-impl Stage {
+impl TransactionStage {
     /// Opens a branch of the database as it is now. If the transaction has read other answers than it would get now, it keeps
     /// its older branch, and this returns false.
     fn renew(&mut self, source: &BranchSource) -> Result<bool, Rejection> {
         let newest = source.readers.branch(&source.db, source.foreign_keys, source.counters, source.execution);
-        if let Stage::Open { branch: older, .. } = self {
+        if let TransactionStage::Open { branch: older, .. } = self {
             let Ok(mut newest) = newest else { return Ok(false) };
             if older.began() == newest.began() {
                 return Ok(true);
@@ -493,7 +499,7 @@ impl Stage {
             }
             return Ok(is_equal);
         }
-        *self = Stage::Open { branch: Box::new(newest?), took: Duration::ZERO };
+        *self = TransactionStage::Open { branch: Box::new(newest?), took: Duration::ZERO };
         Ok(true)
     }
 }

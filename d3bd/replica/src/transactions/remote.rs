@@ -26,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// What to do with a transaction.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Action {
+pub(crate) enum TransactionAction {
     Run { statement: Statement, shown: Shown, after: Option<u64> },
     Finish,
     End,
@@ -37,12 +37,12 @@ struct RemoteCall {
     id: TransactionId,
     db: DatabaseName,
     time_max: Duration,
-    action: Action,
+    action: TransactionAction,
 }
 
-/// The answer to an [`Action`].
+/// The answer to a [`TransactionAction`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Reply {
+pub(crate) enum TransactionReply {
     Ran { result: Result<StatementResult, Rejection>, open: bool },
     Finished(Finished),
     Ended,
@@ -55,19 +55,19 @@ impl Transactions {
         id: &TransactionId,
         db: &DatabaseName,
         (time_max, cancelled): (Duration, impl Future<Output = ()>),
-        action: Action,
-    ) -> Result<Reply, Rejection> {
+        action: TransactionAction,
+    ) -> Result<TransactionReply, Rejection> {
         Ok(match action {
-            Action::Run { statement, shown, after } => {
+            TransactionAction::Run { statement, shown, after } => {
                 let Answered { result, open } =
                     self.run(id, db, (statement, shown, after), (time_max, cancelled)).await?;
-                Reply::Ran { result, open }
+                TransactionReply::Ran { result, open }
             }
-            Action::Finish => Reply::Finished(self.finish(id, db, time_max).await?),
-            Action::End => {
+            TransactionAction::Finish => TransactionReply::Finished(self.finish(id, db, time_max).await?),
+            TransactionAction::End => {
                 self.find(id, db)?;
                 self.end(id);
-                Reply::Ended
+                TransactionReply::Ended
             }
         })
     }
@@ -101,8 +101,8 @@ impl Remote {
         id: &TransactionId,
         db: &DatabaseName,
         time_max: Duration,
-        action: Action,
-    ) -> Result<Reply, Rejection> {
+        action: TransactionAction,
+    ) -> Result<TransactionReply, Rejection> {
         let call = RemoteCall { id: *id, db: db.clone(), time_max, action };
         let body = postcard::to_allocvec(&call).expect("a request is made of what postcard can write");
         let reply = tokio::time::timeout(time_max + GRACE, self.send(id.replica(), body)).await;
@@ -113,7 +113,7 @@ impl Remote {
         })
     }
 
-    async fn send(&self, to: ReplicaId, body: Vec<u8>) -> io::Result<Result<Reply, Rejection>> {
+    async fn send(&self, to: ReplicaId, body: Vec<u8>) -> io::Result<Result<TransactionReply, Rejection>> {
         let stream = (self.connect)(to).await?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;

@@ -111,17 +111,17 @@ async fn answer(client: &Client, path: &str, body: &Value) -> Result<String, hiq
                 .await?
                 .to_string());
         }
-        "/read" => client.query_consistent_map::<Text, _>(SELECT, vec![Param::from(number(0))]).await?,
-        "/stale" => client.query_map::<Text, _>(SELECT, vec![Param::from(number(0))]).await?,
+        "/read" => client.query_consistent_map::<TextRow, _>(SELECT, vec![Param::from(number(0))]).await?,
+        "/stale" => client.query_map::<TextRow, _>(SELECT, vec![Param::from(number(0))]).await?,
         _ => Vec::new(),
     };
     Ok(texts.into_iter().map(|text| text.0).collect())
 }
 
-struct Text(String);
+struct TextRow(String);
 
-impl From<&mut Row<'_>> for Text {
-    fn from(row: &mut Row<'_>) -> Text {
-        Text(row.get("text"))
+impl From<&mut Row<'_>> for TextRow {
+    fn from(row: &mut Row<'_>) -> TextRow {
+        TextRow(row.get("text"))
     }
 }
