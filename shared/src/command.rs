@@ -37,6 +37,10 @@ pub struct Serial {
     pub oldest: u64,
 }
 
+/// Identifies a client's request at the replica that took it. A process never uses one twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Ticket(pub u64);
+
 /// Names a request, so that the replica which received it can answer it when the command is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Origin {
@@ -45,7 +49,7 @@ pub struct Origin {
     /// A number that is different for each process of that replica.
     pub incarnation: u64,
     /// The number of the request within that process.
-    pub sequence: u64,
+    pub ticket: Ticket,
 }
 
 impl Origin {
@@ -60,7 +64,7 @@ impl Origin {
         let mut key = String::with_capacity(64);
         key.push_str(REPLICAS_KEY);
         key.push_str(&self.replica.0.to_string());
-        for (number, digits_min) in [(self.incarnation, 16), (self.sequence, 1)] {
+        for (number, digits_min) in [(self.incarnation, 16), (self.ticket.0, 1)] {
             key.push('-');
             let digits = (u64::BITS - number.leading_zeros()).div_ceil(4).max(digits_min);
             key.extend((0..digits).rev().map(|at| char::from(b"0123456789abcdef"[(number >> (4 * at)) as usize & 15])));
@@ -184,7 +188,7 @@ mod tests {
 
     fn command() -> Command {
         Command {
-            origin: Origin { replica: ReplicaId(2), incarnation: 7, sequence: 9 },
+            origin: Origin { replica: ReplicaId(2), incarnation: 7, ticket: Ticket(9) },
             author: None,
             serial: None,
             counters: Counters::default(),

@@ -32,7 +32,7 @@ mod splitmix;
 mod text;
 
 pub use access::{AccessChange, Author, Identity, Rights, Role};
-pub use command::{Command, Origin, Serial};
+pub use command::{Command, Origin, Serial, Ticket};
 pub use digest::{Digest, Hasher};
 pub use error::{Code, InvalidId, Problem};
 pub use ids::{AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, ReplicaId, Slot};

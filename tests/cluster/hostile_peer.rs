@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use d3b::{ClusterId, ReplicaId, Slot};
+use d3b::{ClusterId, ReplicaId, Slot, Ticket};
 use d3b_driver::PeerMessage;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Epoch, LogTime};
@@ -243,7 +243,7 @@ fn traitor(stream: &mut TcpStream, cluster: ClusterId, random: &mut Random) {
                 say(stream, &encode(&message));
             }
         }
-        6 => say(stream, &encode(&PeerMessage::Forward { id: 1, command: vec![0xaa; 1 << 20].into() })),
+        6 => say(stream, &encode(&PeerMessage::Forward { ticket: Ticket(1), command: vec![0xaa; 1 << 20].into() })),
         _ => {
             // A frame that never ends.
             say(stream, &(60_u32 << 20).to_le_bytes());

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use d3b::{DiskId, ReplicaId, Slot};
-use d3b_driver::{ApplyReport, Driver, Effect, Event, PeerMessage, Phase, Repair, Start, Ticket, WriteRequest};
+use d3b::{DiskId, ReplicaId, Slot, Ticket};
+use d3b_driver::{ApplyReport, Driver, Effect, Event, PeerMessage, Phase, Repair, Start, WriteRequest};
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Configuration, Now, Payload, Ticks};
 use d3b_paxos::{PersistBatch, Storage as _};

@@ -2,7 +2,7 @@
 //! addresses. It also replays real messages, and changes some of their bytes.
 
 use bytes::Bytes;
-use d3b::{Client, ClusterId, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot};
+use d3b::{Client, ClusterId, DatabaseId, DatabaseName, Digest, DiskId, IdempotencyKey, ReplicaId, Slot, Ticket};
 use d3b_driver::{ForwardResult, PeerMessage, Turn};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::{Envelope, Message};
@@ -123,8 +123,8 @@ impl Forge {
         match self.random.below(24) {
             0..12 => PeerMessage::Paxos(self.envelope(from, to)),
             12 => PeerMessage::Formation(self.hello(from)),
-            13 => PeerMessage::Forward { id: self.number(), command: self.bytes() },
-            14 => PeerMessage::ForwardReply { id: self.number(), result: self.forward_result() },
+            13 => PeerMessage::Forward { ticket: Ticket(self.number()), command: self.bytes() },
+            14 => PeerMessage::ForwardReply { ticket: Ticket(self.number()), result: self.forward_result() },
             15 => PeerMessage::BlobOffer { digest: self.digest(), size: self.number() },
             16 => PeerMessage::BlobHeld { digest: self.digest() },
             17 => PeerMessage::BlobRefused { digest: self.digest(), reason: "x".repeat(self.index(1_000)) },
@@ -134,8 +134,15 @@ impl Forge {
                 PeerMessage::Gossip { applied: self.slot(), fingerprints }
             }
             19 => self.start(from),
-            20 => PeerMessage::TurnRequest { id: self.number(), turn: self.turn(), patience_ms: self.number() },
-            21 => PeerMessage::TurnReply { id: self.number(), slot: self.random.percent(50).then(|| self.slot()) },
+            20 => PeerMessage::TurnRequest {
+                ticket: Ticket(self.number()),
+                turn: self.turn(),
+                patience_ms: self.number(),
+            },
+            21 => PeerMessage::TurnReply {
+                ticket: Ticket(self.number()),
+                slot: self.random.percent(50).then(|| self.slot()),
+            },
             22 => PeerMessage::TurnEnd { turn: self.turn(), committed: self.random.percent(50) },
             _ => PeerMessage::BlobUnderWay { digest: self.digest() },
         }

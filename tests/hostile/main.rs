@@ -13,7 +13,7 @@ mod cluster;
 mod forge;
 mod memory;
 
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, Ticket};
 use d3b_driver::{PeerMessage, Phase};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::{Ballot, Entry, LogTime, Payload, ReadId, Stamp};
@@ -224,7 +224,7 @@ fn no_command_is_too_large_to_be_sent_on() {
         let last = cluster.nodes[&id].driver.status().last;
         let from = ReplicaId(id.0 % 3 + 1);
         let command = vec![0; 33 << 20].into();
-        cluster.hear(from, id, PeerMessage::Forward { id: 1, command });
+        cluster.hear(from, id, PeerMessage::Forward { ticket: Ticket(1), command });
         assert_eq!(cluster.nodes[&id].driver.status().last, last, "replica {id}");
         let ballot = Ballot { round: 9 + u64::from(id.0), replica: from };
         let accept = Message::Accept {

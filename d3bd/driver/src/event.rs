@@ -6,17 +6,13 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use d3b::entry::Applied;
-use d3b::{BlobReference, DatabaseId, Digest, Outcome, ReplicaId, Slot};
+use d3b::{BlobReference, DatabaseId, Digest, Outcome, ReplicaId, Slot, Ticket};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Configuration, Ticks};
 
 use crate::message::{MemberFailure, MemberRequest, PeerMessage, Turn};
 use crate::room::DiskRoom;
-
-/// Identifies a client's request at the replica that took it. A process never uses one twice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
 
 /// An input of the driver. `D` proves that a batch of the log is durable.
 #[derive(Debug)]
@@ -165,7 +161,7 @@ impl ApplyReport {
             let ours =
                 |origin: &d3b::Origin| origin.replica == process.replica && origin.incarnation == process.incarnation;
             if let (Some(origin), Some(outcome)) = (entry.origin.filter(ours), entry.outcome) {
-                report.own.push(OwnOutcome { ticket: Ticket(origin.sequence), slot: entry.executed_at, outcome });
+                report.own.push(OwnOutcome { ticket: origin.ticket, slot: entry.executed_at, outcome });
             }
         }
         report

@@ -45,7 +45,7 @@ use d3b_paxos::{CoreSettings, Input, Ready, Replica, Restored, Storage, StorageE
 pub use catch_up::CatchUp;
 pub use deaths::{Deaths, Found, Stall};
 pub use event::{
-    ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, RepairFailure, Ticket, TurnRequest, Unavailable,
+    ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, RepairFailure, TurnRequest, Unavailable,
     WriteFailure, WriteRequest,
 };
 pub use fingerprints::Divergence;
@@ -514,10 +514,12 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         match message {
             PeerMessage::Paxos(envelope) => self.handle_paxos(from, envelope)?,
             PeerMessage::Formation(message) => self.handle_formation(from, message),
-            PeerMessage::Forward { id, command } => self.propose_for_peer(from, id, command)?,
-            PeerMessage::ForwardReply { id, result } => self.handle_forward_reply(from, Ticket(id), result),
-            PeerMessage::TurnRequest { id, turn, patience_ms } => self.queue_turn((from, id), turn, patience_ms),
-            PeerMessage::TurnReply { id, slot } => self.handle_turn_reply(Ticket(id), slot),
+            PeerMessage::Forward { ticket, command } => self.propose_for_peer(from, ticket, command)?,
+            PeerMessage::ForwardReply { ticket, result } => self.handle_forward_reply(from, ticket, result),
+            PeerMessage::TurnRequest { ticket, turn, patience_ms } => {
+                self.queue_turn((from, ticket), turn, patience_ms)
+            }
+            PeerMessage::TurnReply { ticket, slot } => self.handle_turn_reply(ticket, slot),
             PeerMessage::TurnEnd { turn, committed } => self.handle_turn_end(&turn, committed),
             PeerMessage::BlobOffer { digest, size } => {
                 self.effects.push(Effect::FetchBlob { from, reference: BlobReference { digest, size } });
@@ -534,8 +536,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             PeerMessage::Gossip { applied, fingerprints } => self.handle_gossip(from, applied, &fingerprints),
             PeerMessage::Contents { digests } => self.handle_contents(from, &digests),
             PeerMessage::About(about) => self.handle_about(from, about),
-            PeerMessage::MemberRequest { id, request } => self.handle_member_request(from, id, request)?,
-            PeerMessage::MemberReply { id, result } => self.handle_member_reply(id, result),
+            PeerMessage::MemberRequest { ticket, request } => self.handle_member_request(from, ticket, request)?,
+            PeerMessage::MemberReply { ticket, result } => self.handle_member_reply(ticket, result),
             PeerMessage::SnapshotRequest => self.handle_snapshot_request(from),
             PeerMessage::SnapshotReady { slot, digest, size } => {
                 self.handle_snapshot_ready(from, slot, BlobReference { digest, size });

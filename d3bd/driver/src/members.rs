@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{DiskId, ReplicaId, Slot};
+use d3b::{DiskId, ReplicaId, Slot, Ticket};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
-use super::{Driver, Effect, Stage, Ticket};
+use super::{Driver, Effect, Stage};
 use crate::Proof;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
 use crate::room::DiskRoom;
@@ -25,7 +25,7 @@ pub(super) const MEMBERS_INTERVAL: Ticks = Ticks(200);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestOrigin {
     Client(Ticket),
-    Peer(ReplicaId, u64),
+    Peer(ReplicaId, Ticket),
     /// The leader makes the change by itself.
     Leader,
 }
@@ -87,7 +87,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             }
             Some(leader) => {
                 self.members.asked.insert(ticket, deadline);
-                let message = PeerMessage::MemberRequest { id: ticket.0, request };
+                let message = PeerMessage::MemberRequest { ticket, request };
                 self.effects.push(Effect::Send { to: leader, message });
             }
         }
@@ -98,10 +98,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub(super) fn handle_member_request(
         &mut self,
         from: ReplicaId,
-        id: u64,
+        ticket: Ticket,
         request: MemberRequest,
     ) -> Result<(), StorageError> {
-        let asker = RequestOrigin::Peer(from, id);
+        let asker = RequestOrigin::Peer(from, ticket);
         if self.leader() != Some(self.me()) {
             self.end_member_request(asker, Err(MemberFailure::NoLeader));
             return Ok(());
@@ -114,8 +114,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     }
 
     /// The leader has answered a request that this replica forwarded.
-    pub(super) fn handle_member_reply(&mut self, id: u64, result: Result<Slot, MemberFailure>) {
-        let ticket = Ticket(id);
+    pub(super) fn handle_member_reply(&mut self, ticket: Ticket, result: Result<Slot, MemberFailure>) {
         if self.members.asked.remove(&ticket).is_some() {
             self.effects.push(Effect::MemberRequestDone { ticket, result });
         }
@@ -159,8 +158,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     fn end_member_request(&mut self, asker: RequestOrigin, result: Result<Slot, MemberFailure>) {
         match asker {
             RequestOrigin::Client(ticket) => self.effects.push(Effect::MemberRequestDone { ticket, result }),
-            RequestOrigin::Peer(to, id) => {
-                let message = PeerMessage::MemberReply { id, result };
+            RequestOrigin::Peer(to, ticket) => {
+                let message = PeerMessage::MemberReply { ticket, result };
                 self.effects.push(Effect::Send { to, message });
             }
             RequestOrigin::Leader => {

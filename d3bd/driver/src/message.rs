@@ -1,7 +1,7 @@
 //! Messages between replicas. Those of the consensus protocol are one variant.
 
 use bytes::Bytes;
-use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, ReplicaId, Slot};
+use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, ReplicaId, Slot, Ticket};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::StartMessage;
@@ -21,29 +21,22 @@ pub enum PeerMessage {
     Formation(Hello),
     /// A client's command, which the leader is to propose.
     Forward {
-        /// The number that the sender gave to the command.
-        id: u64,
+        ticket: Ticket,
         /// The encoded command.
         command: Bytes,
     },
     /// The answer to [`PeerMessage::Forward`].
-    ForwardReply {
-        /// The number from the request.
-        id: u64,
-        result: ForwardResult,
-    },
+    ForwardReply { ticket: Ticket, result: ForwardResult },
     /// A transaction at the sender asks the leader for a turn.
     TurnRequest {
-        /// The number that the sender gave to the request.
-        id: u64,
+        ticket: Ticket,
         turn: Turn,
         /// For how many milliseconds the transaction will wait.
         patience_ms: u64,
     },
     /// The answer to [`PeerMessage::TurnRequest`].
     TurnReply {
-        /// The number from the request.
-        id: u64,
+        ticket: Ticket,
         /// The last slot that the leader had proposed when the turn began; `None` if there is no turn to be had.
         slot: Option<Slot>,
     },
@@ -80,15 +73,10 @@ pub enum PeerMessage {
     /// What the sender's build can do, and what it has on its disk.
     About(About),
     /// An operator has asked the sender to change the members or the leader.
-    MemberRequest {
-        /// The number that the sender gave to the request.
-        id: u64,
-        request: MemberRequest,
-    },
+    MemberRequest { ticket: Ticket, request: MemberRequest },
     /// The answer to [`PeerMessage::MemberRequest`].
     MemberReply {
-        /// The number from the request.
-        id: u64,
+        ticket: Ticket,
         /// The slot of the change, or why nothing was changed.
         result: Result<Slot, MemberFailure>,
     },

@@ -286,7 +286,7 @@ pub(super) mod tests {
     use d3b_paxos::types::{Ballot, Member, Now, PersistId, Record, Ticks};
     use d3b_paxos::{CoreSettings, StorageError};
 
-    use super::super::{Event, Phase, ReadRequest, Start, Ticket, Unavailable};
+    use super::super::{Event, Phase, ReadRequest, Start, Unavailable};
     use super::*;
 
     /// A log without a record.
@@ -383,7 +383,7 @@ pub(super) mod tests {
     #[test]
     fn the_minority_is_quarantined_and_answers_its_clients() {
         let mut driver = driver(3, Repair::default());
-        driver.handle(now(1), Event::Read(ReadRequest { ticket: Ticket(1), deadline: Ticks(9_000) })).unwrap();
+        driver.handle(now(1), Event::Read(ReadRequest { ticket: d3b::Ticket(1), deadline: Ticks(9_000) })).unwrap();
         tell(&mut driver, 2, 2);
         assert!(!is_quarantined(&driver), "one against one decides nothing");
         tell(&mut driver, 3, 2);
@@ -399,7 +399,9 @@ pub(super) mod tests {
         for ticks in (0..20_000).step_by(50) {
             assert!(driver.decide(now(ticks)).unwrap().is_empty());
         }
-        driver.handle(now(20_000), Event::Read(ReadRequest { ticket: Ticket(2), deadline: Ticks(30_000) })).unwrap();
+        driver
+            .handle(now(20_000), Event::Read(ReadRequest { ticket: d3b::Ticket(2), deadline: Ticks(30_000) }))
+            .unwrap();
         assert!(std::mem::take(&mut driver.effects).iter().any(told));
     }
 

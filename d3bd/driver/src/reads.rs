@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::Slot;
+use d3b::{Slot, Ticket};
 use d3b_paxos::types::{ReadId, Ticks};
 
-use super::event::{ReadRequest, Ticket};
+use super::event::ReadRequest;
 
 /// How many reads may wait at once; more are refused.
 const READS_MAX: usize = 65_536;

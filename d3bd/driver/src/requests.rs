@@ -1,14 +1,14 @@
 //! Takes clients' requests from their arrival to their answer: writes, the files that they name, and reads.
 
 use bytes::Bytes;
-use d3b::{Answer, BlobReference, Digest, ReplicaId, Slot};
-use d3b_paxos::types::{ChangeError, ReadId, Ticks};
+use d3b::{Answer, BlobReference, Digest, ReplicaId, Slot, Ticket};
+use d3b_paxos::types::{ChangeError, Ticks};
 use d3b_paxos::{Input, Proposal, Reply, Storage, StorageError};
 
 use crate::active::Active;
 use crate::message::{ForwardResult, MemberFailure, PeerMessage, Turn};
 use crate::writes::Source;
-use crate::{Driver, Effect, Proof, ReadRequest, Stage, Ticket, TurnRequest, Unavailable, WriteRequest};
+use crate::{Driver, Effect, Proof, ReadRequest, Stage, TurnRequest, Unavailable, WriteRequest};
 
 /// How many proposals may wait for a slot before peers' commands are refused.
 const FORWARDED_MAX: usize = 65_536;
@@ -43,7 +43,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             if leader == me {
                 self.propose(Source::Client(ticket), command)?;
             } else {
-                let message = PeerMessage::Forward { id: ticket.0, command };
+                let message = PeerMessage::Forward { ticket, command };
                 self.effects.push(Effect::Send { to: leader, message });
             }
         }
@@ -80,7 +80,12 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         self.step(Input::Propose(Proposal { id, command, seed, budget, earliest_ms }))
     }
 
-    pub(crate) fn propose_for_peer(&mut self, from: ReplicaId, id: u64, command: Bytes) -> Result<(), StorageError> {
+    pub(crate) fn propose_for_peer(
+        &mut self,
+        from: ReplicaId,
+        ticket: Ticket,
+        command: Bytes,
+    ) -> Result<(), StorageError> {
         let refused = match &self.stage {
             Stage::Active(active) if active.proposals.len() >= FORWARDED_MAX => Some(ForwardResult::Overloaded),
             Stage::Active(active) if active.removed.is_none() => None,
@@ -88,10 +93,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         };
         match refused {
             Some(result) => {
-                self.effects.push(Effect::Send { to: from, message: PeerMessage::ForwardReply { id, result } });
+                self.effects.push(Effect::Send { to: from, message: PeerMessage::ForwardReply { ticket, result } });
                 Ok(())
             }
-            None => self.propose(Source::Peer(from, id), command),
+            None => self.propose(Source::Peer(from, ticket), command),
         }
     }
 
@@ -122,8 +127,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let Stage::Active(active) = &mut self.stage else { return };
         match active.proposals.remove(&id) {
             Some(Source::Client(ticket)) => self.handle_forward_reply(self.me(), ticket, result),
-            Some(Source::Peer(to, id)) => {
-                self.effects.push(Effect::Send { to, message: PeerMessage::ForwardReply { id, result } });
+            Some(Source::Peer(to, ticket)) => {
+                self.effects.push(Effect::Send { to, message: PeerMessage::ForwardReply { ticket, result } });
             }
             None => {}
         }
@@ -161,22 +166,22 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let (me, now) = (self.me(), self.now.ticks);
         let Stage::Active(active) = &mut self.stage else { return };
         let Some(leader) = active.leadership.leader.filter(|_| active.turn_requests.has_unsent()) else { return };
-        for (Ticket(id), turn, patience_ms) in active.turn_requests.take_unsent(now) {
+        for (ticket, turn, patience_ms) in active.turn_requests.take_unsent(now) {
             if leader == me {
-                self.queue_turn((me, id), turn, patience_ms);
+                self.queue_turn((me, ticket), turn, patience_ms);
             } else {
-                let message = PeerMessage::TurnRequest { id, turn, patience_ms };
+                let message = PeerMessage::TurnRequest { ticket, turn, patience_ms };
                 self.effects.push(Effect::Send { to: leader, message });
             }
         }
     }
 
     /// The leader queues a transaction. Another replica ignores it: the sender will ask the next leader.
-    pub(crate) fn queue_turn(&mut self, (from, id): (ReplicaId, u64), turn: Turn, patience_ms: u64) {
+    pub(crate) fn queue_turn(&mut self, (from, ticket): (ReplicaId, Ticket), turn: Turn, patience_ms: u64) {
         let (me, until) = (self.me(), Ticks(self.now.ticks.0.saturating_add(patience_ms)));
         let Stage::Active(active) = &mut self.stage else { return };
-        if active.leadership.leader == Some(me) && !active.turns.ask((from, id), turn, until) {
-            self.answer_turn((from, id), None);
+        if active.leadership.leader == Some(me) && !active.turns.ask((from, ticket), turn, until) {
+            self.answer_turn((from, ticket), None);
         }
     }
 
@@ -205,11 +210,11 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         Ok(())
     }
 
-    fn answer_turn(&mut self, (to, id): (ReplicaId, u64), slot: Option<Slot>) {
+    fn answer_turn(&mut self, (to, ticket): (ReplicaId, Ticket), slot: Option<Slot>) {
         if to == self.me() {
-            self.handle_turn_reply(Ticket(id), slot);
+            self.handle_turn_reply(ticket, slot);
         } else {
-            self.effects.push(Effect::Send { to, message: PeerMessage::TurnReply { id, slot } });
+            self.effects.push(Effect::Send { to, message: PeerMessage::TurnReply { ticket, slot } });
         }
     }
 
@@ -322,7 +327,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             return Ok(());
         }
         match active.reads.ask() {
-            Some(ReadId(id)) => self.step(Input::Read(ReadId(id))),
+            Some(id) => self.step(Input::Read(id)),
             None => Ok(()),
         }
     }

@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use d3b::Serial;
-
-use super::event::Ticket;
+use d3b::{Serial, Ticket};
 
 /// The numbers of one process.
 #[derive(Debug, Default)]

@@ -11,10 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, command};
+use d3b::{Client, DatabaseName, IdempotencyKey, ReplicaId, Ticket, command};
 use d3b_paxos::types::Ticks;
 
-use crate::event::{Ticket, TurnRequest};
+use crate::event::TurnRequest;
 use crate::message::Turn;
 use crate::writes::Source;
 
@@ -34,7 +34,7 @@ const WAITING_MAX: usize = 4_096;
 const HELD_MAX: (usize, usize) = (4_096, 16 << 20);
 
 /// The replica that asks for a turn, and the number that it gave to the request.
-type Asker = (ReplicaId, u64);
+type Asker = (ReplicaId, Ticket);
 
 /// What the leader knows about turns.
 #[derive(Debug, Default)]
@@ -326,7 +326,7 @@ mod tests {
     fn write(db: &str, key: &str) -> Bytes {
         let operation = Operation::KeepChanges { db: name(db), keep: true };
         let keyed = KeyedOperation { key: IdempotencyKey::new(key).unwrap(), request: Digest([0; 32]), operation };
-        let origin = Origin { replica: ME, incarnation: 1, sequence: 1 };
+        let origin = Origin { replica: ME, incarnation: 1, ticket: Ticket(1) };
         Bytes::from(command::encode(&Command {
             origin,
             author: None,
@@ -339,13 +339,13 @@ mod tests {
     impl Turns {
         /// Whether a write may be proposed now.
         fn admits(&mut self, db: &str, key: &str) -> bool {
-            self.admit(Source::Peer(ME, 1), write(db, key)).is_some()
+            self.admit(Source::Peer(ME, Ticket(1)), write(db, key)).is_some()
         }
 
         /// Lets a moment pass. Returns how many writes go on, and the requests that have turns now.
         fn advance(&mut self, now: u64) -> (usize, Vec<u64>) {
             let released = self.release(Ticks(now)).len();
-            (released, self.grant(Ticks(now)).into_iter().map(|(_, id)| id).collect())
+            (released, self.grant(Ticks(now)).into_iter().map(|(_, ticket)| ticket.0).collect())
         }
     }
 
@@ -353,8 +353,8 @@ mod tests {
     fn writes_to_the_same_database_wait_for_the_commit() {
         let mut turns = Turns::default();
         assert!(turns.admits("shop", "early"));
-        assert!(turns.ask((ME, 1), turn(1, "one"), Ticks(5_000)));
-        assert!(turns.ask((ME, 2), turn(1, "two"), Ticks(5_000)));
+        assert!(turns.ask((ME, Ticket(1)), turn(1, "one"), Ticks(5_000)));
+        assert!(turns.ask((ME, Ticket(2)), turn(1, "two"), Ticks(5_000)));
         assert_eq!(turns.advance(0), (0, vec![1]));
         assert!(!turns.admits("shop", "late") && turns.admits("other", "late"));
         assert!(turns.admits("shop", "one"), "the commit of the transaction that has the turn");
@@ -368,11 +368,11 @@ mod tests {
     fn clients_have_turns_one_after_another() {
         let mut turns = Turns::default();
         for id in 1..=4 {
-            turns.ask((ME, id), turn(1, &id.to_string()), Ticks(5_000));
+            turns.ask((ME, Ticket(id)), turn(1, &id.to_string()), Ticks(5_000));
         }
         turns.advance(0);
-        turns.ask((ME, 8), turn(2, "8"), Ticks(5_000));
-        turns.ask((ME, 9), turn(2, "9"), Ticks(5_000));
+        turns.ask((ME, Ticket(8)), turn(2, "8"), Ticks(5_000));
+        turns.ask((ME, Ticket(9)), turn(2, "9"), Ticks(5_000));
         let mut order = Vec::new();
         for held in ["1", "8", "2", "9", "3", "4"] {
             assert!(turns.admits("shop", held), "{held}");
@@ -387,7 +387,7 @@ mod tests {
         let mut lasted = Vec::new();
         let mut now = 0;
         for id in 0..5 {
-            turns.ask((ME, id), turn(1, &id.to_string()), Ticks(now + 5_000));
+            turns.ask((ME, Ticket(id)), turn(1, &id.to_string()), Ticks(now + 5_000));
             assert_eq!(turns.advance(now).1, [id]);
             assert!(!turns.admits("shop", "other"));
             let until = turns.next_deadline().unwrap().0;
@@ -399,7 +399,7 @@ mod tests {
         assert_eq!(lasted, [900, 450, 225, 112, 100]);
         // It only thinks for a little longer.
         turns.end(&turn(1, "4"), true, Ticks(now + 50));
-        turns.ask((ME, 9), turn(1, "9"), Ticks(now + 5_000));
+        turns.ask((ME, Ticket(9)), turn(1, "9"), Ticks(now + 5_000));
         turns.advance(now);
         assert_eq!(turns.next_deadline(), Some(Ticks(now + 900)));
     }
@@ -407,11 +407,11 @@ mod tests {
     #[test]
     fn nothing_waits_for_a_dead_replica_or_for_those_who_gave_up() {
         let mut turns = Turns::default();
-        turns.ask((ReplicaId(2), 1), turn(1, "1"), Ticks(5_000));
-        turns.ask((ReplicaId(2), 2), turn(1, "2"), Ticks(5_000));
-        turns.ask((ME, 3), turn(1, "3"), Ticks(10));
-        turns.ask((ME, 4), turn(1, "4"), Ticks(5_000));
-        turns.ask((ME, 5), turn(1, "4"), Ticks(5_000));
+        turns.ask((ReplicaId(2), Ticket(1)), turn(1, "1"), Ticks(5_000));
+        turns.ask((ReplicaId(2), Ticket(2)), turn(1, "2"), Ticks(5_000));
+        turns.ask((ME, Ticket(3)), turn(1, "3"), Ticks(10));
+        turns.ask((ME, Ticket(4)), turn(1, "4"), Ticks(5_000));
+        turns.ask((ME, Ticket(5)), turn(1, "4"), Ticks(5_000));
         turns.advance(0);
         turns.lose(ReplicaId(2));
         assert_eq!(turns.advance(10), (0, vec![5]), "the third one has timed out, the fourth one has asked again");
@@ -420,13 +420,14 @@ mod tests {
     #[test]
     fn what_is_held_back_is_bounded() {
         let mut turns = Turns::default();
-        turns.ask((ME, 1), turn(1, "1"), Ticks(5_000));
+        turns.ask((ME, Ticket(1)), turn(1, "1"), Ticks(5_000));
         turns.advance(0);
         let held = (0..=HELD_MAX.0).filter(|_| !turns.admits("shop", "other")).count();
         assert_eq!(held, HELD_MAX.0);
         assert_eq!(turns.take_all().len(), HELD_MAX.0);
         assert!(turns.is_empty());
-        let waiting = (0..=WAITING_MAX as u64).filter(|id| turns.ask((ME, *id), turn(1, &id.to_string()), Ticks(9)));
+        let waiting =
+            (0..=WAITING_MAX as u64).filter(|id| turns.ask((ME, Ticket(*id)), turn(1, &id.to_string()), Ticks(9)));
         assert_eq!(waiting.count(), WAITING_MAX);
     }
 }

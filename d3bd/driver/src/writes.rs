@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use d3b::{BlobReference, Digest, ReplicaId};
+use d3b::{BlobReference, Digest, ReplicaId, Ticket};
 use d3b_paxos::types::Ticks;
 
-use super::event::{Ticket, WriteFailure, WriteRequest};
+use super::event::{WriteFailure, WriteRequest};
 
 /// How many writes of its clients a replica takes at once. It refuses more.
 const WRITES_MAX: usize = 16_384;
@@ -307,7 +307,7 @@ pub(super) enum Source {
     /// A client of this replica.
     Client(Ticket),
     /// A peer, which forwarded it under this number.
-    Peer(ReplicaId, u64),
+    Peer(ReplicaId, Ticket),
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::time::Instant;
 use d3b::entry::ChosenEntry;
 use d3b::{
     Arguments, CatalogueChange, Command, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode, KeyedOperation,
-    Operation, Origin, ReplicaId, Serial, Slot, Statement, Value, command,
+    Operation, Origin, ReplicaId, Serial, Slot, Statement, Ticket, Value, command,
 };
 use d3b_engine::{Blobs, EXECUTION, Engine, Options};
 
@@ -125,7 +125,7 @@ fn sql(database: usize, text: &str, arguments: Vec<Value>) -> Operation {
 }
 
 /// An encoded command as a replica proposes it for a client that sent no idempotency key.
-fn encoded(operation: Operation, sequence: usize) -> Vec<u8> {
+fn encoded(operation: Operation, ticket: usize) -> Vec<u8> {
     use std::sync::atomic::{AtomicU64, Ordering};
     static NUMBERS: AtomicU64 = AtomicU64::new(1);
     let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
@@ -135,7 +135,7 @@ fn encoded(operation: Operation, sequence: usize) -> Vec<u8> {
         key: IdempotencyKey::new(key).expect("it is valid"),
         operation,
     };
-    let origin = Origin { replica: ReplicaId(1), incarnation: 1, sequence: sequence as u64 };
+    let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(ticket as u64) };
     let serial = matches!(keyed.operation, Operation::Sql { .. }).then_some(Serial { number, oldest: number });
     command::encode(&Command { origin, author: None, serial, counters: d3b::Counters::default(), keyed })
 }

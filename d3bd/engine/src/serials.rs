@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     fn origin(replica: u32) -> Origin {
-        Origin { replica: ReplicaId(replica), incarnation: 5, sequence: 0 }
+        Origin { replica: ReplicaId(replica), incarnation: 5, ticket: d3b::Ticket(0) }
     }
 
     #[test]

@@ -5,12 +5,12 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
-use d3b::{Outcome, Serial, Slot};
+use d3b::{Outcome, Serial, Slot, Ticket};
 use tokio::sync::oneshot;
 
 use crate::blobs::Kept;
 use crate::shares::Share;
-use d3b_driver::{MemberFailure, Serials, Ticket, Unavailable, WriteFailure};
+use d3b_driver::{MemberFailure, Serials, Unavailable, WriteFailure};
 
 type WriteResult = Result<(Slot, Outcome), WriteFailure>;
 type ReadResult = Result<Slot, Unavailable>;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{Code, IdempotencyKey, Outcome, ReplicaId, Slot};
-use d3b_driver::{Ticket, Turn, WriteFailure};
+use d3b::{Code, IdempotencyKey, Outcome, ReplicaId, Slot, Ticket};
+use d3b_driver::{Turn, WriteFailure};
 
 use super::machine::file_value;
 use super::random::Random;

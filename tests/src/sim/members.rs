@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use d3b::{ReplicaId, Slot};
-use d3b_driver::{Event, Phase, Ticket};
+use d3b::{ReplicaId, Slot, Ticket};
+use d3b_driver::{Event, Phase};
 use d3b_driver::{MemberFailure, MemberRequest};
 use d3b_paxos::types::{Change, Configuration, Ticks};
 

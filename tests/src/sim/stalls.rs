@@ -3,14 +3,14 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use d3b::Command;
 use d3b::Origin;
 use d3b::command;
 use d3b::operation::KeyedOperation;
+use d3b::{Command, Ticket};
 use d3b::{Digest, ReplicaId, Slot};
 use d3b_driver::MemberRequest;
 use d3b_driver::entries::chosen_entry;
-use d3b_driver::{Deaths, Event, Found, Phase, Stall, Ticket, WriteRequest};
+use d3b_driver::{Deaths, Event, Found, Phase, Stall, WriteRequest};
 use d3b_paxos::Storage;
 use d3b_paxos::types::{Change, Ticks};
 
@@ -68,7 +68,7 @@ impl<M: Machine> World<'_, M> {
         let (ticket, incarnation) = (Ticket(process.next_ticket), process.identity.incarnation);
         let operation = workload::poison(if only_one { victim.0.into() } else { 0 });
         let serial = Some(process.serials.begin(ticket));
-        let origin = Origin { replica: through, incarnation, sequence: ticket.0 };
+        let origin = Origin { replica: through, incarnation, ticket };
         let keyed = KeyedOperation { key: origin.key(), request: Digest::of(&ticket.0.to_le_bytes()), operation };
         let command = Bytes::from(command::encode(&Command {
             origin,

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use d3b::Command;
 use d3b::Origin;
 use d3b::command;
 use d3b::operation::KeyedOperation;
+use d3b::{Command, Ticket};
 use d3b::{Digest, IdempotencyKey, Operation, Outcome, ReplicaId, Slot};
-use d3b_driver::{Event, ReadRequest, Ticket, Turn, TurnRequest, Unavailable, WriteFailure, WriteRequest};
+use d3b_driver::{Event, ReadRequest, Turn, TurnRequest, Unavailable, WriteFailure, WriteRequest};
 use d3b_paxos::types::Ticks;
 
 use super::clients::{ClientStage, SimClient, SimRequest, leaves_doubt, may_repeat, observe};
@@ -107,7 +107,7 @@ impl<M: Machine> World<'_, M> {
             RegisterAction::Read => Event::Read(ReadRequest { ticket, deadline }),
             RegisterAction::Write(_) | RegisterAction::Swap { .. } | RegisterAction::Delete => {
                 let identity = process.identity;
-                let origin = Origin { replica: id, incarnation: identity.incarnation, sequence: ticket.0 };
+                let origin = Origin { replica: id, incarnation: identity.incarnation, ticket };
                 let operation = match transaction {
                     Some(transaction) => Operation::Transaction(transaction),
                     None => workload::operation(request.register, request.action, request.token, !M::REAL),

@@ -36,7 +36,7 @@ use d3b::entry::{Applied, ChosenEntry, WriteBudget};
 use d3b::{
     Answer, Arguments, BlobReference, CatalogueChange, Code, Command, DatabaseId, DatabaseName, Digest, Expectation,
     FileId, IdempotencyKey, InsertMode, KeyedOperation, MediaChange, Operation, Origin, Rejection, ReplicaId, Serial,
-    Slot, Statement, StatementResult, Value, command,
+    Slot, Statement, StatementResult, Ticket, Value, command,
 };
 use tempfile::TempDir;
 
@@ -157,7 +157,7 @@ impl Lab {
     pub fn append_keyed(&mut self, key: &str, operation: Operation) {
         let request = Digest::of(format!("{operation:?}").as_bytes());
         let keyed = KeyedOperation { key: IdempotencyKey::new(key).unwrap(), request, operation };
-        let origin = Origin { replica: ReplicaId(1), incarnation: 1, sequence: self.log.len() as u64 };
+        let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(self.log.len() as u64) };
         self.append_bytes(Some(command::encode(&Command {
             origin,
             author: None,
@@ -169,7 +169,7 @@ impl Lab {
 
     /// Appends a write without a key. Its replica sends no write before `oldest` again.
     pub fn append_numbered(&mut self, number: u64, oldest: u64, operation: Operation) {
-        let origin = Origin { replica: ReplicaId(1), incarnation: 1, sequence: number };
+        let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(number) };
         let keyed = KeyedOperation { key: origin.key(), request: Digest([0; 32]), operation };
         let serial = Some(Serial { number, oldest });
         self.append_bytes(Some(command::encode(&Command {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use d3b::{Counters, Rejection, Shown, Transaction};
+use d3b::{Counters, Rejection, Shown, Ticket, Transaction};
 
 use super::*;
 use crate::branch::{Answered, Branch};
@@ -318,7 +318,7 @@ fn a_transaction_that_was_given_up_cannot_be_committed_later() {
     let mut send = |transaction: Transaction| {
         let operation = Operation::Transaction(transaction);
         let keyed = KeyedOperation { key: IdempotencyKey::new("1-abc").unwrap(), request, operation };
-        let origin = Origin { replica: ReplicaId(1), incarnation: 1, sequence: 0 };
+        let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(0) };
         lab.append_bytes(Some(command::encode(&Command {
             origin,
             author: None,

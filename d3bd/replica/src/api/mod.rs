@@ -26,7 +26,7 @@ use d3b::command::{Command, Origin, REPLICAS_KEY};
 use d3b::operation::KeyedOperation;
 use d3b::{
     Answer, Author, BlobReference, Code, Counters, DatabaseName, Digest, FileId, IdempotencyKey, Operation, Outcome,
-    Problem, Rejection, ReplicaId, Slot,
+    Problem, Rejection, ReplicaId, Slot, Ticket,
 };
 use d3b_engine::reader::{DatabasePage, Readers};
 use d3b_paxos::types::Ticks;
@@ -48,7 +48,7 @@ use crate::shares::Share;
 use crate::steps::Steps;
 use crate::tls::Certificates;
 use crate::transactions::{Remote, Transactions};
-use d3b_driver::{DriverStatus, Event, Need, Ticket, Unavailable, WriteFailure, WriteRequest};
+use d3b_driver::{DriverStatus, Event, Need, Unavailable, WriteFailure, WriteRequest};
 
 pub(crate) use backup::Places;
 pub use backup::{BackupStream, RestoreAnswer};
@@ -251,7 +251,7 @@ impl Handle {
         let (blob, need) = (operation.blob(), d3b_driver::need(&operation));
         let ticket = self.ticket();
         let parts = self.parts();
-        let origin = Origin { replica: parts.replica, incarnation: parts.incarnation, sequence: ticket.0 };
+        let origin = Origin { replica: parts.replica, incarnation: parts.incarnation, ticket };
         // A write with a file may wait for minutes before it is proposed. Until then, no later number could be forgotten.
         let has_serial = options.key.is_none() && matches!(operation, Operation::Sql { media: None, .. });
         let serial = has_serial.then(|| parts.replies.number_write(ticket));

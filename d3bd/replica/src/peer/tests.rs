@@ -1,5 +1,6 @@
 //! The transport between two sides in one process.
 
+use d3b::Ticket;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
@@ -201,7 +202,7 @@ fn a_peer_that_is_not_there_costs_no_memory() {
     let first = side(1, one, &peers, runtime.handle());
     let command = bytes::Bytes::from(vec![0; 1 << 20]);
     for id in 0..200 {
-        first.peers.send(ReplicaId(2), &PeerMessage::Forward { id, command: command.clone() });
+        first.peers.send(ReplicaId(2), &PeerMessage::Forward { ticket: Ticket(id), command: command.clone() });
         first.peers.flush();
     }
     let waiting = first.peers.shared.link(ReplicaId(2)).expect("it is a member").bytes.load(Ordering::Relaxed);

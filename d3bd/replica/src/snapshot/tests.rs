@@ -10,7 +10,7 @@ use bytes::Bytes;
 use d3b::command::{self, Command, Origin};
 use d3b::{
     Arguments, BlobReference, CatalogueChange, ClusterId, DatabaseName, Digest, DiskId, FileId, IdempotencyKey,
-    InsertMode, KeyedOperation, Operation, ReplicaId, Slot, Statement,
+    InsertMode, KeyedOperation, Operation, ReplicaId, Slot, Statement, Ticket,
 };
 use d3b_engine::{EXECUTION, Engine, Options};
 use d3b_paxos::Storage as _;
@@ -66,7 +66,7 @@ fn records() -> Vec<Record> {
             request: Digest::of(b""),
             operation,
         };
-        let origin = Origin { replica: ReplicaId(1), incarnation: 1, sequence: slot };
+        let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(slot) };
         let payload = Payload::Command(Bytes::from(command::encode(&Command {
             origin,
             author: None,
