@@ -230,7 +230,7 @@ impl Signals {
                     if replica.must_end() {
                         return StopCause::Replica;
                     }
-                    let summary = replica.handle().summary();
+                    let summary = replica.handle().admin().summary();
                     if summary != shown && systemd::notify(Notification::Status(summary.clone())) {
                         shown = summary;
                     }

@@ -21,7 +21,7 @@ pub(crate) async fn snapshot(call: &Call) -> Result<Response, Problem> {
     let mut parameters = call.parameters()?;
     let timeout = parameters.take_timeout()?;
     parameters.finish()?;
-    let slot = call.handle().checkpoint(timeout.deadline()).await?;
+    let slot = call.handle().admin().checkpoint(timeout.deadline()).await?;
     Ok(json(StatusCode::OK, &Snapshotted { replica: call.handle().replica().0, slot: slot.0 }))
 }
 
@@ -31,7 +31,7 @@ pub(crate) async fn compact(call: &Call) -> Result<Response, Problem> {
     let timeout = parameters.take_timeout()?;
     let upto = parameters.take_number("to_slot")?.map_or(Slot(u64::MAX), Slot);
     parameters.finish()?;
-    let base = call.handle().compact(upto, timeout.deadline()).await?;
+    let base = call.handle().admin().compact(upto, timeout.deadline()).await?;
     Ok(json(StatusCode::OK, &Compacted { replica: call.handle().replica().0, base: base.0 }))
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn verify(call: &Call) -> Result<Response, Problem> {
     let mut parameters = call.parameters()?;
     let log = parameters.take_flag("log")?;
     parameters.finish()?;
-    Ok(json(StatusCode::OK, &call.handle().verify(log).await?))
+    Ok(json(StatusCode::OK, &call.handle().admin().verify(log).await?))
 }
 
 /// `POST /v1/admin/void`: makes all replicas refuse an entry that stalls some of them.
@@ -50,7 +50,7 @@ pub(crate) async fn void(call: &Call) -> Result<Response, Problem> {
     let slot = parameters.take_number("slot")?;
     parameters.finish()?;
     let slot = slot.ok_or_else(|| problem::bad_request("the parameter slot is missing"))?;
-    Ok(json(StatusCode::OK, &call.handle().void(Slot(slot), timeout.deadline()).await?))
+    Ok(json(StatusCode::OK, &call.handle().members().void(Slot(slot), timeout.deadline()).await?))
 }
 
 /// `POST /v1/admin/rebuild`: rebuilds a quarantined replica from a peer.
@@ -58,6 +58,6 @@ pub(crate) async fn rebuild(call: &Call) -> Result<Response, Problem> {
     let mut parameters = call.parameters()?;
     let force = parameters.take_flag("force")?;
     parameters.finish()?;
-    call.handle().rebuild(force)?;
+    call.handle().admin().rebuild(force)?;
     Ok(json(StatusCode::ACCEPTED, &Rebuild { replica: call.handle().replica().0, begun: true }))
 }

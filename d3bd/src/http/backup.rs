@@ -23,7 +23,7 @@ pub(crate) async fn backup(call: &Call) -> Result<Response, Problem> {
     let timeout = parameters.take_timeout()?;
     let whole = parameters.take_flag("whole")?;
     parameters.finish()?;
-    let backup = call.handle().backup(whole, timeout.deadline()).await?;
+    let backup = call.handle().backups().take(whole, timeout.deadline()).await?;
     let slot = d3b::Slot(backup.header().slot);
     let name = format!("d3b-{slot}.d3b");
     let mut response = streams::response(backup.into_stream());
@@ -50,7 +50,7 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
         }
     };
     let key = call.idempotency_key()?;
-    let mut intake = call.handle().begin_restore(more, key.as_ref(), timeout.deadline()).await?;
+    let mut intake = call.handle().backups().begin_restore(more, key.as_ref(), timeout.deadline()).await?;
     let mut body = call.take_body();
     while let Some(piece) = body.next().await? {
         // Writing stops at the first error; `finish_restore` reports it.
@@ -65,7 +65,7 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
         options.deadline = timeout.deadline_or(RESTORE_TIMEOUT);
         Ok(options)
     };
-    let restored = handle.finish_restore(intake, wanted, options).await?;
+    let restored = handle.backups().finish_restore(intake, wanted, options).await?;
     let body = Restore {
         slot: restored.write.slot.0,
         cluster: restored.cluster,

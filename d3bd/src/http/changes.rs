@@ -40,7 +40,7 @@ async fn set_kept(db: &str, keep: bool, call: &Call) -> Result<Response, Problem
     parameters.finish()?;
     let request = request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]);
     let options = call.write_options(&db, request, timeout)?;
-    let slot = call.handle().keep_changes(db, keep, options).await?;
+    let slot = call.handle().databases().keep_changes(db, keep, options).await?;
     Ok(with_slot(json_response(StatusCode::OK, &json!({ "slot": slot.0 })), slot))
 }
 
@@ -63,7 +63,7 @@ pub(crate) async fn follow(db: &str, call: &Call) -> Result<Response, Problem> {
     let handle = call.handle().clone();
     let next = from.map_or_else(|| handle.visible().next(), Slot);
     // If the changes are not there, the client gets an error status, because nothing was streamed yet.
-    handle.changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
+    handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
     let memory = call.shared.result_memory.clone();
     let feed = Feed { handle, memory, db, table, integers, next, to, as_events };
     let mut response = follow::response(call, Need::Database(Role::Reader), feed)?;
@@ -92,7 +92,8 @@ impl Lines for Feed {
     async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, Problem> {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied && !self.is_complete() {
-            let page = self.handle.changes(self.db.clone(), self.next, Instant::now() + READ_TIMEOUT).await?;
+            let page =
+                self.handle.databases().changes(self.db.clone(), self.next, Instant::now() + READ_TIMEOUT).await?;
             for entry in page.entries.iter().filter(|entry| self.to.is_none_or(|to| entry.slot <= to)) {
                 self.write_entry(&mut lines, entry);
             }

@@ -13,7 +13,7 @@ pub(crate) async fn add(call: &mut Call) -> Result<Response, Problem> {
     let timeout = parameters.take_timeout()?;
     parameters.finish()?;
     let request: AddReplica = call.read_json().await?;
-    let changed = call.handle().add_replica(request, timeout.deadline()).await?;
+    let changed = call.handle().members().add_replica(request, timeout.deadline()).await?;
     Ok(json(StatusCode::OK, &changed))
 }
 
@@ -24,7 +24,7 @@ pub(crate) async fn remove(id: &str, call: &Call) -> Result<Response, Problem> {
     let mut parameters = call.parameters()?;
     let timeout = parameters.take_timeout()?;
     parameters.finish()?;
-    let changed = call.handle().remove_replica(id, timeout.deadline()).await?;
+    let changed = call.handle().members().remove_replica(id, timeout.deadline()).await?;
     Ok(json(StatusCode::OK, &changed))
 }
 
@@ -34,6 +34,6 @@ pub(crate) async fn transfer(call: &mut Call) -> Result<Response, Problem> {
     let timeout = parameters.take_timeout()?;
     parameters.finish()?;
     let TransferRequest { to } = call.read_json().await?;
-    let changed = call.handle().transfer(to.map(ReplicaId), timeout.deadline()).await?;
+    let changed = call.handle().members().transfer(to.map(ReplicaId), timeout.deadline()).await?;
     Ok(json(StatusCode::OK, &changed))
 }

@@ -34,7 +34,7 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
         Ok(_) | Err(_) => return Err(bad_request(format!("limit must be between 1 and {PAGE_MAX}"))),
     };
     let page = DatabasePage { after, find, limit, only: call.caller.rights().databases.clone() };
-    let list = call.handle().databases(page, read.options()).await?;
+    let list = call.handle().databases().list(page, read.options()).await?;
     Ok(with_slot(json(StatusCode::OK, &list), call.applied()))
 }
 
@@ -44,7 +44,7 @@ pub(crate) async fn info(db: &str, call: &Call) -> Result<Response, Problem> {
     let mut parameters = call.parameters()?;
     let read = parameters.take_read()?;
     parameters.finish()?;
-    let info = call.handle().database(db, read.options()).await?;
+    let info = call.handle().databases().info(db, read.options()).await?;
     Ok(with_slot(json(StatusCode::OK, &info), call.applied()))
 }
 
@@ -56,7 +56,7 @@ pub(crate) async fn delete(db: &str, call: &Call) -> Result<Response, Problem> {
     parameters.finish()?;
     call.refuse_preconditions()?;
     let options = call.write_options(&db, request_digest(&[b"drop", db.as_str().as_bytes()]), timeout)?;
-    let answer = call.handle().delete_database(db, options).await?;
+    let answer = call.handle().databases().delete(db, options).await?;
     Ok(changed(StatusCode::OK, &answer))
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn schema(db: &str, call: &Call) -> Result<Response, Problem> {
     let mut parameters = call.parameters()?;
     let read = parameters.take_read()?;
     parameters.finish()?;
-    let schema = call.handle().schema(db, read.options()).await?;
+    let schema = call.handle().databases().schema(db, read.options()).await?;
     Ok(with_slot(json(StatusCode::OK, &schema), call.applied()))
 }
 
@@ -84,7 +84,8 @@ pub(crate) async fn outcome(db: &str, key: &str, call: &Call) -> Result<Response
     let mut parameters = call.parameters()?;
     let read = parameters.take_read()?;
     parameters.finish()?;
-    let Recorded { key, slot, time, outcome } = call.handle().request_outcome(db, key, read.options()).await?;
+    let Recorded { key, slot, time, outcome } =
+        call.handle().databases().request_outcome(db, key, read.options()).await?;
     let (outcome, answer) = match outcome {
         Ok(answer) => ("ok".to_owned(), encode::answer(&answer, slot)),
         Err(rejection) => (rejection.code.to_string(), Problem::from(rejection).to_json()),
@@ -100,7 +101,7 @@ pub(crate) async fn download(db: &str, call: &Call) -> Result<Response, Problem>
     let read = parameters.take_read()?;
     parameters.finish()?;
     // Waits for the consistency level with the usual timeout. The copy itself may take longer, and needs no leader.
-    call.handle().database(db.clone(), read.options()).await?;
+    call.handle().databases().info(db.clone(), read.options()).await?;
     send_copy(call, db, read.timeout).await
 }
 
@@ -115,7 +116,7 @@ pub(crate) async fn send_copy(
         deadline: timeout.deadline_or(EXPORT_TIMEOUT),
         result_bytes_max: None,
     };
-    let exported = call.handle().export(db.clone(), options).await?;
+    let exported = call.handle().databases().export(db.clone(), options).await?;
     let (size, slot) = (exported.size, exported.slot);
     let mut response = if call.method == Method::HEAD {
         StatusCode::OK.into_response()
@@ -162,7 +163,7 @@ pub(crate) async fn upload(db: &str, call: &mut Call) -> Result<Response, Proble
     };
     let parts = [&b"upload"[..], db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest];
     let options = call.write_options(&db, request_digest(&parts), timeout)?;
-    let answer = call.handle().upload_database(db.clone(), owner, blob, mode, options).await?;
+    let answer = call.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
     let replaced = matches!(answer.answer, Answer::Catalogue { replaced: true, .. });
     let mut response = changed(if replaced { StatusCode::OK } else { StatusCode::CREATED }, &answer);
     set_header(&mut response, "location", &format!("/v1/db/{}", db.in_path()));
@@ -191,11 +192,11 @@ async fn refuse_existing(call: &Call, db: &DatabaseName, mode: InsertMode) -> Re
         deadline: Instant::now() + Duration::from_secs(1),
         result_bytes_max: None,
     };
-    match call.handle().database(db.clone(), options).await {
+    match call.handle().databases().info(db.clone(), options).await {
         Ok(_) => {
             // This replica's state may be out of date, so a linearizable read must confirm it.
             let options = ReadOptions { level: Level::Linearizable, ..options };
-            match call.handle().database(db.clone(), options).await {
+            match call.handle().databases().info(db.clone(), options).await {
                 Ok(_) => Err(Problem::new(Code::Exists, format!("the database {db} exists"))
                     .with_db(db.as_str())
                     .with_hint("without If-None-Match it would be replaced")),

@@ -78,7 +78,7 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
     };
     let caller = call.caller.clone();
     let select = move |entry: &mut LogEntryInfo| filter.admits(&caller, entry);
-    Ok(json(StatusCode::OK, &call.handle().log_page(range, limit, since_ms, select).await?))
+    Ok(json(StatusCode::OK, &call.handle().log().page(range, limit, since_ms, select).await?))
 }
 
 /// `GET /v1/log/{slot}`.
@@ -86,7 +86,7 @@ pub(crate) async fn entry(slot: &str, call: &Call) -> Result<Response, Problem> 
     call.parameters()?.finish()?;
     let slot = parameters::text(slot)?;
     let slot = slot.parse().map_err(|_| bad_request(format!("a slot is a whole number, not {slot:?}")))?;
-    let mut entry = call.handle().log_entry(slot).await?;
+    let mut entry = call.handle().log().entry(slot).await?;
     call.caller.redact(&mut entry);
     Ok(json(StatusCode::OK, &entry))
 }
@@ -99,7 +99,7 @@ pub(crate) async fn follow(call: &Call) -> Result<Response, Problem> {
     parameters.finish()?;
     let next = from.unwrap_or_else(|| call.applied().0 + 1);
     // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
-    call.handle().log_page(PageAnchor::From(Slot(next)), 1, 0, |_| true).await?;
+    call.handle().log().page(PageAnchor::From(Slot(next)), 1, 0, |_| true).await?;
     let shared = Arc::clone(&call.shared);
     let mut response = follow::response(call, Need::Account, FollowedEntries { shared, filter, next })?;
     set_header(&mut response, "content-type", "application/x-ndjson");
@@ -118,7 +118,7 @@ impl Lines for FollowedEntries {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
             let range = PageAnchor::From(Slot(self.next));
-            let page = self.shared.handle.log_page(range, LIMIT_DEFAULT, 0, |_| true).await?;
+            let page = self.shared.handle.log().page(range, LIMIT_DEFAULT, 0, |_| true).await?;
             let before = self.next;
             for mut entry in page.entries.into_iter().take_while(|entry| entry.slot <= applied.0) {
                 self.next = entry.slot + 1;

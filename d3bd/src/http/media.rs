@@ -43,7 +43,7 @@ pub(crate) async fn list(db: &str, call: &Call) -> Result<Response, Problem> {
         Ok(limit) if (1..=PAGE_MAX).contains(&u64::from(limit)) => limit,
         Ok(_) | Err(_) => return Err(bad_request(format!("limit must be between 1 and {PAGE_MAX}"))),
     };
-    let list = call.handle().media_list(db, after, limit, read.options()).await?;
+    let list = call.handle().media().list(db, after, limit, read.options()).await?;
     Ok(with_slot(json(StatusCode::OK, &list), call.applied()))
 }
 
@@ -59,9 +59,9 @@ pub(crate) async fn get(db: &str, file_id: &str, call: &Call) -> Result<Response
     let media = match level {
         Some(level) => {
             let options: ReadOptions = ReadParameters { level, timeout }.options();
-            call.handle().media_info(db, file_id, options).await?
+            call.handle().media().info(db, file_id, options).await?
         }
-        None => call.handle().open_media(db, file_id).await?,
+        None => call.handle().media().open(db, file_id).await?,
     };
     serve(call, &media).await
 }
@@ -94,7 +94,7 @@ pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Pr
     let mut response = if call.method == Method::HEAD || length == 0 {
         status.into_response()
     } else {
-        let mut response = streams::response(call.handle().media_bytes(media, offset, length).await?);
+        let mut response = streams::response(call.handle().media().bytes(media, offset, length).await?);
         *response.status_mut() = status;
         response
     };
@@ -157,12 +157,12 @@ async fn existed(
     file_id: &FileId,
     timeout: parameters::Timeout,
 ) -> Result<bool, Problem> {
-    match handle.open_media(db.clone(), file_id.clone()).await {
+    match handle.media().open(db.clone(), file_id.clone()).await {
         Ok(_) => Ok(true),
         Err(problem) if problem.code == Code::DatabaseNotFound => {
             // The database may have been created on another replica just now.
             let read = ReadParameters { level: d3b_replica::Level::Linearizable, timeout };
-            handle.database(db.clone(), read.options()).await.map(|_| false)
+            handle.databases().info(db.clone(), read.options()).await.map(|_| false)
         }
         Err(problem) if problem.code == Code::MediaNotFound => Ok(false),
         Err(problem) => Err(problem),

@@ -24,21 +24,21 @@ pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
 /// `GET /v1/requests`.
 pub(crate) async fn requests(call: &Call) -> Result<Response, Problem> {
     call.parameters()?.finish()?;
-    let requests = call.handle().requests(|identity| call.caller.may_see_requests_of(identity));
+    let requests = call.handle().admin().requests(|identity| call.caller.may_see_requests_of(identity));
     Ok(json(StatusCode::OK, &requests))
 }
 
 /// `DELETE /v1/requests/{id}`.
 pub(crate) async fn cancel(id: &str, call: &Call) -> Result<Response, Problem> {
     call.parameters()?.finish()?;
-    call.handle().cancel_request(id, |identity| call.caller.may_see_requests_of(identity))?;
+    call.handle().admin().cancel_request(id, |identity| call.caller.may_see_requests_of(identity))?;
     Ok(json(StatusCode::OK, &Cancelled { cancelled: id.to_owned() }))
 }
 
 /// `GET /version`.
 pub(crate) async fn version(call: &Call) -> Result<Response, Problem> {
     call.parameters()?.finish()?;
-    Ok(json(StatusCode::OK, &call.handle().version()))
+    Ok(json(StatusCode::OK, &call.handle().admin().version()))
 }
 
 /// `GET /livez`: succeeds as long as the process answers.
@@ -50,7 +50,7 @@ pub(crate) async fn livez(call: &Call) -> Result<Response, Problem> {
 /// `GET /metrics`: measurements for Prometheus.
 pub(crate) async fn metrics(call: &Call) -> Result<Response, Problem> {
     call.parameters()?.finish()?;
-    let text = text(&call.handle().cluster(), &call.handle().measurements(), &call.shared.requests);
+    let text = text(&call.handle().cluster(), &call.handle().admin().measurements(), &call.shared.requests);
     Ok(respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text))
 }
 

@@ -69,7 +69,7 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
             super::db::send_copy(call, db, read.timeout).await
         }
         Some(MediaRequest::Get(file_id)) => {
-            let media = call.handle().open_media(table, file_id).await?;
+            let media = call.handle().media().open(table, file_id).await?;
             media::serve(call, &media).await
         }
         Some(MediaRequest::Delete(file_id)) => {
@@ -101,7 +101,7 @@ async fn upload(call: &mut Call, timeout: Timeout) -> Result<Response, Problem> 
     let answer = if table.is_catalogue() {
         let statement =
             statement.ok_or_else(|| catalogue_query("INSERT INTO tables (owner, name, fileid) VALUES (?,?,?)"))?;
-        handle.raw_upload(statement, file_id, blob, options).await?
+        handle.databases().raw_upload(statement, file_id, blob, options).await?
     } else {
         let media = MediaChange::Upload { file_id, blob, media_type: received.media_type };
         handle.write(operation(table, statement, media), options).await?
@@ -158,7 +158,7 @@ async fn delete(
 ) -> Result<Response, Problem> {
     let answer = if table.is_catalogue() {
         let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
-        call.handle().raw_delete(statement, file_id, options).await?
+        call.handle().databases().raw_delete(statement, file_id, options).await?
     } else {
         call.handle().write(operation(table, statement, MediaChange::Delete { file_id }), options).await?
     };

@@ -54,7 +54,7 @@ pub(crate) async fn begin(db: &str, call: &mut Call) -> Result<Response, Problem
     let (client, may_write) = (call.caller.client(), call.caller.author_for(&db).is_ok());
     let (immediate, deadline) = (mode == Mode::Immediate, timeout.deadline());
     let options = BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline };
-    let id = call.handle().begin_transaction(db.clone(), options).await?;
+    let id = call.handle().transactions().begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
     let body = serde_json::json!({ "transaction": id.to_string(), "expires": expires });
     let mut response = json(StatusCode::CREATED, &body);
@@ -65,7 +65,7 @@ pub(crate) async fn begin(db: &str, call: &mut Call) -> Result<Response, Problem
 /// `DELETE /v1/db/{db}/transactions/{id}`.
 pub(crate) async fn roll_back(db: &str, id: &str, call: &Call) -> Result<Response, Problem> {
     let (db, id, timeout) = named(db, id, call)?;
-    call.handle().roll_back_transaction(db, &id, timeout.deadline()).await?;
+    call.handle().transactions().roll_back(db, &id, timeout.deadline()).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn roll_back(db: &str, id: &str, call: &Call) -> Result<Respons
 pub(crate) async fn commit(db: &str, id: &str, call: &Call) -> Result<Response, Problem> {
     let (db, id, timeout) = named(db, id, call)?;
     let author = call.caller.author_for(&db);
-    let slot = call.handle().commit_transaction(db, &id, author, timeout.deadline()).await?;
+    let slot = call.handle().transactions().commit(db, &id, author, timeout.deadline()).await?;
     Ok(with_slot(json(StatusCode::OK, &serde_json::json!({ "slot": slot.0 })), slot))
 }
 
@@ -98,7 +98,7 @@ pub(crate) async fn query(
     }
     let deadline = timeout.deadline();
     let Answered { result, open } =
-        call.handle().run_in_transaction(db.clone(), &id.parse()?, (statement, form.shown()), None, deadline).await?;
+        call.handle().transactions().run(db.clone(), &id.parse()?, (statement, form.shown()), None, deadline).await?;
     let result = result.map_err(|rejection| {
         let problem = Problem::from(rejection).with_db(db.as_str());
         if open { problem } else { problem.with_hint("the transaction was rolled back") }

@@ -1,10 +1,10 @@
-//! Maintenance on request: checkpoint, compaction of the log, verification. A replica also does these by itself from
-//! time to time.
+//! The operator's requests to one replica: checkpoint, compaction of the log, verification, rebuild. A replica also does
+//! these by itself.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::api::{Compared, LogDamage, LogVerified, Verified};
+use d3b::api::{Compared, LogDamage, LogVerified, Verified, Version};
 use d3b::{Code, Problem, Slot};
 use tokio::sync::oneshot;
 
@@ -12,19 +12,25 @@ use super::{Handle, stopping};
 use crate::apply::ApplierRequest;
 use crate::blocking::blocking;
 use crate::log::{LogCheck, LogReader};
-use d3b_driver::DriverStatus;
+use d3b_driver::{DriverStatus, Event, Phase};
 
-/// How often [`Handle::compact`] checks whether the log was cut.
+/// How often [`AdminApi::compact`] checks whether the log was cut.
 const LOOK: Duration = Duration::from_millis(20);
 /// How many bytes of the log are read at once.
 const PIECE: u64 = 1 << 20;
 
-impl Handle {
+/// Inspects and maintains this replica.
+#[derive(Clone, Copy)]
+pub struct AdminApi<'h> {
+    pub(super) handle: &'h Handle,
+}
+
+impl AdminApi<'_> {
     /// Makes every applied entry durable in the databases of this replica, and returns the last durable slot.
     ///
     /// # Errors
     /// `overloaded`, `request-timeout`, or `not-ready` if this replica is stopping.
-    pub async fn checkpoint(&self, deadline: Instant) -> Result<Slot, Problem> {
+    pub async fn checkpoint(self, deadline: Instant) -> Result<Slot, Problem> {
         let (reply, done) = oneshot::channel();
         self.ask_applier(ApplierRequest::Checkpoint(reply), done, deadline).await
     }
@@ -33,26 +39,26 @@ impl Handle {
     ///
     /// # Errors
     /// `overloaded`, `request-timeout`, or `not-ready` if this replica is stopping.
-    pub async fn compact(&self, upto: Slot, deadline: Instant) -> Result<Slot, Problem> {
+    pub async fn compact(self, upto: Slot, deadline: Instant) -> Result<Slot, Problem> {
         let (reply, done) = oneshot::channel();
         let base = self.ask_applier(ApplierRequest::Cut { upto, reply }, done, deadline).await?;
         // The driver and then the log thread carry out the cut.
-        while self.parts().log.base() < base {
+        while self.handle.parts().log.base() < base {
             if Instant::now() >= deadline {
                 return Err(late());
             }
             tokio::time::sleep(LOOK).await;
         }
-        Ok(self.parts().log.base())
+        Ok(self.handle.parts().log.base())
     }
 
     async fn ask_applier(
-        &self,
+        self,
         request: ApplierRequest,
         done: oneshot::Receiver<Slot>,
         deadline: Instant,
     ) -> Result<Slot, Problem> {
-        let requests = &self.parts().applier_requests;
+        let requests = &self.handle.parts().applier_requests;
         requests
             .try_send(request)
             .map_err(|_| Problem::new(Code::Overloaded, "too many maintenance requests are queued"))?;
@@ -67,9 +73,9 @@ impl Handle {
     ///
     /// # Errors
     /// `overloaded` while another request verifies the log, `internal` if the log cannot be read.
-    pub async fn verify(&self, log: bool) -> Result<Verified, Problem> {
-        let parts = self.parts();
-        let (readers, here) = (parts.readers.clone(), self.cluster());
+    pub async fn verify(self, log: bool) -> Result<Verified, Problem> {
+        let parts = self.handle.parts();
+        let (readers, here) = (parts.readers.clone(), self.handle.cluster());
         let databases = blocking(move || readers.ids()).await?.map_err(Problem::from)?.len() as u64;
         let status = DriverStatus::clone(&parts.status.borrow());
         let others = status.members.iter().filter(|member| member.id != parts.replica);
@@ -77,7 +83,7 @@ impl Handle {
             others.map(|member| Compared { replica: member.id.0, databases: (member.compared as u64).min(databases) });
         let compared = compared.collect();
         let log = if log {
-            let place = Arc::clone(&self.parts().verifying).try_acquire_owned();
+            let place = Arc::clone(&self.handle.parts().verifying).try_acquire_owned();
             let place = place.map_err(|_| Problem::new(Code::Overloaded, "another request is verifying the log"))?;
             let reader = parts.log.clone();
             let read = blocking(move || {
@@ -90,6 +96,41 @@ impl Handle {
         };
         let (replica, state, applied, divergent) = (here.replica, here.state, here.applied, here.divergent);
         Ok(Verified { replica, state, applied, databases, compared, divergent, log })
+    }
+
+    /// Begins to replace this replica's databases by those of a healthy peer. Returns before that is finished.
+    ///
+    /// # Errors
+    /// `precondition` if this replica is not quarantined. With `force`, only if it can reach no other one, either.
+    pub fn rebuild(self, force: bool) -> Result<(), Problem> {
+        let status = self.handle.status();
+        if matches!(status.phase, Phase::Quarantined { .. }) {
+            return self.handle.parts().send(Event::Rebuild { force });
+        }
+        if force {
+            if !status.members.iter().any(|member| member.id != self.handle.replica() && member.reachable) {
+                return Err(Problem::new(Code::Precondition, "this replica can reach no other one to be rebuilt from")
+                    .with_hint("start another replica first"));
+            }
+            return self.handle.parts().send(Event::Rebuild { force });
+        }
+        Err(Problem::new(Code::Precondition, "this replica is not quarantined: it repairs damaged databases by itself")
+            .with_hint("force=true replaces its databases all the same"))
+    }
+
+    #[must_use]
+    pub fn version(self) -> Version {
+        Version {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            sqlite: d3b_engine::sqlite_version().to_owned(),
+            execution: self.handle.parts().execution,
+        }
+    }
+
+    /// Describes this replica's state in one sentence.
+    #[must_use]
+    pub fn summary(self) -> String {
+        self.handle.status().summary()
     }
 }
 

@@ -170,26 +170,33 @@ pub struct RestoreAnswer {
     pub left_out: Vec<LeftOut>,
 }
 
-impl Handle {
+/// Takes and restores backups.
+#[derive(Clone, Copy)]
+pub struct BackupApi<'h> {
+    pub(super) handle: &'h Handle,
+}
+
+impl BackupApi<'_> {
     /// Takes a backup. It contains every write that was acknowledged before this call. A damaged database is copied as it is,
     /// or left out by name, unless the backup must be `whole`.
     ///
     /// # Errors
     /// `database-fenced` if it must be whole, and a database is damaged on this replica; `overloaded` while this replica
     /// takes another backup; this replica cannot make a copy; or the cluster cannot answer.
-    pub async fn backup(&self, whole: bool, deadline: Instant) -> Result<BackupStream, Problem> {
-        self.check_quarantine()?;
+    pub async fn take(self, whole: bool, deadline: Instant) -> Result<BackupStream, Problem> {
+        self.handle.check_quarantine()?;
         let time = SystemTime::now();
-        self.read_index(deadline).await?;
-        let place = Arc::clone(&self.parts().backups.taking).try_acquire_owned();
+        self.handle.read_index(deadline).await?;
+        let place = Arc::clone(&self.handle.parts().backups.taking).try_acquire_owned();
         let place = place.map_err(|_| Problem::new(Code::Overloaded, "this replica is already taking a backup"))?;
         let (reply, source) = oneshot::channel();
-        self.parts()
+        self.handle
+            .parts()
             .applier_requests
             .try_send(ApplierRequest::Copy(CopyPurpose::Backup(reply)))
             .map_err(|_| Problem::new(Code::Overloaded, "too many copies are being taken"))?;
         let source = source.await.map_err(|_| stopping())?;
-        let members = self.cluster();
+        let members = self.handle.cluster();
         let about = BackupRequest {
             whole,
             time,
@@ -202,9 +209,9 @@ impl Handle {
         };
         // `client` is dropped when the client gives up. The thread that makes the copies notices that and stops.
         let (abandoned, client) = oneshot::channel::<()>();
-        let handle = self.clone();
+        let handle = self.handle.clone();
         let runtime = tokio::runtime::Handle::current();
-        let others = self.other_replicas();
+        let others = self.handle.parts().other_replicas();
         let prepared = blocking(move || {
             let parts = handle.parts();
             let context = backup::BackupContext {
@@ -228,27 +235,29 @@ impl Handle {
     /// # Errors
     /// `exists` if this cluster already has a database, `overloaded` while this replica restores another backup.
     pub async fn begin_restore(
-        &self,
+        self,
         more: bool,
         key: Option<&IdempotencyKey>,
         deadline: Instant,
     ) -> Result<Intake, Problem> {
         let read = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        let databases = self.databases(DatabasePage::default(), read).await?.databases;
+        let databases = self.handle.databases().list(DatabasePage::default(), read).await?.databases;
         if !databases.is_empty() {
             // The client may repeat a request that has succeeded. Then it gets the first answer and not this error.
             let repeated = match key {
-                Some(key) => self.request_outcome(DatabaseName::catalogue(), key.clone(), read).await.is_ok(),
+                Some(key) => {
+                    self.handle.databases().request_outcome(DatabaseName::catalogue(), key.clone(), read).await.is_ok()
+                }
                 None => false,
             };
             if !repeated {
                 return Err(not_empty(databases.len()));
             }
         }
-        let place = Arc::clone(&self.parts().backups.restoring).try_acquire_owned();
+        let place = Arc::clone(&self.handle.parts().backups.restoring).try_acquire_owned();
         let place = place.map_err(|_| Problem::new(Code::Overloaded, "this replica is already restoring a backup"))?;
         let (sender, receiver) = mpsc::channel(PIECES_MAX);
-        let blobs = self.parts().blobs.clone();
+        let blobs = self.handle.parts().blobs.clone();
         let unpacked = blocking(move || {
             let mut from = IncomingBytes { receiver, piece: Bytes::new() };
             let mut unpacked = Unpacked::first(&mut from, &blobs)?;
@@ -275,13 +284,13 @@ impl Handle {
     /// The archive does not contain the wanted state; `exists` if the cluster is not empty; or the cluster cannot
     /// answer.
     pub async fn finish_restore(
-        &self,
+        self,
         intake: Intake,
         point: RestorePoint,
         options: impl FnOnce(&Digest) -> Result<WriteOptions, Problem>,
     ) -> Result<RestoreAnswer, Problem> {
         let (unpacked, _place) = intake.finish().await?;
-        let blobs = self.parts().blobs.clone();
+        let blobs = self.handle.parts().blobs.clone();
         // A repeated restore of the same archive must count as the same request, although the files that it makes may
         // differ in their bytes. So the identity of the request does not include these files.
         let identity = serde_json::to_vec(&(&unpacked.header, format!("{point:?}")));
@@ -295,7 +304,8 @@ impl Handle {
         for _ in 0..2 {
             self.hold_all(&files, options.deadline).await?;
         }
-        let write = self.write(Operation::Catalogue(CatalogueChange::Restore { manifest: reference }), options).await?;
+        let write =
+            self.handle.write(Operation::Catalogue(CatalogueChange::Restore { manifest: reference }), options).await?;
         drop(kept);
         Ok(RestoreAnswer {
             write,
@@ -309,14 +319,14 @@ impl Handle {
     }
 
     /// Makes sure that a majority holds these blobs. Offers a few of them at a time.
-    async fn hold_all(&self, files: &[BlobReference], deadline: Instant) -> Result<(), Problem> {
+    async fn hold_all(self, files: &[BlobReference], deadline: Instant) -> Result<(), Problem> {
         let mut waiting = tokio::task::JoinSet::new();
         for file in files {
             if waiting.len() >= OFFERS_MAX {
                 joined(waiting.join_next().await)?;
             }
-            let (handle, file) = (self.clone(), *file);
-            waiting.spawn(async move { handle.hold(file, deadline).await });
+            let (handle, file) = (self.handle.clone(), *file);
+            waiting.spawn(async move { handle.backups().hold(file, deadline).await });
         }
         while let Some(one) = waiting.join_next().await {
             joined(Some(one))?;
@@ -325,14 +335,14 @@ impl Handle {
     }
 
     /// Makes sure that a majority holds a blob. Each replica keeps it for its grace period.
-    async fn hold(&self, blob: BlobReference, deadline: Instant) -> Result<(), Problem> {
-        let ticket = self.ticket();
-        let kept = self.keep_blob(&blob)?;
-        let parts = self.parts();
+    async fn hold(self, blob: BlobReference, deadline: Instant) -> Result<(), Problem> {
+        let ticket = self.handle.ticket();
+        let kept = self.handle.parts().keep_blob(&blob)?;
+        let parts = self.handle.parts();
         let answer = parts.replies.expect_write(ticket, (Some(kept), None));
-        let deadline = self.ticks(deadline);
+        let deadline = self.handle.parts().ticks(deadline);
         let request = WriteRequest { ticket, command: Bytes::new(), blob: Some(blob), deadline };
-        if let Err(problem) = self.send(d3b_driver::Event::Write(request)) {
+        if let Err(problem) = self.handle.parts().send(d3b_driver::Event::Write(request)) {
             parts.replies.forget_write(ticket);
             return Err(problem);
         }

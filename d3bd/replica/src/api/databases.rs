@@ -1,21 +1,146 @@
-//! The requests that create, replace and drop whole databases.
+//! The requests about whole databases: to list, describe, export, create, replace and drop them.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use d3b::api::{DatabaseInfo, DatabaseList, Schema};
 use d3b::{
-    BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, InsertMode, Operation, Problem, Statement,
+    BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode, Operation, Outcome,
+    Problem, Slot, Statement,
 };
+use d3b_engine::reader::{ChangesPage, DatabasePage};
+use futures_util::Stream;
 
-use super::{Handle, WriteAnswer, WriteOptions};
+use super::reads::run_cancellable;
+use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, about, holding, place};
+use crate::error::io_problem;
+use crate::shares::Share;
 
-impl Handle {
+/// About how many bytes of changes are read at once.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// How long the check of an uploaded database may take. It may wait as long before it begins.
+const CHECK_TIME_MAX: Duration = Duration::from_secs(1800);
+
+/// Lists, describes, creates and drops databases.
+#[derive(Clone, Copy)]
+pub struct DatabaseApi<'h> {
+    pub(super) handle: &'h Handle,
+}
+
+impl DatabaseApi<'_> {
+    /// Lists the databases that a page selects.
+    ///
+    /// # Errors
+    /// The cluster cannot answer.
+    pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, Problem> {
+        self.handle.wait_until_fresh(options, None).await?;
+        self.handle.on_readers(options.deadline, move |readers, _| Ok(readers.databases(&page)?)).await
+    }
+
+    /// Describes one database.
+    ///
+    /// # Errors
+    /// `db-not-found`, or the cluster cannot answer.
+    pub async fn info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, Problem> {
+        self.handle
+            .on_database(db, options, move |readers, db, _| {
+                readers.database(db).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Returns a database's schema.
+    ///
+    /// # Errors
+    /// `db-not-found`, or the cluster cannot answer.
+    pub async fn schema(self, db: DatabaseName, options: ReadOptions) -> Result<Schema, Problem> {
+        self.handle
+            .on_database(db, options, move |readers, db, _| {
+                readers.schema(db).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Returns the outcome of the request with an idempotency key.
+    ///
+    /// # Errors
+    /// `not-found` if no request with this key was executed yet, or if the database has dropped the key since.
+    pub async fn request_outcome(
+        self,
+        db: DatabaseName,
+        key: IdempotencyKey,
+        options: ReadOptions,
+    ) -> Result<Recorded, Problem> {
+        self.handle
+            .on_database(db, options, move |readers, db, _| {
+                let stored = readers.request(db, &key).map_err(|rejection| about(db, rejection))?;
+                let Some(stored) = stored else {
+                    return Err(Problem::new(Code::NotFound, "no request with this key was executed here")
+                        .with_hint("it may still be under way, or its key was dropped after 24 hours")
+                        .with_db(db.as_str()));
+                };
+                Ok(Recorded {
+                    key,
+                    slot: stored.slot,
+                    time: crate::time::rfc3339(stored.time_ms),
+                    outcome: stored.outcome,
+                })
+            })
+            .await
+    }
+
+    /// Makes a consistent copy of a database, without d3b's own tables.
+    ///
+    /// # Errors
+    /// `db-not-found`, `disk-full`, or the cluster cannot answer.
+    pub async fn export(self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, Problem> {
+        let place = place(&self.handle.inner.limits.exports, Some(options.deadline)).await?;
+        let blobs = self.handle.parts().blobs.clone();
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                let size = readers.database(db).map_err(|rejection| about(db, rejection))?.size;
+                blobs.room().and_then(|room| room.for_file(size)).map_err(io_problem)?;
+                let directory = blobs.temporary_directory();
+                let copy = tempfile::Builder::new().prefix("export-").tempfile_in(directory).map_err(io_problem)?;
+                let slot = readers.applied_to(db).map_err(|rejection| about(db, rejection))?;
+                readers.export(db, copy.path(), token).map_err(|rejection| about(db, rejection))?;
+                // The file is deleted when `copy` is dropped. The open handle keeps its bytes until the download ends.
+                let file = std::fs::File::open(copy.path()).map_err(io_problem)?;
+                let size = file.metadata().map_err(io_problem)?.len();
+                Ok(ExportedFile { file, size, slot, place })
+            })
+            .await
+    }
+
+    /// Makes a database keep its changes from now on, or drop them. Returns the slot from which on it does.
+    ///
+    /// # Errors
+    /// `db-not-found`, or the cluster cannot answer.
+    pub async fn keep_changes(self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, Problem> {
+        Ok(self.handle.write(Operation::KeepChanges { db, keep }, options).await?.slot)
+    }
+
+    /// The changes of a database from a slot on, as far as this replica has applied it.
+    ///
+    /// # Errors
+    /// `precondition` if the database does not keep its changes; `slot-compacted` if it does not keep these any more.
+    pub async fn changes(self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, Problem> {
+        let options = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
+        self.handle
+            .on_database(db, options, move |readers, db, _| {
+                readers.changes(db, from, PAGE_BYTES).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
     /// Creates the database `name` from an uploaded database file, or an empty one without `blob`.
     ///
     /// # Errors
     /// `not-a-database` if d3b cannot serve the file, `exists` if `mode` does not allow to replace a database, or the
     /// cluster cannot answer.
-    pub async fn upload_database(
-        &self,
+    pub async fn upload(
+        self,
         name: DatabaseName,
         owner: String,
         blob: Option<BlobReference>,
@@ -23,61 +148,107 @@ impl Handle {
         options: WriteOptions,
     ) -> Result<WriteAnswer, Problem> {
         refuse_catalogue(&name)?;
-        let _kept = blob.as_ref().map(|blob| self.keep_blob(blob)).transpose()?;
+        let _kept = blob.as_ref().map(|blob| self.handle.parts().keep_blob(blob)).transpose()?;
         let options = match &blob {
             Some(blob) => self.check_file(blob, options).await.map_err(|problem| problem.with_db(name.as_str()))?,
             None => options,
         };
         let file_id = file_id(&name);
         let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
-        self.write(Operation::Catalogue(change), options).await
+        self.handle.write(Operation::Catalogue(change), options).await
     }
 
     /// Drops a database and its media files.
     ///
     /// # Errors
     /// `db-not-found`, or the cluster cannot answer.
-    pub async fn delete_database(&self, name: DatabaseName, options: WriteOptions) -> Result<WriteAnswer, Problem> {
+    pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteAnswer, Problem> {
         refuse_catalogue(&name)?;
-        self.write(Operation::Catalogue(CatalogueChange::Delete { name }), options).await
+        self.handle.write(Operation::Catalogue(CatalogueChange::Delete { name }), options).await
     }
 
     /// Executes a raw client's `INSERT INTO tables ...`, which comes with a database file.
     ///
     /// # Errors
-    /// As [`upload_database`]; `bad-request` for a statement that does not insert exactly one row with this file id.
+    /// As [`Self::upload`]; `bad-request` for a statement that does not insert exactly one row with this file id.
     pub async fn raw_upload(
-        &self,
+        self,
         statement: Statement,
         file_id: FileId,
         blob: BlobReference,
         options: WriteOptions,
     ) -> Result<WriteAnswer, Problem> {
-        let _kept = self.keep_blob(&blob)?;
+        let _kept = self.handle.parts().keep_blob(&blob)?;
         let options = self.check_file(&blob, options).await?;
-        self.write(Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
+        self.handle.write(Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
     }
 
     /// Executes a raw client's `DELETE FROM tables ...`.
     ///
     /// # Errors
-    /// As [`delete_database`]; `bad-request` for a statement that does not delete exactly one row with this file id.
+    /// As [`Self::delete`]; `bad-request` for a statement that does not delete exactly one row with this file id.
     pub async fn raw_delete(
-        &self,
+        self,
         statement: Statement,
         file_id: FileId,
         options: WriteOptions,
     ) -> Result<WriteAnswer, Problem> {
-        self.write(Operation::Catalogue(CatalogueChange::RawDelete { statement, file_id }), options).await
+        self.handle.write(Operation::Catalogue(CatalogueChange::RawDelete { statement, file_id }), options).await
     }
 
     /// Checks an uploaded file before its operation is proposed. If the check fails, nothing refers to the file, so
     /// garbage collection deletes it. The time of the check does not count for the write: the returned options have a
     /// later deadline.
-    async fn check_file(&self, blob: &BlobReference, options: WriteOptions) -> Result<WriteOptions, Problem> {
+    async fn check_file(self, blob: &BlobReference, options: WriteOptions) -> Result<WriteOptions, Problem> {
         let begun = Instant::now();
         self.check_database(blob).await?;
         Ok(WriteOptions { deadline: options.deadline + begun.elapsed(), ..options })
+    }
+
+    /// Checks that an uploaded file is a database that d3b can serve.
+    ///
+    /// # Errors
+    /// `not-a-database`; `overloaded` or `request-timeout` if the check does not begin or end in time.
+    async fn check_database(self, blob: &BlobReference) -> Result<(), Problem> {
+        let Some(path) = self.handle.parts().blobs.path(&blob.digest) else {
+            return Err(Problem::new(Code::Internal, "the uploaded file is not in the blob store"));
+        };
+        let place = place(&self.handle.inner.limits.checks, Some(Instant::now() + CHECK_TIME_MAX)).await?;
+        run_cancellable(Instant::now() + CHECK_TIME_MAX, move |token| {
+            let _place = place;
+            d3b_engine::check_upload(&path, token).map_err(|error| Problem::from(error.into_rejection()))
+        })
+        .await
+    }
+}
+
+/// What the database remembers of a request with an idempotency key.
+#[derive(Debug)]
+pub struct Recorded {
+    pub key: IdempotencyKey,
+    /// The slot of the log entry that executed the request.
+    pub slot: Slot,
+    /// Log time at that slot, in RFC 3339.
+    pub time: String,
+    pub outcome: Outcome,
+}
+
+/// A copy of a database that is sent to a client. The file is already unlinked, so its space is free once it is closed.
+#[derive(Debug)]
+pub struct ExportedFile {
+    /// Open at its first byte.
+    file: std::fs::File,
+    /// In bytes.
+    pub size: u64,
+    /// The copy contains every entry up to this slot.
+    pub slot: Slot,
+    place: Share,
+}
+
+impl ExportedFile {
+    /// The bytes of the copy.
+    pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
+        holding(self.place, crate::blobs::file_stream(self.file, 0, self.size))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::Handle;
+use super::AdminApi;
 use crate::measure::{self, Histogram};
 
 /// Numbers of this process and its replica. Counters and histograms begin with the process.
@@ -31,10 +31,10 @@ pub struct Measurements {
     pub log_bytes: u64,
 }
 
-impl Handle {
+impl AdminApi<'_> {
     #[must_use]
-    pub fn measurements(&self) -> Measurements {
-        let parts = self.parts();
+    pub fn measurements(self) -> Measurements {
+        let parts = self.handle.parts();
         let (writes, reads) = parts.replies.waiting();
         Measurements {
             proposals: &measure::PROPOSALS,
@@ -42,7 +42,7 @@ impl Handle {
             log_writes: &measure::LOG_WRITES,
             applies: &measure::APPLIES,
             conflicts: measure::CONFLICTS.load(Relaxed),
-            reads_running: self.inner.limits.reads.taken(),
+            reads_running: self.handle.inner.limits.reads.taken(),
             queues: [("events", parts.events.len()), ("writes", writes), ("read_indexes", reads)],
             transactions_open: parts.transactions.count(),
             databases_open: measure::DATABASES_OPEN.load(Relaxed),

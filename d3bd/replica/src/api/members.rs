@@ -1,6 +1,5 @@
 //! The operator's requests that change the cluster: members, leadership, voided entries.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::{AddReplica, MembersChanged};
@@ -13,13 +12,19 @@ use d3b_driver::{DriverStatus, Event, MemberFailure, MemberRequest, Phase, Unava
 /// Back-off before a request is repeated that was refused for a temporary reason.
 const AGAIN: Duration = Duration::from_millis(50);
 
-impl Handle {
+/// Changes the members and the leader.
+#[derive(Clone, Copy)]
+pub struct MemberApi<'h> {
+    pub(super) handle: &'h Handle,
+}
+
+impl MemberApi<'_> {
     /// Adds a replica. It is a learner first, and votes once it has caught up. To add it again changes nothing.
     ///
     /// # Errors
     /// `exists` if another replica has the id or the disk,
     /// `bad-request`, or the cluster cannot answer.
-    pub async fn add_replica(&self, request: AddReplica, deadline: Instant) -> Result<MembersChanged, Problem> {
+    pub async fn add_replica(self, request: AddReplica, deadline: Instant) -> Result<MembersChanged, Problem> {
         let AddReplica { id, disk, peer, replaces } = request;
         let disk: DiskId = disk.parse().map_err(|_| Problem::new(Code::BadRequest, "disk is not a disk id"))?;
         if id == 0 || !crate::settings::is_address(&peer) {
@@ -38,7 +43,7 @@ impl Handle {
     ///
     /// # Errors
     /// `precondition` if too few reachable voters would be left, or the cluster cannot answer.
-    pub async fn remove_replica(&self, id: ReplicaId, deadline: Instant) -> Result<MembersChanged, Problem> {
+    pub async fn remove_replica(self, id: ReplicaId, deadline: Instant) -> Result<MembersChanged, Problem> {
         let done = move |status: &DriverStatus| status.members.iter().all(|member| member.id != id);
         self.change_members(Change::Remove { id }, deadline, done).await
     }
@@ -48,7 +53,7 @@ impl Handle {
     ///
     /// # Errors
     /// `precondition` if no replica is stalled at the entry or a replica has applied it, or the cluster cannot answer.
-    pub async fn void(&self, slot: Slot, deadline: Instant) -> Result<MembersChanged, Problem> {
+    pub async fn void(self, slot: Slot, deadline: Instant) -> Result<MembersChanged, Problem> {
         let done = move |status: &DriverStatus| status.voided.contains(slot);
         self.change_members(Change::Void { slot }, deadline, done).await
     }
@@ -57,10 +62,10 @@ impl Handle {
     ///
     /// # Errors
     /// `precondition` if no replica takes over before the deadline, or the cluster cannot answer.
-    pub async fn transfer(&self, to: Option<ReplicaId>, deadline: Instant) -> Result<MembersChanged, Problem> {
-        let before = self.status().leader;
+    pub async fn transfer(self, to: Option<ReplicaId>, deadline: Instant) -> Result<MembersChanged, Problem> {
+        let before = self.handle.status().leader;
         let may_lead = |id| to.map_or(Some(id) != before, |to| id == to);
-        if !self.status().members.iter().any(|member| member.votes && may_lead(member.id)) {
+        if !self.handle.status().members.iter().any(|member| member.votes && may_lead(member.id)) {
             let why = to.map_or("no other replica votes".to_owned(), |to| format!("replica {to} is not a voter"));
             return Err(Problem::new(Code::Precondition, why));
         }
@@ -68,7 +73,7 @@ impl Handle {
             Some(to) => status.leader == Some(to),
             None => status.leader.is_some() && status.leader != before,
         };
-        while !done(&self.status()) {
+        while !done(&self.handle.status()) {
             self.ask_for_members(MemberRequest::Transfer(to), deadline).await.or_else(|failure| match failure {
                 MemberFailure::NoLeader => Ok(Slot::ZERO),
                 failure => Err(problem(failure)),
@@ -81,18 +86,18 @@ impl Handle {
                     .with_hint("see GET /v1/cluster for who is reachable and how far it is"));
             }
         }
-        Ok(self.changed(self.status().configured_at))
+        Ok(self.changed(self.handle.status().configured_at))
     }
 
     async fn change_members(
-        &self,
+        self,
         change: Change,
         deadline: Instant,
         done: impl Fn(&DriverStatus) -> bool,
     ) -> Result<MembersChanged, Problem> {
         loop {
-            if !self.status().members.is_empty() && done(&self.status()) {
-                return Ok(self.changed(self.status().configured_at));
+            if !self.handle.status().members.is_empty() && done(&self.handle.status()) {
+                return Ok(self.changed(self.handle.status().configured_at));
             }
             let failure = match self.ask_for_members(MemberRequest::Change(change.clone()), deadline).await {
                 Ok(slot) => {
@@ -106,7 +111,7 @@ impl Handle {
                         )
                         .with_hint("GET /v1/cluster tells who is a member; the same request again does no harm"));
                     }
-                    if matches!(self.status().phase, Phase::Outcast { .. }) {
+                    if matches!(self.handle.status().phase, Phase::Outcast { .. }) {
                         return Ok(self.changed(slot));
                     }
                     // Another leader may have put another entry into that slot. Then the next round asks again.
@@ -129,16 +134,16 @@ impl Handle {
         }
     }
 
-    async fn ask_for_members(&self, request: MemberRequest, deadline: Instant) -> Result<Slot, MemberFailure> {
-        let ticket = self.ticket();
-        let answer = self.parts().replies.expect_member_request(ticket);
-        let event = Event::MemberRequest { ticket, request, deadline: self.ticks(deadline) };
-        self.send(event).map_err(|_| MemberFailure::Overloaded)?;
+    async fn ask_for_members(self, request: MemberRequest, deadline: Instant) -> Result<Slot, MemberFailure> {
+        let ticket = self.handle.ticket();
+        let answer = self.handle.parts().replies.expect_member_request(ticket);
+        let event = Event::MemberRequest { ticket, request, deadline: self.handle.parts().ticks(deadline) };
+        self.handle.parts().send(event).map_err(|_| MemberFailure::Overloaded)?;
         answer.await.unwrap_or(Err(MemberFailure::NoLeader))
     }
 
-    async fn wait_for(&self, deadline: Instant, reached: impl Fn(&DriverStatus) -> bool) -> Result<bool, Problem> {
-        let mut status = self.parts().status.clone();
+    async fn wait_for(self, deadline: Instant, reached: impl Fn(&DriverStatus) -> bool) -> Result<bool, Problem> {
+        let mut status = self.handle.parts().status.clone();
         let waited = status.wait_for(|status| reached(status));
         match tokio::time::timeout_at(tokio::time::Instant::from_std(deadline), waited).await {
             Ok(Ok(_)) => Ok(true),
@@ -147,14 +152,8 @@ impl Handle {
         }
     }
 
-    /// Returns the driver's current status. Without this request the published status may be some milliseconds old.
-    pub(super) fn status(&self) -> Arc<DriverStatus> {
-        self.parts().events.publish();
-        Arc::clone(&self.parts().status.borrow())
-    }
-
-    fn changed(&self, slot: Slot) -> MembersChanged {
-        MembersChanged { slot: slot.0, cluster: self.cluster() }
+    fn changed(self, slot: Slot) -> MembersChanged {
+        MembersChanged { slot: slot.0, cluster: self.handle.cluster() }
     }
 }
 

@@ -3,11 +3,12 @@
 mod access;
 mod admin;
 mod backup;
-mod changes;
 pub mod client;
 mod databases;
 mod limits;
+mod log;
 mod measurements;
+mod media;
 mod members;
 mod operate;
 mod reads;
@@ -21,14 +22,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::api::{DatabaseInfo, DatabaseList, LogEntryInfo, LogPage, MediaInfo, MediaList, Schema, Size};
+use d3b::api::Size;
 use d3b::command::{Command, Origin, REPLICAS_KEY};
 use d3b::operation::KeyedOperation;
 use d3b::{
-    Answer, Author, BlobReference, Code, Counters, DatabaseName, Digest, FileId, IdempotencyKey, Operation, Outcome,
-    Problem, Rejection, ReplicaId, Slot, Ticket,
+    Answer, Author, BlobReference, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation, Problem, Rejection,
+    ReplicaId, Slot, Ticket,
 };
-use d3b_engine::reader::{DatabasePage, Readers};
+use d3b_engine::reader::Readers;
 use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -36,8 +37,6 @@ use tokio::sync::{Semaphore, mpsc, watch};
 pub use crate::apply::Progress;
 use crate::blobs::{BlobStore, Fetcher, Forwarder, Kept};
 use crate::blocking::blocking;
-use crate::describe::{LogQuery, PageAnchor};
-use crate::error::io_problem;
 use crate::events::Events;
 use crate::log::LogReader;
 use crate::mailbox::Refused;
@@ -50,12 +49,20 @@ use crate::tls::Certificates;
 use crate::transactions::{Remote, Transactions};
 use d3b_driver::{DriverStatus, Event, Need, Unavailable, WriteFailure, WriteRequest};
 
+use admin::AdminApi;
+use backup::BackupApi;
 pub(crate) use backup::Places;
 pub use backup::{BackupStream, RestoreAnswer};
+use databases::DatabaseApi;
+pub use databases::Recorded;
 use limits::{Limits, SMALL_WRITE, place};
+use log::LogApi;
 pub use measurements::Measurements;
+use media::MediaApi;
+pub use media::MediaFile;
+use members::MemberApi;
 use running::{StatementKind, StatementList};
-use transactions::WeakHandle;
+use transactions::{TransactionApi, WeakHandle};
 pub use upload::BlobUpload;
 
 /// For so long after a database was found damaged, requests wait for its repair.
@@ -113,17 +120,6 @@ pub struct WriteAnswer {
     pub key: Option<IdempotencyKey>,
 }
 
-/// What the database remembers of a request with an idempotency key.
-#[derive(Debug)]
-pub struct Recorded {
-    pub key: IdempotencyKey,
-    /// The slot of the log entry that executed the request.
-    pub slot: Slot,
-    /// Log time at that slot, in RFC 3339.
-    pub time: String,
-    pub outcome: Outcome,
-}
-
 /// The result of a statement that may read or write.
 #[derive(Debug)]
 pub enum Executed<S> {
@@ -167,6 +163,62 @@ pub(crate) struct Parts {
     pub(crate) slow: Option<Duration>,
 }
 
+impl Parts {
+    /// Converts a moment to the driver's ticks, which count milliseconds since the start of this process.
+    fn ticks(&self, moment: Instant) -> Ticks {
+        let since = moment.saturating_duration_since(self.started);
+        Ticks(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn send(&self, event: crate::events::DriverEvent) -> Result<(), Problem> {
+        self.events.try_send(event).map_err(|refused| match refused {
+            Refused::Full => Problem::new(Code::Overloaded, "the queue of requests is full"),
+            Refused::Closed => stopping(),
+        })
+    }
+
+    /// Refuses an operation before it is proposed if a disk has no room for it.
+    fn check_room(&self, need: Need, command_bytes: usize) -> Result<(), Problem> {
+        // The disks are not known before there is a cluster.
+        let Some((replica, disk)) = self.status.borrow().least_room else { return Ok(()) };
+        let Some(room) = disk.left_for(need, command_bytes) else { return Ok(()) };
+        let files = match need {
+            Need::Blob { here, .. } if replica == self.replica => here,
+            Need::Blob { elsewhere, .. } => elsewhere,
+            Need::Little | Need::Removal | Need::Write => 0,
+        };
+        if room > files {
+            return Ok(());
+        }
+        let detail = format!("the disk of replica {replica} has room for {} of writes", Size(room));
+        let hint = if replica == self.replica {
+            "ask another replica, and free space here; see d3b-recovery(7)"
+        } else {
+            "free space there, or drop databases; see d3b-recovery(7)"
+        };
+        Err(Problem::new(Code::DiskFull, detail).with_hint(hint))
+    }
+
+    /// Protects an uploaded file from garbage collection until the returned guard is dropped.
+    ///
+    /// # Errors
+    /// `not-ready` if the file was collected already.
+    fn keep_blob(&self, blob: &BlobReference) -> Result<Kept, Problem> {
+        let blobs = &self.blobs;
+        let kept = blobs.keep(&blob.digest);
+        if blobs.contains(&blob.digest) {
+            Ok(kept)
+        } else {
+            Err(Problem::new(Code::NotReady, "the uploaded file was deleted when its grace period ended")
+                .with_hint("upload it again"))
+        }
+    }
+
+    fn other_replicas(&self) -> Vec<ReplicaId> {
+        self.status.borrow().others(self.replica)
+    }
+}
+
 struct Inner {
     parts: Parts,
     running: StatementList,
@@ -174,7 +226,8 @@ struct Inner {
     limits: Limits,
 }
 
-/// Sends requests to the replica. Clones are cheap and share everything.
+/// Sends requests to the replica. It reads and writes by itself, and has a type for each other group of requests.
+/// Clones are cheap and share everything.
 #[derive(Clone)]
 pub struct Handle {
     inner: Arc<Inner>,
@@ -196,10 +249,32 @@ impl Handle {
         self.parts().replica
     }
 
-    /// Describes this replica's state in one sentence.
-    #[must_use]
-    pub fn summary(&self) -> String {
-        self.status().summary()
+    pub fn backups(&self) -> BackupApi<'_> {
+        BackupApi { handle: self }
+    }
+
+    pub fn members(&self) -> MemberApi<'_> {
+        MemberApi { handle: self }
+    }
+
+    pub fn admin(&self) -> AdminApi<'_> {
+        AdminApi { handle: self }
+    }
+
+    pub fn databases(&self) -> DatabaseApi<'_> {
+        DatabaseApi { handle: self }
+    }
+
+    pub fn media(&self) -> MediaApi<'_> {
+        MediaApi { handle: self }
+    }
+
+    pub fn log(&self) -> LogApi<'_> {
+        LogApi { handle: self }
+    }
+
+    pub fn transactions(&self) -> TransactionApi<'_> {
+        TransactionApi { handle: self }
     }
 
     fn parts(&self) -> &Parts {
@@ -208,32 +283,6 @@ impl Handle {
 
     fn ticket(&self) -> Ticket {
         Ticket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed))
-    }
-
-    /// Converts a moment to the driver's ticks, which count milliseconds since the start of this process.
-    fn ticks(&self, moment: Instant) -> Ticks {
-        let since = moment.saturating_duration_since(self.parts().started);
-        Ticks(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-    }
-
-    /// Log time, in milliseconds since 1970: what the leader said last, and the time since then.
-    ///
-    /// # Errors
-    /// `not-ready`: this replica has not heard a leader yet.
-    pub(crate) fn log_time_ms(&self) -> Result<u64, Rejection> {
-        let Some((time, at)) = self.status().log_time else {
-            return Err(Rejection::new(Code::NotReady, "no leader has been heard from yet"));
-        };
-        // Both moments are rounded, and the leader must not be behind.
-        let elapsed = self.ticks(Instant::now()).0.saturating_sub(at.0).saturating_sub(1);
-        Ok(time.after(Ticks(elapsed)))
-    }
-
-    fn send(&self, event: crate::events::DriverEvent) -> Result<(), Problem> {
-        self.parts().events.try_send(event).map_err(|refused| match refused {
-            Refused::Full => Problem::new(Code::Overloaded, "the queue of requests is full"),
-            Refused::Closed => stopping(),
-        })
     }
 
     /// Replicates an operation and waits for its outcome. If the operation has a blob, this replica's store must
@@ -266,11 +315,11 @@ impl Handle {
         let command = Bytes::from(d3b::command::encode(&command));
         let share = self.place_for_write(&db, command.len(), options.deadline).await?;
         let running = self.inner.running.begin(&db, StatementKind::Write(command.clone()));
-        let sent = self.check_room(need, command.len()).and_then(|()| {
-            let kept = blob.map(|blob| self.keep_blob(&blob)).transpose()?;
+        let sent = self.parts().check_room(need, command.len()).and_then(|()| {
+            let kept = blob.map(|blob| self.parts().keep_blob(&blob)).transpose()?;
             let answer = parts.replies.expect_write(ticket, (kept, share));
-            let request = WriteRequest { ticket, command, blob, deadline: self.ticks(options.deadline) };
-            self.send(Event::Write(request)).map(|()| answer)
+            let request = WriteRequest { ticket, command, blob, deadline: self.parts().ticks(options.deadline) };
+            self.parts().send(Event::Write(request)).map(|()| answer)
         });
         let answer = sent.inspect_err(|_| parts.replies.forget_write(ticket))?;
         let began = Instant::now();
@@ -327,260 +376,6 @@ impl Handle {
         }
     }
 
-    /// Refuses an operation before it is proposed if a disk has no room for it.
-    fn check_room(&self, need: Need, command_bytes: usize) -> Result<(), Problem> {
-        let parts = self.parts();
-        // The disks are not known before there is a cluster.
-        let Some((replica, disk)) = parts.status.borrow().least_room else { return Ok(()) };
-        let Some(room) = disk.left_for(need, command_bytes) else { return Ok(()) };
-        let files = match need {
-            Need::Blob { here, .. } if replica == parts.replica => here,
-            Need::Blob { elsewhere, .. } => elsewhere,
-            Need::Little | Need::Removal | Need::Write => 0,
-        };
-        if room > files {
-            return Ok(());
-        }
-        let detail = format!("the disk of replica {replica} has room for {} of writes", Size(room));
-        let hint = if replica == parts.replica {
-            "ask another replica, and free space here; see d3b-recovery(7)"
-        } else {
-            "free space there, or drop databases; see d3b-recovery(7)"
-        };
-        Err(Problem::new(Code::DiskFull, detail).with_hint(hint))
-    }
-
-    /// Protects an uploaded file from garbage collection until the returned guard is dropped.
-    ///
-    /// # Errors
-    /// `not-ready` if the file was collected already.
-    pub(crate) fn keep_blob(&self, blob: &BlobReference) -> Result<Kept, Problem> {
-        let blobs = &self.parts().blobs;
-        let kept = blobs.keep(&blob.digest);
-        if blobs.contains(&blob.digest) {
-            Ok(kept)
-        } else {
-            Err(Problem::new(Code::NotReady, "the uploaded file was deleted when its grace period ended")
-                .with_hint("upload it again"))
-        }
-    }
-
-    /// Lists the databases that a page selects.
-    ///
-    /// # Errors
-    /// The cluster cannot answer.
-    pub async fn databases(&self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, Problem> {
-        self.wait_until_fresh(options, None).await?;
-        self.on_readers(options.deadline, move |readers, _| Ok(readers.databases(&page)?)).await
-    }
-
-    /// Describes one database.
-    ///
-    /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
-    pub async fn database(&self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, Problem> {
-        self.on_database(db, options, move |readers, db, _| {
-            readers.database(db).map_err(|rejection| about(db, rejection))
-        })
-        .await
-    }
-
-    /// Returns a database's schema.
-    ///
-    /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
-    pub async fn schema(&self, db: DatabaseName, options: ReadOptions) -> Result<Schema, Problem> {
-        self.on_database(db, options, move |readers, db, _| {
-            readers.schema(db).map_err(|rejection| about(db, rejection))
-        })
-        .await
-    }
-
-    /// Lists media files in the order of their ids, starting after the id `after`.
-    ///
-    /// # Errors
-    /// `db-not-found`, or the cluster cannot answer.
-    pub async fn media_list(
-        &self,
-        db: DatabaseName,
-        after: Option<String>,
-        limit: u32,
-        options: ReadOptions,
-    ) -> Result<MediaList, Problem> {
-        self.on_database(db, options, move |readers, db, _| {
-            readers.media_list(db, after.as_deref(), limit).map_err(|rejection| about(db, rejection))
-        })
-        .await
-    }
-
-    /// Describes one media file.
-    ///
-    /// # Errors
-    /// `media-not-found`, `db-not-found`, or the cluster cannot answer.
-    pub async fn media_info(
-        &self,
-        db: DatabaseName,
-        file_id: FileId,
-        options: ReadOptions,
-    ) -> Result<MediaFile, Problem> {
-        self.on_database(db, options, move |readers, db, _| {
-            let row = readers.media(db, &file_id).map_err(|rejection| about(db, rejection))?;
-            let Some((info, digest)) = row else {
-                let detail = format!("the database {db} has no media file {:?}", file_id.as_str());
-                return Err(Problem::new(Code::MediaNotFound, detail).with_db(db.as_str()));
-            };
-            Ok(MediaFile { info, digest })
-        })
-        .await
-    }
-
-    /// Returns the outcome of the request with an idempotency key.
-    ///
-    /// # Errors
-    /// `not-found` if no request with this key was executed yet, or if the database has dropped the key since.
-    pub async fn request_outcome(
-        &self,
-        db: DatabaseName,
-        key: IdempotencyKey,
-        options: ReadOptions,
-    ) -> Result<Recorded, Problem> {
-        self.on_database(db, options, move |readers, db, _| {
-            let stored = readers.request(db, &key).map_err(|rejection| about(db, rejection))?;
-            let Some(stored) = stored else {
-                return Err(Problem::new(Code::NotFound, "no request with this key was executed here")
-                    .with_hint("it may still be under way, or its key was dropped after 24 hours")
-                    .with_db(db.as_str()));
-            };
-            Ok(Recorded { key, slot: stored.slot, time: crate::time::rfc3339(stored.time_ms), outcome: stored.outcome })
-        })
-        .await
-    }
-
-    /// Begins the upload of a file of at most `size_max` bytes.
-    ///
-    /// # Errors
-    /// `overloaded`, `disk-full` or `internal`.
-    pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, Problem> {
-        self.check_quarantine()?;
-        let place = place(&self.inner.limits.uploads, None).await?;
-        let (blobs, forwarder) = (self.parts().blobs.clone(), self.parts().forwarder.clone());
-        let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_problem)?;
-        Ok(BlobUpload::new(writer.forwarded_by(forwarder), place))
-    }
-
-    /// Finds a media file for a plain GET. This is a stale read without an age limit: it uses what this replica has
-    /// applied.
-    ///
-    /// # Errors
-    /// `media-not-found` or `db-not-found`; this replica may only be behind.
-    pub async fn open_media(&self, db: DatabaseName, file_id: FileId) -> Result<MediaFile, Problem> {
-        let options = ReadOptions {
-            level: Level::Stale { max_staleness: None },
-            deadline: Instant::now() + Duration::from_secs(10),
-            result_bytes_max: None,
-        };
-        self.media_info(db, file_id, options).await
-    }
-
-    /// Streams the bytes of a media file from the local disk, or else from a peer that has them.
-    ///
-    /// # Errors
-    /// `not-ready` if neither this replica nor a reachable peer has the bytes.
-    pub async fn media_bytes(
-        &self,
-        media: &MediaFile,
-        offset: u64,
-        length: u64,
-    ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + Send + use<>, Problem> {
-        use futures_util::future::Either;
-        let parts = self.parts();
-        let (blobs, digest) = (parts.blobs.clone(), media.digest);
-        let local = blocking(move || blobs.open_file(&digest)).await?;
-        let blob = BlobReference { digest, size: media.info.size };
-        match local {
-            Ok(file) => Ok(Either::Left(crate::blobs::blob_stream(&parts.blobs, file, blob, offset, length))),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let place = place(&self.inner.limits.remote, None).await?;
-                let remote = parts.fetcher.open_remote(media.digest, offset, length, &self.other_replicas()).await;
-                let remote = remote.map_err(|error| {
-                    Problem::new(Code::NotReady, format!("no reachable replica has the file's bytes: {error}"))
-                })?;
-                Ok(Either::Right(holding(place, remote)))
-            }
-            Err(error) => Err(io_problem(error)),
-        }
-    }
-
-    fn other_replicas(&self) -> Vec<ReplicaId> {
-        self.parts().status.borrow().others(self.replica())
-    }
-
-    /// Makes a consistent copy of a database, without d3b's own tables.
-    ///
-    /// # Errors
-    /// `db-not-found`, `disk-full`, or the cluster cannot answer.
-    pub async fn export(&self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, Problem> {
-        let place = place(&self.inner.limits.exports, Some(options.deadline)).await?;
-        let blobs = self.parts().blobs.clone();
-        self.on_database(db, options, move |readers, db, token| {
-            let size = readers.database(db).map_err(|rejection| about(db, rejection))?.size;
-            blobs.room().and_then(|room| room.for_file(size)).map_err(io_problem)?;
-            let directory = blobs.temporary_directory();
-            let copy = tempfile::Builder::new().prefix("export-").tempfile_in(directory).map_err(io_problem)?;
-            let slot = readers.applied_to(db).map_err(|rejection| about(db, rejection))?;
-            readers.export(db, copy.path(), token).map_err(|rejection| about(db, rejection))?;
-            // The file is deleted when `copy` is dropped. The open handle keeps its bytes until the download ends.
-            let file = std::fs::File::open(copy.path()).map_err(io_problem)?;
-            let size = file.metadata().map_err(io_problem)?.len();
-            Ok(ExportedFile { file, size, slot, place })
-        })
-        .await
-    }
-
-    /// Returns entries of the Paxos log in the order of their slots: those from slot `from` on, or the newest.
-    ///
-    /// # Errors
-    /// `slot-compacted` if `from` is below the log base, `internal` if the log cannot be read.
-    pub async fn log_page(
-        &self,
-        range: PageAnchor,
-        limit: u64,
-        since_ms: u64,
-        select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
-    ) -> Result<LogPage, Problem> {
-        let place = place(&self.inner.limits.reads, None).await?;
-        let (log, readers, status) = self.log_parts();
-        blocking(move || {
-            let _place = place;
-            let query = LogQuery { range, limit, since_ms, select: &select };
-            crate::describe::page(&log, &readers, &status, &query)
-        })
-        .await?
-    }
-
-    /// Returns one entry of the Paxos log.
-    ///
-    /// # Errors
-    /// `not-found` above the last slot, `slot-compacted` below the log base.
-    pub async fn log_entry(&self, slot: u64) -> Result<LogEntryInfo, Problem> {
-        let _place = place(&self.inner.limits.reads, None).await?;
-        let (log, readers, status) = self.log_parts();
-        let mut entry = blocking(move || crate::describe::entry(&log, &readers, &status, Slot(slot))).await??;
-        entry.steps = Some(self.parts().steps.lock().expect("no panic while held").of(Slot(slot)));
-        Ok(entry)
-    }
-
-    /// Returns what it takes to describe log entries. The driver publishes its status a little after entries are
-    /// applied, but a client that follows the log is woken when they are applied. So this raises the status to the
-    /// applied slot: the client sees the outcomes of the new entries.
-    fn log_parts(&self) -> (LogReader, Readers, DriverStatus) {
-        let parts = self.parts();
-        let mut status = DriverStatus::clone(&self.status());
-        status.applied = status.applied.max(parts.progress.borrow().applied);
-        status.commit = status.commit.max(status.applied);
-        (parts.log.clone(), parts.readers.clone(), status)
-    }
-
     /// The last slot that this replica has applied, except to databases that the engine works on in the background. A
     /// later read at [`Level::AtLeast`] this slot sees at least what a read sees now.
     #[must_use]
@@ -591,33 +386,6 @@ impl Handle {
     /// Changes whenever this replica has applied more entries.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.parts().progress.clone()
-    }
-}
-
-/// A media file that this replica knows of.
-#[derive(Debug, Clone, PartialEq)]
-pub struct MediaFile {
-    pub info: MediaInfo,
-    /// SHA-256 of the bytes, by which the blob store finds them.
-    pub digest: Digest,
-}
-
-/// A copy of a database that is sent to a client. The file is already unlinked, so its space is free once it is closed.
-#[derive(Debug)]
-pub struct ExportedFile {
-    /// Open at its first byte.
-    file: std::fs::File,
-    /// In bytes.
-    pub size: u64,
-    /// The copy contains every entry up to this slot.
-    pub slot: Slot,
-    place: Share,
-}
-
-impl ExportedFile {
-    /// The bytes of the copy.
-    pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
-        holding(self.place, crate::blobs::file_stream(self.file, 0, self.size))
     }
 }
 

@@ -1,14 +1,21 @@
-//! The operator's requests to one replica: status, readiness, rebuild, version.
+//! The state of this replica: its view of the cluster, and whether it is ready.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::api::{ClusterInfo, DamagedDatabase, ReplicaInfo, Version};
+use d3b::api::{ClusterInfo, DamagedDatabase, ReplicaInfo};
 use d3b::{Code, Problem, Slot};
 
 use super::{Handle, unavailable};
-use d3b_driver::{CatchUp, Event, Phase, Unavailable};
+use d3b_driver::{CatchUp, DriverStatus, Phase, Unavailable};
 
 impl Handle {
+    /// Returns the driver's current status. Without this request the published status may be some milliseconds old.
+    pub(super) fn status(&self) -> Arc<DriverStatus> {
+        self.parts().events.publish();
+        Arc::clone(&self.parts().status.borrow())
+    }
+
     /// Describes the cluster as this replica sees it.
     #[must_use]
     pub fn cluster(&self) -> ClusterInfo {
@@ -81,35 +88,6 @@ impl Handle {
             Phase::Forming { .. } | Phase::Follower | Phase::Candidate | Phase::Leader | Phase::Outcast { .. } => {
                 Ok(())
             }
-        }
-    }
-
-    /// Begins to replace this replica's databases by those of a healthy peer. Returns before that is finished.
-    ///
-    /// # Errors
-    /// `precondition` if this replica is not quarantined. With `force`, only if it can reach no other one, either.
-    pub fn rebuild(&self, force: bool) -> Result<(), Problem> {
-        let status = self.status();
-        if matches!(status.phase, Phase::Quarantined { .. }) {
-            return self.send(Event::Rebuild { force });
-        }
-        if force {
-            if !status.members.iter().any(|member| member.id != self.replica() && member.reachable) {
-                return Err(Problem::new(Code::Precondition, "this replica can reach no other one to be rebuilt from")
-                    .with_hint("start another replica first"));
-            }
-            return self.send(Event::Rebuild { force });
-        }
-        Err(Problem::new(Code::Precondition, "this replica is not quarantined: it repairs damaged databases by itself")
-            .with_hint("force=true replaces its databases all the same"))
-    }
-
-    #[must_use]
-    pub fn version(&self) -> Version {
-        Version {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            sqlite: d3b_engine::sqlite_version().to_owned(),
-            execution: self.parts().execution,
         }
     }
 }

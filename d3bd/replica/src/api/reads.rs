@@ -284,7 +284,7 @@ impl Handle {
 
     fn check_staleness(&self, bound: Duration) -> Result<(), Problem> {
         let status = self.status();
-        let now = self.ticks(Instant::now());
+        let now = self.parts().ticks(Instant::now());
         let age = status.leader_heard_at.map(|heard| Duration::from_millis(now.0.saturating_sub(heard.0)));
         match age {
             Some(age) if age <= bound => Ok(()),
@@ -321,7 +321,7 @@ impl Handle {
     pub async fn read_index(&self, deadline: Instant) -> Result<Slot, Problem> {
         let ticket = self.ticket();
         let answer = self.parts().replies.expect_read(ticket);
-        self.send(Event::Read(ReadRequest { ticket, deadline: self.ticks(deadline) }))?;
+        self.parts().send(Event::Read(ReadRequest { ticket, deadline: self.parts().ticks(deadline) }))?;
         let slot = answer.await.map_or_else(|| Err(stopping()), |result| result.map_err(unavailable))?;
         // This replica may have been behind when it let the request in.
         client::check_rights(client::current().as_deref(), &*self.accounts().await?)?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use d3b::api::{RequestList, RunningRequest};
 use d3b::{Answer, Code, DatabaseName, Identity, Outcome, Problem, RowSink, SinkClosed, Slot, ValueRef};
 
-use super::Handle;
+use super::AdminApi;
 use super::client::{self, ClientRequest};
 use crate::describe::command_text;
 
@@ -141,11 +141,11 @@ impl<S: RowSink> RowSink for Counted<'_, S> {
     }
 }
 
-impl Handle {
+impl AdminApi<'_> {
     /// Lists what runs on this replica for some senders.
     #[must_use]
-    pub fn requests(&self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
-        let statements: Vec<_> = self.inner.running.statements().values().cloned().collect();
+    pub fn requests(self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
+        let statements: Vec<_> = self.handle.inner.running.statements().values().cloned().collect();
         let requests = statements.iter().filter_map(|statement| {
             let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
             let began = SystemTime::now().checked_sub(statement.began.elapsed())?.duration_since(UNIX_EPOCH).ok()?;
@@ -165,14 +165,17 @@ impl Handle {
     ///
     /// # Errors
     /// `not-found`; `precondition` if it waits for the outcome of a write.
-    pub fn cancel_request(&self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), Problem> {
-        let statements = self.inner.running.statements();
+    pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), Problem> {
+        let statements = self.handle.inner.running.statements();
         let of_request = |statement: &&Arc<RunningStatement>| {
             statement.request.as_ref().is_some_and(|request| request.id == id && is_visible(&request.author.identity))
         };
         let Some(statement) = statements.values().find(of_request) else {
-            return Err(Problem::new(Code::NotFound, format!("no request {id} runs on replica {}", self.replica()))
-                .with_hint("it has ended, or runs on another replica: the id begins with that replica's"));
+            return Err(Problem::new(
+                Code::NotFound,
+                format!("no request {id} runs on replica {}", self.handle.replica()),
+            )
+            .with_hint("it has ended, or runs on another replica: the id begins with that replica's"));
         };
         if matches!(statement.work, StatementKind::Write(_)) {
             return Err(Problem::new(Code::Precondition, "this write was proposed, and cannot be taken back")

@@ -10,6 +10,7 @@ use d3b::{
 use d3b_driver::{Event, Turn, TurnRequest};
 use d3b_engine::branch::Answered;
 use d3b_engine::reader::{Readers, timed_out};
+use d3b_paxos::types::Ticks;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
@@ -25,27 +26,38 @@ const TURN_PATIENCE: Duration = Duration::from_secs(10);
 /// How long a transaction with a turn waits for the writes before it. They may be lost with the leader.
 const WRITES_PATIENCE: Duration = Duration::from_secs(1);
 
-impl Handle {
+/// Runs interactive transactions.
+#[derive(Clone, Copy)]
+pub struct TransactionApi<'h> {
+    pub(super) handle: &'h Handle,
+}
+
+impl TransactionApi<'_> {
     /// Begins a transaction on this replica. Its first statement sees every write that was acknowledged before.
     ///
     /// # Errors
     /// `overloaded`, `db-not-found`, or the cluster cannot answer.
-    pub async fn begin_transaction(&self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, Problem> {
-        self.check_quarantine()?;
+    pub async fn begin(self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, Problem> {
+        self.handle.check_quarantine()?;
         self.check_branches(&db, options.deadline).await?;
-        self.parts().transactions.begin(db.clone(), options).await.map_err(|problem| problem.with_db(db.as_str()))
+        self.handle
+            .parts()
+            .transactions
+            .begin(db.clone(), options)
+            .await
+            .map_err(|problem| problem.with_db(db.as_str()))
     }
 
     /// Checks that a database can have transactions. If this replica does not know it, it may only be behind.
-    async fn check_branches(&self, db: &DatabaseName, deadline: Instant) -> Result<(), Problem> {
+    async fn check_branches(self, db: &DatabaseName, deadline: Instant) -> Result<(), Problem> {
         let check = || {
-            let (readers, db) = (self.parts().readers.clone(), db.clone());
+            let (readers, db) = (self.handle.parts().readers.clone(), db.clone());
             blocking(move || readers.check_branches(&db))
         };
         let checked = match check().await? {
             Err(rejection) if rejection.code == Code::DatabaseNotFound => {
                 let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-                self.wait_until_fresh(options, Some(db)).await?;
+                self.handle.wait_until_fresh(options, Some(db)).await?;
                 check().await?
             }
             checked => checked,
@@ -53,20 +65,33 @@ impl Handle {
         checked.map(|_| ()).map_err(|rejection| about(db, rejection))
     }
 
-    async fn wait_until_newest(&self, db: &DatabaseName, deadline: Instant) -> Result<(), Rejection> {
+    async fn wait_until_newest(self, db: &DatabaseName, deadline: Instant) -> Result<(), Rejection> {
         let options = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        self.wait_until_fresh(options, Some(db)).await.map(|_| ()).map_err(Rejection::from)
+        self.handle.wait_until_fresh(options, Some(db)).await.map(|_| ()).map_err(Rejection::from)
     }
 
-    async fn take_turn(&self, turn: Turn, deadline: Instant) -> Option<HeldTurn> {
-        let (ticket, parts) = (self.ticket(), self.parts());
+    /// Log time, in milliseconds since 1970: what the leader said last, and the time since then.
+    ///
+    /// # Errors
+    /// `not-ready`: this replica has not heard a leader yet.
+    fn log_time_ms(self) -> Result<u64, Rejection> {
+        let Some((time, at)) = self.handle.status().log_time else {
+            return Err(Rejection::new(Code::NotReady, "no leader has been heard from yet"));
+        };
+        // Both moments are rounded, and the leader must not be behind.
+        let elapsed = self.handle.parts().ticks(Instant::now()).0.saturating_sub(at.0).saturating_sub(1);
+        Ok(time.after(Ticks(elapsed)))
+    }
+
+    async fn take_turn(self, turn: Turn, deadline: Instant) -> Option<HeldTurn> {
+        let (ticket, parts) = (self.handle.ticket(), self.handle.parts());
         let now = Instant::now();
         // Without its turn, the statement must have time left.
         let deadline = now + TURN_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
         let db = turn.db.clone();
         let answer = parts.replies.expect_turn(ticket);
-        let request = TurnRequest { ticket, turn: turn.clone(), deadline: self.ticks(deadline) };
-        if self.send(Event::Turn(request)).is_err() {
+        let request = TurnRequest { ticket, turn: turn.clone(), deadline: self.handle.parts().ticks(deadline) };
+        if self.handle.parts().send(Event::Turn(request)).is_err() {
             parts.replies.turn_done(ticket, None);
             return None;
         }
@@ -76,7 +101,7 @@ impl Handle {
         let deadline = Instant::now() + WRITES_PATIENCE;
         let options = ReadOptions { level: Level::AtLeast(slot), deadline, result_bytes_max: None };
         // Without these writes, the transaction is only more likely to be in conflict.
-        let _ = self.wait_until_fresh(options, Some(&db)).await;
+        let _ = self.handle.wait_until_fresh(options, Some(&db)).await;
         Some(held)
     }
 
@@ -86,15 +111,15 @@ impl Handle {
     /// # Errors
     /// `transaction-not-found`; `bad-request` if more statements were run than `after`; or the replica that holds the
     /// transaction cannot be reached.
-    pub async fn run_in_transaction(
-        &self,
+    pub async fn run(
+        self,
         db: DatabaseName,
         id: &TransactionId,
         (statement, shown): (Statement, Shown),
         after: Option<u64>,
         deadline: Instant,
     ) -> Result<Answered, Problem> {
-        let running = self.inner.running.begin(&db, StatementKind::read(&statement.sql));
+        let running = self.handle.inner.running.begin(&db, StatementKind::read(&statement.sql));
         let reply = self.act(&db, id, TransactionAction::Run { statement, shown, after }, deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
             self.end_transaction(&db, id);
@@ -118,8 +143,8 @@ impl Handle {
     /// # Errors
     /// `conflict`: something that it has read was changed. `constraint`: a deferred foreign key is violated, and the
     /// transaction goes on. `transaction-not-found`: nothing of it took effect, and nothing will.
-    pub async fn commit_transaction(
-        &self,
+    pub async fn commit(
+        self,
         db: DatabaseName,
         id: &TransactionId,
         author: Result<Author, Box<Problem>>,
@@ -146,9 +171,9 @@ impl Handle {
         };
         let request = Digest::of(id.to_string().as_bytes());
         let options = WriteOptions { key: Some(id.key()), request, author, deadline, counters: Counters::default() };
-        let committed = self.write(Operation::Transaction(transaction), options).await;
+        let committed = self.handle.write(Operation::Transaction(transaction), options).await;
         if committed.as_ref().is_err_and(|problem| problem.code == Code::Conflict) {
-            self.parts().transactions.note_conflict(&db);
+            self.handle.parts().transactions.note_conflict(&db);
             measure::CONFLICTS.fetch_add(1, Ordering::Relaxed);
         }
         self.end_transaction(&db, id);
@@ -159,40 +184,35 @@ impl Handle {
     ///
     /// # Errors
     /// The replica that holds it cannot be reached. It rolls the transaction back by itself after some time.
-    pub async fn roll_back_transaction(
-        &self,
-        db: DatabaseName,
-        id: &TransactionId,
-        deadline: Instant,
-    ) -> Result<(), Problem> {
+    pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<(), Problem> {
         self.act(&db, id, TransactionAction::End, deadline).await.map(|_| ()).map_err(|rejection| about(&db, rejection))
     }
 
     /// Lets the replica that holds a committed transaction forget it, without waiting for that.
-    fn end_transaction(&self, db: &DatabaseName, id: &TransactionId) {
-        let (handle, db, id) = (self.clone(), db.clone(), *id);
-        if id.replica() == self.replica() {
-            return self.parts().transactions.end(&id);
+    fn end_transaction(self, db: &DatabaseName, id: &TransactionId) {
+        let (handle, db, id) = (self.handle.clone(), db.clone(), *id);
+        if id.replica() == self.handle.replica() {
+            return self.handle.parts().transactions.end(&id);
         }
-        tokio::spawn(async move { handle.act(&db, &id, TransactionAction::End, Instant::now()).await });
+        tokio::spawn(async move { handle.transactions().act(&db, &id, TransactionAction::End, Instant::now()).await });
     }
 
     async fn act(
-        &self,
+        self,
         db: &DatabaseName,
         id: &TransactionId,
         action: TransactionAction,
         deadline: Instant,
     ) -> Result<TransactionReply, Rejection> {
         let time_max = deadline.saturating_duration_since(Instant::now());
-        let parts = self.parts();
+        let parts = self.handle.parts();
         // Only statements can be cancelled. A commit and the end of a transaction take no time.
         let request = client::current().filter(|_| matches!(action, TransactionAction::Run { .. }));
         let cancelled = client::cancelled(request.as_deref());
         if id.replica() == parts.replica {
             return parts.transactions.act(id, db, (time_max, cancelled), action).await;
         }
-        let _place = place(&self.inner.limits.remote, None).await.map_err(Rejection::from)?;
+        let _place = place(&self.handle.inner.limits.remote, None).await.map_err(Rejection::from)?;
         tokio::select! {
             reply = parts.remote_transactions.act(id, db, time_max, action) => reply,
             // The other replica still runs the statement to its end or its timeout.
@@ -213,12 +233,12 @@ impl WeakHandle {
 impl TransactionHost for WeakHandle {
     fn wait_until_newest<'a>(&self, db: &'a DatabaseName, deadline: Instant) -> BoxFuture<'a, Result<(), Rejection>> {
         let handle = self.upgrade();
-        async move { handle.ok_or_else(stopping)?.wait_until_newest(db, deadline).await }.boxed()
+        async move { handle.ok_or_else(stopping)?.transactions().wait_until_newest(db, deadline).await }.boxed()
     }
 
     fn take_turn(&self, turn: Turn, deadline: Instant) -> BoxFuture<'static, Option<HeldTurn>> {
         let handle = self.upgrade();
-        async move { handle?.take_turn(turn, deadline).await }.boxed()
+        async move { handle?.transactions().take_turn(turn, deadline).await }.boxed()
     }
 
     fn readers(&self) -> Result<(Readers, u32), Rejection> {
@@ -227,7 +247,7 @@ impl TransactionHost for WeakHandle {
     }
 
     fn log_time_ms(&self) -> Result<u64, Rejection> {
-        self.upgrade().ok_or_else(stopping)?.log_time_ms()
+        self.upgrade().ok_or_else(stopping)?.transactions().log_time_ms()
     }
 }
 

@@ -1,11 +1,8 @@
 //! Uploads of files into the blob store.
 
-use std::time::{Duration, Instant};
-
 use bytes::{Bytes, BytesMut};
 use d3b::{BlobReference, Code, Problem};
 
-use super::reads::run_cancellable;
 use super::{Handle, place};
 use crate::blobs::BlobWriter;
 use crate::blocking::{BlockingTask, blocking};
@@ -15,24 +12,18 @@ use crate::shares::Share;
 /// How many bytes of an upload are hashed and written at once.
 const UPLOAD_PIECE: usize = 1 << 20;
 
-/// How long the check of an uploaded database may take. It may wait as long before it begins.
-const CHECK_TIME_MAX: Duration = Duration::from_secs(1800);
-
 impl Handle {
-    /// Checks that an uploaded file is a database that d3b can serve.
+    /// Begins the upload of a file of at most `size_max` bytes.
     ///
     /// # Errors
-    /// `not-a-database`; `overloaded` or `request-timeout` if the check does not begin or end in time.
-    pub(crate) async fn check_database(&self, blob: &BlobReference) -> Result<(), Problem> {
-        let Some(path) = self.parts().blobs.path(&blob.digest) else {
-            return Err(Problem::new(Code::Internal, "the uploaded file is not in the blob store"));
-        };
-        let place = place(&self.inner.limits.checks, Some(Instant::now() + CHECK_TIME_MAX)).await?;
-        run_cancellable(Instant::now() + CHECK_TIME_MAX, move |token| {
-            let _place = place;
-            d3b_engine::check_upload(&path, token).map_err(|error| Problem::from(error.into_rejection()))
-        })
-        .await
+    /// `overloaded`, `disk-full` or `internal`.
+    pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, Problem> {
+        self.check_quarantine()?;
+        let place = place(&self.inner.limits.uploads, None).await?;
+        let (blobs, forwarder) = (self.parts().blobs.clone(), self.parts().forwarder.clone());
+        let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_problem)?;
+        let state = UploadState::Idle(Box::new(writer.forwarded_by(forwarder)));
+        Ok(BlobUpload { state, piece: BytesMut::new(), _place: place })
     }
 }
 
@@ -54,10 +45,6 @@ enum UploadState {
 }
 
 impl BlobUpload {
-    pub(super) fn new(writer: BlobWriter, place: Share) -> BlobUpload {
-        BlobUpload { state: UploadState::Idle(Box::new(writer)), piece: BytesMut::new(), _place: place }
-    }
-
     /// Takes the next bytes.
     ///
     /// # Errors

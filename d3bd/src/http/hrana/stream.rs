@@ -95,7 +95,7 @@ impl Stream {
             && !transaction.committing
         {
             // A transaction that is not rolled back here ends by itself when it was idle for too long.
-            let _ = self.handle().roll_back_transaction(self.db.clone(), &transaction.id, self.deadline()).await;
+            let _ = self.handle().transactions().roll_back(self.db.clone(), &transaction.id, self.deadline()).await;
         }
     }
 
@@ -330,7 +330,7 @@ impl Stream {
             client: self.client.clone(),
             deadline: self.deadline(),
         };
-        let id = self.handle().begin_transaction(self.db.clone(), options).await?;
+        let id = self.handle().transactions().begin(self.db.clone(), options).await?;
         self.state.transaction = Some(Transaction::new(id, savepoints));
         Ok(())
     }
@@ -341,7 +341,8 @@ impl Stream {
         };
         match self
             .handle()
-            .commit_transaction(self.db.clone(), &transaction.id, self.author.clone(), self.deadline())
+            .transactions()
+            .commit(self.db.clone(), &transaction.id, self.author.clone(), self.deadline())
             .await
         {
             Ok(_) => {
@@ -366,10 +367,11 @@ impl Stream {
             return Err(state_problem("cannot rollback - no transaction is active"));
         };
         // Without a COMMIT nothing takes effect, even if the replica that holds the transaction cannot be reached.
-        let _ = self.handle().roll_back_transaction(self.db.clone(), &id, self.deadline()).await;
+        let _ = self.handle().transactions().roll_back(self.db.clone(), &id, self.deadline()).await;
         if committing {
             // An earlier COMMIT may have succeeded. If not, this one makes sure that it never will.
-            match self.handle().commit_transaction(self.db.clone(), &id, self.author.clone(), self.deadline()).await {
+            match self.handle().transactions().commit(self.db.clone(), &id, self.author.clone(), self.deadline()).await
+            {
                 Ok(_) => {
                     self.state.transaction = None;
                     return Err(state_problem("cannot rollback - the transaction was committed"));
@@ -389,7 +391,7 @@ impl Stream {
             return Err(state_problem("no transaction is active"));
         };
         let (db, after) = (self.db.clone(), Some(statements));
-        let answer = self.handle().run_in_transaction(db, &id, (statement, shown), after, self.deadline()).await?;
+        let answer = self.handle().transactions().run(db, &id, (statement, shown), after, self.deadline()).await?;
         match &mut self.state.transaction {
             Some(transaction) if answer.open => transaction.statements += 1,
             transaction => *transaction = None,

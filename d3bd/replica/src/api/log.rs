@@ -1,0 +1,63 @@
+//! The requests that read the Paxos log.
+
+use d3b::api::{LogEntryInfo, LogPage};
+use d3b::{Problem, Slot};
+use d3b_driver::DriverStatus;
+use d3b_engine::reader::Readers;
+
+use super::{Handle, place};
+use crate::blocking::blocking;
+use crate::describe::{LogQuery, PageAnchor};
+use crate::log::LogReader;
+
+/// Reads the Paxos log.
+#[derive(Clone, Copy)]
+pub struct LogApi<'h> {
+    pub(super) handle: &'h Handle,
+}
+
+impl LogApi<'_> {
+    /// Returns entries of the Paxos log in the order of their slots: those from slot `from` on, or the newest.
+    ///
+    /// # Errors
+    /// `slot-compacted` if `from` is below the log base, `internal` if the log cannot be read.
+    pub async fn page(
+        self,
+        range: PageAnchor,
+        limit: u64,
+        since_ms: u64,
+        select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
+    ) -> Result<LogPage, Problem> {
+        let place = place(&self.handle.inner.limits.reads, None).await?;
+        let (log, readers, status) = self.log_parts();
+        blocking(move || {
+            let _place = place;
+            let query = LogQuery { range, limit, since_ms, select: &select };
+            crate::describe::page(&log, &readers, &status, &query)
+        })
+        .await?
+    }
+
+    /// Returns one entry of the Paxos log.
+    ///
+    /// # Errors
+    /// `not-found` above the last slot, `slot-compacted` below the log base.
+    pub async fn entry(self, slot: u64) -> Result<LogEntryInfo, Problem> {
+        let _place = place(&self.handle.inner.limits.reads, None).await?;
+        let (log, readers, status) = self.log_parts();
+        let mut entry = blocking(move || crate::describe::entry(&log, &readers, &status, Slot(slot))).await??;
+        entry.steps = Some(self.handle.parts().steps.lock().expect("no panic while held").of(Slot(slot)));
+        Ok(entry)
+    }
+
+    /// Returns what it takes to describe log entries. The driver publishes its status a little after entries are
+    /// applied, but a client that follows the log is woken when they are applied. So this raises the status to the
+    /// applied slot: the client sees the outcomes of the new entries.
+    fn log_parts(self) -> (LogReader, Readers, DriverStatus) {
+        let parts = self.handle.parts();
+        let mut status = DriverStatus::clone(&self.handle.status());
+        status.applied = status.applied.max(parts.progress.borrow().applied);
+        status.commit = status.commit.max(status.applied);
+        (parts.log.clone(), parts.readers.clone(), status)
+    }
+}
