@@ -325,7 +325,9 @@ fn paths_are_found_in_groups() {
 fn files_do_not_import_each_other_in_a_circle() {
     let roles = ["candidate", "follower", "leader", "replica"];
     let mut complaints = Vec::new();
-    for directory in ["shared", "d3bctl", "d3bd", "d3bd/paxos", "d3bd/driver", "d3bd/engine", "d3bd/replica"] {
+    for directory in
+        ["shared", "d3bctl", "d3bd", "d3bd/paxos", "d3bd/driver", "d3bd/sqlite", "d3bd/engine", "d3bd/replica"]
+    {
         let imports = imports(directory);
         assert!(imports.values().any(|found| !found.is_empty()), "{directory} imports nothing");
         for module in imports.keys().filter(|module| !roles.contains(&module.as_str())) {

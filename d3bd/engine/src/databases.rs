@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::{Code, DatabaseId, Digest, Rejection, Slot};
+use d3b_sqlite::error::{is_damage, is_full, sqlite_error};
+use d3b_sqlite::vfs;
+use d3b_sqlite::wal_index::log_path;
 use rusqlite::ErrorCode;
 
 use crate::database::{self, Database};
-use crate::error::{DatabaseError, is_damage, is_full, sqlite_error};
-use crate::vfs;
-use crate::wal_index::log_path;
+use crate::error::DatabaseError;
 
 /// All databases but the catalogue.
 pub(crate) struct Databases {

@@ -28,20 +28,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use d3b::entry::{Applied, ChosenEntry};
 use d3b::{BlobReference, DatabaseId, DatabaseName, Digest, Slot, command};
+use d3b_sqlite::connection;
+use d3b_sqlite::guard::Mode;
 use rusqlite::ffi;
 
+use crate::catalogue::install;
+use crate::catalogue::revoked::Revoked;
+use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, Lifetime};
+use crate::database::fingerprint::Fingerprint;
+use crate::database::media;
 use crate::database::{self, Database};
 use crate::databases::{self, Databases};
 use crate::entry::ApplyResult;
 use crate::error::{DatabaseError, Fatal};
-use crate::fingerprint::Fingerprint;
-use crate::guard::Mode;
 use crate::planted::{self, Planted};
 use crate::reader::Readers;
-use crate::revoked::Revoked;
-use crate::serials::Serials;
-use crate::{Blobs, Options, RoomWatch, connection, install, media};
+use crate::{Blobs, Options, RoomWatch};
 use background::{Background, OnEnded};
 use checkpoint::Ahead;
 use error::{database_failed, install_failed, sqlite_failed};
@@ -53,7 +56,7 @@ use sequence::Sequence;
 const RUN_ENTRIES_MAX: usize = 1024;
 
 /// About how many bytes of answers a call returns at most. It ends early, and may exceed this by one answer of
-/// [`crate::limits::RESULT_BYTES_MAX`] for each thread.
+/// [`d3b_sqlite::limits::result_bytes_max`] for each thread.
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 
 /// How many resolved names are cached. When there are more, all are dropped.

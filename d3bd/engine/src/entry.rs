@@ -2,6 +2,9 @@
 
 use d3b::entry::{Applied, WriteBudget};
 use d3b::{Author, BlobReference, Counters, KeyedOperation, Slot};
+use d3b_sqlite::vfs::{self, EntryClock};
+
+use crate::EXECUTION;
 
 /// A decoded [`d3b::entry::ChosenEntry`].
 #[derive(Debug, Clone, Copy)]
@@ -31,4 +34,12 @@ pub struct ApplyResult {
     /// The first entry that was not applied because its blob is missing. The caller fetches the blob and passes the entries
     /// again, beginning with this slot.
     pub needs_blob: Option<(Slot, BlobReference)>,
+}
+
+/// Shows SQL on this thread a log time, in milliseconds since 1970.
+///
+/// The next execution version does not exist yet, but tests of updates need a rule that changes with it. This is the one: SQL
+/// sees whole seconds.
+pub(crate) fn set_clock(time_ms: u64, execution: u32) -> EntryClock {
+    vfs::enter_entry(if execution > EXECUTION { time_ms - time_ms % 1_000 } else { time_ms })
 }

@@ -4,8 +4,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use d3b::{DatabaseId, Rejection, Slot};
-use rusqlite::{ErrorCode, ffi};
+use d3b::{DatabaseId, Slot};
+use d3b_sqlite::error::{is_damage, is_full};
 
 /// The replica must stop: it cannot apply an entry that other replicas may have applied, and it never skips an entry.
 #[derive(Debug, thiserror::Error)]
@@ -60,27 +60,6 @@ impl Fatal {
     }
 }
 
-/// Why an operation or a read did not run to its end.
-#[derive(Debug)]
-pub(crate) enum OperationError {
-    /// It is refused. For an entry this is the outcome, the same on every replica.
-    Rejected(Rejection),
-    /// SQLite failed on this replica.
-    Failed(rusqlite::Error),
-}
-
-impl From<Rejection> for OperationError {
-    fn from(rejection: Rejection) -> OperationError {
-        OperationError::Rejected(rejection)
-    }
-}
-
-impl From<rusqlite::Error> for OperationError {
-    fn from(error: rusqlite::Error) -> OperationError {
-        OperationError::Failed(error)
-    }
-}
-
 /// Why a database cannot be used on this replica.
 #[derive(Debug)]
 pub(crate) enum DatabaseError {
@@ -93,23 +72,5 @@ pub(crate) enum DatabaseError {
 impl From<rusqlite::Error> for DatabaseError {
     fn from(error: rusqlite::Error) -> DatabaseError {
         if is_damage(&error) { DatabaseError::Damaged(error.to_string()) } else { DatabaseError::Failed(error) }
-    }
-}
-
-/// Whether an error says that a database's file is damaged.
-pub(crate) fn is_damage(error: &rusqlite::Error) -> bool {
-    sqlite_error(error).is_some_and(|error| matches!(error.code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
-}
-
-/// Whether an error says that the disk has no room. The engine has made outcomes of the other errors with this code.
-pub(crate) fn is_full(error: &rusqlite::Error) -> bool {
-    sqlite_error(error).is_some_and(|error| error.code == ErrorCode::DiskFull)
-}
-
-/// SQLite's own error, if there is one. rusqlite keeps it in several variants.
-pub(crate) fn sqlite_error(error: &rusqlite::Error) -> Option<ffi::Error> {
-    match error {
-        rusqlite::Error::SqlInputError { error, .. } => Some(*error),
-        other => other.sqlite_error().copied(),
     }
 }

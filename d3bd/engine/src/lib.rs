@@ -4,89 +4,47 @@
 //! entries give the same rows and the same answers on every replica, whenever they are applied and however they are
 //! divided into batches. The engine knows nothing of consensus, sockets and HTTP.
 //!
-//! From the top to the bottom; a module only uses modules below it:
+//! * `schedule` decides which entries are applied when. `engine` is what its owner calls.
+//! * `catalogue` knows which databases exist and who may use them, and creates their files.
+//! * `database` is one database that is open for writing. It applies one entry.
+//! * [`reader`] reads beside the engine: queries, private branches for transactions, snapshots, and the search for damage.
+//! * `entry` and `error` are plain types. [`planted`] has bugs that tests switch on.
 //!
-//! 1. `engine` applies entries on several threads, and makes checkpoints. Beside it, [`snapshot`] copies all
-//!    databases for another replica, and [`scrub`] looks for damage.
-//! 2. `install` creates database files, and `check` checks files from outside. [`reader`] answers reads from snapshots
-//!    of the databases.
-//! 3. `apply` applies one entry to one database. `databases` has the open ones. [`branch`] runs the statements of an
-//!    interactive transaction on a private copy, and `transaction` runs them again when it is committed.
-//! 4. `catalogue` knows which databases exist, and `access` who may do what. `revoked` refuses entries of authors who have
-//!    lost their rights. `statement` runs one statement with its
-//!    `arguments`. `requests` makes each request with an idempotency key happen once, and `serials` the others. `media` has
-//!    the attached files. `changes` keeps the changed rows for programs that follow them.
-//! 5. `database` is one database that is open for writing.
-//! 6. `connection` opens a file, `prepare` prepares statements, `guard` is the authorizer, and `rejection` explains
-//!    errors of SQLite.
-//! 7. `vfs`, `random` and `functions` replace what would differ between replicas: the time, randomness, and some SQL
-//!    functions. `limits` and `time_slice` bound what an operation uses, and `fingerprint` hashes its effects.
-//!    `changed_rows` collects them.
-//! 8. `entry` and `error` are plain types. [`planted`] has bugs that tests switch on.
+//! The crate `d3b-sqlite` makes SQLite itself deterministic and bounded.
 
-mod access;
-mod apply;
-mod arguments;
-pub mod branch;
 mod catalogue;
-mod changed_rows;
-mod changes;
-mod check;
-mod complaint;
-mod connection;
 mod database;
 mod databases;
 mod engine;
 mod entry;
 mod error;
-mod fingerprint;
-mod functions;
-mod guard;
-mod install;
-mod limits;
-mod media;
 pub mod planted;
-mod prepare;
-mod random;
 pub mod reader;
-mod rejection;
-mod requests;
-mod revoked;
-mod room;
-pub mod scrub;
-mod serials;
-pub mod snapshot;
-mod statement;
 #[cfg(test)]
 mod tests;
-mod text;
-mod time_slice;
-mod transaction;
-mod vfs;
-mod wal_index;
 
 use std::path::PathBuf;
 
 use d3b::Digest;
 
-pub use changed_rows::{ChangedRow, ChangedTable, Changes};
-pub use check::{CheckError, check_upload};
+pub use catalogue::check::{CheckError, check_upload};
+pub use catalogue::install::{check_restorable, delete_file};
+pub use d3b_sqlite::limits::WRITTEN_BYTES_MAX;
+pub use d3b_sqlite::room::{RoomWatch, Sizes};
+pub use d3b_sqlite::time_slice::lower_priority;
+pub use database::changed_rows::{ChangedRow, ChangedTable, Changes};
+pub use database::fingerprint::Fingerprint;
+pub use database::media::media_of_file;
 pub use engine::Engine;
 pub use entry::ApplyResult;
 pub use error::Fatal;
-pub use fingerprint::Fingerprint;
-pub use install::{check_restorable, delete_file};
-pub use limits::WRITTEN_BYTES_MAX;
-pub use media::media_of_file;
-pub use reader::Readers;
-pub use room::{RoomWatch, Sizes};
-pub use snapshot::{SnapshotError, SnapshotSource};
-pub use time_slice::lower_priority;
+pub use reader::snapshot::{SnapshotError, SnapshotSource};
+pub use reader::{Readers, branch, scrub, snapshot};
 
 /// The newest version of the SQL semantics that this build has. Leaders write it into entries.
 ///
 /// It covers everything that an outcome depends on: the bundled SQLite, its limits of memory and steps, and the rules
-/// of this crate. An entry of an older version is applied with the rules of that version, see `vfs::enter_entry`.
+/// of this crate. An entry of an older version is applied with the rules of that version, see `entry::set_clock`.
 pub const EXECUTION: u32 = 1;
 
 /// The stack that a thread needs to run SQL, in bytes. SQLite recurses over triggers that fire triggers, nested

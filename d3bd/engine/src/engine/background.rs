@@ -16,11 +16,11 @@ use std::thread::JoinHandle;
 
 use d3b::shares::may_take;
 use d3b::{Client, DatabaseId, Slot};
+use d3b_sqlite::room::RoomWatch;
+use d3b_sqlite::time_slice::{TimeSlice, lower_priority};
 
 use super::lane::Lane;
 use super::sequence::QueuedEntry;
-use crate::room::RoomWatch;
-use crate::time_slice::{TimeSlice, lower_priority};
 
 /// About how much memory all queues may take, in bytes. When they are full, the engine waits for the background.
 pub(super) const QUEUED_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 256 << 20 };

@@ -4,17 +4,19 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use d3b::{Answer, BlobReference, CatalogueChange, Rejection};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::wal_index::log_path;
 
 use super::Engine;
 use super::error::ApplyError;
-use crate::apply::{self, Execution, Wait};
+use crate::Blobs;
+use crate::catalogue::install::{InstallError, Plan};
 use crate::catalogue::{self, Changed};
+use crate::database::apply::{self, Execution, Wait};
+use crate::database::requests;
 use crate::database::{self, Database};
 use crate::entry::Entry;
-use crate::error::{DatabaseError, OperationError};
-use crate::install::{InstallError, Plan};
-use crate::wal_index::log_path;
-use crate::{Blobs, requests};
+use crate::error::DatabaseError;
 
 /// A change takes long if it copies a file, or replaces or drops a database, that has at least this size, in bytes.
 const LONG_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };

@@ -7,14 +7,16 @@
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use d3b::{DatabaseId, Slot};
+use d3b_sqlite::error::is_full;
 
 use super::Engine;
 use super::error::sqlite_failed;
+use crate::catalogue::install;
 use crate::databases::{self, Dirty};
-use crate::error::{Fatal, is_full};
+use crate::error::Fatal;
 use crate::planted::{self, Planted};
-use crate::snapshot::SnapshotSource;
-use crate::{catalogue, database, install};
+use crate::reader::snapshot::SnapshotSource;
+use crate::{catalogue, database};
 
 /// How many dropped databases lose their files in one checkpoint, at most. Entries wait meanwhile.
 const REMOVED_PER_CHECKPOINT: usize = 100;

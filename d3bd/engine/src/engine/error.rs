@@ -1,9 +1,10 @@
 //! Why an entry could not be applied, and when that stops the replica.
 
 use d3b::{DatabaseId, Slot};
+use d3b_sqlite::error::{is_full, sqlite_error};
 
-use crate::error::{DatabaseError, Fatal, is_full, sqlite_error};
-use crate::install::InstallError;
+use crate::catalogue::install::InstallError;
+use crate::error::{DatabaseError, Fatal};
 
 #[derive(Debug)]
 pub(super) enum ApplyError {

@@ -16,18 +16,18 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use d3b::{DatabaseId, Slot};
+use d3b_sqlite::room::RoomWatch;
+use d3b_sqlite::time_slice::TimeSlice;
 
 use super::ANSWER_BYTES_MAX;
 use super::error::ApplyError;
 use super::sequence::{Executor, Sequence};
-use crate::apply::{self, Execution};
 use crate::database::Database;
+use crate::database::apply::{self, Execution};
 use crate::databases::fenced_rejection;
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 use crate::planted::{self, Planted};
-use crate::room::RoomWatch;
-use crate::time_slice::TimeSlice;
 
 /// The cost of opening a database, in operations.
 const OPEN_COST: usize = 16;

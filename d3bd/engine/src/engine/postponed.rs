@@ -13,15 +13,15 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use d3b::{BlobReference, DatabaseId, DatabaseName, Slot};
+use d3b_sqlite::time_slice::lower_priority;
 
 use super::background::{Background, ENTRY_OVERHEAD, NICENESS, OnEnded, QUEUED_BYTES_MAX};
 use super::sequence::QueuedEntry;
 use crate::catalogue::Changed;
+use crate::catalogue::install::{self, Plan};
+use crate::database::requests;
 use crate::database::{self, Database};
-use crate::install::{self, Plan};
 use crate::planted::{self, Planted};
-use crate::requests;
-use crate::time_slice::lower_priority;
 
 /// The pause between two transactions in which a thread writes to the catalogue. The engine may write in it.
 const PAUSE: Duration = Duration::from_millis(10);

@@ -12,13 +12,15 @@
 use std::path::Path;
 
 use d3b::{DatabaseId, Slot};
+use d3b_sqlite::connection;
 
 use super::Engine;
 use super::error::sqlite_failed;
+use crate::catalogue::install;
+use crate::database::fingerprint::Fingerprint;
 use crate::error::{DatabaseError, Fatal};
-use crate::fingerprint::Fingerprint;
 use crate::planted::{self, Planted};
-use crate::{catalogue, connection, database, install};
+use crate::{catalogue, database};
 
 impl Engine {
     /// Begins the repair of a database that is not served. Returns the last slot that its entries do not wait for: a copy must

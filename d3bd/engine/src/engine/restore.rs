@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 
 use d3b::restore::{BYTES_MAX, RestoreManifest};
 use d3b::{Answer, BlobReference, Code, DatabaseId, DatabaseName, Rejection};
+use d3b_sqlite::connection::open_immutable;
+use d3b_sqlite::error::OperationError;
 
 use super::Engine;
 use super::error::ApplyError;
-use crate::apply::{self, Execution, Wait};
-use crate::check::{check_catalogue, check_copy};
-use crate::connection::open_immutable;
+use crate::catalogue::check::{check_catalogue, check_copy};
+use crate::catalogue::install::{self, InstallError};
+use crate::database::apply::{self, Execution, Wait};
 use crate::database::{self, Database};
 use crate::entry::Entry;
-use crate::error::OperationError;
-use crate::install::{self, InstallError};
 use crate::{Blobs, catalogue};
 
 /// A backup whose files are all on this replica.

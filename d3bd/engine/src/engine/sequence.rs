@@ -4,12 +4,12 @@ use d3b::entry::{Applied, WriteBudget};
 use d3b::{Author, Client, Counters, KeyedOperation, Outcome, Rejection, Slot};
 
 use super::error::ApplyError;
-use crate::access::Refusal;
-use crate::apply::{self, Conclusion, Execution, Wait};
+use crate::catalogue::access::Refusal;
 use crate::database::Database;
+use crate::database::apply::{self, Conclusion, Execution, Wait};
+use crate::database::requests;
 use crate::entry::Entry;
 use crate::planted::{self, Planted};
-use crate::requests;
 
 /// An entry that waits for its turn. It owns its command.
 pub(super) struct QueuedEntry {

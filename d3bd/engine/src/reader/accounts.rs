@@ -8,7 +8,7 @@ use rusqlite::{OptionalExtension, Row};
 
 use super::Readers;
 use super::connection::ReadConnection;
-use crate::access::{name_of, rights_at};
+use crate::catalogue::access::{name_of, rights_at};
 
 impl Readers {
     /// The accounts as of the latest change of the catalogue, if they are cached. Does not block.

@@ -5,9 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use d3b::Client;
+use d3b_sqlite::limits::ReadingClient;
 use rusqlite::InterruptHandle;
-
-use crate::limits::ReadingClient;
 
 /// The deadline of a read, by which it can also be cancelled, and whose memory it uses. Clones belong to the same read.
 #[derive(Clone)]

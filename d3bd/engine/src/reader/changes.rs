@@ -1,12 +1,12 @@
-//! Reads the changes of rows that a database keeps, see [`crate::changes`].
+//! Reads the changes of rows that a database keeps, see [`crate::database::changes`].
 
 use d3b::{Code, DatabaseName, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
 use rusqlite::Row;
 
 use super::connection::ReadConnection;
 use super::{Readers, deadline};
-use crate::changed_rows::Changes;
-use crate::error::OperationError;
+use crate::database::changed_rows::Changes;
 
 /// A part of the changes that a database keeps.
 #[derive(Debug, Clone, PartialEq)]

@@ -3,17 +3,17 @@
 use std::path::Path;
 
 use d3b::{DatabaseId, Rejection, Slot};
+use d3b_sqlite::connection;
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::limits::{self, Limited};
+use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement};
 
 use super::cancel_token::CancelToken;
 use super::quick::{QuickStatements, VALUE_BYTES_MAX};
-use crate::connection;
-use crate::error::OperationError;
-use crate::fingerprint::Fingerprint;
-use crate::guard::{Guard, Mode};
-use crate::limits::{self, Limited};
-use crate::prepare::{Admission, OWN, prepare_single};
+use crate::database::fingerprint::Fingerprint;
 
 /// How many prepared statements a connection caches.
 const STATEMENTS_MAX: usize = 64;

@@ -2,14 +2,14 @@
 
 use d3b::api::{DatabaseInfo, DatabaseList, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
+use d3b_sqlite::error::OperationError;
 use rusqlite::{OptionalExtension, Row, params};
 
 use super::connection::ReadConnection;
 use super::{Readers, deadline};
 use crate::catalogue::not_found;
-use crate::error::OperationError;
-use crate::fingerprint::Fingerprint;
-use crate::requests;
+use crate::database::fingerprint::Fingerprint;
+use crate::database::requests;
 
 /// The longest page of a list of media files.
 const MEDIA_PAGE_MAX: u32 = 1_000;

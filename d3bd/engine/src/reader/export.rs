@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use d3b::{Code, Rejection};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::text::quoted_name;
+use d3b_sqlite::vfs;
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
 use super::cancel_token::CancelToken;
 use super::pool::timed_out;
-use crate::error::OperationError;
-use crate::text::quoted_name;
-use crate::vfs;
 
 /// After how many pages the copy checks whether it is cancelled.
 const PAGES_PER_STEP: i32 = 1_024;

@@ -1,13 +1,13 @@
 //! What a statement looks like from outside, without running it.
 
 use d3b::{DatabaseName, Rejection};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
 use rusqlite::Statement;
 
 use super::cache::Kind;
 use super::connection::ReadConnection;
 use super::{CancelToken, Readers, query};
-use crate::error::OperationError;
-use crate::guard::Mode;
 
 /// The parameters and columns of a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,6 +11,7 @@
 
 mod accounts;
 mod applied;
+pub mod branch;
 mod cache;
 mod cancel_token;
 mod changes;
@@ -22,6 +23,8 @@ mod outcomes;
 mod pool;
 mod query;
 mod quick;
+pub mod scrub;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -33,14 +36,15 @@ use std::time::{Duration, Instant};
 use d3b::api::Complaint;
 use d3b::entry::Applied;
 use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::text;
+use d3b_sqlite::wal_index::log_path;
 use rusqlite::OptionalExtension;
 
 use crate::catalogue::not_found;
-use crate::complaint::Complaints;
+use crate::database;
+use crate::database::complaint::Complaints;
 use crate::databases::{self, fenced_rejection};
-use crate::error::OperationError;
-use crate::wal_index::log_path;
-use crate::{database, text};
 use applied::AppliedSlots;
 use cache::Cache;
 use connection::ReadConnection;

@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 use d3b::Slot;
 use d3b::entry::Applied;
 
-use crate::fingerprint::Fingerprint;
-use crate::requests;
+use crate::database::fingerprint::Fingerprint;
+use crate::database::requests;
 
 /// How many outcomes are kept.
 const OUTCOMES_MAX: usize = 16_384;

@@ -6,12 +6,12 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Rejection};
+use d3b_sqlite::error::sqlite_error;
 use rusqlite::ErrorCode;
 
 use super::connection::ReadConnection;
 use crate::database;
 use crate::databases::fenced_rejection;
-use crate::error::sqlite_error;
 use crate::planted::{self, Planted};
 
 /// How long an idle connection stays open.

@@ -1,16 +1,16 @@
 //! Users' statements on a read-only connection.
 
 use d3b::{Code, Rejection, RowSink, Slot, Statement, ValueRef};
+use d3b_sqlite::error::{OperationError, sqlite_error};
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::prepare::Prepared;
+use d3b_sqlite::rejection::rejection;
+use d3b_sqlite::{arguments, text};
 use rusqlite::{ErrorCode, StatementStatus};
 
 use super::cache::Kind;
 use super::connection::ReadConnection;
 use super::pool::timed_out;
-use crate::error::{OperationError, sqlite_error};
-use crate::guard::Mode;
-use crate::prepare::Prepared;
-use crate::rejection::rejection;
-use crate::{arguments, text};
 
 /// Whether a statement reads or writes, according to the current schema.
 pub(super) fn classify(connection: &mut ReadConnection, sql: &str) -> Result<Kind, OperationError> {

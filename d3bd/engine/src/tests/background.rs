@@ -1,9 +1,10 @@
 //! Long operations: other databases do not wait for them, and the results are the same.
 
+use d3b_sqlite::testing::FullDisk;
+
 use super::crash::content;
 use super::*;
 use crate::database;
-use crate::room::tests::FullDisk;
 
 /// A statement with nearly as many steps as an operation may take. It is always preempted.
 pub(super) const LONG: &str = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 700000) \

@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
+use d3b_sqlite::text::quoted_name;
 use rusqlite::{Connection, OpenFlags};
 
 use super::generated::{Generator, Making};
 use super::*;
-use crate::text::quoted_name;
 use crate::{ChangedRow, Changes};
 
 fn keep(lab: &mut Lab, keep: bool) -> Applied {

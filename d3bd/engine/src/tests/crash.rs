@@ -1,7 +1,6 @@
 //! Crashes between transactions, with some databases ahead of others, and while a database is created.
 
 use super::*;
-use crate::vfs;
 
 /// Appends entries of all kinds: databases that are created, written, replaced and dropped, repeated keys, rejections,
 /// and media.
@@ -127,10 +126,10 @@ fn a_crash_at_any_write_changes_nothing() {
     for writes in 0.. {
         let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
         check_answers(&lab.pull(7).applied, &expected);
-        vfs::fail_writes_after(Some(writes));
+        d3b_sqlite::testing::fail_writes_after(Some(writes));
         let result = lab.try_pull(12);
         lab.engine = None;
-        vfs::fail_writes_after(None);
+        d3b_sqlite::testing::fail_writes_after(None);
         let crashed = result.is_err();
         check_answers(&result.map_or(Vec::new(), |progress| progress.applied), &expected);
         lab.restart();
@@ -296,7 +295,7 @@ fn a_sync_that_fails_once_stops_the_replica() {
     let id = made.database.unwrap();
     lab.engine().database(id).fold_at_every_commit().unwrap();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
-    vfs::fail_next_sync();
+    d3b_sqlite::testing::fail_next_sync();
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
     let entry = lab.log.last().unwrap().borrow();
     let failed = lab.engine.as_mut().unwrap().apply(&[entry], &lab.files);

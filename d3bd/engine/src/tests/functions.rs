@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::*;
 
 /// The functions that were reviewed. Each takes a time that is about linear in its arguments, or counts its work
-/// (`crate::functions`), or SQLite bounds its arguments. None recurses too deep for a thread's stack. When a new SQLite
+/// (`d3b_sqlite::functions`), or SQLite bounds its arguments. None recurses too deep for a thread's stack. When a new SQLite
 /// has new functions, the test fails until they are reviewed too.
 const KNOWN: &str = "-> ->> abs acos acosh asin asinh atan atan2 atanh avg bm25 ceil ceiling changes char coalesce concat \
     concat_ws cos cosh count cume_dist current_date current_time current_timestamp date datetime degrees dense_rank exp \

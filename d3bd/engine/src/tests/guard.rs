@@ -1,13 +1,13 @@
 //! What the guard allows and refuses.
 
 use d3b::{Code, Rejection};
+use d3b_sqlite::connection::open_unfinished;
+use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::prepare::prepare_single;
+use d3b_sqlite::rejection::rejection;
 use rusqlite::Connection;
 
-use crate::connection::open_unfinished;
 use crate::database::create_reserved;
-use crate::guard::{Guard, Mode};
-use crate::prepare::prepare_single;
-use crate::rejection::rejection;
 
 fn writer(directory: &tempfile::TempDir) -> (Connection, Guard) {
     let (connection, guard) = open_unfinished(&directory.path().join("db")).unwrap();
@@ -17,6 +17,9 @@ fn writer(directory: &tempfile::TempDir) -> (Connection, Guard) {
 }
 
 fn run(connection: &Connection, guard: &Guard, mode: Mode, sql: &str) -> Result<(), Rejection> {
+    if mode == Mode::WholeRows {
+        guard.restrict(crate::database::catalogue_restriction());
+    }
     guard.set(mode);
     guard.begin_operation();
     let mut statement = prepare_single(connection, guard, sql).unwrap()?;
@@ -184,9 +187,9 @@ fn reads_write_nothing() {
 
 #[test]
 fn raw_clients_change_rows_of_tables_only() {
-    check(Mode::CatalogueWrite, None, &["INSERT INTO tables VALUES(1)", "DELETE FROM tables", "SELECT * FROM tables"]);
+    check(Mode::WholeRows, None, &["INSERT INTO tables VALUES(1)", "DELETE FROM tables", "SELECT * FROM tables"]);
     let others = ["UPDATE tables SET x = 1", "INSERT INTO t(x) VALUES(1)", "CREATE TABLE u(x)", "DROP TABLE tables"];
-    check(Mode::CatalogueWrite, Some(Code::StatementDenied), &others);
+    check(Mode::WholeRows, Some(Code::StatementDenied), &others);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Idempotency keys: each request is executed exactly once.
 
 use super::*;
-use crate::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
+use crate::database::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
 
 const INSERT: &[&str] = &["INSERT INTO t(x) VALUES(1) RETURNING id"];
 

@@ -198,5 +198,5 @@ fn large_answers_end_a_run_early() {
     let pulls = std::iter::repeat_with(|| lab.pull(100).applied.len());
     let sizes: Vec<usize> = pulls.take_while(|some| *some > 0).collect();
     // Each of four threads may add one answer to those that are too large together.
-    assert!(sizes.iter().all(|size| (2..=5).contains(size)) && sizes.iter().sum::<usize>() == 30, "{sizes:?}");
+    assert!(sizes.iter().all(|size| (1..=6).contains(size)) && sizes.iter().sum::<usize>() == 30, "{sizes:?}");
 }

@@ -42,6 +42,17 @@ use tempfile::TempDir;
 
 use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Options};
 
+/// Lowers the limits before the first test begins, so that ordinary statements reach them.
+#[used]
+#[cfg_attr(target_vendor = "apple", unsafe(link_section = "__DATA,__mod_init_func"))]
+#[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array"))]
+static BEFORE_MAIN: extern "C" fn() = {
+    extern "C" fn lower_limits() {
+        d3b_sqlite::testing::lower_limits();
+    }
+    lower_limits
+};
+
 /// The log time of slot 0 in these tests, in milliseconds since 1970.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 

@@ -7,7 +7,7 @@ use super::*;
 
 /// The functions of SQLite that [`own_sql`] finds, each with a digest, in groups with the reason why replicas do not differ by
 /// them.
-const REVIEWED: &str = include_str!("../../sqlite/own_sql.txt");
+const REVIEWED: &str = include_str!("own_sql.txt");
 
 /// Calls that prepare SQL, call an SQL function, or take random bytes or the time.
 const CALLS: &[&str] = &[
@@ -118,7 +118,7 @@ fn all_that_sqlite_runs_by_itself_was_reviewed() {
     let gone: Vec<_> = reviewed.keys().filter(|function| !found.contains_key(*function)).collect();
     assert!(
         new.is_empty() && gone.is_empty(),
-        "SQLite has changed. Can replicas differ by what these functions run? If not, note them in sqlite/own_sql.txt:\n{}\n\
+        "SQLite has changed. Can replicas differ by what these functions run? If not, note them in own_sql.txt:\n{}\n\
          These have no SQL any more: {gone:?}",
         new.iter().map(|(function, digest)| format!("{function} {digest}\n")).collect::<String>()
     );

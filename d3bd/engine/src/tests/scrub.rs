@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::database;
-use crate::scrub::{Pace, Scrubbed};
+use crate::reader::scrub::{Pace, Scrubbed};
 
 /// Reads at full speed, or ends the scrubbing at once.
 struct FixedPace(bool);

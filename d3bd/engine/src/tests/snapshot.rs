@@ -4,7 +4,7 @@ use super::crash::content;
 use super::*;
 use crate::SnapshotError;
 use crate::database::Database;
-use crate::snapshot::Copied;
+use crate::reader::snapshot::Copied;
 
 /// Appends entries that create, write, change, replace and drop databases. Each database takes a few steps to copy.
 fn busy(lab: &mut Lab) {

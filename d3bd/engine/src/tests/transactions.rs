@@ -5,7 +5,7 @@ use std::time::Duration;
 use d3b::{Counters, Rejection, Shown, Ticket, Transaction};
 
 use super::*;
-use crate::branch::{Answered, Branch};
+use crate::reader::branch::{Answered, Branch};
 
 /// Time and randomness of the statements on branches.
 const MOMENT: (u64, u64) = (946_684_800_000, 7);

@@ -8,6 +8,7 @@ use d3b::{
     Answer, Arguments, CatalogueChange, Code, Counters, Expectation, Operation, Rejection, Statement, StatementResult,
     Value,
 };
+use d3b_sqlite::text::Kind;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rusqlite::types::{ToSqlOutput, ValueRef};
@@ -16,7 +17,6 @@ use super::log::Making;
 use super::ways::same_lines;
 use crate::tests::crash::{read_rows, rows_of};
 use crate::tests::*;
-use crate::text::Kind;
 
 /// Copies of the log's databases, which plain SQLite writes.
 pub(crate) struct Oracle {
@@ -213,7 +213,7 @@ fn execute(
 }
 
 fn code(error: &rusqlite::Error) -> Option<i32> {
-    crate::error::sqlite_error(error).map(|error| error.extended_code)
+    d3b_sqlite::error::sqlite_error(error).map(|error| error.extended_code)
 }
 
 fn run(connection: &Connection, statement: &Statement) -> Result<StatementResult, Option<i32>> {

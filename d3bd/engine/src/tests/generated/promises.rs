@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use d3b::{Answer, CatalogueChange, Code, DatabaseId, DatabaseName, IdempotencyKey, Operation, Outcome, Slot, command};
 
 use super::log::Making;
-use crate::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
+use crate::database::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
 
 /// The last request with a key.
 #[derive(Clone)]

@@ -10,7 +10,6 @@ use super::log::{files_in, other_dice};
 use super::promises::is_omitted;
 use super::*;
 use crate::tests::crash::content;
-use crate::vfs;
 
 /// The environment variable with the directory of the log, for the child process.
 const DIRECTORY: &str = "D3B_FUZZ_DIRECTORY";
@@ -145,7 +144,7 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way:
     while (lab.engine().applied().0 as usize) < lab.log.len() {
         let crashes = way == Way::Crashes && dice.one_in(2);
         if crashes {
-            vfs::fail_writes_after(Some(dice.below(30)));
+            d3b_sqlite::testing::fail_writes_after(Some(dice.below(30)));
         }
         let batch = 1 + dice.below(batch_max) as usize;
         let result = lab.try_pull(batch);
@@ -158,10 +157,10 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way:
         }
         if crashed || dice.one_in(6) {
             lab.engine = None;
-            vfs::fail_writes_after(None);
+            d3b_sqlite::testing::fail_writes_after(None);
             lab.restart();
         }
-        vfs::fail_writes_after(None);
+        d3b_sqlite::testing::fail_writes_after(None);
     }
     lab.engine().checkpoint().unwrap();
     results.content = content(&lab);

@@ -1,0 +1,346 @@
+//! The accounts and tokens of the cluster, in two tables of the catalogue.
+//!
+//! Each change names its author, and is checked here against the rights that the author has at the slot of the change.
+//! So a replica that is behind cannot let anybody in.
+
+use d3b::access::{NewToken, PasswordHash, Proof};
+use d3b::{
+    AccessChange, AccountName, Author, CatalogueChange, Code, DatabaseName, Digest, Identity, Operation, Rejection,
+    Rights, Role, StatementResult, Transaction,
+};
+use d3b_sqlite::error::OperationError;
+use rusqlite::types::ToSqlOutput;
+use rusqlite::{Connection, OptionalExtension, Row, params};
+use serde::{Deserialize, Serialize};
+
+use crate::database::Database;
+use crate::entry::Entry;
+
+/// How many accounts a cluster may have.
+const ACCOUNTS_MAX: i64 = 10_000;
+/// How many tokens an account may have, besides those of browsers.
+const TOKENS_MAX: i64 = 100;
+/// How many logins in browsers an account may have. A further one ends the oldest.
+const SESSIONS_MAX: i64 = 20;
+
+/// Applies a change to the accounts. The result counts the tokens that it has ended.
+pub(crate) fn change(
+    catalogue: &Database,
+    entry: Entry<'_>,
+    change: &AccessChange,
+) -> Result<Vec<StatementResult>, OperationError> {
+    check_author(catalogue, entry.author, change)?;
+    let now = entry.time_ms;
+    let mut ended = 0;
+    match change {
+        AccessChange::CreateAccount { name, password, rights } => {
+            if rights_of(catalogue, name)?.is_some() {
+                return refuse(Code::Exists, format!("there is an account {name} already"));
+            }
+            let count = count(catalogue, "/*d3b*/SELECT count(*) FROM sqlite_d3b_accounts", [])?;
+            if count == 0 && !rights.include_everywhere(Role::Admin) {
+                let rejection = Rejection::new(Code::BadRequest, "the first account must be an admin of all databases");
+                return Err(rejection
+                    .with_hint("it switches access control on, and creates the other accounts")
+                    .into());
+            }
+            if count >= ACCOUNTS_MAX {
+                return refuse(Code::TooLarge, format!("a cluster has at most {ACCOUNTS_MAX} accounts"));
+            }
+            let sql = "/*d3b*/INSERT INTO sqlite_d3b_accounts(name, password, rights, created_ms) VALUES(?, ?, ?, ?)";
+            catalogue.own(sql)?.execute(params![name.as_str(), password.0, encode(rights), now])?;
+        }
+        AccessChange::ChangeAccount { name, password, kept, rights } => {
+            existing(catalogue, name)?;
+            if let Some(rights) = rights {
+                if !rights.include_everywhere(Role::Admin) {
+                    check_not_last_admin(catalogue, name)?;
+                }
+                let sql = "/*d3b*/UPDATE sqlite_d3b_accounts SET rights = ? WHERE name = ?";
+                catalogue.own(sql)?.execute(params![encode(rights), name.as_str()])?;
+            }
+            if let Some(password) = password {
+                let sql = "/*d3b*/UPDATE sqlite_d3b_accounts SET password = ? WHERE name = ?";
+                catalogue.own(sql)?.execute([&password.0, name.as_str()])?;
+                // Others may have known the old password, and made tokens with it.
+                let is_own = |id: &String| {
+                    let proof = entry.author.map(|author| &author.proof);
+                    matches!(proof, Some(Proof::Token { id: own, .. }) if own == id)
+                };
+                let ids: Vec<String> = catalogue
+                    .own("/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ?")?
+                    .query_map([name.as_str()], |row| row.get(0))?
+                    .collect::<rusqlite::Result<_>>()?;
+                for id in ids.iter().filter(|id| !kept.contains(id) && !is_own(id)) {
+                    ended += catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ?")?.execute([id])?;
+                }
+            }
+        }
+        AccessChange::DeleteAccount { name } => {
+            existing(catalogue, name)?;
+            check_not_last_admin(catalogue, name)?;
+            ended =
+                catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE account = ?")?.execute([name.as_str()])?;
+            // A later account with this name belongs to another person.
+            catalogue.own("/*d3b*/UPDATE tables SET owner = '' WHERE owner = ?")?.execute([name.as_str()])?;
+            catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_accounts WHERE name = ?")?.execute([name.as_str()])?;
+        }
+        AccessChange::CreateToken(token) => create_token(catalogue, token, now)?,
+        AccessChange::DeleteToken { id, account } => {
+            let sql = "/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ? AND account = ?";
+            if catalogue.own(sql)?.execute([id, account.as_str()])? == 0 {
+                return refuse(Code::NotFound, format!("{account} has no token {id}"));
+            }
+            ended = 1;
+        }
+    }
+    Ok(vec![StatementResult { rows_affected: ended as u64, ..StatementResult::default() }])
+}
+
+fn create_token(catalogue: &Database, token: &NewToken, now: u64) -> Result<(), OperationError> {
+    existing(catalogue, &token.account)?;
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE expires_ms <= ?")?.execute([now])?;
+    let sql = "/*d3b*/SELECT count(*) FROM sqlite_d3b_tokens WHERE account = ? AND is_session = ?";
+    let count = count(catalogue, sql, params![token.account.as_str(), token.is_session])?;
+    if token.is_session && count >= SESSIONS_MAX {
+        let sql = "/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = (SELECT id FROM sqlite_d3b_tokens \
+                   WHERE account = ? AND is_session ORDER BY created_ms, id LIMIT 1)";
+        catalogue.own(sql)?.execute([token.account.as_str()])?;
+    } else if !token.is_session && count >= TOKENS_MAX {
+        let rejection = Rejection::new(Code::TooLarge, format!("an account has at most {TOKENS_MAX} tokens"));
+        return Err(rejection.with_hint("delete those that are not used any more").into());
+    }
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_tokens(id, account, secret, note, created_ms, expires_ms, is_session) \
+               VALUES(?, ?, ?, ?, ?, ?, ?)";
+    let NewToken { id, account, secret, note, expires_ms, is_session } = token;
+    let inserted =
+        catalogue.own(sql)?.execute(params![id, account.as_str(), secret.0, note, now, expires_ms, is_session]);
+    match inserted {
+        Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::ConstraintViolation) => {
+            refuse(Code::Exists, format!("there is a token {id} already"))
+        }
+        result => Ok(result.map(|_| ())?),
+    }
+}
+
+/// Why an entry is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Refusal {
+    /// The account, or what has proved that the request comes from it, is not valid any more.
+    Unknown,
+    /// The account has lost the role that the operation needs.
+    Forbidden,
+}
+
+impl From<Refusal> for Rejection {
+    fn from(refusal: Refusal) -> Rejection {
+        let (code, detail) = match refusal {
+            Refusal::Unknown => (
+                Code::Unauthorized,
+                "the account, its password or its token was changed or deleted before the request took effect",
+            ),
+            Refusal::Forbidden => (Code::Forbidden, "the account has lost its right to do this before it took effect"),
+        };
+        Rejection::new(code, detail).with_hint("nothing was changed")
+    }
+}
+
+/// Whether the author of an entry has lost the right to it. Looks at the account, at what has proved that it sent the request,
+/// and at its role. The rules for owners and for changes of the accounts are checked when the entry is executed.
+pub(crate) fn refusal(
+    catalogue: &Database,
+    author: Option<&Author>,
+    operation: &Operation,
+) -> rusqlite::Result<Option<Refusal>> {
+    let (name, proof) = match author.map(|author| (&author.identity, &author.proof)) {
+        Some((Identity::Operator, _)) => return Ok(None),
+        Some((Identity::Account(name), proof)) => (name, proof),
+        Some((Identity::Anyone, _)) | None => return Ok(has_accounts(catalogue)?.then_some(Refusal::Unknown)),
+    };
+    let sql = "/*d3b*/SELECT rights, password FROM sqlite_d3b_accounts WHERE name = ?";
+    let account = |row: &Row<'_>| Ok((rights_at(row, 0)?, PasswordHash(row.get(1)?)));
+    let Some((rights, password)) = catalogue.own(sql)?.query_row([name.as_str()], account).optional()? else {
+        return Ok(Some(Refusal::Unknown));
+    };
+    let is_valid = match proof {
+        Proof::None => false,
+        Proof::Password(id) => password.id() == *id,
+        Proof::Token { id, .. } => {
+            let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_tokens WHERE id = ? AND account = ?";
+            catalogue.own(sql)?.exists([id, name.as_str()])?
+        }
+    };
+    let may = match operation {
+        Operation::Sql { db, .. }
+        | Operation::Transaction(Transaction { db, .. })
+        | Operation::KeepChanges { db, .. }
+        | Operation::Catalogue(CatalogueChange::Upload { name: db, .. } | CatalogueChange::Delete { name: db }) => {
+            rights.include(Role::Writer, db)
+        }
+        Operation::Catalogue(
+            CatalogueChange::RawUpload { .. } | CatalogueChange::RawDelete { .. } | CatalogueChange::Restore { .. },
+        ) => rights.include_everywhere(Role::Admin),
+        Operation::Access(_) => true,
+    };
+    Ok(match (is_valid, may) {
+        (false, _) => Some(Refusal::Unknown),
+        (true, false) => Some(Refusal::Forbidden),
+        (true, true) => None,
+    })
+}
+
+/// Checks that the author of a change may make it. Accounts may change their own passwords and tokens.
+fn check_author(catalogue: &Database, author: Option<&Author>, change: &AccessChange) -> Result<(), OperationError> {
+    let own = match change {
+        AccessChange::ChangeAccount { name, rights: None, .. } => Some(name),
+        AccessChange::CreateToken(NewToken { account, .. }) | AccessChange::DeleteToken { account, .. } => {
+            Some(account)
+        }
+        AccessChange::CreateAccount { .. }
+        | AccessChange::ChangeAccount { .. }
+        | AccessChange::DeleteAccount { .. } => None,
+    };
+    let is_own = own.is_some() && account_of(author) == own;
+    if is_own || author_rights(catalogue, author)?.include_everywhere(Role::Admin) {
+        return Ok(());
+    }
+    refuse(Code::Forbidden, "only an admin of all databases may do this")
+}
+
+/// Checks that the author of a change may replace or drop an existing database: its owner and its admins may.
+pub(crate) fn check_may_replace(
+    catalogue: &Database,
+    author: Option<&Author>,
+    db: &DatabaseName,
+    owner: Option<&str>,
+) -> Result<(), OperationError> {
+    let is_owner = account_of(author).is_some_and(|name| owner == Some(name.as_str()));
+    if is_owner || author_rights(catalogue, author)?.include(Role::Admin, db) {
+        return Ok(());
+    }
+    refuse(Code::Forbidden, format!("only the owner of {db} and its admins may replace or drop it"))
+}
+
+/// The owner of an uploaded database. If the upload names no owner, it stays that of the replaced database. A new database
+/// then belongs to the account that uploads it.
+pub(crate) fn owner_after(author: Option<&Author>, named: &str, before: Option<&str>) -> String {
+    match account_of(author) {
+        Some(account) if named.is_empty() => {
+            before.filter(|before| !before.is_empty()).unwrap_or(account.as_str()).to_owned()
+        }
+        _ => named.to_owned(),
+    }
+}
+
+fn account_of(author: Option<&Author>) -> Option<&AccountName> {
+    match author.map(|author| &author.identity) {
+        Some(Identity::Account(name)) => Some(name),
+        Some(Identity::Anyone | Identity::Operator) | None => None,
+    }
+}
+
+/// Whether the cluster has accounts, so that access is controlled.
+pub(crate) fn has_accounts(catalogue: &Database) -> rusqlite::Result<bool> {
+    catalogue.own("/*d3b*/SELECT 1 FROM sqlite_d3b_accounts")?.exists([])
+}
+
+/// The rights that an author has now. Without accounts, everybody has all.
+fn author_rights(catalogue: &Database, author: Option<&Author>) -> Result<Rights, OperationError> {
+    match author.map(|author| &author.identity) {
+        Some(Identity::Operator) => Ok(Rights::ADMIN),
+        Some(Identity::Account(name)) => match rights_of(catalogue, name)? {
+            Some(rights) => Ok(rights),
+            None => refuse(Code::Unauthorized, format!("there is no account {name} any more")),
+        },
+        Some(Identity::Anyone) | None if !has_accounts(catalogue)? => Ok(Rights::ADMIN),
+        Some(Identity::Anyone) | None => refuse(Code::Unauthorized, "this cluster has accounts now"),
+    }
+}
+
+fn rights_of(catalogue: &Database, name: &AccountName) -> rusqlite::Result<Option<Rights>> {
+    catalogue
+        .own("/*d3b*/SELECT rights FROM sqlite_d3b_accounts WHERE name = ?")?
+        .query_row([name.as_str()], |row| rights_at(row, 0))
+        .optional()
+}
+
+fn existing(catalogue: &Database, name: &AccountName) -> Result<Rights, OperationError> {
+    match rights_of(catalogue, name)? {
+        Some(rights) => Ok(rights),
+        None => refuse(Code::NotFound, format!("there is no account {name}")),
+    }
+}
+
+/// Refuses a change that would leave the cluster without an admin, because only admins manage accounts and members.
+fn check_not_last_admin(catalogue: &Database, name: &AccountName) -> Result<(), OperationError> {
+    let sql = "/*d3b*/SELECT rights FROM sqlite_d3b_accounts WHERE name <> ?";
+    let mut statement = catalogue.own(sql)?;
+    let others = statement.query_map([name.as_str()], |row| rights_at(row, 0))?;
+    for rights in others {
+        if rights?.include_everywhere(Role::Admin) {
+            return Ok(());
+        }
+    }
+    refuse(Code::Precondition, format!("{name} is the last admin of all databases"))
+}
+
+fn count(catalogue: &Database, sql: &str, arguments: impl rusqlite::Params) -> rusqlite::Result<i64> {
+    catalogue.own(sql)?.query_row(arguments, |row| row.get(0))
+}
+
+fn refuse<T>(code: Code, detail: impl Into<String>) -> Result<T, OperationError> {
+    Err(Rejection::new(code, detail).into())
+}
+
+/// Describes a change for the fingerprint of the catalogue.
+pub(crate) fn describe(change: &AccessChange) -> String {
+    format!("access {}", Digest::of(&encode(change)))
+}
+
+/// Copies the accounts and tokens of a backup's catalogue, except for names that exist here. Logins of browsers are left
+/// out.
+pub(crate) fn restore(from: &Connection, to: &Database) -> rusqlite::Result<()> {
+    let copies = [
+        (
+            "SELECT name, password, rights, created_ms FROM sqlite_d3b_accounts",
+            "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_accounts(name, password, rights, created_ms) VALUES(?, ?, ?, ?)",
+        ),
+        (
+            "SELECT id, account, secret, note, created_ms, expires_ms, is_session FROM sqlite_d3b_tokens \
+             WHERE NOT is_session",
+            "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_tokens(id, account, secret, note, created_ms, expires_ms, \
+             is_session) VALUES(?, ?, ?, ?, ?, ?, ?)",
+        ),
+    ];
+    for (read, write) in copies {
+        let mut read = from.prepare(read)?;
+        let mut write = to.own(write)?;
+        let columns = read.column_count();
+        let mut rows = read.query([])?;
+        while let Some(row) = rows.next()? {
+            for column in 0..columns {
+                write.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;
+            }
+            write.raw_execute()?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the name of an account.
+pub(crate) fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountName> {
+    AccountName::new(row.get::<_, String>(column)?).map_err(|error| broken(column, error))
+}
+
+fn encode(value: &impl serde::Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("it is made of what postcard can write")
+}
+
+/// Reads the rights of an account.
+pub(crate) fn rights_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Rights> {
+    postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| broken(column, error))
+}
+
+fn broken(column: usize, error: impl std::error::Error + Send + Sync + 'static) -> rusqlite::Error {
+    rusqlite::Error::FromSqlConversionFailure(column, rusqlite::types::Type::Blob, error.into())
+}

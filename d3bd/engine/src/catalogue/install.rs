@@ -1,0 +1,340 @@
+//! Creates database files. Each file is completed under a temporary name and then moved to its place in one step.
+//!
+//! So a file under a database's name is always complete. When an entry is applied again after a crash, the file is
+//! either missing, or as the entry left it, perhaps with later entries applied to it.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::sync::mpsc::{Sender, channel};
+
+use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Digest, Hasher, Rejection, Slot};
+use d3b_sqlite::connection;
+use d3b_sqlite::error::{is_damage, sqlite_error};
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::wal_index::log_path;
+use rusqlite::{Connection, ErrorCode, params};
+
+use crate::catalogue;
+use crate::catalogue::check::{CheckError, check_admitted, check_copy};
+use crate::database::fingerprint::Fingerprint;
+use crate::database::{self, Database};
+use crate::database::{changes, media, requests};
+
+/// How many bytes of a file are hashed at a time.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// After how many bytes a copy is synced. One long sync at the end would delay the syncs of the log.
+const SYNC_BYTES: u64 = 8 << 20;
+
+/// A file of at least this size, in bytes, is deleted by a thread of its own. File systems need about a second for a gigabyte.
+const DELETED_ASIDE: u64 = 64 << 20;
+
+/// Takes the paths of files that one thread deletes in turn.
+static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
+    let (paths, inbox) = channel::<PathBuf>();
+    let delete = move || {
+        for path in inbox {
+            if let Err(error) = fs::remove_file(&path) {
+                tracing::warn!(path = %path.display(), %error, "a deleted file keeps its space until the next start");
+            }
+        }
+    };
+    // Without the thread there is no receiver, and every `send` fails.
+    let _ = std::thread::Builder::new().name("d3bd-delete".to_owned()).spawn(delete);
+    paths
+});
+
+/// Why a file was not created.
+#[derive(Debug)]
+pub(crate) enum InstallError {
+    /// The uploaded file cannot be served. Every replica finds the same.
+    Rejected(Rejection),
+    /// SQLite failed on this replica.
+    Sqlite(rusqlite::Error),
+    /// The file system of this replica failed.
+    Io(PathBuf, io::Error),
+    /// The uploaded file on this replica does not match its digest. Other replicas have the right one.
+    Damaged(BlobReference),
+    /// The new database is in place, but without the keys of the one that it replaces, whose file is damaged.
+    Inherit(String),
+}
+
+impl InstallError {
+    /// Converts the error of a check that an entry made of the file `image`.
+    pub fn of_check(error: CheckError, image: &Path) -> InstallError {
+        match error {
+            CheckError::Refused(rejection) => InstallError::Rejected(rejection),
+            CheckError::GivenUp => InstallError::Io(image.to_owned(), io::ErrorKind::TimedOut.into()),
+            CheckError::Io(error) => InstallError::Io(image.to_owned(), error),
+            CheckError::Sqlite(error) => InstallError::Sqlite(error),
+        }
+    }
+}
+
+impl From<rusqlite::Error> for InstallError {
+    fn from(error: rusqlite::Error) -> InstallError {
+        InstallError::Sqlite(error)
+    }
+}
+
+/// A database that an entry creates.
+#[derive(Clone, Copy)]
+pub(crate) struct Plan<'a> {
+    pub directory: &'a Path,
+    pub id: DatabaseId,
+    /// The slot of the entry.
+    pub created: Slot,
+    /// The uploaded file and its path; `None` for an empty database.
+    pub image: Option<(BlobReference, &'a Path)>,
+    /// The database that it replaces. It inherits its keys and media.
+    pub replaces: Option<&'a Database>,
+    /// The catalogue, from which it inherits the keys of dropped databases with this name.
+    pub dropped: Option<(&'a Database, &'a DatabaseName)>,
+}
+
+impl Plan<'_> {
+    /// Creates the file, unless it exists.
+    pub fn install(&self) -> Result<(), InstallError> {
+        let mut lost_keys = None;
+        install(self.directory, self.id, |building| self.build(building, &mut lost_keys))?;
+        match lost_keys {
+            None => Ok(()),
+            Some(error) => Err(InstallError::Inherit(error.to_string())),
+        }
+    }
+
+    /// If the replaced database is damaged, sets `lost_keys` and goes on without its keys.
+    fn build(&self, building: &Path, lost_keys: &mut Option<rusqlite::Error>) -> Result<(), InstallError> {
+        let create = |connection: &Connection| {
+            database::create_tables(connection, self.id, self.created, first_fingerprint(self.image.map(|it| it.0)))?;
+            let inherited = match (self.replaces, self.dropped) {
+                (Some(replaced), _) => self.inherit(replaced, connection),
+                (None, Some((catalogue, name))) => requests::inherit_dropped(catalogue, name, connection),
+                (None, None) => Ok(()),
+            };
+            match inherited {
+                Err(error) if is_damage(&error) => {
+                    *lost_keys = Some(error);
+                    Ok(())
+                }
+                result => result,
+            }
+        };
+        let Some(image) = self.image else { return write(building, create) };
+        copy(image, building)?;
+        check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
+        write_image(building, create)
+    }
+
+    fn inherit(&self, replaced: &Database, connection: &Connection) -> rusqlite::Result<()> {
+        requests::inherit(replaced, connection)?;
+        changes::inherit(replaced, connection, self.created)?;
+        media::inherit(replaced, connection)
+    }
+}
+
+/// Creates a database from its file in a backup, unless the file exists. The entry at `created` restores the backup.
+pub(crate) fn install_copy(
+    directory: &Path,
+    id: DatabaseId,
+    created: Slot,
+    image: (BlobReference, &Path),
+) -> Result<(), InstallError> {
+    install(directory, id, |building| {
+        copy(image, building)?;
+        write_image(building, |connection| adopt(connection, id, created, first_fingerprint(Some(image.0))))
+    })
+}
+
+/// Checks that a database's file in a backup can be restored: that every replica will accept it, and can write to it. May change
+/// the file, but not what is in it.
+///
+/// # Errors
+/// See [`CheckError`].
+pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
+    check_copy(path, id)?;
+    let (connection, guard) = connection::open_unfinished(path)?;
+    guard.set(Mode::Internal);
+    connection.execute_batch("BEGIN IMMEDIATE")?;
+    adopt(&connection, id, Slot(1), first_fingerprint(None))?;
+    connection.execute_batch("ROLLBACK")?;
+    Ok(())
+}
+
+/// Turns a database of another log into one that this log created. The keys in it were executed in the other log.
+fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fingerprint) -> rusqlite::Result<()> {
+    connection.execute(
+        "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, slot = ?2, fingerprint = ?3",
+        params![id.to_string(), created.0, fingerprint],
+    )?;
+    connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?", [requests::EARLIER_LOG])?;
+    connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
+    changes::restart(connection, created)
+}
+
+/// Creates the catalogue, unless it exists.
+pub(crate) fn install_catalogue(directory: &Path) -> Result<(), InstallError> {
+    let id = DatabaseId::catalogue();
+    install(directory, id, |building| {
+        write(building, |connection| {
+            catalogue::create_tables(connection)?;
+            database::create_tables(connection, id, Slot::ZERO, first_fingerprint(None))
+        })
+    })
+}
+
+/// Builds a database's file under a temporary name and moves it to its place, durably, unless the file exists.
+fn install(
+    directory: &Path,
+    id: DatabaseId,
+    build: impl FnOnce(&Path) -> Result<(), InstallError>,
+) -> Result<(), InstallError> {
+    let path = database::path(directory, id);
+    if path.exists() {
+        return Ok(());
+    }
+    let building = directory.join(format!("{id}.tmp"));
+    let io = |path: &Path| {
+        let path = path.to_owned();
+        |error| InstallError::Io(path, error)
+    };
+    remove(&building).map_err(io(&building))?;
+    if let Err(error) = build(&building) {
+        // If this fails too, the next start removes the file.
+        let _ = remove(&building);
+        return Err(error);
+    }
+    File::open(&building)
+        .and_then(|file| file.sync_all())
+        .and_then(|()| fs::rename(&building, &path))
+        .map_err(io(&path))?;
+    sync_directory(directory).map_err(io(directory))
+}
+
+/// Removes the incomplete files that an earlier process left.
+pub(crate) fn clean(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let name = path.to_string_lossy();
+        if [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm"].iter().any(|end| name.ends_with(end)) {
+            // The thread that deletes files may have been faster.
+            allow_missing(fs::remove_file(&path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes a database's file and the files that SQLite keeps beside it. The file itself goes first, because it must not be
+/// opened without the others.
+///
+/// They only get other names, and are deleted later. Deleting the files of a thousand databases takes seconds.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    for (suffix, aside) in [("", "old.tmp"), ("-journal", "journal.tmp"), ("-wal", "wal.tmp"), ("-shm", "shm.tmp")] {
+        let mut name = path.as_os_str().to_owned();
+        name.push(suffix);
+        let aside = path.with_extension(aside);
+        allow_missing(set_aside(Path::new(&name), &aside))?;
+    }
+    Ok(())
+}
+
+/// Deletes a file, if it exists. A large one only gets the name `aside`, and is deleted later. If the process ends before
+/// that, its next start must delete the file.
+///
+/// # Errors
+/// The directory cannot be written.
+pub fn delete_file(path: &Path, aside: &Path) -> io::Result<()> {
+    allow_missing(fs::metadata(path).and_then(|metadata| {
+        if metadata.len() < DELETED_ASIDE { fs::remove_file(path) } else { set_aside(path, aside) }
+    }))
+}
+
+/// Gives a file another name, under which it is deleted later.
+fn set_aside(path: &Path, aside: &Path) -> io::Result<()> {
+    fs::rename(path, aside)?;
+    DELETIONS.send(aside.to_owned()).or_else(|_| fs::remove_file(aside))
+}
+
+fn allow_missing(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Makes renames and deletions in a directory durable.
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
+
+/// The fingerprint of a new database. It depends on the file that the database was created from.
+fn first_fingerprint(image: Option<BlobReference>) -> Fingerprint {
+    let mut hasher = Hasher::new();
+    hasher.update(b"d3b fingerprint v1\0");
+    if let Some(image) = image {
+        hasher.update(&image.digest.0);
+    }
+    let Digest(bytes) = hasher.finish();
+    Fingerprint(*bytes.first_chunk().expect("a SHA-256 digest has 32 bytes"))
+}
+
+/// Copies an uploaded file. `io::copy` shares the blocks of the original, if the file system can do that.
+///
+/// The copy is compared with the digest, so that damage on one disk cannot change the outcome of an entry.
+fn copy((blob, from): (BlobReference, &Path), to: &Path) -> Result<(), InstallError> {
+    let copy = || -> io::Result<Digest> {
+        let mut source = File::open(from)?;
+        let mut target = File::options().read(true).write(true).create_new(true).open(to)?;
+        while io::copy(&mut source.by_ref().take(SYNC_BYTES), &mut target)? == SYNC_BYTES {
+            target.sync_data()?;
+        }
+        target.rewind()?;
+        let (mut hasher, mut piece) = (Hasher::new(), vec![0; PIECE_BYTES]);
+        loop {
+            match target.read(&mut piece)? {
+                0 => return Ok(hasher.finish()),
+                length => hasher.update(&piece[..length]),
+            }
+        }
+    };
+    match copy() {
+        Ok(digest) if digest == blob.digest => Ok(()),
+        Ok(_) => Err(InstallError::Damaged(blob)),
+        Err(error) => Err(InstallError::Io(to.to_owned(), error)),
+    }
+}
+
+/// Writes to the copy of an uploaded file. It is rejected if that fails because of its content: damage that the check
+/// did not find, or tables with reserved names.
+fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
+    let is_of_content =
+        |error: &_| is_damage(error) || sqlite_error(error).is_some_and(|error| error.code == ErrorCode::Unknown);
+    write(path, work).map_err(|error| match error {
+        InstallError::Sqlite(error) if is_of_content(&error) => {
+            let detail = format!("the file passed as a database, and yet could not be written to: {error}");
+            InstallError::Rejected(Rejection::new(Code::NotADatabase, detail))
+        }
+        error => error,
+    })
+}
+
+/// Writes to a file that is not in use yet, or creates it. Then marks it as a database in WAL mode. So SQLite has nothing to
+/// convert when the database is first opened.
+fn write(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
+    let (connection, guard) = connection::open_unfinished(path)?;
+    guard.set(Mode::Internal);
+    connection.execute_batch("BEGIN IMMEDIATE")?;
+    work(&connection)?;
+    connection.execute_batch("COMMIT")?;
+    connection.close().map_err(|(_, error)| InstallError::Sqlite(error))?;
+    let log = log_path(path);
+    if log.exists() {
+        let error = io::Error::other("the write-ahead log of an uploaded file could not be folded into it");
+        return Err(InstallError::Io(log, error));
+    }
+    File::options()
+        .write(true)
+        .open(path)
+        .and_then(|file| file.write_all_at(&[2, 2], connection::WAL_MARKS.start as u64))
+        .map_err(|error| InstallError::Io(path.to_owned(), error))
+}

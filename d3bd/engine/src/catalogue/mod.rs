@@ -1,0 +1,548 @@
+//! The catalogue: which databases exist, and which database had which name at which slot.
+//!
+//! The catalogue is itself a database, called `schemas`, and exists in every cluster from the start. Users can read its
+//! tables `users` and `tables`. Only the operations of this module write `tables`. Programs of the original schema service
+//! keep their accounts in `users`, which d3b itself does not use. The catalogue also has the history of
+//! names: after a crash it may be ahead of another database, and an entry that is applied again must find the database
+//! that had its name at the entry's slot.
+
+pub(crate) mod access;
+pub(crate) mod check;
+pub(crate) mod install;
+pub(crate) mod revoked;
+pub(crate) mod serials;
+
+use std::collections::BTreeMap;
+
+use d3b::{
+    CatalogueChange, Code, DatabaseId, DatabaseName, FileId, InsertMode, Rejection, Slot, Statement, StatementResult,
+};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits::result_bytes_max;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::catalogue::revoked::Revoked;
+use crate::catalogue::serials::Serials;
+use crate::database::{Database, create_reserved};
+use crate::database::{requests, statement};
+use crate::entry::Entry;
+
+/// The tables of the catalogue, in addition to d3b's own tables in every database.
+///
+/// * `sqlite_d3b_history` says which database had which name. `from_slot` is the slot that created the database,
+///   `until_slot` the slot that dropped or replaced it, or NULL while it exists. The row of a dropped database is removed
+///   after its file. UNIQUE constraints make the indexes, because SQLite refuses CREATE INDEX on tables whose names begin
+///   with `sqlite_`.
+/// * `sqlite_d3b_mark`: everything up to `slot` is durable in every database.
+/// * `sqlite_d3b_serials`: what [`crate::catalogue::serials`] knew when the mark was written, in one row.
+/// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are damaged.
+/// * `sqlite_d3b_dropped_requests`: rows of `sqlite_d3b_requests` of dropped databases, with the names of the databases.
+/// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`].
+/// * `sqlite_d3b_revoked`: see [`crate::catalogue::revoked`], in one row.
+const TABLES: &str = "
+    CREATE TABLE users(
+        username TEXT NOT NULL UNIQUE,
+        email TEXT,
+        password TEXT,
+        created TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))
+    );
+    CREATE TABLE tables(
+        id TEXT,
+        owner TEXT,
+        name TEXT NOT NULL UNIQUE,
+        fileid TEXT NOT NULL,
+        created TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))
+    );
+    CREATE TABLE sqlite_d3b_history(
+        id TEXT PRIMARY KEY,
+        name TEXT NOT NULL,
+        from_slot INTEGER NOT NULL,
+        until_slot INTEGER,
+        UNIQUE(name, from_slot),
+        UNIQUE(until_slot, id)
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_mark(
+        id INTEGER PRIMARY KEY CHECK(id = 1),
+        slot INTEGER NOT NULL
+    );
+    INSERT INTO sqlite_d3b_mark(id, slot) VALUES(1, 0);
+    CREATE TABLE sqlite_d3b_serials(
+        id INTEGER PRIMARY KEY CHECK(id = 1),
+        executed BLOB NOT NULL
+    );
+    CREATE TABLE sqlite_d3b_fenced(
+        id TEXT PRIMARY KEY,
+        slot INTEGER NOT NULL,
+        detail TEXT NOT NULL
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_dropped_requests(
+        name TEXT NOT NULL,
+        slot INTEGER NOT NULL,
+        key TEXT NOT NULL,
+        request BLOB NOT NULL,
+        time_ms INTEGER NOT NULL,
+        code TEXT NOT NULL,
+        answer BLOB NOT NULL,
+        fingerprint BLOB NOT NULL,
+        PRIMARY KEY(name, slot)
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_accounts(
+        name TEXT PRIMARY KEY,
+        password TEXT NOT NULL,
+        rights BLOB NOT NULL,
+        created_ms INTEGER NOT NULL
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_tokens(
+        id TEXT PRIMARY KEY,
+        account TEXT NOT NULL,
+        secret BLOB NOT NULL UNIQUE,
+        note TEXT NOT NULL,
+        created_ms INTEGER NOT NULL,
+        expires_ms INTEGER,
+        is_session INTEGER NOT NULL
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_revoked(
+        id INTEGER PRIMARY KEY CHECK(id = 1),
+        changed INTEGER NOT NULL,
+        refused BLOB NOT NULL
+    );
+";
+
+/// Whether a definition is one of [`TABLES`], or the empty one of an automatic index.
+pub(crate) fn is_own(sql: &str) -> bool {
+    sql.is_empty() || TABLES.split(';').any(|made| made.trim() == sql)
+}
+
+/// A change whose rows are written. The database's file must still be created, if `made`.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Changed {
+    /// The database that was created or dropped.
+    pub id: DatabaseId,
+    pub name: DatabaseName,
+    /// The database that had the name before.
+    pub replaced: Option<DatabaseId>,
+    /// Whether the database is new.
+    pub made: bool,
+    /// The result of a raw client's statement.
+    pub result: Option<StatementResult>,
+}
+
+/// Creates the catalogue's tables.
+pub(crate) fn create_tables(connection: &Connection) -> rusqlite::Result<()> {
+    create_reserved(connection, TABLES)
+}
+
+/// The database that had a name at the slot of an entry.
+pub(crate) fn resolve(
+    catalogue: &Database,
+    name: &DatabaseName,
+    at: Slot,
+) -> rusqlite::Result<Option<(DatabaseId, Lifetime)>> {
+    let sql = "/*d3b*/SELECT id, from_slot, until_slot FROM sqlite_d3b_history \
+               WHERE name = ?1 AND from_slot < ?2 AND (until_slot IS NULL OR until_slot > ?2)";
+    catalogue
+        .own(sql)?
+        .query_row(params![name.as_str(), at.0], |row| {
+            let lifetime = Lifetime { from: Slot(row.get(1)?), until: row.get::<_, Option<u64>>(2)?.map(Slot) };
+            Ok((id_of(row, 0)?, lifetime))
+        })
+        .optional()
+}
+
+/// The slots between which a database has its name. Both bounds are excluded: they are the slots of the changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Lifetime {
+    /// The slot that created the database.
+    from: Slot,
+    /// The slot that dropped or replaced it.
+    until: Option<Slot>,
+}
+
+impl Lifetime {
+    pub fn covers(&self, at: Slot) -> bool {
+        self.from < at && self.until.is_none_or(|until| at < until)
+    }
+}
+
+/// The database that has the name now.
+fn live(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<DatabaseId>> {
+    catalogue
+        .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL")?
+        .query_row([name.as_str()], |row| id_of(row, 0))
+        .optional()
+}
+
+/// The text that a row of `tables` has as owner.
+fn owner_of(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<String>> {
+    let mut statement = catalogue.own("/*d3b*/SELECT owner FROM tables WHERE name = ?")?;
+    Ok(statement.query_row([name.as_str()], |row| row.get(0)).optional()?.flatten())
+}
+
+fn id_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<DatabaseId> {
+    row.get_ref(column)?.as_str()?.parse().map_err(|error: d3b::InvalidId| {
+        rusqlite::Error::FromSqlConversionFailure(column, rusqlite::types::Type::Text, error.into())
+    })
+}
+
+/// Applies a change to the rows of the catalogue.
+pub(crate) fn change(
+    catalogue: &mut Database,
+    entry: Entry<'_>,
+    change: &CatalogueChange,
+) -> Result<Changed, OperationError> {
+    let Entry { slot, keyed, .. } = entry;
+    match change {
+        CatalogueChange::Upload { name, owner, file_id, mode, .. } => {
+            check_reserved(name)?;
+            let replaced = live(catalogue, name)?;
+            if matches!(mode, InsertMode::CreateOnly) && replaced.is_some() {
+                return Err(Rejection::new(Code::Exists, format!("there is a database {name} already"))
+                    .with_hint("replace it explicitly, or choose another name")
+                    .into());
+            }
+            let id = new_id(name, keyed.key.as_str(), slot);
+            let before = owner_of(catalogue, name)?;
+            let owner = access::owner_after(entry.author, owner, before.as_deref());
+            if replaced.is_some() {
+                access::check_may_replace(catalogue, entry.author, name, before.as_deref())?;
+                catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
+            }
+            catalogue
+                .own("/*d3b*/INSERT INTO tables(id, owner, name, fileid) VALUES(?, ?, ?, ?)")?
+                .execute(params![id.to_string(), owner, name.as_str(), file_id.as_str()])?;
+            record_made(catalogue, name, id, replaced, slot)?;
+            Ok(Changed { id, name: name.clone(), replaced, made: true, result: None })
+        }
+        CatalogueChange::Delete { name } => {
+            check_reserved(name)?;
+            let Some(id) = live(catalogue, name)? else {
+                return Err(not_found(name).into());
+            };
+            access::check_may_replace(catalogue, entry.author, name, owner_of(catalogue, name)?.as_deref())?;
+            catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
+            record_dropped(catalogue, id, slot)?;
+            Ok(Changed { id, name: name.clone(), replaced: Some(id), made: false, result: None })
+        }
+        CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
+        CatalogueChange::RawDelete { statement, file_id } => raw_delete(catalogue, statement, file_id, entry),
+        CatalogueChange::Restore { .. } => {
+            Err(Rejection::new(Code::Internal, "a backup is not restored by a change of rows").into())
+        }
+    }
+}
+
+/// The refusal of an operation on a database that does not exist.
+pub(crate) fn not_found(name: &DatabaseName) -> Rejection {
+    Rejection::new(Code::DatabaseNotFound, format!("there is no database {name}"))
+}
+
+fn check_reserved(name: &DatabaseName) -> Result<(), Rejection> {
+    if name.is_catalogue() {
+        return Err(Rejection::new(Code::StatementDenied, format!("the name {name} is reserved for the catalogue")));
+    }
+    Ok(())
+}
+
+/// Derives the id of a new database. The slot is part of it, because a raw client may use a file id again after a
+/// deletion, and any client an expired key.
+fn new_id(name: &DatabaseName, unique: &str, slot: Slot) -> DatabaseId {
+    DatabaseId::derive(name, &format!("{unique}\0{slot}"))
+}
+
+fn record_made(
+    catalogue: &Database,
+    name: &DatabaseName,
+    id: DatabaseId,
+    replaced: Option<DatabaseId>,
+    slot: Slot,
+) -> rusqlite::Result<()> {
+    if let Some(replaced) = replaced {
+        record_dropped(catalogue, replaced, slot)?;
+    }
+    catalogue
+        .own("/*d3b*/INSERT INTO sqlite_d3b_history(id, name, from_slot, until_slot) VALUES(?, ?, ?, NULL)")?
+        .execute(params![id.to_string(), name.as_str(), slot.0])
+        .map(|_| ())
+}
+
+fn record_dropped(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite::Result<()> {
+    catalogue
+        .own("/*d3b*/UPDATE sqlite_d3b_history SET until_slot = ? WHERE id = ?")?
+        .execute(params![slot.0, id.to_string()])
+        .map(|_| ())
+}
+
+/// Refuses a catalogue that has a database or a user. Dropped databases do not count, because each replica removes
+/// their rows at a different slot.
+pub(crate) fn check_empty(catalogue: &Database) -> Result<(), OperationError> {
+    let sql = "/*d3b*/SELECT (SELECT count(*) FROM tables), (SELECT count(*) FROM users)";
+    let (tables, users) =
+        catalogue.own(sql)?.query_row([], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)))?;
+    if tables == 0 && users == 0 {
+        return Ok(());
+    }
+    let detail = format!("this cluster is not empty: it has {tables} databases and {users} users");
+    Err(Rejection::new(Code::Exists, detail).with_hint("a backup is restored into a new cluster").into())
+}
+
+/// Copies the rows of a backup's catalogue. `files` are the databases in the backup, by their old ids. Returns the old
+/// and new id of each database.
+pub(crate) fn restore(
+    catalogue: &mut Database,
+    from: &Connection,
+    files: &BTreeMap<DatabaseId, DatabaseName>,
+    unique: &str,
+    slot: Slot,
+) -> Result<Vec<(DatabaseId, DatabaseId)>, OperationError> {
+    check_empty(catalogue)?;
+    let foreign = |detail: String| Rejection::new(Code::BadRequest, detail);
+    let value = |row: &rusqlite::Row<'_>, column| row.get::<_, rusqlite::types::Value>(column);
+    let mut users = from.prepare("SELECT username, email, password, created FROM users ORDER BY rowid")?;
+    let mut rows = users.query([])?;
+    while let Some(row) = rows.next()? {
+        let sql = "/*d3b*/INSERT INTO users(username, email, password, created) VALUES(?, ?, ?, ?)";
+        let values = params![value(row, 0)?, value(row, 1)?, value(row, 2)?, value(row, 3)?];
+        catalogue.own(sql)?.execute(values)?;
+    }
+    let mut tables = from.prepare("SELECT id, name, owner, fileid, created FROM tables ORDER BY rowid")?;
+    let mut rows = tables.query([])?;
+    let mut made = Vec::new();
+    while let Some(row) = rows.next()? {
+        let (old, name) = (id_of(row, 0), row.get::<_, String>(1));
+        let name = name.ok().and_then(|name| DatabaseName::new(name).ok());
+        let (Ok(old), Some(name)) = (old, name) else {
+            return Err(foreign("d3b did not write a row of the backup's catalogue".to_owned()).into());
+        };
+        check_reserved(&name)?;
+        if files.get(&old) != Some(&name) {
+            return Err(foreign(format!("the backup has no file of the database {name}")).into());
+        }
+        let id = new_id(&name, unique, slot);
+        let sql = "/*d3b*/INSERT INTO tables(id, owner, name, fileid, created) VALUES(?, ?, ?, ?, ?)";
+        let (owner, file_id, created) = (value(row, 2)?, value(row, 3)?, value(row, 4)?);
+        catalogue.own(sql)?.execute(params![id.to_string(), owner, name.as_str(), file_id, created])?;
+        record_made(catalogue, &name, id, None, slot)?;
+        made.push((old, id));
+    }
+    if made.len() != files.len() {
+        return Err(foreign("the backup has a file of a database that its catalogue does not know".to_owned()).into());
+    }
+    requests::restore(from, catalogue)?;
+    access::restore(from, catalogue)?;
+    Ok(made)
+}
+
+/// The refusal of a raw client's statement that does not change exactly one row.
+fn raw_rule(what: &str, file_id: &FileId, problem: &str) -> OperationError {
+    Rejection::new(
+        Code::BadRequest,
+        format!(
+            "the statement must {what} exactly one row of tables, with the fileid {:?}: {problem}",
+            file_id.as_str()
+        ),
+    )
+    .with_hint("nothing was done")
+    .into()
+}
+
+fn row_count(catalogue: &Database) -> rusqlite::Result<i64> {
+    catalogue.own("/*d3b*/SELECT count(*) FROM tables")?.query_row([], |row| row.get(0))
+}
+
+fn raw_upload(
+    catalogue: &mut Database,
+    statement: &Statement,
+    file_id: &FileId,
+    entry: Entry<'_>,
+) -> Result<Changed, OperationError> {
+    let slot = entry.slot;
+    let broken = |problem: &str| raw_rule("insert", file_id, problem);
+    let before = row_count(catalogue)?;
+    let mut budget = result_bytes_max();
+    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut budget)?;
+    if result.rows_affected != 1 {
+        return Err(broken(&format!("it changed {}", result.rows_affected)));
+    }
+    let row = catalogue
+        .own("/*d3b*/SELECT name, fileid FROM tables WHERE rowid = ? AND typeof(name) = 'text' AND typeof(fileid) = 'text'")?
+        .query_row([result.counters.last_insert_rowid], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))
+        .optional()?;
+    let Some((name, found)) = row else {
+        return Err(broken("it inserted no text for name or fileid"));
+    };
+    if found != file_id.as_str() {
+        return Err(broken(&format!("it inserted {found:?}")));
+    }
+    let name = DatabaseName::new(name).map_err(|error| Rejection::new(Code::BadRequest, error.to_string()))?;
+    check_reserved(&name)?;
+    let replaced = live(catalogue, &name)?;
+    if replaced.is_some() {
+        // The statement has overwritten the name of the owner.
+        access::check_may_replace(catalogue, entry.author, &name, None)?;
+    }
+    // REPLACE removes rows without counting them. Only the row with the same name may be removed.
+    if row_count(catalogue)? != before + i64::from(replaced.is_none()) {
+        return Err(broken("it removed another row"));
+    }
+    let id = new_id(&name, file_id.as_str(), slot);
+    catalogue
+        .own("/*d3b*/UPDATE tables SET id = ? WHERE rowid = ?")?
+        .execute(params![id.to_string(), result.counters.last_insert_rowid])?;
+    record_made(catalogue, &name, id, replaced, slot)?;
+    Ok(Changed { id, name, replaced, made: true, result: Some(result) })
+}
+
+fn raw_delete(
+    catalogue: &mut Database,
+    statement: &Statement,
+    file_id: &FileId,
+    entry: Entry<'_>,
+) -> Result<Changed, OperationError> {
+    let slot = entry.slot;
+    let broken = |problem: &str| raw_rule("delete", file_id, problem);
+    let names = |catalogue: &Database| -> rusqlite::Result<Vec<(String, Option<String>)>> {
+        catalogue
+            .own("/*d3b*/SELECT name, owner FROM tables WHERE fileid = ? ORDER BY name")?
+            .query_map([file_id.as_str()], |row| Ok((row.get(0)?, row.get(1)?)))?
+            .collect()
+    };
+    let before = names(catalogue)?;
+    let mut budget = result_bytes_max();
+    let result = statement::run(catalogue, statement, Mode::WholeRows, &mut budget)?;
+    if result.rows_affected != 1 {
+        return Err(broken(&format!("it changed {}", result.rows_affected)));
+    }
+    let after = names(catalogue)?;
+    let Some((name, owner)) = before.into_iter().find(|row| !after.contains(row)) else {
+        return Err(broken("it deleted another one"));
+    };
+    let name = DatabaseName::new(name).map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
+    access::check_may_replace(catalogue, entry.author, &name, owner.as_deref())?;
+    let id = live(catalogue, &name)?.ok_or_else(|| not_found(&name))?;
+    record_dropped(catalogue, id, slot)?;
+    Ok(Changed { id, name, replaced: Some(id), made: false, result: Some(result) })
+}
+
+/// The durable mark: every database is durable up to this slot.
+pub(crate) fn mark(catalogue: &Database) -> rusqlite::Result<Slot> {
+    catalogue.own("/*d3b*/SELECT slot FROM sqlite_d3b_mark")?.query_row([], |row| row.get(0).map(Slot))
+}
+
+/// The serials that were stored with the durable mark.
+pub(crate) fn serials(catalogue: &Database) -> rusqlite::Result<Serials> {
+    let sql = "/*d3b*/SELECT executed FROM sqlite_d3b_serials";
+    let stored = catalogue.own(sql)?.query_row([], |row| row.get::<_, Vec<u8>>(0)).optional()?;
+    stored.map_or_else(
+        || Ok(Serials::default()),
+        |bytes| {
+            Serials::decode(&bytes).map_err(|error| {
+                rusqlite::Error::FromSqlConversionFailure(0, rusqlite::types::Type::Blob, Box::new(error))
+            })
+        },
+    )
+}
+
+/// What was stored by [`set_revoked`].
+pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
+    let mut statement = catalogue.own("/*d3b*/SELECT changed, refused FROM sqlite_d3b_revoked")?;
+    let stored = statement.query_row([], |row| {
+        let refused = postcard::from_bytes(row.get_ref(1)?.as_blob()?).map_err(|error| {
+            rusqlite::Error::FromSqlConversionFailure(1, rusqlite::types::Type::Blob, Box::new(error))
+        })?;
+        Ok(Revoked { changed: Slot(row.get(0)?), refused })
+    });
+    Ok(stored.optional()?.unwrap_or_default())
+}
+
+/// Stores the last change of the accounts, and which entries were refused, in the open transaction.
+pub(crate) fn set_revoked(catalogue: &Database, revoked: &Revoked) -> rusqlite::Result<()> {
+    let refused = postcard::to_allocvec(&revoked.refused).expect("numbers are what postcard can write");
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_revoked(id, changed, refused) VALUES(1, ?, ?)";
+    catalogue.own(sql)?.execute(params![revoked.changed.0, refused]).map(|_| ())
+}
+
+/// Moves the durable mark, in the open transaction.
+pub(crate) fn set_mark(catalogue: &Database, slot: Slot, serials: &Serials, revoked: &Revoked) -> rusqlite::Result<()> {
+    set_revoked(catalogue, revoked)?;
+    catalogue.own("/*d3b*/UPDATE sqlite_d3b_mark SET slot = ?")?.execute([slot.0])?;
+    catalogue.own(SET_SERIALS)?.execute([serials.encode()]).map(|_| ())
+}
+
+pub(crate) const SET_SERIALS: &str = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_serials(id, executed) VALUES(1, ?)";
+
+/// The databases that this replica does not serve, with their damage.
+pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, String)>> {
+    catalogue
+        .own("/*d3b*/SELECT id, detail FROM sqlite_d3b_fenced")?
+        .query_map([], |row| Ok((id_of(row, 0)?, row.get(1)?)))?
+        .collect()
+}
+
+/// Stores that this replica does not serve a database, in the open transaction.
+pub(crate) fn set_fenced(catalogue: &Database, id: DatabaseId, slot: Slot, detail: &str) -> rusqlite::Result<()> {
+    catalogue
+        .own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?
+        .execute(params![id.to_string(), slot.0, detail])
+        .map(|_| ())
+}
+
+/// Forgets that this replica did not serve a database, in the open transaction.
+pub(crate) fn clear_fenced(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()]).map(|_| ())
+}
+
+/// Whether a database was neither dropped nor replaced.
+pub(crate) fn exists(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<bool> {
+    let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
+    catalogue.own(sql)?.exists([id.to_string()])
+}
+
+/// Up to `limit` databases that were dropped or replaced up to a slot, and whose files may still exist.
+pub(crate) fn dropped(catalogue: &Database, upto: Slot, limit: usize) -> rusqlite::Result<Vec<DatabaseId>> {
+    catalogue
+        .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NOT NULL AND until_slot <= ? LIMIT ?")?
+        .query_map(params![upto.0, limit], |row| id_of(row, 0))?
+        .collect()
+}
+
+/// The databases that existed at a slot or were created later, with their names.
+pub(crate) fn not_dropped_by(connection: &Connection, slot: Slot) -> rusqlite::Result<Vec<(DatabaseId, DatabaseName)>> {
+    let sql = "SELECT id, name FROM sqlite_d3b_history WHERE until_slot IS NULL OR until_slot > ? ORDER BY id";
+    connection
+        .prepare(sql)?
+        .query_map([slot.0], |row| {
+            let name = DatabaseName::new(row.get::<_, String>(1)?).map_err(|error| {
+                rusqlite::Error::FromSqlConversionFailure(1, rusqlite::types::Type::Text, error.into())
+            })?;
+            Ok((id_of(row, 0)?, name))
+        })?
+        .collect()
+}
+
+/// Removes a database from a copy of the catalogue.
+pub(crate) fn leave_out(copy: &Connection, id: DatabaseId) -> rusqlite::Result<()> {
+    copy.execute("DELETE FROM tables WHERE id = ?", [id.to_string()])?;
+    copy.execute("DELETE FROM sqlite_d3b_history WHERE id = ?", [id.to_string()]).map(|_| ())
+}
+
+/// Removes a dropped database whose files are deleted, in the open transaction.
+pub(crate) fn forget(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_history WHERE id = ?")?.execute([id.to_string()])?;
+    clear_fenced(catalogue, id)
+}
+
+/// The next `limit` existing databases after one of them, in the order of ids. With `created_after`, only those that were
+/// created after that slot.
+pub(crate) fn live_ids_after(
+    catalogue: &Database,
+    created_after: Option<Slot>,
+    after: Option<DatabaseId>,
+    limit: u32,
+) -> rusqlite::Result<Vec<DatabaseId>> {
+    let after = after.map(|id| id.to_string()).unwrap_or_default();
+    let created_after = created_after.map_or(-1, |slot| i64::try_from(slot.0).unwrap_or(i64::MAX));
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history \
+               WHERE until_slot IS NULL AND id > ? AND from_slot > ? ORDER BY id LIMIT ?";
+    catalogue.own(sql)?.query_map(params![after, created_after, limit], |row| id_of(row, 0))?.collect()
+}

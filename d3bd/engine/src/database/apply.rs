@@ -1,0 +1,361 @@
+//! Applies one entry to its database: looks up the key, runs the operation in a savepoint, and stores the outcome and
+//! the fingerprint.
+//!
+//! Operations of many requests share a transaction, and must not affect each other. So each operation has a savepoint
+//! of its own, and deferred foreign keys are checked before it is released. Some errors end the whole transaction in
+//! spite of the savepoint: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK)`, the step limit, a full `sqlite_sequence`. Then
+//! the caller executes the earlier operations again, and stores the rejection after them (see [`Execution::Ended`]).
+
+use d3b::{
+    Answer, BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
+    StatementResult, Transaction,
+};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits::{self, Limited, result_bytes_max};
+use d3b_sqlite::rejection::{check_written, greatest_rowid, rejection};
+use d3b_sqlite::{random, text, vfs};
+
+use crate::catalogue;
+use crate::catalogue::Changed;
+use crate::catalogue::access;
+use crate::database::Database;
+use crate::database::changed_rows::Collector;
+use crate::database::fingerprint::Fingerprint;
+use crate::database::requests::{self, Verdict};
+use crate::database::{changes, media, statement, transaction};
+use crate::entry::Entry;
+use crate::planted::{self, Planted};
+
+/// The state of an entry after an attempt to apply it.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Execution {
+    /// The entry is applied, in the open transaction.
+    Done(Conclusion),
+    /// The entry must wait. Nothing was done.
+    Waits(Wait),
+    /// The operation was rejected, and SQLite has rolled back the open transaction. The caller must execute again what
+    /// was in the transaction, and then [`conclude`] this entry with the rejection.
+    Ended(Rejection),
+}
+
+/// What an entry waits for.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Wait {
+    /// A blob that is missing.
+    Blob(BlobReference),
+    /// The files of a change of the catalogue. They take so long to make that other databases should not wait.
+    Files(Changed),
+}
+
+/// The answer to an entry.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Conclusion {
+    pub outcome: Outcome,
+    /// The slot at which the operation was executed: an earlier one if the request was repeated.
+    pub executed_at: Slot,
+    /// The database's fingerprint after this entry.
+    pub fingerprint: Fingerprint,
+}
+
+/// Executes an SQL operation on its database, in the open transaction.
+pub(crate) fn execute(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Execution> {
+    if let Some(conclusion) = conclude_by_key(database, entry)? {
+        return Ok(Execution::Done(conclusion));
+    }
+    let (statements, deferred_foreign_keys, media) = match &entry.keyed.operation {
+        Operation::Sql { statements, deferred_foreign_keys, media, .. } => (statements, deferred_foreign_keys, media),
+        Operation::Transaction(transaction) => return execute_transaction(database, entry, transaction),
+        Operation::Access(change) => {
+            let changed = atomically(database, entry, false, |catalogue| access::change(catalogue, entry, change));
+            return conclude_sql(database, entry, changed, &access::describe(change));
+        }
+        Operation::KeepChanges { keep, .. } => {
+            let set = |database: &mut Database| changes::set_kept(database, entry.slot, *keep);
+            let set = atomically(database, entry, false, set);
+            if set.is_ok() {
+                database.keeps_changes = *keep;
+            }
+            let change = if *keep { "keep changes" } else { "drop changes" };
+            return conclude_sql(database, entry, set.map(|()| Vec::new()), change);
+        }
+        Operation::Catalogue(_) => {
+            let rejection = Rejection::new(Code::Internal, "a change of the catalogue was sent to a database");
+            return conclude(database, entry, Err(rejection), "").map(Execution::Done);
+        }
+    };
+    let mode = if database.id != DatabaseId::catalogue() {
+        Mode::Write
+    } else if access::has_accounts(database)? {
+        Mode::ReplicatedRead
+    } else {
+        Mode::OneTable
+    };
+    let run = |database: &mut Database| run(database, statements, media.as_ref(), mode, entry.slot);
+    let results = atomically(database, entry, *deferred_foreign_keys, run).map_err(|error| match error {
+        OperationError::Rejected(rejection) => OperationError::Rejected(with_catalogue_hint(rejection, mode)),
+        failed @ OperationError::Failed(_) => failed,
+    });
+    let change = media.as_ref().map(media::describe).unwrap_or_default();
+    conclude_sql(database, entry, results, &change)
+}
+
+/// Executes the commit of an interactive transaction.
+fn execute_transaction(
+    database: &mut Database,
+    entry: Entry<'_>,
+    transaction: &Transaction,
+) -> rusqlite::Result<Execution> {
+    let entry = Entry { counters: transaction.counters, ..entry };
+    database.set_foreign_keys(transaction.foreign_keys)?;
+    database.guard.set_interactive(true);
+    let replay = |database: &mut Database| transaction::replay(database, entry, transaction);
+    let results = atomically(database, entry, false, replay);
+    database.guard.set_interactive(false);
+    database.set_foreign_keys(true)?;
+    if transaction.steps.iter().any(|step| text::first_word(&step.statement.sql).eq_ignore_ascii_case("PRAGMA")) {
+        // PRAGMA defer_foreign_keys would last until the end of the batch.
+        database.defer_foreign_keys(false)?;
+    }
+    conclude_sql(database, entry, results.map(|()| Vec::new()), "")
+}
+
+/// Concludes an entry after [`atomically`]. `change` describes effects that are not rows changed by SQL.
+fn conclude_sql(
+    database: &mut Database,
+    entry: Entry<'_>,
+    results: Result<Vec<StatementResult>, OperationError>,
+    change: &str,
+) -> rusqlite::Result<Execution> {
+    match results {
+        Ok(results) => conclude(database, entry, Ok(Answer::Results(results)), change).map(Execution::Done),
+        Err(OperationError::Rejected(rejection)) if database.has_ended() => Ok(Execution::Ended(rejection)),
+        Err(OperationError::Rejected(rejection)) => conclude(database, entry, Err(rejection), "").map(Execution::Done),
+        Err(OperationError::Failed(error)) => Err(error),
+    }
+}
+
+/// Rejects an operation whose database does not exist. The catalogue stores the outcome.
+pub(crate) fn reject_unknown_database(
+    catalogue: &mut Database,
+    entry: Entry<'_>,
+    name: &DatabaseName,
+) -> rusqlite::Result<Execution> {
+    reject(catalogue, entry, || catalogue::not_found(name))
+}
+
+/// Rejects an operation that the cluster has voided. Its key stores the outcome, so a client that sends it again gets
+/// the same answer.
+pub(crate) fn reject_voided(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Execution> {
+    reject(database, entry, || {
+        let detail = "the operation stopped every replica that applied it, so the cluster has refused it";
+        Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not send it again")
+    })
+}
+
+/// Rejects an operation, unless its key has an outcome already.
+fn reject(
+    database: &mut Database,
+    entry: Entry<'_>,
+    rejection: impl FnOnce() -> Rejection,
+) -> rusqlite::Result<Execution> {
+    let conclusion = match conclude_by_key(database, entry)? {
+        Some(conclusion) => conclusion,
+        None => conclude(database, entry, Err(rejection()), "")?,
+    };
+    Ok(Execution::Done(conclusion))
+}
+
+/// Concludes an entry if its key is known or invalid; `None` means that the operation must be executed.
+pub(crate) fn conclude_by_key(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Option<Conclusion>> {
+    match requests::look_up(database, entry)? {
+        Verdict::Fresh => Ok(None),
+        Verdict::Repeat { slot, outcome } => {
+            let fingerprint = advance(database, entry.slot, "repeat", "")?;
+            Ok(Some(Conclusion { outcome, executed_at: slot, fingerprint }))
+        }
+        Verdict::Refused(rejection) => refuse(database, entry, rejection).map(Some),
+    }
+}
+
+/// Refuses an entry, and stores nothing under its key. So the client can send the request again, for example with another
+/// token.
+pub(crate) fn refuse(database: &mut Database, entry: Entry<'_>, rejection: Rejection) -> rusqlite::Result<Conclusion> {
+    let fingerprint = advance(database, entry.slot, rejection.code.name(), "")?;
+    Ok(Conclusion { outcome: Err(rejection), executed_at: entry.slot, fingerprint })
+}
+
+/// Concludes an entry that was executed: adds its effects and its code to the fingerprint, and stores the outcome under
+/// its key. `change` describes effects that are not rows changed by SQL.
+pub(crate) fn conclude(
+    database: &mut Database,
+    entry: Entry<'_>,
+    outcome: Outcome,
+    change: &str,
+) -> rusqlite::Result<Conclusion> {
+    let changes = database.recorder.changes().take().filter(|_| outcome.is_ok()).and_then(Collector::finish);
+    let fingerprint = advance(database, entry.slot, requests::code(&outcome), change)?;
+    if let Some(changes) = changes {
+        changes::store(database, entry, &changes)?;
+    }
+    requests::store(database, entry, &outcome, fingerprint)?;
+    Ok(Conclusion { outcome, executed_at: entry.slot, fingerprint })
+}
+
+/// Moves the state of a database to a slot, and returns the new fingerprint.
+fn advance(database: &mut Database, slot: Slot, code: &str, change: &str) -> rusqlite::Result<Fingerprint> {
+    let mut schema = None;
+    if std::mem::take(&mut database.touched_schema) {
+        // The tables of the catalogue never change. How they are defined may depend on the version that created them.
+        schema = if database.id == DatabaseId::catalogue() { None } else { Some(database.schema_text()?) };
+        database.reload_schema()?;
+    }
+    let previous = database.state.fingerprint;
+    let fingerprint = database.recorder.finish(previous, slot, code, change, schema.as_deref());
+    assert!(database.state.slot < slot, "a database at slot {} applies the entry {slot}", database.state.slot);
+    debug_assert!(database.in_transaction(), "the state and the effects are committed together");
+    database.state.slot = slot;
+    database.state.fingerprint = fingerprint;
+    Ok(fingerprint)
+}
+
+fn with_catalogue_hint(rejection: Rejection, mode: Mode) -> Rejection {
+    match mode {
+        Mode::ReplicatedRead | Mode::OneTable if rejection.code == Code::StatementDenied => {
+            rejection.with_hint("create and drop databases with d3bctl, or PUT /v1/db/NAME/file and DELETE /v1/db/NAME")
+        }
+        _ => rejection,
+    }
+}
+
+/// Runs the statements and the media change of an operation.
+fn run(
+    database: &mut Database,
+    statements: &[Statement],
+    media: Option<&MediaChange>,
+    mode: Mode,
+    slot: Slot,
+) -> Result<Vec<StatementResult>, OperationError> {
+    if statements.is_empty() && media.is_none() {
+        return Err(Rejection::new(Code::BadRequest, "the operation holds no statement").into());
+    }
+    let mut budget = result_bytes_max();
+    let mut results = Vec::with_capacity(statements.len());
+    for (index, statement) in statements.iter().enumerate() {
+        #[cfg(debug_assertions)]
+        abort_if_deadly(&statement.sql);
+        let result = statement::run(database, statement, mode, &mut budget);
+        results.push(result.map_err(|error| match error {
+            OperationError::Rejected(rejection) => {
+                OperationError::Rejected(Rejection { statement: u32::try_from(index).ok(), ..rejection })
+            }
+            failed @ OperationError::Failed(_) => failed,
+        })?);
+    }
+    if let Some(change) = media
+        && let Some(rejection) = media::apply(database, change, slot)?
+    {
+        return Err(rejection.into());
+    }
+    Ok(results)
+}
+
+/// Lets tests kill a replica with SQL, as a statement would that no limit covers. A statement that contains the text in
+/// `D3B_TEST_DEADLY` aborts the process; if it also contains `endless`, it never ends.
+#[cfg(debug_assertions)]
+fn abort_if_deadly(sql: &str) {
+    static DEADLY: std::sync::LazyLock<Option<String>> =
+        std::sync::LazyLock::new(|| std::env::var("D3B_TEST_DEADLY").ok());
+    if DEADLY.as_ref().is_some_and(|text| sql.contains(text)) {
+        while sql.contains("endless") {
+            std::thread::park();
+        }
+        std::process::abort();
+    }
+}
+
+/// Runs `work` in a savepoint with the time and randomness of an entry: all of it takes effect, or nothing.
+///
+/// After a rejection the database is as before, unless SQLite has rolled back the transaction
+/// ([`Database::has_ended`]).
+pub(crate) fn atomically<T>(
+    database: &mut Database,
+    entry: Entry<'_>,
+    deferred_foreign_keys: bool,
+    work: impl FnOnce(&mut Database) -> Result<T, OperationError>,
+) -> Result<T, OperationError> {
+    database.set_counters(entry.counters)?;
+    database.touched_schema = false;
+    database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_operation")?;
+    if deferred_foreign_keys {
+        database.defer_foreign_keys(true)?;
+    }
+    let indexes = entry.budget.map(|_| database.indexes()).transpose()?;
+    database.recorder.begin(database.keeps_changes, indexes);
+    database.begin_operation()?;
+    let slice = database.guard.slice();
+    let result = {
+        let steps_max = database.guard.steps_max();
+        let limited = Limited::write(database.parts().0, slice.as_deref(), steps_max);
+        let _limited = limited.within(entry.budget);
+        let _clock =
+            crate::entry::set_clock(planted::time_ms(Planted::ReplicasClockInSql, entry.time_ms), entry.execution);
+        let _random = random::enter_entry(planted::time_ms(Planted::ReplicasDiceInSql, entry.seed));
+        // An earlier write, such as that of a checkpoint, may have found the disk full.
+        let _ = vfs::take_disk_full();
+        let result = work(database).and_then(|value| settle(database).map(|()| value));
+        database.has_long_tail |= result.is_err() && limits::has_written_much();
+        result
+    };
+    database.end_operation()?;
+    let refusal = match result {
+        Ok(value) => {
+            if deferred_foreign_keys {
+                database.defer_foreign_keys(false)?;
+            }
+            database.run_own("/*d3b*/RELEASE sqlite_d3b_operation")?;
+            return Ok(value);
+        }
+        Err(OperationError::Failed(error)) => return Err(OperationError::Failed(error)),
+        Err(OperationError::Rejected(rejection)) => rejection,
+    };
+    database.recorder.discard();
+    if !database.has_ended() {
+        database.run_own("/*d3b*/ROLLBACK TO sqlite_d3b_operation")?;
+        database.run_own("/*d3b*/RELEASE sqlite_d3b_operation")?;
+    }
+    if deferred_foreign_keys {
+        database.defer_foreign_keys(false)?;
+    }
+    if database.touched_schema {
+        database.touched_schema = false;
+        database.reload_schema()?;
+    }
+    Err(refusal.into())
+}
+
+/// Completes the effects of an operation and checks them, while it can still be rejected.
+fn settle(database: &mut Database) -> Result<(), OperationError> {
+    if let Err(error) = database.flush_virtual_tables() {
+        return Err(rejection(error, &database.guard)?.into());
+    }
+    if database.recorder.saw_greatest_rowid() {
+        return Err(greatest_rowid().into());
+    }
+    check_written()?;
+    if database.recorder.has_failed() {
+        let error = rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM), None);
+        return Err(rejection(error, &database.guard)?.into());
+    }
+    if database.has_deferred_violations() {
+        return Err(deferred_violation().into());
+    }
+    Ok(())
+}
+
+/// The refusal of an operation that leaves a deferred foreign key violated.
+pub(crate) fn deferred_violation() -> Rejection {
+    let rejection = Rejection::new(Code::Constraint, "FOREIGN KEY constraint failed")
+        .with_hint("a deferred foreign key is still violated at the end of the operation");
+    Rejection { sqlite_code: Some(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY), ..rejection }
+}

@@ -1,0 +1,517 @@
+//! Fingerprints: a hash chain over the effects of all operations on a database. Replicas compare them.
+//!
+//! SQLite's preupdate hook reports every row that an operation removes or adds. The next fingerprint is the hash of the
+//! previous one, the operation's effects, its result code and, after a change of the schema, the new schema. Replicas
+//! that have applied the same entries have the same fingerprint, so a replica with another one has diverged.
+//!
+//! The effects of a rejected operation are left out, because they were rolled back. d3b's own tables are left out too,
+//! because their content follows from the rest.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::HashMap;
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::fmt;
+use std::sync::Arc;
+
+use d3b::{Slot, Value};
+use d3b_sqlite::limits::{self, RowChange};
+use d3b_sqlite::text;
+use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
+use rusqlite::{Connection, ffi};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::database::changed_rows::Collector;
+use crate::planted::{self, Planted};
+
+/// The fingerprint of a database after an entry: xxh3-128, displayed as 32 hexadecimal digits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Fingerprint(pub [u8; 16]);
+
+impl fmt::Display for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl ToSql for Fingerprint {
+    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+        Ok(ToSqlOutput::Borrowed(ValueRef::Blob(&self.0)))
+    }
+}
+
+impl FromSql for Fingerprint {
+    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Fingerprint> {
+        value.as_blob()?.try_into().map(Fingerprint).map_err(|_| FromSqlError::InvalidType)
+    }
+}
+
+/// The signature of a preupdate hook: context, connection, operation, database, table, rowid before and rowid after.
+type Hook = unsafe extern "C" fn(
+    *mut c_void,
+    *mut ffi::sqlite3,
+    c_int,
+    *const c_char,
+    *const c_char,
+    ffi::sqlite3_int64,
+    ffi::sqlite3_int64,
+);
+
+// Declared here, because libsqlite3-sys only has them with a feature that needs libclang. SQLite is built with
+// SQLITE_ENABLE_PREUPDATE_HOOK (.cargo/config.toml). Without it, linking fails.
+unsafe extern "C" {
+    fn sqlite3_preupdate_hook(db: *mut ffi::sqlite3, hook: Option<Hook>, context: *mut c_void) -> *mut c_void;
+    fn sqlite3_preupdate_count(db: *mut ffi::sqlite3) -> c_int;
+    fn sqlite3_preupdate_old(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
+    fn sqlite3_preupdate_new(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
+}
+
+/// The effects of the current operation, which the hook writes.
+struct Effects {
+    /// Whether an operation is running.
+    active: Cell<bool>,
+    /// How many rows were changed.
+    rows: Cell<u64>,
+    /// The hash of the changed rows.
+    hasher: RefCell<Xxh3>,
+    /// Whether a row got the greatest rowid.
+    greatest_rowid: Cell<bool>,
+    /// Whether a value could not be read.
+    failed: Cell<bool>,
+    /// The changed rows, if the database keeps them.
+    changes: RefCell<Option<Collector>>,
+    /// Tells which changed rows lie side by side; `None` if that does not matter.
+    neighbours: RefCell<Option<Neighbours>>,
+}
+
+/// Rows with rowids that are at most so far apart lie in the same page, or in the next one.
+const NEIGHBOURS_MAX: u64 = 16;
+
+/// How many indexes each table has that has any.
+pub(crate) type Indexes = Arc<HashMap<Vec<u8>, u64>>;
+
+/// Tells in how many pages a changed row may lie.
+struct Neighbours {
+    indexes: Indexes,
+    /// The table and the rowid of the last changed row.
+    last: (Vec<u8>, i64),
+}
+
+impl Neighbours {
+    /// Whether a changed row may lie in other pages than the last one. For tables without rowids, SQLite reports always the
+    /// same one.
+    fn is_scattered(&mut self, table: &[u8], rowid: i64) -> bool {
+        let (last_table, last_rowid) = &mut self.last;
+        let is_beside = last_table == table && (1..=NEIGHBOURS_MAX).contains(&last_rowid.abs_diff(rowid));
+        if last_table != table {
+            last_table.clear();
+            last_table.extend_from_slice(table);
+        }
+        *last_rowid = rowid;
+        !is_beside
+    }
+}
+
+/// Records the effects of the operations on one connection.
+pub struct Recorder {
+    /// Boxed, because the hook has a pointer to it.
+    effects: Box<Effects>,
+}
+
+impl fmt::Debug for Recorder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Recorder").field("rows", &self.effects.rows.get()).finish_non_exhaustive()
+    }
+}
+
+impl Recorder {
+    /// Installs the hook on a connection. The connection must run nothing after the recorder is dropped. With the hook,
+    /// SQLite executes `DELETE FROM t` without WHERE row by row.
+    #[must_use]
+    pub fn attach(connection: &Connection) -> Recorder {
+        let effects = Box::new(Effects {
+            active: Cell::new(false),
+            rows: Cell::new(0),
+            hasher: RefCell::new(Xxh3::new()),
+            greatest_rowid: Cell::new(false),
+            failed: Cell::new(false),
+            changes: RefCell::new(None),
+            neighbours: RefCell::new(None),
+        });
+        let context = std::ptr::from_ref::<Effects>(&effects).cast_mut().cast();
+        // SAFETY: the context is boxed, and outlives every statement of the connection by the contract above.
+        unsafe { sqlite3_preupdate_hook(connection.handle(), Some(preupdate), context) };
+        Recorder { effects }
+    }
+
+    /// Begins an operation. With `keeps_changes`, the changed rows themselves are collected, too. With `indexes`, the pages are
+    /// counted that the changed rows lie in.
+    pub fn begin(&self, keeps_changes: bool, indexes: Option<Indexes>) {
+        self.discard();
+        self.effects.neighbours.replace(indexes.map(|indexes| Neighbours { indexes, last: (Vec::new(), 0) }));
+        self.effects.active.set(true);
+        self.effects.changes.replace(keeps_changes.then(Collector::default));
+    }
+
+    /// The rows that the operation has changed; `None` if they are not collected.
+    pub fn changes(&self) -> RefMut<'_, Option<Collector>> {
+        self.effects.changes.borrow_mut()
+    }
+
+    /// Ends an operation that was rolled back, and drops its effects.
+    pub fn discard(&self) {
+        self.effects.active.set(false);
+        self.effects.greatest_rowid.set(false);
+        self.effects.failed.set(false);
+        self.effects.changes.replace(None);
+        if self.effects.rows.replace(0) > 0 {
+            self.effects.hasher.borrow_mut().reset();
+        }
+    }
+
+    /// Forgets the greatest rowid, because the statement that used it was rolled back by itself.
+    pub fn forget_greatest_rowid(&self) {
+        self.effects.greatest_rowid.set(false);
+    }
+
+    /// Adds a new row that the hook does not report.
+    pub fn fold(&self, table: &str, values: &[ValueRef<'_>]) {
+        self.effects.rows.set(self.effects.rows.get() + 1);
+        let mut hasher = self.effects.hasher.borrow_mut();
+        for part in [b"row of", table.as_bytes()] {
+            fold_bytes(&mut hasher, part);
+        }
+        hasher.update(&(values.len() as u64).to_le_bytes());
+        for value in values {
+            match value {
+                ValueRef::Null => hasher.update(&[0]),
+                ValueRef::Integer(integer) => {
+                    hasher.update(&[1]);
+                    hasher.update(&integer.to_le_bytes());
+                }
+                ValueRef::Real(real) => {
+                    hasher.update(&[2]);
+                    hasher.update(&real.to_bits().to_le_bytes());
+                }
+                ValueRef::Text(bytes) => {
+                    hasher.update(&[3]);
+                    fold_bytes(&mut hasher, bytes);
+                }
+                ValueRef::Blob(bytes) => {
+                    hasher.update(&[4]);
+                    fold_bytes(&mut hasher, bytes);
+                }
+            }
+        }
+    }
+
+    /// Whether the operation gave a row the greatest rowid. SQLite would choose the next one at random.
+    #[must_use]
+    pub fn saw_greatest_rowid(&self) -> bool {
+        self.effects.greatest_rowid.get() && !planted::breaks(Planted::GreatestRowidAllowed)
+    }
+
+    /// Whether a value could not be read for lack of memory. The fingerprint would be wrong.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.effects.failed.get()
+    }
+
+    /// Ends an operation and returns the next fingerprint. `code` is the operation's result, `change` describes effects
+    /// that are not rows changed by SQL, and `schema` is the new schema if it may have changed.
+    #[must_use]
+    pub fn finish(
+        &self,
+        previous: Fingerprint,
+        slot: Slot,
+        code: &str,
+        change: &str,
+        schema: Option<&str>,
+    ) -> Fingerprint {
+        let mut chain = Xxh3::new();
+        chain.update(&previous.0);
+        chain.update(&slot.0.to_le_bytes());
+        chain.update(&self.effects.rows.get().to_le_bytes());
+        if self.effects.rows.get() > 0 {
+            chain.update(&self.effects.hasher.borrow().digest128().to_le_bytes());
+        }
+        for text in [Some(code), Some(change), schema] {
+            let length = text.map_or(u64::MAX, |text| text.len() as u64);
+            chain.update(&length.to_le_bytes());
+            chain.update(text.unwrap_or_default().as_bytes());
+        }
+        self.discard();
+        Fingerprint(chain.digest128().to_le_bytes())
+    }
+}
+
+unsafe extern "C" fn preupdate(
+    context: *mut c_void,
+    db: *mut ffi::sqlite3,
+    operation: c_int,
+    _database: *const c_char,
+    table: *const c_char,
+    old_rowid: ffi::sqlite3_int64,
+    new_rowid: ffi::sqlite3_int64,
+) {
+    // SAFETY: the context is the one of `attach`, and the table is a C string during the call.
+    let (effects, table) = unsafe { (&*context.cast::<Effects>(), CStr::from_ptr(table)) };
+    if !effects.active.get() || text::is_own_table(table.to_bytes()) {
+        return;
+    }
+    if operation != ffi::SQLITE_DELETE && new_rowid == i64::MAX {
+        effects.greatest_rowid.set(true);
+    }
+    effects.rows.set(effects.rows.get() + 1);
+    let mut hasher = effects.hasher.borrow_mut();
+    hasher.update(&operation.to_le_bytes());
+    hasher.update(table.to_bytes_with_nul());
+    hasher.update(&old_rowid.to_le_bytes());
+    hasher.update(&new_rowid.to_le_bytes());
+    // SAFETY: these functions may be called within the hook, with columns below the count. Updates and deletions have
+    // old values, updates and insertions have new ones. A connection may be interrupted at any time.
+    unsafe {
+        let count = sqlite3_preupdate_count(db);
+        hasher.update(&count.to_le_bytes());
+        let rows = [(ffi::SQLITE_INSERT, sqlite3_preupdate_old as Get), (ffi::SQLITE_DELETE, sqlite3_preupdate_new)];
+        let [old, new] = rows.map(|(absent, get)| {
+            let bytes = if operation == absent { Some(0) } else { fold_row(&mut hasher, db, count, get) };
+            bytes.unwrap_or_else(|| {
+                effects.failed.set(true);
+                0
+            })
+        });
+        let rowid = if operation == ffi::SQLITE_INSERT { new_rowid } else { old_rowid };
+        let mut neighbours = effects.neighbours.borrow_mut();
+        let is_scattered = neighbours.as_mut().is_some_and(|it| it.is_scattered(table.to_bytes(), rowid));
+        let indexes = neighbours.as_ref().and_then(|it| it.indexes.get(table.to_bytes())).copied().unwrap_or(0);
+        if !limits::write(RowChange { old, new, indexes, is_scattered }) {
+            ffi::sqlite3_interrupt(db);
+        }
+        if let Some(changes) = effects.changes.borrow_mut().as_mut().filter(|changes| !changes.is_full()) {
+            let before = (operation != ffi::SQLITE_INSERT).then(|| values(db, count, sqlite3_preupdate_old));
+            let after = (operation != ffi::SQLITE_DELETE).then(|| values(db, count, sqlite3_preupdate_new));
+            changes.add(&table.to_string_lossy(), before, after, old + new);
+        }
+    }
+}
+
+/// Reads a value of a row before or after its change.
+type Get = unsafe extern "C" fn(*mut ffi::sqlite3, c_int, *mut *mut ffi::sqlite3_value) -> c_int;
+
+/// Adds a row before or after its change to the hash. Returns the length of its values; `None` if memory ran out.
+///
+/// # Safety
+/// Only within the hook, for an operation with the values that `get` reads.
+unsafe fn fold_row(hasher: &mut Xxh3, db: *mut ffi::sqlite3, count: c_int, get: Get) -> Option<u64> {
+    let mut bytes = 0;
+    for column in 0..count {
+        let mut value = std::ptr::null_mut();
+        // SAFETY: the caller guarantees this. A value is valid until the hook returns.
+        unsafe {
+            match get(db, column, &mut value) {
+                ffi::SQLITE_OK if !value.is_null() => bytes += fold_value(hasher, value)?,
+                ffi::SQLITE_OK | ffi::SQLITE_NOMEM => return None,
+                // SQLite stores no value for a virtual column (SQLITE_RANGE). Any other code is the same on every
+                // replica.
+                code => hasher.update(&[u8::MAX, code.to_le_bytes()[0]]),
+            }
+        }
+    }
+    Some(bytes)
+}
+
+/// Copies a row before or after its change. [`fold_row`] has read it, so memory cannot run out.
+///
+/// # Safety
+/// Only within the hook, for an operation with the values that `get` reads.
+unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get) -> Vec<Value> {
+    let value = |column| {
+        let mut value = std::ptr::null_mut();
+        // SAFETY: the caller guarantees this. A value is valid until the hook returns.
+        unsafe {
+            if get(db, column, &mut value) != ffi::SQLITE_OK || value.is_null() {
+                return Value::Null;
+            }
+            match ffi::sqlite3_value_type(value) {
+                ffi::SQLITE_INTEGER => Value::Integer(ffi::sqlite3_value_int64(value)),
+                ffi::SQLITE_FLOAT => Value::Real(ffi::sqlite3_value_double(value)),
+                ffi::SQLITE_TEXT => {
+                    let text = bytes(ffi::sqlite3_value_text(value), value);
+                    Value::Text(String::from_utf8_lossy(text).into_owned())
+                }
+                ffi::SQLITE_BLOB => Value::Blob(bytes(ffi::sqlite3_value_blob(value).cast(), value).to_vec()),
+                _ => Value::Null,
+            }
+        }
+    };
+    (0..count).map(value).collect()
+}
+
+/// Adds a value to the hash, and returns its length; `None` if memory ran out.
+///
+/// # Safety
+/// The value must be valid and protected.
+unsafe fn fold_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Option<u64> {
+    // SAFETY: the caller guarantees this. Text and blob are read before their length, as SQLite requires.
+    unsafe {
+        let kind = ffi::sqlite3_value_type(value);
+        hasher.update(&[u8::try_from(kind).unwrap_or(u8::MAX)]);
+        match kind {
+            ffi::SQLITE_INTEGER => hasher.update(&ffi::sqlite3_value_int64(value).to_le_bytes()),
+            ffi::SQLITE_FLOAT => hasher.update(&ffi::sqlite3_value_double(value).to_bits().to_le_bytes()),
+            ffi::SQLITE_TEXT => {
+                let start = ffi::sqlite3_value_text(value);
+                // A text has no address only if memory ran out during its conversion.
+                if start.is_null() {
+                    return None;
+                }
+                return Some(fold_bytes(hasher, bytes(start, value)));
+            }
+            ffi::SQLITE_BLOB => {
+                return Some(fold_bytes(hasher, bytes(ffi::sqlite3_value_blob(value).cast(), value)));
+            }
+            _ => {}
+        }
+    }
+    Some(size_of::<u64>() as u64)
+}
+
+/// # Safety
+/// `start` is the text or blob of the value, and the value outlives the result.
+unsafe fn bytes<'v>(start: *const u8, value: *mut ffi::sqlite3_value) -> &'v [u8] {
+    // SAFETY: the caller guarantees this.
+    let length = usize::try_from(unsafe { ffi::sqlite3_value_bytes(value) }).unwrap_or(0);
+    // An empty blob has no address.
+    if start.is_null() || length == 0 {
+        return &[];
+    }
+    // SAFETY: the length is the one that SQLite returned for `start`.
+    unsafe { std::slice::from_raw_parts(start, length) }
+}
+
+/// Adds bytes with their length to a hash. Returns the length.
+pub(crate) fn fold_bytes(hasher: &mut Xxh3, bytes: &[u8]) -> u64 {
+    hasher.update(&(bytes.len() as u64).to_le_bytes());
+    hasher.update(bytes);
+    bytes.len() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The fingerprint of `sql` on a database that was created by `schema`.
+    fn fingerprint(schema: &str, sql: &str) -> Fingerprint {
+        let connection = Connection::open_in_memory().unwrap();
+        let recorder = Recorder::attach(&connection);
+        connection.execute_batch(schema).unwrap();
+        recorder.begin(false, None);
+        connection.execute_batch(sql).unwrap();
+        assert!(!recorder.has_failed());
+        recorder.finish(Fingerprint::default(), Slot(1), "ok", "", None)
+    }
+
+    const SCHEMA: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, x); INSERT INTO t VALUES(1, 'a'), (2, 'b');";
+
+    #[track_caller]
+    fn check_differ(schema: &str, texts: &[&str]) {
+        let mut seen = Vec::new();
+        for text in texts {
+            let found = fingerprint(schema, text);
+            assert_eq!(found, fingerprint(schema, text), "{text}");
+            assert!(!seen.contains(&found), "{text}");
+            seen.push(found);
+        }
+    }
+
+    #[test]
+    fn every_effect_counts() {
+        check_differ(
+            SCHEMA,
+            &[
+                "",
+                "INSERT INTO t VALUES(3, 'a')",
+                "INSERT INTO t VALUES(3, x'61')",
+                "INSERT INTO t VALUES(3, 1)",
+                "INSERT INTO t VALUES(3, 1.0)",
+                "INSERT INTO t VALUES(3, NULL)",
+                "INSERT INTO t VALUES(4, 'a')",
+                "UPDATE t SET x = 'c' WHERE id = 1",
+                "UPDATE t SET id = 7 WHERE id = 1",
+                "DELETE FROM t WHERE id = 1",
+                "DELETE FROM t WHERE id = 2",
+                "DELETE FROM t",
+                "REPLACE INTO t VALUES(1, 'c')",
+                "INSERT INTO t VALUES(3, ''), (4, 'a')",
+                "INSERT INTO t VALUES(3, 'a'), (4, '')",
+            ],
+        );
+    }
+
+    #[test]
+    fn tables_without_rowid_count_too() {
+        check_differ(
+            "CREATE TABLE w(a, b, c, PRIMARY KEY(b, a)) WITHOUT ROWID; INSERT INTO w VALUES(1, 2, 3), (4, 5, 6);",
+            &[
+                "",
+                "INSERT INTO w VALUES(7, 8, 9)",
+                "UPDATE w SET c = 4 WHERE a = 1",
+                "UPDATE w SET c = 4 WHERE a = 4",
+                "DELETE FROM w WHERE a = 1",
+                "DELETE FROM w",
+            ],
+        );
+    }
+
+    #[test]
+    fn generated_columns_can_be_read() {
+        check_differ(
+            "CREATE TABLE g(a INTEGER PRIMARY KEY, v AS (a + 1), b, s AS (b || a) STORED); INSERT INTO g(b) VALUES(1), (2);
+             ALTER TABLE g ADD COLUMN late DEFAULT 5;",
+            &["", "INSERT INTO g(b) VALUES(3)", "UPDATE g SET b = 9 WHERE a = 1", "UPDATE g SET late = 6", "DELETE FROM g"],
+        );
+    }
+
+    #[test]
+    fn virtual_tables_count_by_their_shadows() {
+        check_differ(
+            "CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f VALUES('one');",
+            &["", "INSERT INTO f VALUES('two')", "INSERT INTO f VALUES('three')", "DELETE FROM f"],
+        );
+    }
+
+    #[test]
+    fn discarded_effects_leave_no_trace() {
+        let connection = Connection::open_in_memory().unwrap();
+        let recorder = Recorder::attach(&connection);
+        connection.execute_batch(SCHEMA).unwrap();
+        recorder.begin(false, None);
+        connection.execute_batch("INSERT INTO t VALUES(9223372036854775807, 'x')").unwrap();
+        assert!(recorder.saw_greatest_rowid());
+        recorder.discard();
+        assert!(!recorder.saw_greatest_rowid());
+        let empty = Recorder::attach(&Connection::open_in_memory().unwrap());
+        let finish = |recorder: &Recorder, code| recorder.finish(Fingerprint::default(), Slot(1), code, "", None);
+        assert_eq!(finish(&recorder, "constraint"), finish(&empty, "constraint"));
+        assert_ne!(finish(&recorder, "constraint"), finish(&empty, "sql-error"));
+    }
+
+    #[test]
+    fn the_fingerprint_depends_on_every_input() {
+        let recorder = Recorder::attach(&Connection::open_in_memory().unwrap());
+        let start = Fingerprint::default();
+        let fingerprints = [
+            recorder.finish(start, Slot(1), "ok", "", None),
+            recorder.finish(start, Slot(2), "ok", "", None),
+            recorder.finish(Fingerprint([1; 16]), Slot(1), "ok", "", None),
+            recorder.finish(start, Slot(1), "ok", "upload", None),
+            recorder.finish(start, Slot(1), "ok", "", Some("")),
+            recorder.finish(start, Slot(1), "ok", "", Some("CREATE TABLE t(x)")),
+            recorder.finish(start, Slot(1), "o", "k", None),
+        ];
+        for (index, fingerprint) in fingerprints.iter().enumerate() {
+            assert!(!fingerprints[..index].contains(fingerprint), "{index}");
+        }
+        assert_eq!(Fingerprint([0xab; 16]).to_string(), "ab".repeat(16));
+    }
+}

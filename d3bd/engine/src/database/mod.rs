@@ -1,0 +1,536 @@
+//! One database that is open for writing: its connection, its transaction, and d3b's own tables in it.
+//!
+//! Only the engine writes to a database, through one connection. What d3b knows about a database is stored in the same
+//! file, in tables that users never see, and commits in the same transaction as the effects that it describes. So after
+//! a crash the file itself says up to which slot it is applied.
+
+pub(crate) mod apply;
+pub(crate) mod changed_rows;
+pub(crate) mod changes;
+pub(crate) mod complaint;
+pub(crate) mod fingerprint;
+pub(crate) mod media;
+pub(crate) mod requests;
+pub(crate) mod statement;
+pub(crate) mod transaction;
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use d3b::{Counters, DatabaseId, Slot};
+use d3b_sqlite::functions::changes as counters;
+use d3b_sqlite::guard::{Guard, Mode, Restriction};
+use d3b_sqlite::limits::{READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
+use d3b_sqlite::prepare::{Admission, OWN};
+use d3b_sqlite::text::{self, quoted_name};
+use d3b_sqlite::{connection, vfs, wal_index};
+use rusqlite::config::DbConfig;
+use rusqlite::limits::Limit;
+use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
+
+use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
+use crate::error::DatabaseError;
+use crate::planted::{self, Planted};
+
+/// The layout of d3b's own tables in a database file.
+const FORMAT: u32 = 1;
+
+/// d3b's own tables in every database file, the catalogue included. Tools leave out tables whose names begin with `sqlite_`.
+///
+/// * `sqlite_d3b_state` has one row. `slot` is the last slot that concerned the database, `created` the slot that created it,
+///   `fingerprint` its fingerprint after `slot`.
+/// * `sqlite_d3b_requests` has the outcome of each idempotency key, see [`crate::database::requests`]. `code` is `ok` or the code of
+///   the rejection, `fingerprint` the database's fingerprint after that slot.
+/// * `sqlite_d3b_media` has the attached files, with the digests of their blobs.
+/// * `sqlite_d3b_changes` has the changed rows, if a client has asked to keep them, see [`crate::database::changes`].
+const TABLES: &str = "
+    CREATE TABLE sqlite_d3b_state(
+        id INTEGER PRIMARY KEY CHECK(id = 1),
+        format INTEGER NOT NULL,
+        database TEXT NOT NULL,
+        created INTEGER NOT NULL,
+        slot INTEGER NOT NULL,
+        fingerprint BLOB NOT NULL
+    );
+    CREATE TABLE sqlite_d3b_requests(
+        slot INTEGER PRIMARY KEY,
+        key TEXT NOT NULL UNIQUE,
+        request BLOB NOT NULL,
+        time_ms INTEGER NOT NULL,
+        code TEXT NOT NULL,
+        answer BLOB NOT NULL,
+        fingerprint BLOB NOT NULL
+    );
+    CREATE TABLE sqlite_d3b_media(
+        file_id TEXT PRIMARY KEY,
+        sha256 BLOB NOT NULL,
+        size INTEGER NOT NULL,
+        type TEXT NOT NULL,
+        slot INTEGER NOT NULL
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_changes(
+        slot INTEGER PRIMARY KEY,
+        time_ms INTEGER NOT NULL,
+        account TEXT,
+        total INTEGER NOT NULL,
+        changes BLOB NOT NULL
+    );
+";
+
+/// How many prepared statements a connection caches.
+const STATEMENTS_MAX: usize = 256;
+
+/// The row of `sqlite_d3b_state`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct State {
+    /// The slot that created the database.
+    pub created: Slot,
+    /// The last slot that concerned the database.
+    pub slot: Slot,
+    /// The fingerprint after `slot`.
+    pub fingerprint: Fingerprint,
+}
+
+/// A database that is open for writing.
+pub(crate) struct Database {
+    pub id: DatabaseId,
+    connection: Connection,
+    pub guard: Guard,
+    pub recorder: Recorder,
+    /// What `sqlite_d3b_state` will say when the open transaction is committed.
+    pub state: State,
+    /// What `sqlite_d3b_state` says on disk.
+    committed: State,
+    /// Whether a transaction has begun that was neither committed nor rolled back by this struct.
+    in_transaction: bool,
+    admission: Admission,
+    /// Whether the current operation ran a statement that may have changed the schema.
+    pub touched_schema: bool,
+    /// Whether the database has virtual tables; `None` if that is not known.
+    has_virtual: Option<bool>,
+    /// See [`Database::indexes`]; `None` if that is not known.
+    indexes: Option<Indexes>,
+    /// Whether it keeps the rows that operations change, see [`crate::database::changes`].
+    pub keeps_changes: bool,
+    /// Whether a refused operation has left much in the write-ahead log, which is given back with the next commit.
+    pub has_long_tail: bool,
+    /// No idempotency key expires before this log time, in milliseconds; `None` if that is not known.
+    pub keys_expire_at: Option<u64>,
+}
+
+/// What users may do in the catalogue.
+pub(crate) fn catalogue_restriction() -> Restriction {
+    Restriction {
+        // Later changes of the catalogue wait for the operation.
+        steps_max: steps_max() / 50,
+        one_table: "users",
+        whole_rows: "tables",
+        refusal: "of the catalogue only rows of tables can be inserted and deleted, together with a file",
+    }
+}
+
+/// The path of a database's file.
+pub(crate) fn path(directory: &Path, id: DatabaseId) -> PathBuf {
+    directory.join(format!("{id}.sqlite3"))
+}
+
+/// Creates d3b's own tables in a database file without them.
+pub(crate) fn create_tables(
+    connection: &Connection,
+    id: DatabaseId,
+    created: Slot,
+    fingerprint: Fingerprint,
+) -> rusqlite::Result<()> {
+    create_reserved(connection, TABLES)?;
+    connection
+        .execute(
+            "INSERT INTO sqlite_d3b_state(id, format, database, created, slot, fingerprint) VALUES(1, ?, ?, ?, ?, ?)",
+            params![FORMAT, id.to_string(), created.0, created.0, fingerprint],
+        )
+        .map(|_| ())
+}
+
+/// Creates tables with names that SQLite reserves for itself.
+pub(crate) fn create_reserved(connection: &Connection, tables: &str) -> rusqlite::Result<()> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+    connection.execute_batch(&format!("PRAGMA writable_schema=ON; {tables} PRAGMA writable_schema=OFF"))?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).map(|_| ())
+}
+
+/// Whether an object of a schema is one of [`TABLES`] with exactly that definition, or the automatic index of one.
+pub(crate) fn is_own(table: &str, sql: &str) -> bool {
+    let tables = ["sqlite_d3b_state", "sqlite_d3b_requests", "sqlite_d3b_media", "sqlite_d3b_changes"];
+    tables.contains(&table) && (sql.is_empty() || TABLES.split(';').any(|made| made.trim() == sql))
+}
+
+/// Reads `sqlite_d3b_state`, and checks that the file is that of the database with this id.
+pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<State, DatabaseError> {
+    let sql = "SELECT format, database, created, slot, fingerprint FROM sqlite_d3b_state";
+    let row = connection
+        .query_row(sql, [], |row| {
+            let state = State { created: Slot(row.get(2)?), slot: Slot(row.get(3)?), fingerprint: row.get(4)? };
+            Ok((row.get::<_, u32>(0)?, row.get::<_, String>(1)?, state))
+        })
+        .optional()?;
+    let problem = match row {
+        None => "d3b's own row in it is missing".to_owned(),
+        Some((FORMAT, database, state)) if database == id.to_string() => return Ok(state),
+        Some((FORMAT, database, _)) => format!("its file is that of database {database}"),
+        Some((format, ..)) => format!("its file has format {format}, this build has {FORMAT}"),
+    };
+    Err(DatabaseError::Damaged(problem))
+}
+
+impl Database {
+    /// Opens the file of an existing database.
+    pub fn open(path: &Path, id: DatabaseId) -> Result<Database, DatabaseError> {
+        if !path.exists() {
+            return Err(DatabaseError::Damaged("its file is missing".to_owned()));
+        }
+        let (connection, guard) = connection::open_writer(path)?;
+        Database::with(connection, guard, id)
+    }
+
+    /// Takes a connection that is open for writing.
+    pub fn with(connection: Connection, guard: Guard, id: DatabaseId) -> Result<Database, DatabaseError> {
+        connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
+        if id == DatabaseId::catalogue() {
+            guard.restrict(catalogue_restriction());
+        }
+        let state = read_state(&connection, id)?;
+        let recorder = Recorder::attach(&connection);
+        let mut database = Database {
+            id,
+            connection,
+            guard,
+            recorder,
+            state,
+            committed: state,
+            in_transaction: false,
+            admission: Admission::default(),
+            touched_schema: false,
+            has_virtual: None,
+            indexes: None,
+            keeps_changes: false,
+            has_long_tail: false,
+            keys_expire_at: None,
+        };
+        database.keeps_changes = database.finds_changes()?;
+        Ok(database)
+    }
+
+    /// Closes the database without folding its write-ahead log into it, which would cost two syncs. The next connection
+    /// goes on with the log.
+    pub fn close_quickly(self) {
+        let setting = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
+        if let Err(error) = self.connection.set_db_config(setting, true) {
+            tracing::debug!(database = %self.id, %error, "closing a database will take a moment");
+        }
+    }
+
+    /// Closes the database after it has found the disk full.
+    pub fn close_full(self) {
+        if let Err(error) = self.trim_log() {
+            tracing::debug!(database = %self.id, %error, "a write-ahead log keeps the room that it does not need");
+        }
+        self.close_quickly();
+    }
+
+    /// Rolls back the open transaction, and gives back the room that it has taken in the write-ahead log.
+    fn trim_log(&self) -> rusqlite::Result<()> {
+        if !self.connection.is_autocommit() {
+            self.run_own("/*d3b*/ROLLBACK")?;
+        }
+        let frames: u64 = self.own("/*d3b*/PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
+        let page: u64 = self.own("/*d3b*/PRAGMA page_size")?.query_row([], |row| row.get(0))?;
+        let Some(path) = self.connection.path() else { return Ok(()) };
+        wal_index::trim(&wal_index::log_path(Path::new(path)), frames, page)
+            .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))
+    }
+
+    /// Prepares a statement of d3b's own, or takes it from the cache.
+    pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
+        debug_assert!(sql.starts_with(OWN), "{sql}");
+        self.guard.set(Mode::Internal);
+        self.connection.prepare_cached(sql)
+    }
+
+    /// Whether the file says that the database keeps its changes.
+    fn finds_changes(&self) -> rusqlite::Result<bool> {
+        self.own("/*d3b*/SELECT 1 FROM sqlite_d3b_changes")?.exists([])
+    }
+
+    /// Runs a statement of d3b's own that has neither arguments nor rows.
+    pub fn run_own(&self, sql: &str) -> rusqlite::Result<()> {
+        self.own(sql)?.execute([]).map(|_| ())
+    }
+
+    /// Begins a transaction, unless one is open.
+    pub fn begin(&mut self) -> rusqlite::Result<()> {
+        if !self.in_transaction {
+            debug_assert_eq!(self.state, self.committed, "only a transaction changes the state");
+            self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
+            self.in_transaction = true;
+        }
+        Ok(())
+    }
+
+    /// Writes `state` to `sqlite_d3b_state` and commits the open transaction, if there is one.
+    pub fn commit(&mut self) -> rusqlite::Result<()> {
+        if !self.in_transaction {
+            return Ok(());
+        }
+        if self.guard.has_preempted() && !planted::breaks(Planted::PreemptionIsOutcome) {
+            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None));
+        }
+        let keys_late = planted::breaks(Planted::KeysOutsideTransaction);
+        if keys_late {
+            self.guard.set(Mode::Internal);
+            planted::set_keys_aside(&self.connection, self.committed.slot)?;
+        }
+        let slot_late = planted::breaks(Planted::AppliedSlotOutsideTransaction);
+        if slot_late {
+            self.run_own("/*d3b*/COMMIT")?;
+        }
+        self.own("/*d3b*/UPDATE sqlite_d3b_state SET slot = ?, fingerprint = ?")?
+            .execute(params![self.state.slot.0, self.state.fingerprint])?;
+        if !slot_late {
+            self.run_own("/*d3b*/COMMIT")?;
+        }
+        check_syncs()?;
+        if keys_late {
+            planted::bring_keys_back(&self.connection)?;
+        }
+        self.in_transaction = false;
+        self.committed = self.state;
+        if std::mem::take(&mut self.has_long_tail) { self.trim_log() } else { Ok(()) }
+    }
+
+    pub fn in_transaction(&self) -> bool {
+        self.in_transaction
+    }
+
+    /// Whether SQLite has rolled back the open transaction by itself.
+    pub fn has_ended(&self) -> bool {
+        self.in_transaction && self.connection.is_autocommit()
+    }
+
+    /// Forgets the effects of a transaction that SQLite has rolled back.
+    pub fn forget_transaction(&mut self) -> rusqlite::Result<()> {
+        self.in_transaction = false;
+        self.state = self.committed;
+        self.keys_expire_at = None;
+        self.recorder.discard();
+        self.reload_schema()?;
+        self.keeps_changes = self.finds_changes()?;
+        Ok(())
+    }
+
+    /// Makes the connection remember what that of the client does, instead of the earlier operations of other clients.
+    pub fn set_counters(&mut self, counters: Counters) -> rusqlite::Result<()> {
+        if planted::breaks(Planted::ConnectionStateKept) {
+            return Ok(());
+        }
+        self.run_own("/*d3b*/DELETE FROM sqlite_d3b_state WHERE 0")?;
+        // SAFETY: the handle is that of an open connection that only this thread uses.
+        unsafe { ffi::sqlite3_set_last_insert_rowid(self.connection.handle(), counters.last_insert_rowid) };
+        counters::begin(&self.connection, counters.changes, counters.total_changes)
+    }
+
+    /// What the connection remembers.
+    pub fn counters(&self) -> Counters {
+        let (changes, total_changes) = counters::of(&self.connection);
+        Counters { last_insert_rowid: self.connection.last_insert_rowid(), changes, total_changes }
+    }
+
+    /// Notes that a statement has counted the rows that it changed. From now on `changes()` is the number of SQLite, also if
+    /// that is 0.
+    pub fn note_counted(&self) -> rusqlite::Result<()> {
+        counters::forget_last(&self.connection)
+    }
+
+    pub fn begin_operation(&mut self) -> rusqlite::Result<()> {
+        self.guard.begin_operation();
+        self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max()).map(|_| ())
+    }
+
+    /// Ends an operation. d3b's own rows may be longer than the values in an operation.
+    pub fn end_operation(&mut self) -> rusqlite::Result<()> {
+        self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX).map(|_| ())
+    }
+
+    /// Whether a deferred foreign key is violated.
+    pub fn has_deferred_violations(&self) -> bool {
+        let (mut current, mut highest) = (0, 0);
+        // SAFETY: the handle is that of an open connection, and both integers outlive the call.
+        let code = unsafe {
+            let handle = self.connection.handle();
+            ffi::sqlite3_db_status(handle, ffi::SQLITE_DBSTATUS_DEFERRED_FKS, &mut current, &mut highest, 0)
+        };
+        debug_assert_eq!(code, ffi::SQLITE_OK, "SQLite knows this status");
+        current != 0 && !planted::breaks(Planted::DeferredKeysUnchecked)
+    }
+
+    /// Borrows at once what a user's statement needs.
+    pub fn parts(&mut self) -> (&Connection, &Guard, &mut Admission) {
+        (&self.connection, &self.guard, &mut self.admission)
+    }
+
+    /// Drops what depends on the schema. Statements that were prepared before would still work. But the errors and
+    /// column names that they report depend on when they were prepared, which differs between replicas.
+    pub fn schema_changed(&mut self) {
+        self.admission.clear();
+        self.has_virtual = None;
+        self.indexes = None;
+        self.connection.flush_prepared_statement_cache();
+    }
+
+    /// Reads the schema again, so that this process has in memory what a new process would have.
+    ///
+    /// What SQLite keeps in memory depends on the past. ANALYZE and PRAGMA table_list visit tables in the order of a
+    /// hash table, which depends on dropped tables. Statistics stay in memory after a rollback or a later ANALYZE has
+    /// removed them. Both determine the order of rows, and so the rowids that new rows get.
+    pub fn reload_schema(&mut self) -> rusqlite::Result<()> {
+        self.schema_changed();
+        if planted::breaks(Planted::SchemaKeptInMemory) {
+            return Ok(());
+        }
+        self.guard.set(Mode::Internal);
+        self.connection.execute_batch("PRAGMA writable_schema=RESET")
+    }
+
+    /// Makes virtual tables write their buffers. Otherwise they would do so at the next savepoint or at COMMIT, and
+    /// where that is depends on how the log was cut into batches.
+    pub fn flush_virtual_tables(&mut self) -> rusqlite::Result<()> {
+        if self.has_virtual_tables()? && !planted::breaks(Planted::EffectsHeldBack) {
+            self.run_own("/*d3b*/SAVEPOINT sqlite_d3b_flush")?;
+            self.run_own("/*d3b*/RELEASE sqlite_d3b_flush")?;
+        }
+        Ok(())
+    }
+
+    /// After an operation that used a virtual table: commits, and drops what the table's module has in memory. Returns
+    /// whether the operation used one.
+    ///
+    /// The memory of modules shows in rows that they write later. FTS5 keeps its settings and the last values that were
+    /// bound to its statements, and those statements count steps since they were prepared. FTS3 and FTS4 merge segments
+    /// at COMMIT. So each operation must find modules as in a new process, and commit alone.
+    pub fn end_virtual_use(&mut self) -> rusqlite::Result<bool> {
+        if !self.guard.take_used_virtual() || planted::breaks(Planted::ModulesKeptInMemory) {
+            return Ok(false);
+        }
+        // SQLite keeps a module's memory until the end of the transaction in which it was used.
+        self.commit()?;
+        self.reload_schema()?;
+        Ok(true)
+    }
+
+    /// Whether the database has virtual tables. Also tells the guard their names, which it needs before a text is
+    /// prepared.
+    pub fn has_virtual_tables(&mut self) -> rusqlite::Result<bool> {
+        if let Some(known) = self.has_virtual {
+            return Ok(known);
+        }
+        let sql = "/*d3b*/SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
+        let name = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
+        let names: Vec<String> = self.own(sql)?.query_map([], name)?.collect::<rusqlite::Result<_>>()?;
+        let has_any = !names.is_empty();
+        self.guard.set_virtual_tables(names.into_iter());
+        self.has_virtual = Some(has_any);
+        Ok(has_any)
+    }
+
+    /// How many indexes each table has.
+    pub fn indexes(&mut self) -> rusqlite::Result<Indexes> {
+        if let Some(known) = &self.indexes {
+            return Ok(Arc::clone(known));
+        }
+        let sql = "/*d3b*/SELECT CAST(tbl_name AS BLOB), count(*) FROM sqlite_schema WHERE type = 'index' GROUP BY 1";
+        let counts: HashMap<Vec<u8>, u64> =
+            self.own(sql)?.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect::<rusqlite::Result<_>>()?;
+        Ok(Arc::clone(self.indexes.insert(Arc::new(counts))))
+    }
+
+    /// The schema without d3b's own tables, and the two numbers that users may set beside it, for the fingerprint.
+    pub fn schema_text(&self) -> rusqlite::Result<String> {
+        let user: i64 = self.own("/*d3b*/PRAGMA user_version")?.query_row([], |row| row.get(0))?;
+        let application: i64 = self.own("/*d3b*/PRAGMA application_id")?.query_row([], |row| row.get(0))?;
+        let mut text = format!("{user}\0{application}\0");
+        let sql = "/*d3b*/SELECT type, name, tbl_name, coalesce(sql, '') FROM sqlite_schema ORDER BY rowid";
+        let mut statement = self.own(sql)?;
+        let mut rows = statement.query([])?;
+        while let Some(row) = rows.next()? {
+            if text::is_own_table(row.get_ref(2)?.as_bytes()?) {
+                continue;
+            }
+            for column in 0..4 {
+                text.push_str(&String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?));
+                text.push('\0');
+            }
+        }
+        Ok(text)
+    }
+
+    /// Adds every row of a table to the effects of the current operation.
+    pub fn fold_rows(&self, table: &str) -> rusqlite::Result<()> {
+        if planted::breaks(Planted::CreatedRowsOutsideChain) {
+            return Ok(());
+        }
+        self.guard.set(Mode::Internal);
+        let mut statement = self.connection.prepare(&format!("SELECT * FROM main.{}", quoted_name(table)))?;
+        let width = statement.column_count();
+        let mut rows = statement.raw_query();
+        while let Some(row) = rows.next()? {
+            let values = (0..width).map(|column| row.get_ref(column)).collect::<rusqlite::Result<Vec<_>>>()?;
+            self.recorder.fold(table, &values);
+        }
+        Ok(())
+    }
+
+    /// A number that changes with every change of the schema.
+    pub fn schema_version(&self) -> rusqlite::Result<i64> {
+        self.own("/*d3b*/PRAGMA main.schema_version")?.query_row([], |row| row.get(0))
+    }
+
+    /// Folds the write-ahead log into the file as far as readers allow.
+    pub fn checkpoint(&self) -> rusqlite::Result<()> {
+        self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()))
+    }
+
+    /// Makes every commit fold the write-ahead log into the file.
+    #[cfg(test)]
+    pub fn fold_at_every_commit(&self) -> rusqlite::Result<()> {
+        self.own("/*d3b*/PRAGMA wal_autocheckpoint=1")?.query_row([], |_| Ok(()))
+    }
+
+    /// Sets whether foreign keys are enforced. Between operations none is violated, so this may change in a transaction.
+    pub fn set_foreign_keys(&mut self, enforced: bool) -> rusqlite::Result<()> {
+        let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+        if self.connection.db_config(setting)? != enforced {
+            self.connection.set_db_config(setting, enforced)?;
+        }
+        Ok(())
+    }
+
+    /// Sets whether foreign keys are checked at the end of the operation instead of at each statement.
+    pub fn defer_foreign_keys(&mut self, defer: bool) -> rusqlite::Result<()> {
+        // Otherwise SQLite would prepare every cached statement again in its first step.
+        self.connection.flush_prepared_statement_cache();
+        self.guard.set(Mode::Internal);
+        self.connection.execute_batch(if defer {
+            "PRAGMA defer_foreign_keys=ON"
+        } else {
+            "PRAGMA defer_foreign_keys=OFF"
+        })
+    }
+}
+
+/// Fails if a sync has failed on this thread, which SQLite does not always report.
+fn check_syncs() -> rusqlite::Result<()> {
+    if !vfs::take_sync_failed() {
+        return Ok(());
+    }
+    let problem = "the disk has failed to keep what was written".to_owned();
+    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_FSYNC), Some(problem)))
+}

@@ -1,0 +1,375 @@
+//! Idempotency keys: each operation is executed exactly once.
+//!
+//! Every database stores the keys that were used on it, in `sqlite_d3b_requests`. Key, request and outcome commit with the
+//! effects of the operation. Keys expire by log time, so every replica removes the same rows at the same slot.
+//!
+//! A UUIDv7 key contains its own time. Such a key is refused once its row may have been removed. A key may be dated
+//! ahead by [`KEY_AHEAD_MAX_MS`], so rows are kept for that much longer than a key is valid. The newest expired row
+//! always stays: it says until which time rows may have been removed. So if log time once was a year ahead because of a
+//! wrong clock, keys that were made since are still accepted.
+//!
+//! The keys of a dropped database move to the catalogue, for a later database of the same name. Their answers do not: the
+//! later database may have another owner.
+//!
+//! A write to which its client gave no key stores nothing here. [`crate::catalogue::serials`] recognizes its repetitions.
+
+use d3b::command::REPLICAS_KEY;
+use d3b::{Code, DatabaseName, Digest, IdempotencyKey, Outcome, Rejection, Slot};
+use rusqlite::types::ToSqlOutput;
+use rusqlite::{OptionalExtension, Row, Rows, Statement, params};
+use serde::{Deserialize, Serialize};
+
+use crate::database::Database;
+use crate::database::fingerprint::Fingerprint;
+use crate::entry::Entry;
+use crate::planted::{self, Planted};
+
+/// How old a UUIDv7 key may be, in milliseconds of log time.
+pub(crate) const KEY_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
+
+/// How far ahead of log time a UUIDv7 key may be dated, in milliseconds.
+pub(crate) const KEY_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
+
+/// How long a key and its outcome are kept after the execution, in milliseconds of log time.
+const KEPT_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
+
+/// The longest encoded outcome that is kept, in bytes.
+const ANSWER_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+
+/// How many keys of a dropped database are read at once, when they are copied.
+const KEPT_AT_ONCE: u32 = 1_024;
+
+/// How many expired keys one operation removes at most. It adds one key.
+const EXPIRED_PER_OPERATION: usize = 8;
+
+/// For how many slots the key that a replica gives to a write is needed. The replica repeats the write within some seconds, if at
+/// all.
+const REPLICAS_KEY_SLOTS: u64 = 65_536;
+
+/// A key from a backup was executed at a slot of another log. For each restore, `sqlite_d3b_requests.slot` is lowered by this
+/// much. So such keys come before all slots of this log, and keep their order.
+pub(crate) const EARLIER_LOG: i64 = 1 << 48;
+
+/// The first byte of every encoded outcome.
+const VERSION: u8 = 1;
+
+/// The content of `sqlite_d3b_requests.answer`, after the version byte.
+#[derive(Serialize, Deserialize)]
+enum StoredAnswer {
+    /// The outcome, and the [`Operation::subject`](d3b::Operation::subject).
+    Outcome(DatabaseName, Outcome),
+    /// The outcome was too long to be kept.
+    Omitted { db: DatabaseName, bytes: u64 },
+    /// The database on which the request was executed was dropped.
+    Dropped,
+}
+
+/// This build cannot read a stored outcome.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("a stored answer cannot be read: {problem}")]
+pub(crate) struct StoredAnswerError {
+    problem: String,
+}
+
+/// What the stored keys say about an entry.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Verdict {
+    /// The operation must be executed.
+    Fresh,
+    /// The operation was executed at an earlier slot.
+    Repeat { slot: Slot, outcome: Outcome },
+    /// The operation must not be executed. This rejection is not stored.
+    Refused(Rejection),
+}
+
+/// The code of an outcome in `sqlite_d3b_requests.code` and in fingerprints.
+pub(crate) fn code(outcome: &Outcome) -> &'static str {
+    match outcome {
+        Ok(_) => "ok",
+        Err(rejection) => rejection.code.name(),
+    }
+}
+
+/// Decodes `sqlite_d3b_requests.answer`. An outcome that was too long to be kept becomes `too-large`, with the slot of the
+/// execution. Also returns the database that the request was about, unless that was dropped.
+///
+/// # Errors
+/// The bytes have another version, or are damaged.
+pub(crate) fn decode_answer(bytes: &[u8], slot: Slot) -> Result<(Option<DatabaseName>, Outcome), StoredAnswerError> {
+    let problem = |problem: String| StoredAnswerError { problem };
+    match bytes.split_first() {
+        None => Err(problem("it is empty".to_owned())),
+        Some((&VERSION, body)) => match postcard::from_bytes(body) {
+            Ok(StoredAnswer::Outcome(db, outcome)) => Ok((Some(db), outcome)),
+            Ok(StoredAnswer::Omitted { db, bytes }) => Ok((Some(db), Err(omitted(bytes, slot)))),
+            Ok(StoredAnswer::Dropped) => Ok((None, Err(dropped(slot)))),
+            Err(error) => Err(problem(error.to_string())),
+        },
+        Some((version, _)) => Err(problem(format!("it has version {version}, and only {VERSION} is known"))),
+    }
+}
+
+fn omitted(bytes: u64, slot: Slot) -> Rejection {
+    Rejection::new(
+        Code::TooLarge,
+        format!(
+            "the request was executed once, at slot {slot}; its answer of {bytes} bytes was too large to be kept \
+             under its key"
+        ),
+    )
+    .with_hint("do not send it again; read what it wrote")
+}
+
+fn dropped(slot: Slot) -> Rejection {
+    let detail = format!(
+        "the request was executed once, at slot {slot}, on an earlier database of this name, which was dropped"
+    );
+    Rejection::new(Code::DatabaseNotFound, detail).with_hint("use a new key for a new request")
+}
+
+fn encode(stored: &StoredAnswer) -> Vec<u8> {
+    postcard::to_extend(stored, vec![VERSION]).expect("an outcome is made of what postcard can write")
+}
+
+fn encode_answer(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
+    let full = encode(&StoredAnswer::Outcome(db.clone(), outcome.clone()));
+    if full.len() <= ANSWER_BYTES_MAX { full } else { encode(&StoredAnswer::Omitted { db, bytes: full.len() as u64 }) }
+}
+
+/// Converts `sqlite_d3b_requests.slot` to a slot of this log or of an earlier one, see [`EARLIER_LOG`].
+pub(crate) fn slot_of(stored: i64) -> Slot {
+    let slot = if stored < 0 { stored.rem_euclid(EARLIER_LOG) } else { stored };
+    Slot(slot.unsigned_abs())
+}
+
+/// Looks up the key of an entry.
+pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Verdict> {
+    if entry.has_serial {
+        return Ok(Verdict::Fresh);
+    }
+    let keyed = entry.keyed;
+    let time_ms = planted::time_ms(Planted::KeysExpireByWallClock, entry.time_ms);
+    let found = find(database, &keyed.key)?;
+    let is_forgotten = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
+    if let Some(found) = found.filter(|_| !is_forgotten) {
+        if found.request != keyed.request {
+            return Ok(Verdict::Refused(
+                Rejection::new(
+                    Code::KeyReused,
+                    format!("the idempotency key was used at slot {} with another request", found.slot),
+                )
+                .with_hint("use a new key for a new request"),
+            ));
+        }
+        return Ok(Verdict::Repeat { slot: found.slot, outcome: found.outcome });
+    }
+    Ok(match keyed.key.uuid_v7_time_ms() {
+        Some(key_ms)
+            if key_ms.saturating_add(KEY_AGE_MAX_MS) < time_ms
+                && (is_forgotten || may_be_forgotten(database, key_ms, time_ms)?) =>
+        {
+            Verdict::Refused(
+                Rejection::new(
+                    Code::KeyExpired,
+                    "the idempotency key is older than 24 hours, so whether it was used before is no longer known",
+                )
+                .with_hint("check whether the request took effect, then use a new key"),
+            )
+        }
+        Some(key_ms) if key_ms > time_ms.saturating_add(KEY_AHEAD_MAX_MS) => Verdict::Refused(
+            Rejection::new(Code::KeyExpired, "the idempotency key is dated more than 5 minutes ahead")
+                .with_hint("set the clock of the client"),
+        ),
+        Some(_) | None => Verdict::Fresh,
+    })
+}
+
+/// The outcome of an entry that an earlier process applied, and the slot of its execution; `None` if that is no longer
+/// stored.
+pub(crate) fn recall(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<(Slot, Outcome)>> {
+    Ok(match look_up(database, entry)? {
+        // A row with a later slot comes from another use of the key.
+        Verdict::Repeat { slot, outcome } if slot <= entry.slot => Some((slot, outcome)),
+        // A later entry may have removed the row.
+        Verdict::Repeat { .. } | Verdict::Refused(_) | Verdict::Fresh => None,
+    })
+}
+
+/// Whether a key that was used at one log time has expired at another one.
+fn is_expired(used_ms: u64, time_ms: u64) -> bool {
+    used_ms.saturating_add(KEPT_MS) < time_ms
+}
+
+/// Whether a key without a row may have had one that was removed. `key_ms` is the time in the key.
+fn may_be_forgotten(database: &Database, key_ms: u64, time_ms: u64) -> rusqlite::Result<bool> {
+    // The newest expired row stays, so all removed rows are older than the first one here.
+    let oldest = oldest(database, 1)?.first().map(|(_, used_ms)| *used_ms);
+    Ok(oldest.is_some_and(|used_ms| is_expired(used_ms, time_ms) && key_ms <= used_ms.saturating_add(KEY_AHEAD_MAX_MS)))
+}
+
+/// The rows with the lowest slots: slot and log time of each.
+fn oldest(database: &Database, count: usize) -> rusqlite::Result<Vec<(i64, u64)>> {
+    let mut statement = database.own("/*d3b*/SELECT slot, time_ms FROM sqlite_d3b_requests ORDER BY slot LIMIT ?")?;
+    statement.query_map([count], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+}
+
+/// A row of `sqlite_d3b_requests`.
+struct FoundRequest {
+    slot: Slot,
+    request: Digest,
+    time_ms: u64,
+    outcome: Outcome,
+}
+
+fn find(database: &Database, key: &IdempotencyKey) -> rusqlite::Result<Option<FoundRequest>> {
+    let mut statement =
+        database.own("/*d3b*/SELECT slot, request, time_ms, answer FROM sqlite_d3b_requests WHERE key = ?")?;
+    statement
+        .query_row([key.as_str()], |row| {
+            let slot = slot_of(row.get(0)?);
+            let answer = row.get_ref(3)?.as_blob()?;
+            let (_, outcome) = decode_answer(answer, slot).map_err(|error| {
+                rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into())
+            })?;
+            Ok(FoundRequest { slot, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
+        })
+        .optional()
+}
+
+/// Stores an outcome under its key, unless its write has a serial. Removes a few expired keys.
+pub(crate) fn store(
+    database: &mut Database,
+    entry: Entry<'_>,
+    outcome: &Outcome,
+    fingerprint: Fingerprint,
+) -> rusqlite::Result<()> {
+    let Entry { slot, time_ms, keyed, .. } = entry;
+    expire(database, planted::time_ms(Planted::KeysExpireByWallClock, time_ms))?;
+    if entry.has_serial || outcome.is_err() && planted::breaks(Planted::RefusalsNotKept) {
+        return Ok(());
+    }
+    let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
+               VALUES(?, ?, ?, ?, ?, ?, ?)";
+    let answer = encode_answer(keyed.operation.subject(), outcome);
+    database
+        .own(sql)?
+        .execute(params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), answer, fingerprint])
+        .map(|_| ())
+}
+
+/// Removes a few of the oldest keys that are expired, but never the newest expired one. Log time rises along the log,
+/// so the oldest keys have the lowest slots.
+fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
+    if database.keys_expire_at.is_some_and(|expire_at| time_ms <= expire_at) {
+        return Ok(());
+    }
+    let oldest = oldest(database, EXPIRED_PER_OPERATION + 1)?;
+    let expired = oldest.iter().take_while(|(_, used_ms)| is_expired(*used_ms, time_ms)).count();
+    if expired > 1 {
+        database.own("/*d3b*/DELETE FROM sqlite_d3b_requests WHERE slot < ?")?.execute([oldest[expired - 1].0])?;
+    }
+    // The next removal is due when the row after the one that stays expires. If there is none yet, `store` adds it now.
+    database.keys_expire_at = match oldest.get(expired.max(1)) {
+        Some((_, used_ms)) => Some(used_ms.saturating_add(KEPT_MS)),
+        None if expired > EXPIRED_PER_OPERATION => None,
+        None => Some(time_ms.saturating_add(KEPT_MS)),
+    };
+    Ok(())
+}
+
+/// Copies the keys of a backup's catalogue into this catalogue. Keys that are already here stay as they are.
+pub(crate) fn restore(from: &rusqlite::Connection, to: &mut Database) -> rusqlite::Result<()> {
+    to.keys_expire_at = None;
+    let sql = "SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
+    let mut read = from.prepare(sql)?;
+    let sql = "/*d3b*/INSERT OR IGNORE INTO \
+               sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
+    copy(read.query([])?, &mut *to.own(sql)?, EARLIER_LOG)
+}
+
+/// Passes rows of `sqlite_d3b_requests` to a statement that inserts them, and subtracts `earlier` from their slots.
+fn copy(mut rows: Rows<'_>, write: &mut Statement<'_>, earlier: i64) -> rusqlite::Result<()> {
+    while let Some(row) = rows.next()? {
+        write.raw_bind_parameter(1, row.get::<_, i64>(0)?.saturating_sub(earlier))?;
+        bind_rest(row, write)?;
+        write.raw_execute()?;
+    }
+    Ok(())
+}
+
+fn bind_rest(row: &Row<'_>, write: &mut Statement<'_>) -> rusqlite::Result<()> {
+    (1..7).try_for_each(|column| write.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?)))
+}
+
+/// Inserts an inherited key into a new database. If a key was used several times, the last use counts.
+const INHERITED: &str = "INSERT OR REPLACE INTO \
+     sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
+
+/// Copies all keys of a database into the one that replaces it.
+pub(crate) fn inherit(from: &Database, to: &rusqlite::Connection) -> rusqlite::Result<()> {
+    if planted::breaks(Planted::KeysLostOnReplace) {
+        return Ok(());
+    }
+    let mut read = from.own(
+        "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot",
+    )?;
+    copy(read.query([])?, &mut to.prepare(INHERITED)?, 0)
+}
+
+/// Copies keys of a database that is dropped into the catalogue, for a later database of the same name. Leaves out
+/// expired keys, and replicas' own keys that are not needed any more. `at` is the slot and the log time of the drop.
+///
+/// Looks at the first keys, or at those that follow the one at `after`. Returns where to go on, unless that was the end.
+pub(crate) fn keep(
+    from: &Database,
+    catalogue: &Database,
+    name: &DatabaseName,
+    (slot, time_ms): (Slot, u64),
+    after: Option<i64>,
+) -> rusqlite::Result<Option<i64>> {
+    let expired_ms = time_ms.saturating_sub(KEPT_MS);
+    if after.is_none() {
+        catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE time_ms < ?")?.execute([expired_ms])?;
+    }
+    let sql = "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests \
+               WHERE slot > ? ORDER BY slot LIMIT ?";
+    let mut read = from.own(sql)?;
+    let mut write = catalogue.own(
+        "/*d3b*/INSERT OR REPLACE INTO \
+         sqlite_d3b_dropped_requests(slot, key, request, time_ms, code, answer, fingerprint, name) \
+         VALUES(?, ?, ?, ?, ?, ?, ?, ?)",
+    )?;
+    write.raw_bind_parameter(8, name.as_str())?;
+    let recent = i64::try_from(slot.0.saturating_sub(REPLICAS_KEY_SLOTS)).unwrap_or(i64::MAX);
+    let (answer, mut count, mut last) = (encode(&StoredAnswer::Dropped), 0, None);
+    let mut rows = read.query(params![after.unwrap_or(i64::MIN), KEPT_AT_ONCE])?;
+    while let Some(row) = rows.next()? {
+        let used_at: i64 = row.get(0)?;
+        (count, last) = (count + 1, Some(used_at));
+        let is_needed = used_at > recent || !row.get_ref(1)?.as_str()?.starts_with(REPLICAS_KEY);
+        if is_needed && row.get::<_, u64>(3)? >= expired_ms {
+            write.raw_bind_parameter(1, used_at)?;
+            bind_rest(row, &mut write)?;
+            write.raw_bind_parameter(6, &answer[..])?;
+            write.raw_execute()?;
+        }
+    }
+    Ok(last.filter(|_| count == KEPT_AT_ONCE))
+}
+
+/// Whether dropped databases with a name have left too many keys to copy them quickly.
+pub(crate) fn has_many_dropped(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<bool> {
+    let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_dropped_requests WHERE name = ? LIMIT 1 OFFSET ?";
+    catalogue.own(sql)?.exists(params![name.as_str(), KEPT_AT_ONCE])
+}
+
+/// Copies the keys of dropped databases with a name into a new database with that name.
+pub(crate) fn inherit_dropped(
+    catalogue: &Database,
+    name: &DatabaseName,
+    to: &rusqlite::Connection,
+) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_dropped_requests \
+               WHERE name = ? ORDER BY slot";
+    copy(catalogue.own(sql)?.query([name.as_str()])?, &mut to.prepare(INHERITED)?, 0)
+}

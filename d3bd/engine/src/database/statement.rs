@@ -1,0 +1,215 @@
+//! Runs one statement of a user in an operation: prepares it, binds its arguments, and collects its result within
+//! bounds.
+
+use d3b::{Code, Expectation, Rejection, Statement, StatementResult, Value};
+use d3b_sqlite::arguments;
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::{self, Created, Mode};
+use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::prepare::Prepared;
+use d3b_sqlite::rejection::{greatest_rowid, rejection};
+use d3b_sqlite::text::{self, Kind};
+use rusqlite::StatementStatus;
+use rusqlite::types::ValueRef;
+
+use crate::database::Database;
+use crate::database::changes;
+use crate::planted::{self, Planted};
+
+/// SQLite makes up column names that end with a number: 1, 2 and 3 for the first ones, then random numbers of 32 bits.
+/// Those rarely have fewer digits than this.
+const RANDOM_DIGITS_MIN: usize = 5;
+
+/// What a value costs in a result beside its bytes: about the memory of a row with this value alone. So a result of
+/// many empty texts is bounded too.
+const VALUE_OVERHEAD: u64 = 64;
+
+/// Runs a statement, and checks its expectation. `budget` is how many bytes the operation's result may still take.
+pub(crate) fn run(
+    database: &mut Database,
+    statement: &Statement,
+    mode: Mode,
+    budget: &mut u64,
+) -> Result<StatementResult, OperationError> {
+    let kind = Kind::of(&statement.sql);
+    let mut version = None;
+    database.has_virtual_tables()?;
+    if kind == Kind::Other {
+        database.touched_schema = true;
+        version = Some(database.schema_version()?);
+    }
+    database.guard.set(mode);
+    let result = step(database, statement, kind, budget);
+    database.guard.set_running(false);
+    database.guard.set(Mode::Internal);
+    if kind == Kind::Other {
+        database.schema_changed();
+    }
+    changes::note_columns(database)?;
+    if kind == Kind::Data && !text::only_reads(&statement.sql) {
+        database.note_counted()?;
+    }
+    let result = StatementResult { counters: database.counters(), ..result? };
+    if database.recorder.saw_greatest_rowid() {
+        return Err(greatest_rowid().into());
+    }
+    if let Some(version) = version {
+        check_temporary(database)?;
+        // With IF NOT EXISTS it may have created nothing.
+        if database.schema_version()? != version {
+            if let Some(changes) = &mut *database.recorder.changes() {
+                changes.schema_changed();
+            }
+            check_created(database, &statement.sql)?;
+        }
+    }
+    check_expectation(statement, &result)?;
+    Ok(result)
+}
+
+fn step(
+    database: &mut Database,
+    statement: &Statement,
+    kind: Kind,
+    budget: &mut u64,
+) -> Result<StatementResult, OperationError> {
+    let (connection, guard, admission) = database.parts();
+    let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
+    check_answer(&prepared, &statement.sql)?;
+    arguments::bind(&mut prepared, &statement.arguments, guard)?;
+    // SQLite calls the progress handler at multiples of this counter, so it must be 0 for a cached statement too.
+    if !planted::breaks(Planted::StepsOfKeptStatements) {
+        prepared.reset_status(StatementStatus::VmStep);
+    }
+    let writes_rows = kind == Kind::Data && !prepared.readonly() && prepared.is_explain() == 0;
+    let mut result = StatementResult::default();
+    for column in prepared.columns() {
+        let (name, kind) = (column.name(), column.decl_type().unwrap_or_default());
+        *budget = budget.checked_sub(VALUE_OVERHEAD + (name.len() + kind.len()) as u64).ok_or_else(too_large)?;
+        result.columns.push(name.to_owned());
+        result.types.push(kind.to_owned());
+    }
+    let width = result.columns.len();
+    let mut rows = prepared.raw_query();
+    guard.set_running(true);
+    loop {
+        match rows.next() {
+            Ok(None) => break,
+            Ok(Some(row)) => {
+                let mut values = Vec::with_capacity(width);
+                for column in 0..width {
+                    let value = row.get_ref(column)?;
+                    *budget = budget.checked_sub(VALUE_OVERHEAD + size(value)).ok_or_else(too_large)?;
+                    values.push(owned(value));
+                }
+                result.rows.push(values);
+            }
+            Err(error) => return Err(rejection(error, guard)?.into()),
+        }
+    }
+    drop(rows);
+    drop(prepared);
+    result.rows_affected = if writes_rows { connection.changes() } else { 0 };
+    Ok(result)
+}
+
+fn size(value: ValueRef<'_>) -> u64 {
+    match value {
+        ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 0,
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len() as u64,
+    }
+}
+
+fn owned(value: ValueRef<'_>) -> Value {
+    match value {
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(integer) => Value::Integer(integer),
+        ValueRef::Real(real) => Value::Real(real),
+        ValueRef::Text(bytes) => Value::Text(String::from_utf8_lossy(bytes).into_owned()),
+        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+    }
+}
+
+/// Refuses a trigger that is in the temporary schema only because of its name, which the authorizer does not see.
+fn check_temporary(database: &Database) -> Result<(), OperationError> {
+    if database.own("/*d3b*/SELECT 1 FROM sqlite_temp_schema LIMIT 1")?.exists([])? {
+        return Err(Rejection::new(Code::StatementDenied, guard::TEMPORARY).into());
+    }
+    Ok(())
+}
+
+/// Refuses tables and views with column names that SQLite made up because a query gave several columns one name: from
+/// the fifth on, such names are random. Adds the rows of CREATE TABLE AS to the fingerprint, because the preupdate hook
+/// does not see them.
+fn check_created(database: &Database, sql: &str) -> Result<(), OperationError> {
+    for created in database.guard.take_created() {
+        let (Created::Table(name) | Created::View(name)) = &created;
+        let columns = match columns_of(database, name) {
+            Ok(columns) => columns,
+            // A view may refer to what does not exist yet, or be wrong. SQLite reports that when the view is used.
+            Err(error) => {
+                rejection(error, &database.guard)?;
+                continue;
+            }
+        };
+        if let Some(column) = columns.iter().find(|column| is_made_up(column, sql, 1)) {
+            let detail = format!("{name} would have several columns with one name, one of them called {column:?}");
+            return Err(Rejection::new(Code::StatementDenied, detail).with_hint("name every column with AS").into());
+        }
+        match &created {
+            Created::Table(name) => database.fold_rows(name)?,
+            Created::View(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn columns_of(database: &Database, table: &str) -> rusqlite::Result<Vec<String>> {
+    database
+        .own("/*d3b*/SELECT name FROM pragma_table_xinfo(?, 'main')")?
+        .query_map([table], |row| row.get(0))?
+        .collect()
+}
+
+/// Whether SQLite made up the name of a column: it ends with a colon and at least `digits_min` digits, and is
+/// not in the statement.
+fn is_made_up(column: &str, sql: &str, digits_min: usize) -> bool {
+    column.rsplit_once(':').is_some_and(|(_, digits)| {
+        digits.len() >= digits_min && digits.bytes().all(|digit| digit.is_ascii_digit()) && !sql.contains(column)
+    })
+}
+
+/// Refuses statements whose answer would be different on each replica.
+fn check_answer(prepared: &Prepared<'_>, sql: &str) -> Result<(), Rejection> {
+    if prepared.is_explain() == 1 {
+        return Err(Rejection::new(Code::StatementDenied, "a program of SQLite shows addresses of one process")
+            .with_hint("send EXPLAIN as a query of its own, or use EXPLAIN QUERY PLAN"));
+    }
+    if prepared.columns().any(|column| is_made_up(column.name(), sql, RANDOM_DIGITS_MIN)) {
+        return Err(Rejection::new(Code::StatementDenied, "so many columns with one name get random names")
+            .with_hint("name every column with AS"));
+    }
+    Ok(())
+}
+
+fn too_large() -> OperationError {
+    let bound = result_bytes_max() >> 20;
+    Rejection::new(Code::TooLarge, format!("the result is larger than {bound} MiB, so nothing was done"))
+        .with_hint("return fewer rows from a write; large reads are streamed when they are not part of a batch")
+        .into()
+}
+
+fn check_expectation(statement: &Statement, result: &StatementResult) -> Result<(), Rejection> {
+    let (expected, found, what) = match statement.expect {
+        None => return Ok(()),
+        Some(Expectation::RowsAffected(expected)) => (expected, result.rows_affected, "affect"),
+        Some(Expectation::RowsReturned(expected)) => (expected, result.rows.len() as u64, "return"),
+    };
+    if expected == found {
+        return Ok(());
+    }
+    Err(Rejection::new(
+        Code::ExpectationFailed,
+        format!("the statement was expected to {what} {expected} rows, and did so with {found}"),
+    ))
+}

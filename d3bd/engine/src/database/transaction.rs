@@ -1,0 +1,159 @@
+//! Interactive transactions: runs a statement for its client, and runs all of them again at the commit.
+//!
+//! The client has run the statements on a [branch](crate::reader::branch). Each replica runs them again at the slot of the
+//! commit, with the same times and seeds. If everything that the client saw is still so, the transaction takes effect as if
+//! it had run alone at this slot. Otherwise nothing happens, and the client is told to run it again.
+//!
+//! The client saw the rows, counts and rowids that were sent to it, and every error with its text: the text may name the
+//! constraint, or hold values of rows. It did not see what the replica kept for itself ([`Shown`]).
+
+use d3b::{AnswerDigest, Code, Digest, Rejection, Shown, StatementResult, Transaction, TransactionStep};
+use d3b_sqlite::error::{OperationError, take_undone};
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits::result_bytes_max;
+use d3b_sqlite::prepare::prepare_single;
+use d3b_sqlite::rejection::{greatest_rowid, rejection};
+use d3b_sqlite::{random, text};
+use rusqlite::hooks::TransactionOperation;
+
+use crate::database::Database;
+use crate::database::changed_rows::Collector;
+use crate::database::statement;
+use crate::entry::Entry;
+use crate::planted::{self, Planted};
+
+/// What a statement of a transaction did. A rejected statement leaves the transaction open, unless SQLite has rolled it
+/// back.
+pub(crate) type StepOutcome = Result<StatementResult, Rejection>;
+
+/// Runs the statements of a transaction that its client commits.
+///
+/// # Errors
+/// `conflict` if an answer has changed.
+pub(crate) fn replay(
+    database: &mut Database,
+    entry: Entry<'_>,
+    transaction: &Transaction,
+) -> Result<(), OperationError> {
+    if transaction.steps.is_empty() {
+        let detail = "the transaction was given up before its commit arrived";
+        return Err(Rejection::new(Code::TransactionNotFound, detail).with_hint("nothing was changed").into());
+    }
+    if database.state.created > transaction.began {
+        return Err(conflict("the database was replaced").into());
+    }
+    let is_unchanged = database.state.slot == transaction.began || planted::breaks(Planted::ReadsNotReplayed);
+    for (index, step) in transaction.steps.iter().enumerate() {
+        if is_unchanged && step.reads {
+            continue;
+        }
+        // The entry is not earlier than what the client saw, unless many clocks have been wrong. It must not store a later time.
+        let time_ms = step.time_ms.min(entry.time_ms);
+        let outcome = run(database, step, time_ms, entry.execution)?;
+        if digest(&outcome, step.shown) != step.answer && !planted::breaks(Planted::AnswersNotCompared) {
+            let rejection = match outcome {
+                // The whole transaction does more than an operation may, although no statement does.
+                Err(rejection) if rejection.code == Code::TooLarge => rejection,
+                Ok(_) | Err(_) => conflict("what this statement answered has changed since"),
+            };
+            return Err(Rejection { statement: u32::try_from(index).ok(), ..rejection }.into());
+        }
+    }
+    Ok(())
+}
+
+fn conflict(detail: &str) -> Rejection {
+    let rejection = Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; run the transaction again");
+    Rejection { sqlite_code: Some(rusqlite::ffi::SQLITE_BUSY), ..rejection }
+}
+
+/// Runs one statement of a transaction, with a seed of its own. It sees the time `time_ms`.
+///
+/// # Errors
+/// This replica has failed, which is no outcome of the statement.
+pub(crate) fn run(
+    database: &mut Database,
+    step: &TransactionStep,
+    time_ms: u64,
+    execution: u32,
+) -> rusqlite::Result<StepOutcome> {
+    let _clock = crate::entry::set_clock(time_ms, execution);
+    let _random = random::enter_entry(step.seed);
+    if text::is_savepoint(&step.statement.sql) {
+        return run_savepoint(database, &step.statement.sql);
+    }
+    database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_statement")?;
+    let collected_before = database.recorder.changes().as_ref().map_or(0, Collector::count);
+    take_undone();
+    let mut budget = result_bytes_max();
+    let mut outcome = match statement::run(database, &step.statement, Mode::Write, &mut budget) {
+        Ok(result) => Ok(result),
+        Err(OperationError::Rejected(rejection)) => Err(rejection),
+        Err(OperationError::Failed(error)) => return Err(error),
+    };
+    if database.has_ended() {
+        return Ok(outcome);
+    }
+    let is_undone = outcome.is_err() && take_undone();
+    if !is_undone && database.recorder.saw_greatest_rowid() {
+        outcome = Err(greatest_rowid());
+    }
+    // What SQLite refuses may keep a part of its effects, as after INSERT OR FAIL. What d3b refuses keeps none.
+    let is_refused = outcome.as_ref().is_err_and(|rejection| rejection.sqlite_code.is_none());
+    if is_refused {
+        database.run_own("/*d3b*/ROLLBACK TO sqlite_d3b_statement")?;
+    }
+    database.recorder.forget_greatest_rowid();
+    if (is_refused || is_undone)
+        && let Some(changes) = &mut *database.recorder.changes()
+    {
+        changes.return_to(collected_before);
+    }
+    database.run_own("/*d3b*/RELEASE sqlite_d3b_statement")?;
+    Ok(outcome)
+}
+
+/// Tells the collected rows about the savepoint that was set, released or returned to.
+fn note_savepoint(database: &Database) {
+    let savepoint = database.guard.take_savepoint();
+    if let (Some((operation, name)), Some(changes)) = (savepoint, &mut *database.recorder.changes()) {
+        match operation {
+            TransactionOperation::Begin => changes.set_savepoint(&name),
+            TransactionOperation::Release => changes.release_savepoint(&name),
+            TransactionOperation::Rollback => changes.roll_back_to_savepoint(&name),
+            _ => {}
+        }
+    }
+}
+
+fn run_savepoint(database: &mut Database, sql: &str) -> rusqlite::Result<StepOutcome> {
+    database.guard.set(Mode::Write);
+    let (connection, guard, _) = database.parts();
+    let outcome = match prepare_single(connection, guard, sql)? {
+        Ok(mut prepared) => match prepared.raw_execute() {
+            Ok(_) => Ok(()),
+            Err(error) => Err(rejection(error, guard)?),
+        },
+        Err(rejection) => Err(rejection),
+    };
+    database.guard.set(Mode::Internal);
+    if outcome.is_ok() {
+        note_savepoint(database);
+    }
+    // It may have brought back an older schema.
+    database.schema_changed();
+    Ok(outcome.map(|()| StatementResult { counters: database.counters(), ..StatementResult::default() }))
+}
+
+/// The digest of what the client sees of an answer.
+pub(crate) fn digest(outcome: &StepOutcome, shown: Shown) -> AnswerDigest {
+    let seen = outcome.as_ref().map(|result| {
+        let StatementResult { columns, types, rows, rows_affected, counters } = result;
+        let names = (shown.rows || shown.summary).then_some(columns);
+        (names, shown.rows.then_some(rows), shown.summary.then_some((types, rows_affected, counters.last_insert_rowid)))
+    });
+    let bytes = postcard::to_allocvec(&seen).expect("an outcome is made of what postcard can write");
+    let mut digest = [0; 16];
+    digest.copy_from_slice(&Digest::of(&bytes).0[..16]);
+    AnswerDigest(digest)
+}

@@ -1,0 +1,182 @@
+//! Scrubbing: reads a database from end to end, to find out whether the disk still returns what was written.
+//!
+//! SQLite detects a broken structure of the file, but not a changed value in a row. So scrubbing also computes a digest
+//! of all rows. After the same slot it is the same on every replica.
+//!
+//! SQLite also complains about contents that users have caused, such as a full-text index that lags behind its table. Such
+//! a complaint is only reported: the digest tells whether the disk is to blame.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use d3b::{DatabaseId, Slot};
+use d3b_sqlite::connection;
+use d3b_sqlite::error::{is_damage, sqlite_error};
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::text::quoted_name;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ErrorCode};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::catalogue::check::rowid_name;
+use crate::database;
+use crate::database::complaint::{self, Cause};
+use crate::database::fingerprint::{Fingerprint, fold_bytes};
+use crate::reader::Readers;
+
+/// After how many steps of SQLite's virtual machine the scrubber asks its [`Pace`] whether to go on.
+const STEPS_PER_CALL: i32 = 4_000;
+
+/// How many problems SQLite may report.
+const PROBLEMS_MAX: usize = 100;
+
+/// How many bytes a row counts at least.
+const ROW_BYTES_MIN: u64 = 16;
+
+/// Controls how fast a database is read.
+pub trait Pace: Send + Sync {
+    /// Called after `bytes` more were read. May block; `false` ends the scrubbing.
+    fn read(&self, bytes: u64) -> bool;
+}
+
+/// The result of scrubbing a database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scrubbed {
+    /// All rows can be read.
+    Sound {
+        /// The last slot that the database has applied.
+        slot: Slot,
+        /// The database's fingerprint after that slot.
+        chain: Fingerprint,
+        /// A digest of the schema and all rows, without d3b's own tables except for the media.
+        digest: [u8; 16],
+    },
+    /// The structure of the file is broken, or a row cannot be read. SQL cannot do that, so another replica may have the
+    /// database whole.
+    Broken {
+        /// The last slot that the database has applied, if that can be read.
+        slot: Slot,
+        problem: String,
+    },
+    /// The database was dropped or cannot be read now, or the pace has ended the scrubbing.
+    Unread(String),
+}
+
+impl Readers {
+    /// Scrubs a database, as of one moment. Uses a new connection, because the caches of others say nothing about the
+    /// disk. SQLite cannot restart the database's write-ahead log meanwhile.
+    #[must_use]
+    pub fn scrub(&self, id: DatabaseId, pace: &Arc<dyn Pace>) -> Scrubbed {
+        let path = database::path(self.directory(), id);
+        if !path.exists() {
+            return Scrubbed::Unread("it was dropped".to_owned());
+        }
+        if self.fenced(id).is_some() {
+            return Scrubbed::Unread("it is not served".to_owned());
+        }
+        if let Err(rejection) = self.wait_committed(id) {
+            return Scrubbed::Unread(rejection.detail);
+        }
+        let (reached, complained) = (Cell::new(Slot::ZERO), Cell::new(None));
+        let read = || -> rusqlite::Result<Scrubbed> {
+            let (mut connection, guard) = connection::open_reader(&path)?;
+            guard.set(Mode::Internal);
+            let goes_on = Arc::clone(pace);
+            connection.progress_handler(STEPS_PER_CALL, Some(move || !goes_on.read(0)))?;
+            connection.execute_batch("BEGIN")?;
+            let sql = "SELECT slot, fingerprint FROM sqlite_d3b_state";
+            let (slot, chain) = connection.query_row(sql, [], |row| Ok((Slot(row.get(0)?), row.get(1)?)))?;
+            reached.set(slot);
+            match complaint::find(&connection, &format!("PRAGMA quick_check({PROBLEMS_MAX})"))? {
+                Some((cause @ (Cause::Index | Cause::Structure), problem)) => {
+                    complained.set(Some((cause, problem.clone())));
+                    return Ok(Scrubbed::Broken { slot, problem });
+                }
+                found => complained.set(found),
+            }
+            Ok(match digest(&connection, pace.as_ref())? {
+                Some(digest) => Scrubbed::Sound { slot, chain, digest },
+                None => Scrubbed::Unread("reading was ended".to_owned()),
+            })
+        };
+        let scrubbed = read().unwrap_or_else(|error| {
+            let interrupted = sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::OperationInterrupted);
+            if is_damage(&error) && !interrupted {
+                Scrubbed::Broken { slot: reached.get(), problem: error.to_string() }
+            } else {
+                Scrubbed::Unread(error.to_string())
+            }
+        });
+        let scrubbed = match scrubbed {
+            Scrubbed::Broken { slot, problem } => Scrubbed::Broken { slot, problem: complaint::shorten(&problem) },
+            other => other,
+        };
+        match &scrubbed {
+            Scrubbed::Sound { .. } => self.set_complaint(id, complained.take()),
+            Scrubbed::Broken { problem, .. } => {
+                let known = complained.take().filter(|(cause, _)| *cause != Cause::Contents);
+                let found = known.unwrap_or_else(|| (Cause::Structure, problem.clone()));
+                self.set_complaint(id, Some(found));
+            }
+            Scrubbed::Unread(_) => {}
+        }
+        scrubbed
+    }
+
+    fn set_complaint(&self, id: DatabaseId, found: Option<(Cause, String)>) {
+        // The catalogue names the database. If it cannot be read, the next round tries again.
+        let name = found.as_ref().and_then(|_| self.name_of(id).ok().flatten());
+        let complaint = found.map(|(cause, problem)| complaint::describe((cause, &problem)));
+        self.complaints().set(id, name.zip(complaint));
+    }
+}
+
+/// The digest of the schema and all rows, table by table, each in the order of its keys; `None` if the pace has ended
+/// it. Leaves out the idempotency keys, and the tables of the catalogue that describe this replica alone.
+fn digest(connection: &Connection, pace: &dyn Pace) -> rusqlite::Result<Option<[u8; 16]>> {
+    let mut hasher = Xxh3::new();
+    // The rows of a virtual table are in ordinary tables beside it.
+    let sql = "SELECT s.name, coalesce(s.sql, ''), t.wr FROM sqlite_schema AS s \
+               JOIN pragma_table_list AS t ON t.schema = 'main' AND t.name = s.name \
+               WHERE s.type = 'table' AND s.rootpage > 0 \
+                   AND (substr(s.name, 1, 11) <> 'sqlite_d3b_' OR s.name = 'sqlite_d3b_media') ORDER BY s.name";
+    let table = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
+    let tables: Vec<(String, String, bool)> =
+        connection.prepare(sql)?.query_map([], table)?.collect::<rusqlite::Result<_>>()?;
+    for (name, definition, without_rowid) in tables {
+        fold_typed(&mut hasher, b't', name.as_bytes());
+        fold_typed(&mut hasher, b'd', definition.as_bytes());
+        let rowid = if without_rowid { None } else { rowid_name(connection, &name)? };
+        let rowid = rowid.map_or_else(String::new, |rowid| format!("{rowid}, "));
+        let mut select =
+            connection.prepare(&format!("SELECT {rowid}* FROM main.{} NOT INDEXED", quoted_name(&name)))?;
+        let width = select.column_count();
+        let mut rows = select.raw_query();
+        while let Some(row) = rows.next()? {
+            let mut bytes = ROW_BYTES_MIN;
+            for column in 0..width {
+                bytes += fold(&mut hasher, row.get_ref(column)?);
+            }
+            if !pace.read(bytes) {
+                return Ok(None);
+            }
+        }
+    }
+    Ok(Some(hasher.digest128().to_be_bytes()))
+}
+
+/// Adds a value to the digest, with its type. Returns its length in bytes.
+fn fold(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
+    match value {
+        ValueRef::Null => fold_typed(hasher, b'n', &[]),
+        ValueRef::Integer(integer) => fold_typed(hasher, b'i', &integer.to_le_bytes()),
+        ValueRef::Real(real) => fold_typed(hasher, b'r', &real.to_bits().to_le_bytes()),
+        ValueRef::Text(text) => fold_typed(hasher, b's', text),
+        ValueRef::Blob(blob) => fold_typed(hasher, b'b', blob),
+    }
+}
+
+fn fold_typed(hasher: &mut Xxh3, kind: u8, bytes: &[u8]) -> u64 {
+    hasher.update(&[kind]);
+    fold_bytes(hasher, bytes)
+}

@@ -1,0 +1,115 @@
+//! Binds users' arguments to the parameters of their statements.
+
+use d3b::{Arguments, Code, Rejection, Value};
+use rusqlite::Statement;
+use rusqlite::types::{ToSqlOutput, ValueRef};
+
+use crate::error::OperationError;
+use crate::guard::Guard;
+use crate::rejection::rejection;
+
+/// Binds arguments to a statement's parameters.
+///
+/// # Errors
+/// The arguments do not match the parameters, or a value is too long.
+pub fn bind(statement: &mut Statement<'_>, arguments: &Arguments, guard: &Guard) -> Result<(), OperationError> {
+    let expected = statement.parameter_count();
+    match arguments {
+        Arguments::Positional(values) => {
+            if values.len() != expected {
+                return Err(Rejection::new(
+                    Code::BadRequest,
+                    format!("the statement has {expected} parameters, and {} arguments were given", values.len()),
+                )
+                .into());
+            }
+            values.iter().enumerate().try_for_each(|(index, value)| bind_one(statement, index + 1, value, guard))
+        }
+        Arguments::Named(values) => bind_named(statement, values, expected, guard),
+    }
+}
+
+fn bind_named(
+    statement: &mut Statement<'_>,
+    values: &[(String, Value)],
+    expected: usize,
+    guard: &Guard,
+) -> Result<(), OperationError> {
+    let refuse = |detail: String| Err(Rejection::new(Code::BadRequest, detail).into());
+    let mut bound = vec![false; expected];
+    for (name, value) in values {
+        // Parameter names have no NUL, and the search cannot take one.
+        let index = if name.contains('\0') { None } else { statement.parameter_index(name).ok().flatten() };
+        let Some(index) = index else {
+            return refuse(format!("the statement has no parameter {name:?}"));
+        };
+        if std::mem::replace(&mut bound[index - 1], true) {
+            return refuse(format!("the argument {name:?} was given twice"));
+        }
+        bind_one(statement, index, value, guard)?;
+    }
+    match bound.iter().position(|bound| !bound) {
+        None => Ok(()),
+        Some(index) => match statement.parameter_name(index + 1) {
+            Some(name) => refuse(format!("no argument was given for the parameter {name}")),
+            None => refuse("the statement has parameters without names, and the arguments have names".to_owned()),
+        },
+    }
+}
+
+fn bind_one(statement: &mut Statement<'_>, index: usize, value: &Value, guard: &Guard) -> Result<(), OperationError> {
+    let value = match value {
+        Value::Null => ValueRef::Null,
+        Value::Integer(integer) => ValueRef::Integer(*integer),
+        Value::Real(real) => ValueRef::Real(*real),
+        Value::Text(text) => ValueRef::Text(text.as_bytes()),
+        Value::Blob(bytes) => ValueRef::Blob(bytes),
+    };
+    if let Err(error) = statement.raw_bind_parameter(index, ToSqlOutput::Borrowed(value)) {
+        let rejection = rejection(error, guard)?;
+        let detail = format!("argument {index} cannot be bound: {}", rejection.detail);
+        return Err(Rejection { detail, ..rejection }.into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::Connection;
+
+    use super::*;
+
+    #[test]
+    fn arguments_fit_their_parameters() {
+        let mut connection = Connection::open_in_memory().unwrap();
+        let guard = Guard::install(&mut connection).unwrap();
+        let try_bind = |sql: &str, arguments: Arguments| {
+            let mut statement = connection.prepare(sql).unwrap();
+            bind(&mut statement, &arguments, &guard).map_err(|refusal| match refusal {
+                OperationError::Rejected(rejection) => rejection.detail,
+                OperationError::Failed(error) => panic!("{error}"),
+            })
+        };
+        let named = |names: &[&str]| {
+            Arguments::Named(names.iter().map(|name| ((*name).to_owned(), Value::Integer(1))).collect())
+        };
+        let positional = |count| Arguments::Positional(vec![Value::Null; count]);
+        assert_eq!(try_bind("SELECT ?, ?", positional(2)), Ok(()));
+        assert_eq!(try_bind("SELECT ?2", positional(2)), Ok(()));
+        assert_eq!(try_bind("SELECT :a, $b, @c, :a", named(&[":a", "@c", "$b"])), Ok(()));
+        assert_eq!(try_bind("SELECT 1", named(&[])), Ok(()));
+        for (sql, arguments, problem) in [
+            ("SELECT ?", positional(2), "1 parameters, and 2 arguments"),
+            ("SELECT ?", positional(0), "1 parameters, and 0 arguments"),
+            ("SELECT :a", named(&[":a", ":b"]), "no parameter \":b\""),
+            ("SELECT :a", named(&["a"]), "no parameter \"a\""),
+            ("SELECT :a", named(&[":a", ":a"]), "given twice"),
+            ("SELECT :a, :b", named(&[":a"]), "parameter :b"),
+            ("SELECT :a, ?", named(&[":a"]), "without names"),
+            ("SELECT :a", named(&[":a\0"]), "no parameter"),
+        ] {
+            let detail = try_bind(sql, arguments).unwrap_err();
+            assert!(detail.contains(problem), "{detail}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Random values from an entry's seed, for `random()` and `randomblob()`, so that every replica gets the same ones.
+
+use std::cell::Cell;
+use std::marker::PhantomData;
+
+use rusqlite::ffi;
+
+thread_local! {
+    /// The state of the generator while this thread applies an entry.
+    static STATE: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// A scope on this thread in which random values come from an entry's seed. Outside of it they come from SQLite.
+#[derive(Debug)]
+#[must_use]
+pub struct EntryRandom {
+    previous: Option<u64>,
+    /// The scope belongs to this thread.
+    not_send: PhantomData<*const ()>,
+}
+
+/// Begins the scope of an entry.
+pub fn enter_entry(seed: u64) -> EntryRandom {
+    EntryRandom { previous: STATE.replace(Some(seed)), not_send: PhantomData }
+}
+
+impl Drop for EntryRandom {
+    fn drop(&mut self) {
+        STATE.set(self.previous);
+    }
+}
+
+/// The next random value on this thread.
+pub fn next() -> u64 {
+    match STATE.get() {
+        Some(mut state) => {
+            let bits = d3b::splitmix64(&mut state);
+            STATE.set(Some(state));
+            bits
+        }
+        None => {
+            let mut bytes = [0_u8; 8];
+            // SAFETY: the buffer has that length.
+            unsafe { ffi::sqlite3_randomness(8, bytes.as_mut_ptr().cast()) };
+            u64::from_le_bytes(bytes)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::Connection;
+
+    use super::*;
+
+    const DRAW: &str = "SELECT random() || ' ' || hex(randomblob(11)) || ' ' || random()";
+
+    fn draw(connection: &Connection, sql: &str) -> String {
+        connection.query_row(sql, [], |row| row.get::<_, rusqlite::types::Value>(0)).map(|v| format!("{v:?}")).unwrap()
+    }
+
+    fn connection() -> Connection {
+        Connection::open_in_memory().unwrap()
+    }
+
+    #[test]
+    fn one_seed_gives_one_sequence() {
+        let (one, other) = (connection(), connection());
+        let drawn = [7, 7, 8].map(|seed| {
+            let _random = enter_entry(seed);
+            draw(&one, DRAW)
+        });
+        assert_eq!(drawn[0], drawn[1]);
+        assert_ne!(drawn[0], drawn[2]);
+        let _random = enter_entry(7);
+        assert_eq!(draw(&other, DRAW), drawn[0]);
+        assert_ne!(draw(&other, DRAW), drawn[0], "the sequence goes on");
+    }
+
+    #[test]
+    fn outside_of_entries_the_system_gives_the_values() {
+        let connection = connection();
+        assert_ne!(draw(&connection, DRAW), draw(&connection, DRAW));
+    }
+
+    #[test]
+    fn defaults_triggers_and_order_by_use_the_seed() {
+        let connection = connection();
+        connection
+            .execute_batch(
+                "CREATE TABLE t(x, r DEFAULT (random()));
+                 CREATE TABLE l(r);
+                 CREATE TRIGGER a AFTER INSERT ON t BEGIN INSERT INTO l VALUES(random()); END;",
+            )
+            .unwrap();
+        let run = || {
+            let _random = enter_entry(3);
+            connection.execute_batch("DELETE FROM t; DELETE FROM l; INSERT INTO t(x) VALUES(1), (2), (3)").unwrap();
+            let list = "SELECT group_concat(x || r) FROM (SELECT * FROM t ORDER BY random())";
+            draw(&connection, list) + &draw(&connection, "SELECT group_concat(r) FROM l")
+        };
+        assert_eq!(run(), run());
+    }
+
+    #[test]
+    fn lengths_of_blobs() {
+        let connection = connection();
+        for (argument, expected) in
+            [("0", 1), ("-5", 1), ("NULL", 1), ("'12abc'", 12), ("9", 9), ("3.9", 3), ("'x'", 1)]
+        {
+            let sql = format!("SELECT length(randomblob({argument}))");
+            assert_eq!(draw(&connection, &sql), format!("Integer({expected})"), "{argument}");
+        }
+        assert!(connection.query_row("SELECT randomblob(9223372036854775807)", [], |_| Ok(())).is_err());
+    }
+}

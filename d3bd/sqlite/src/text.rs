@@ -1,0 +1,220 @@
+//! What the text of a statement says about it before SQLite prepares it, and names in such texts.
+
+/// What a statement can do, judged by its first word.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// It reads or writes rows, and does not change the schema.
+    Data,
+    /// It may change the schema or the statistics, or it is no statement that SQLite knows.
+    Other,
+}
+
+impl Kind {
+    pub fn of(sql: &str) -> Kind {
+        let data = ["INSERT", "UPDATE", "DELETE", "REPLACE", "SELECT", "WITH", "VALUES"];
+        if begins_with_one_of(sql, &data) { Kind::Data } else { Kind::Other }
+    }
+}
+
+const WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "REPLACE"];
+
+/// Whether a statement writes rows, or is wrong; `false` if that takes more than its first word.
+pub fn writes_rows(sql: &str) -> bool {
+    begins_with_one_of(sql, &WRITES)
+}
+
+/// Whether a statement certainly only reads rows.
+pub fn only_reads(sql: &str) -> bool {
+    let first = first_word(sql);
+    let is = |known: &&str| first.eq_ignore_ascii_case(known);
+    ["SELECT", "VALUES", "EXPLAIN"].iter().any(is)
+        || is(&"WITH") && !words(sql).any(|word| WRITES.iter().any(|known| word.eq_ignore_ascii_case(known)))
+}
+
+/// Whether a statement asks about the schema, the connection or another statement.
+pub fn only_asks(sql: &str) -> bool {
+    begins_with_one_of(sql, &["PRAGMA", "EXPLAIN"])
+}
+
+/// Whether a statement asks how SQLite would run another one, and runs nothing.
+pub fn explains(sql: &str) -> bool {
+    begins_with_one_of(sql, &["EXPLAIN"])
+}
+
+/// Whether a statement sets, releases or returns to a savepoint, or ends a transaction.
+pub fn is_savepoint(sql: &str) -> bool {
+    begins_with_one_of(sql, &["SAVEPOINT", "RELEASE", "ROLLBACK"])
+}
+
+/// Whether a statement changes the schema, the statistics or the indexes, if there is something to change.
+pub fn changes_schema(sql: &str) -> bool {
+    begins_with_one_of(sql, &["CREATE", "ALTER", "DROP", "ANALYZE", "REINDEX"])
+}
+
+fn begins_with_one_of(sql: &str, words: &[&str]) -> bool {
+    let word = first_word(sql);
+    words.iter().any(|known| word.eq_ignore_ascii_case(known))
+}
+
+/// The first word after white space, comments and empty statements, as SQLite's tokenizer sees them.
+pub fn first_word(sql: &str) -> &str {
+    let mut rest = sql;
+    loop {
+        rest = rest.trim_start_matches([' ', '\t', '\n', '\x0c', '\r', '\u{feff}', ';']);
+        if let Some(comment) = rest.strip_prefix("--") {
+            rest = comment.find('\n').map_or("", |end| &comment[end + 1..]);
+        } else if let Some(comment) = rest.strip_prefix("/*") {
+            rest = comment.find("*/").map_or("", |end| &comment[end + 2..]);
+        } else {
+            let end = rest.bytes().position(|byte| !(byte.is_ascii_alphanumeric() || byte == b'_'));
+            return &rest[..end.unwrap_or(rest.len())];
+        }
+    }
+}
+
+/// The prefix of names that are reserved for d3b.
+const HIDDEN: &str = "sqlite_d3b_";
+
+/// Whether a name is reserved for d3b.
+pub fn is_hidden(name: &str) -> bool {
+    let name = if starts_with(name, "sqlite_autoindex_") { &name["sqlite_autoindex_".len()..] } else { name };
+    starts_with(name, HIDDEN)
+}
+
+/// Whether a table in the schema is one of d3b's own.
+pub fn is_own_table(name: &[u8]) -> bool {
+    name.starts_with(HIDDEN.as_bytes())
+}
+
+/// Whether a text contains a reserved name, quoted or not, outside of comments.
+///
+/// The authorizer sees such a name only when a statement uses it. The definition of a view, a trigger, a foreign key or
+/// a virtual table just stores it, and a statement of d3b may use it later, with d3b's rights.
+pub fn mentions_hidden(sql: &str) -> bool {
+    let mut rest = sql;
+    let mut within_word = false;
+    while let Some(next) = rest.chars().next() {
+        // Within quotes two dashes do not begin a comment, so quoted texts come first.
+        if let Some(quoted) = quoted(rest) {
+            if words(quoted).any(is_hidden) {
+                return true;
+            }
+            rest = &rest[quoted.len()..];
+            within_word = false;
+        } else if let Some(comment) = comment(rest) {
+            rest = &rest[comment..];
+            within_word = false;
+        } else {
+            if !within_word && is_hidden(rest) {
+                return true;
+            }
+            within_word = is_of_word(next);
+            rest = &rest[next.len_utf8()..];
+        }
+    }
+    false
+}
+
+/// The quoted text at the beginning of a text, with its quotes.
+fn quoted(text: &str) -> Option<&str> {
+    let open = text.chars().next()?;
+    let close = match open {
+        '\'' | '"' | '`' => open,
+        '[' => ']',
+        _ => return None,
+    };
+    let length = text[1..].find(close).map_or(text.len(), |at| at + 2);
+    Some(&text[..length])
+}
+
+/// The length of the comment at the beginning of a text.
+fn comment(text: &str) -> Option<usize> {
+    let (body, end) = match text.strip_prefix("--") {
+        Some(body) => (body, "\n"),
+        None => (text.strip_prefix("/*")?, "*/"),
+    };
+    Some(body.find(end).map_or(text.len(), |at| "--".len() + at + end.len()))
+}
+
+/// All words of a quoted text. Modules of virtual tables parse such texts by rules of their own, so any word may be a
+/// name.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c| !is_of_word(c))
+}
+
+fn is_of_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii()
+}
+
+/// Whether a name begins with a prefix, in upper or lower case.
+pub fn starts_with(name: &str, prefix: &str) -> bool {
+    name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+}
+
+/// A name in double quotes, as it can stand anywhere in a statement.
+pub fn quoted_name(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(sql: &str, expected: Kind) {
+        assert_eq!(Kind::of(sql), expected, "{sql:?}");
+    }
+
+    #[test]
+    fn the_first_word_tells_data_from_schema() {
+        check("INSERT INTO t VALUES(1)", Kind::Data);
+        check(" -- a comment\n /* another */ select 1", Kind::Data);
+        check("\u{feff}with a as (select 1) delete from t", Kind::Data);
+        check("VALUES(1)", Kind::Data);
+        check("CREATE TABLE t(x)", Kind::Other);
+        check("INSERTED", Kind::Other);
+        check("EXPLAIN INSERT INTO t VALUES(1)", Kind::Other);
+        check("analyze", Kind::Other);
+        check("", Kind::Other);
+        check("/* unfinished", Kind::Other);
+        check("-- INSERT", Kind::Other);
+        check(";INSERT INTO t VALUES(1)", Kind::Data);
+        check(" ; -- c\n ;DROP TABLE t", Kind::Other);
+        check(";", Kind::Other);
+    }
+
+    #[test]
+    fn reserved_names_are_found_in_any_position() {
+        for text in [
+            "sqlite_d3b_state",
+            "SELECT * FROM SQLITE_D3B_state",
+            "CREATE VIEW v AS SELECT * FROM main.sqlite_d3b_state",
+            "CREATE VIEW v AS SELECT * FROM \"sqlite_d3b_state\"",
+            "CREATE VIEW v AS SELECT * FROM [sqlite_d3b_state]",
+            "CREATE VIEW v AS SELECT * FROM `sqlite_d3b_state`",
+            "CREATE TABLE c(k REFERENCES 'sqlite_d3b_requests')",
+            "CREATE VIRTUAL TABLE f USING fts5(x, content=sqlite_d3b_requests)",
+            "CREATE VIRTUAL TABLE f USING fts5(x, \"content='sqlite_d3b_requests'\")",
+            "CREATE VIEW v AS SELECT '--' FROM sqlite_d3b_state",
+            "CREATE VIEW v AS SELECT \"/*\" FROM sqlite_d3b_state",
+            "CREATE VIEW v AS SELECT 1 -- '\n FROM sqlite_d3b_state",
+            "CREATE VIEW v AS SELECT 1 /* \" */FROM/**/sqlite_d3b_state",
+            "CREATE VIEW v AS SELECT 1 FROM [a'b], sqlite_d3b_state",
+            "PRAGMA index_info(sqlite_autoindex_sqlite_d3b_requests_1)",
+        ] {
+            assert!(mentions_hidden(text), "{text}");
+        }
+        for text in [
+            "CREATE TABLE t(x)",
+            "CREATE TABLE my_sqlite_d3b_table(x)",
+            "CREATE TABLE \u{e4}sqlite_d3b_table(x)",
+            "-- not sqlite_d3b_state\nCREATE TABLE t(x /* nor sqlite_d3b_media */)",
+            "CREATE TABLE t(x DEFAULT 'my_sqlite_d3b_')",
+            "CREATE TABLE t(x DEFAULT 'open",
+            "/* open sqlite_d3b_state",
+            "",
+        ] {
+            assert!(!mentions_hidden(text), "{text}");
+        }
+    }
+}

@@ -1,0 +1,558 @@
+//! The SQLite VFS `d3b`: a copy of SQLite's own that shows SQL the log time, and reports failures of the disk.
+//!
+//! **Time.** SQLite asks its VFS for the current time, in `datetime('now')`, CURRENT_TIMESTAMP, defaults and triggers.
+//! While a thread applies an entry, the VFS returns the entry's log time on this thread. Otherwise it returns the wall
+//! clock. Local time is always UTC, whatever the time zone of the process is.
+//!
+//! **Failed syncs.** After a failed sync the content of the disk is unknown, and SQLite does not always report the
+//! failure.
+//!
+//! **Full disks.** SQLITE_FULL has three meanings: the disk is full, a table has used up its AUTOINCREMENT values, or a
+//! temporary file would exceed its limit, which this VFS enforces. The first is a failure of this replica. The others
+//! are outcomes, the same on every replica. So the VFS remembers which one it was.
+//!
+//! **Locks.** An open database belongs to this process alone, by SQLite's VFS `unix-excl`. Then locks are numbers in
+//! memory, and so is the index of the write-ahead log ([`crate::wal_index`]). Other processes find the database locked. If
+//! one of them was faster, the default VFS is used, by which processes share a database. All connections to a database use
+//! the same one, because the kernel's locks are those of the process: a connection of the one would replace the lock of
+//! the other.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
+use std::marker::PhantomData;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::{LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rusqlite::ffi;
+
+use crate::wal_index::{self, Connected, Identity};
+use crate::{has_low_limits, limits, room};
+
+/// The name of the VFS.
+pub const VFS: &CStr = c"d3b";
+
+/// The beginning of 1970 in SQLite's unit: milliseconds since noon of November 24, 4714 BC (proleptic Gregorian
+/// calendar).
+const UNIX_EPOCH_JULIAN_MS: i64 = 210_866_760_000_000;
+
+const DAY_MS: f64 = 86_400_000.0;
+
+/// How many bytes the databases of a thread write before it looks again how much room the disk has.
+const LOOK_BYTES: u64 = 256 << 10;
+
+thread_local! {
+    /// How many bytes databases have written on this thread since it last looked at the disk.
+    static UNSEEN: Cell<u64> = const { Cell::new(0) };
+    /// The log time in milliseconds since 1970, while this thread applies an entry.
+    static ENTRY_TIME_MS: Cell<Option<u64>> = const { Cell::new(None) };
+    /// Whether SQL has asked for the time.
+    static TIME_ASKED: Cell<bool> = const { Cell::new(false) };
+    /// Whether a write found the disk full.
+    static DISK_FULL: Cell<bool> = const { Cell::new(false) };
+    /// Whether a temporary file would have exceeded its limit.
+    static TEMPORARY_FULL: Cell<bool> = const { Cell::new(false) };
+    /// Whether a sync has failed.
+    static SYNC_FAILED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A scope on this thread in which SQLite sees the log time of an entry.
+#[derive(Debug)]
+#[must_use]
+pub struct EntryClock {
+    previous: Option<u64>,
+    /// The scope belongs to this thread.
+    not_send: PhantomData<*const ()>,
+}
+
+/// Begins the scope of an entry. `time_ms` is its log time in milliseconds since 1970.
+pub fn enter_entry(time_ms: u64) -> EntryClock {
+    EntryClock { previous: ENTRY_TIME_MS.replace(Some(time_ms)), not_send: PhantomData }
+}
+
+impl Drop for EntryClock {
+    fn drop(&mut self) {
+        ENTRY_TIME_MS.set(self.previous);
+    }
+}
+
+/// Whether this thread applies an entry.
+pub fn is_entry() -> bool {
+    ENTRY_TIME_MS.get().is_some()
+}
+
+/// Whether a write found the disk full on this thread since the last call.
+#[must_use]
+pub fn take_disk_full() -> bool {
+    DISK_FULL.replace(false)
+}
+
+/// Whether a temporary file would have exceeded its limit on this thread since the last call.
+#[must_use]
+pub fn take_temporary_full() -> bool {
+    TEMPORARY_FULL.replace(false)
+}
+
+/// Whether a sync has failed on this thread since the last call. SQLite ignores failures when it folds a write-ahead
+/// log into its database after a commit. The next sync may succeed although the bytes are lost.
+#[must_use]
+pub fn take_sync_failed() -> bool {
+    SYNC_FAILED.replace(false)
+}
+
+/// Whether SQL has asked for the time on this thread since the last call.
+pub fn take_time_asked() -> bool {
+    TIME_ASKED.replace(false)
+}
+
+/// The time that SQLite sees on this thread, in milliseconds since 1970.
+fn now_ms() -> u64 {
+    TIME_ASKED.set(true);
+    ENTRY_TIME_MS.get().unwrap_or_else(|| {
+        let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+    })
+}
+
+fn now_julian_ms() -> i64 {
+    UNIX_EPOCH_JULIAN_MS.saturating_add(i64::try_from(now_ms()).unwrap_or(i64::MAX))
+}
+
+/// Registers the VFS with SQLite, and sets the local time to UTC. Later calls do nothing.
+///
+/// # Panics
+/// SQLite has no default VFS, or refuses this one. No database could be opened then.
+pub fn register() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        // SAFETY: SQLite's default VFS is valid as long as the process lives. The copy is never freed, and the
+        // functions of the default VFS read the same values from it as from the original.
+        unsafe {
+            assert_eq!(ffi::sqlite3_initialize(), ffi::SQLITE_OK, "SQLite can be initialized");
+            let original = ffi::sqlite3_vfs_find(c"unix-excl".as_ptr());
+            assert!(!original.is_null(), "SQLite has its own VFS");
+            let mut vfs = *original;
+            vfs.zName = VFS.as_ptr();
+            vfs.pNext = std::ptr::null_mut();
+            let own = usize::try_from(vfs.szOsFile).expect("a size").next_multiple_of(align_of::<Connected>());
+            CONNECTED_AT.set(own).expect("this is the only place that sets it, and runs once");
+            vfs.szOsFile = c_int::try_from(own + size_of::<Connected>()).expect("a small size");
+            vfs.xOpen = Some(open);
+            vfs.xCurrentTime = Some(current_time);
+            vfs.xCurrentTimeInt64 = Some(current_time_int64);
+            let vfs = Box::leak(Box::new(vfs));
+            assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK, "SQLite takes another VFS");
+            let local_time: unsafe extern "C" fn(*const libc::time_t, *mut libc::tm) -> c_int = local_time;
+            // The argument 2 replaces localtime_r by a function.
+            ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT, 2 as c_int, local_time);
+        }
+    });
+}
+
+/// Converts a time to local time. Returns 0 for success.
+unsafe extern "C" fn local_time(time: *const libc::time_t, out: *mut libc::tm) -> c_int {
+    // SAFETY: SQLite passes valid pointers.
+    c_int::from(unsafe { libc::gmtime_r(time, out) }.is_null())
+}
+
+unsafe extern "C" fn current_time(_vfs: *mut ffi::sqlite3_vfs, out: *mut f64) -> c_int {
+    // SAFETY: SQLite passes a valid pointer.
+    unsafe { *out = now_julian_ms() as f64 / DAY_MS };
+    ffi::SQLITE_OK
+}
+
+unsafe extern "C" fn current_time_int64(_vfs: *mut ffi::sqlite3_vfs, out: *mut i64) -> c_int {
+    // SAFETY: SQLite passes a valid pointer.
+    unsafe { *out = now_julian_ms() };
+    ffi::SQLITE_OK
+}
+
+/// The methods of an open file. SQLite only sees the first field, and the methods in it call those of the default VFS.
+#[repr(C)]
+struct Methods {
+    watched: ffi::sqlite3_io_methods,
+    original: *const ffi::sqlite3_io_methods,
+    /// Whether the file is a temporary one with rows.
+    temporary: bool,
+}
+
+/// The flags with which SQLite opens files for sorting, or for the rows of subqueries.
+const TEMPORARY: c_int = ffi::SQLITE_OPEN_TEMP_DB | ffi::SQLITE_OPEN_TRANSIENT_DB | ffi::SQLITE_OPEN_TEMP_JOURNAL;
+
+/// How many bytes of an open file belong to SQLite's own VFS. What this VFS knows about the file stands after them.
+static CONNECTED_AT: OnceLock<usize> = OnceLock::new();
+
+/// The addresses of all [`Methods`]: one or two for each of the few sets of methods in the default VFS. They are never
+/// freed.
+static WATCHED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
+
+/// Returns the [`Methods`] for a set of methods of the default VFS.
+///
+/// # Safety
+/// `original` must be valid as long as the process lives.
+unsafe fn watched(original: *const ffi::sqlite3_io_methods, temporary: bool) -> *const ffi::sqlite3_io_methods {
+    let mut known = WATCHED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    for address in known.iter() {
+        let methods = *address as *const Methods;
+        // SAFETY: the addresses are those of leaked boxes.
+        if unsafe { (*methods).original == original && (*methods).temporary == temporary } {
+            return methods.cast();
+        }
+    }
+    // SAFETY: the caller guarantees this.
+    let mut copy = unsafe { *original };
+    copy.xClose = Some(close);
+    copy.xWrite = Some(write);
+    copy.xTruncate = Some(truncate);
+    copy.xSync = Some(sync);
+    copy.xFileControl = Some(file_control);
+    copy.xShmMap = Some(index_map);
+    copy.xShmUnmap = Some(index_unmap);
+    let methods: *const Methods = Box::leak(Box::new(Methods { watched: copy, original, temporary }));
+    known.push(methods as usize);
+    methods.cast()
+}
+
+unsafe extern "C" fn open(
+    _vfs: *mut ffi::sqlite3_vfs,
+    name: ffi::sqlite3_filename,
+    file: *mut ffi::sqlite3_file,
+    flags: c_int,
+    out_flags: *mut c_int,
+) -> c_int {
+    // SAFETY: SQLite's own arguments go to the function that they are for, with the VFS that it belongs to.
+    unsafe {
+        let original = |vfs: *const c_char, flags| {
+            let vfs = ffi::sqlite3_vfs_find(vfs);
+            (*vfs).xOpen.map_or(ffi::SQLITE_CANTOPEN, |open| open(vfs, name, file, flags, out_flags))
+        };
+        // Nothing writes to an immutable file, and several processes may read it.
+        let is_database =
+            flags & ffi::SQLITE_OPEN_MAIN_DB != 0 && ffi::sqlite3_uri_boolean(name, c"immutable".as_ptr(), 0) == 0;
+        let (code, database) = if is_database {
+            open_database(name, file, flags, &original)
+        } else {
+            (original(std::ptr::null(), flags), None)
+        };
+        note_full(code);
+        if code == ffi::SQLITE_OK && !(*file).pMethods.is_null() {
+            (*file).pMethods = watched((*file).pMethods, flags & TEMPORARY != 0);
+            let yields = flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !is_catalogue(name);
+            connected(file).write(Connected::new(database, name, yields));
+            if flags & ffi::SQLITE_OPEN_READONLY != 0 && !out_flags.is_null() {
+                *out_flags = *out_flags & !ffi::SQLITE_OPEN_READWRITE | ffi::SQLITE_OPEN_READONLY;
+            }
+        }
+        code
+    }
+}
+
+/// Opens a database for this process alone, or together with the other processes that use it. `original` opens the file by
+/// one of SQLite's own VFSs.
+///
+/// # Safety
+/// The arguments must be those of `xOpen`, which has just begun.
+unsafe fn open_database(
+    name: ffi::sqlite3_filename,
+    file: *mut ffi::sqlite3_file,
+    flags: c_int,
+    original: &dyn Fn(*const c_char, c_int) -> c_int,
+) -> (c_int, Option<Identity>) {
+    // SAFETY: the caller guarantees this.
+    unsafe {
+        // Held until it is known how this process uses the database.
+        let mut used = used();
+        let known = identity(name).and_then(|identity| used.get(&identity)).map(|(own, _)| *own);
+        let mut own = known != Some(false);
+        let mut code = ffi::SQLITE_BUSY;
+        if own {
+            // Only who could write to a file can have it for himself. The caller tells SQLite that it must not write.
+            code = original(c"unix-excl".as_ptr(), flags & !ffi::SQLITE_OPEN_READONLY | ffi::SQLITE_OPEN_READWRITE);
+            if code == ffi::SQLITE_OK && known.is_none() && !is_ours(file) {
+                if let Some(close) = (*(*file).pMethods).xClose {
+                    close(file);
+                }
+                own = false;
+            }
+        }
+        if !own {
+            code = original(std::ptr::null(), flags);
+        }
+        let database = if code == ffi::SQLITE_OK { identity(name) } else { None };
+        if let Some(identity) = database {
+            used.entry(identity).or_insert((own, 0)).1 += 1;
+        }
+        (code, database)
+    }
+}
+
+/// Whether no other process has a database open. From then on, none can open it.
+///
+/// # Safety
+/// The file was opened by `unix-excl` just now, and is the only one that this process has open for the database.
+unsafe fn is_ours(file: *mut ffi::sqlite3_file) -> bool {
+    // SAFETY: the caller guarantees this.
+    unsafe {
+        let methods = &*(*file).pMethods;
+        let (Some(lock), Some(unlock)) = (methods.xLock, methods.xUnlock) else { return true };
+        // Any other error comes again when SQLite itself takes a lock.
+        lock(file, ffi::SQLITE_LOCK_SHARED) != ffi::SQLITE_BUSY && unlock(file, ffi::SQLITE_LOCK_NONE) == ffi::SQLITE_OK
+    }
+}
+
+/// # Safety
+/// The name must be valid.
+unsafe fn identity(name: ffi::sqlite3_filename) -> Option<Identity> {
+    // SAFETY: the caller guarantees this.
+    let path = OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes());
+    std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+}
+
+/// The databases that this process has open: whether each is its own, and by how many connections.
+static USED: LazyLock<Mutex<HashMap<Identity, (bool, usize)>>> = LazyLock::new(Mutex::default);
+
+fn used() -> MutexGuard<'static, HashMap<Identity, (bool, usize)>> {
+    // Each change is a single call, so a panic leaves nothing half done.
+    USED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
+    // SAFETY: the file was opened by `open`.
+    let (close, database) = unsafe { (original(file).xClose, (*connected(file)).database) };
+    // SAFETY: as above.
+    let close = || close.map_or(ffi::SQLITE_OK, |close| unsafe { close(file) });
+    let Some(identity) = database else { return close() };
+    let mut used = used();
+    let code = close();
+    if let Some((_, connections)) = used.get_mut(&identity) {
+        *connections -= 1;
+        if *connections == 0 {
+            used.remove(&identity);
+        }
+    }
+    code
+}
+
+/// # Safety
+/// The file must have been opened by [`open`], so that its methods are the first field of [`Methods`].
+unsafe fn original(file: *mut ffi::sqlite3_file) -> ffi::sqlite3_io_methods {
+    // SAFETY: the caller guarantees this.
+    unsafe { *(*(*file).pMethods.cast::<Methods>()).original }
+}
+
+/// What this VFS knows about an open file.
+fn connected(file: *mut ffi::sqlite3_file) -> *mut Connected {
+    let at = CONNECTED_AT.get().expect("a file is open, so the VFS is registered");
+    file.wrapping_byte_add(*at).cast()
+}
+
+unsafe extern "C" fn index_map(
+    file: *mut ffi::sqlite3_file,
+    region: c_int,
+    bytes: c_int,
+    extend: c_int,
+    out: *mut *mut c_void,
+) -> c_int {
+    // SAFETY: the file was opened by `open`, and SQLite passes a valid pointer.
+    unsafe {
+        let mapped = if region == 0 {
+            (*connected(file)).map(extend != 0, &|extend| map(file, 0, bytes, extend))
+        } else {
+            map(file, region, bytes, extend != 0)
+        };
+        mapped.map_or_else(
+            |code| code,
+            |memory| {
+                *out = memory;
+                ffi::SQLITE_OK
+            },
+        )
+    }
+}
+
+/// # Safety
+/// The file must have been opened by [`open`].
+unsafe fn map(file: *mut ffi::sqlite3_file, region: c_int, bytes: c_int, extend: bool) -> Result<*mut c_void, c_int> {
+    let mut memory = std::ptr::null_mut();
+    // SAFETY: the caller guarantees this.
+    let code = unsafe {
+        let map = original(file).xShmMap;
+        map.map_or(ffi::SQLITE_IOERR_SHMMAP, |map| map(file, region, bytes, c_int::from(extend), &raw mut memory))
+    };
+    if code == ffi::SQLITE_OK { Ok(memory) } else { Err(code) }
+}
+
+unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_int) -> c_int {
+    // SAFETY: the file was opened by `open`.
+    unsafe {
+        let unmap = || original(file).xShmUnmap.map_or(ffi::SQLITE_OK, |unmap| unmap(file, deletes_log));
+        (*connected(file)).unmap(deletes_log != 0, &|extend| map(file, 0, wal_index::REGION_BYTES, extend), unmap)
+    }
+}
+
+/// Whether a file is that of the catalogue, or its write-ahead log.
+///
+/// # Safety
+/// The name must be valid.
+unsafe fn is_catalogue(name: ffi::sqlite3_filename) -> bool {
+    static ID: LazyLock<String> = LazyLock::new(|| d3b::DatabaseId::catalogue().to_string());
+    // SAFETY: the caller guarantees this.
+    let name = unsafe { CStr::from_ptr(name) }.to_bytes();
+    name.windows(ID.len()).any(|part| part == ID.as_bytes())
+}
+
+/// Whether a database may write `length` bytes more, and still leave [`room::kept_free`].
+fn leaves_room(file: &Connected, length: u64) -> bool {
+    let kept = room::kept_free().max(u64::from(has_low_limits()));
+    let unseen = UNSEEN.get() + length;
+    if !file.yields || kept == 0 || unseen < LOOK_BYTES && !has_low_limits() {
+        UNSEEN.set(unseen);
+        return true;
+    }
+    UNSEEN.set(0);
+    // SAFETY: the file is open, and files that yield have names.
+    room::free(unsafe { file.path() }) >= kept
+}
+
+/// Remembers whether the code of a write says that the disk is full.
+fn note_full(code: c_int) -> c_int {
+    if code & 0xff == ffi::SQLITE_FULL {
+        DISK_FULL.set(true);
+    }
+    code
+}
+
+unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, offset: i64) -> c_int {
+    #[cfg(feature = "testing")]
+    if crate::testing::write_fails() {
+        return ffi::SQLITE_IOERR_WRITE;
+    }
+    // SAFETY: the file was opened by `open`.
+    let temporary = unsafe { (*(*file).pMethods.cast::<Methods>()).temporary };
+    if temporary && !limits::may_grow_to(offset.unsigned_abs().saturating_add(length.unsigned_abs().into())) {
+        TEMPORARY_FULL.set(true);
+        return ffi::SQLITE_FULL;
+    }
+    // SAFETY: the file was opened by `open`.
+    if !leaves_room(unsafe { &*connected(file) }, length.unsigned_abs().into()) {
+        return note_full(ffi::SQLITE_FULL);
+    }
+    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    unsafe {
+        original(file).xWrite.map_or(ffi::SQLITE_IOERR_WRITE, |write| note_full(write(file, from, length, offset)))
+    }
+}
+
+unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int {
+    #[cfg(feature = "testing")]
+    if crate::testing::write_fails() {
+        return ffi::SQLITE_IOERR_TRUNCATE;
+    }
+    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    unsafe { original(file).xTruncate.map_or(ffi::SQLITE_IOERR_TRUNCATE, |truncate| note_full(truncate(file, size))) }
+}
+
+unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
+    #[cfg(feature = "testing")]
+    if crate::testing::FAILS_NEXT_SYNC.replace(false) {
+        SYNC_FAILED.set(true);
+        return ffi::SQLITE_IOERR_FSYNC;
+    }
+    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    let code = unsafe { original(file).xSync.map_or(ffi::SQLITE_IOERR_FSYNC, |sync| sync(file, flags)) };
+    if code != ffi::SQLITE_OK {
+        SYNC_FAILED.set(true);
+    }
+    code
+}
+
+unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int, argument: *mut c_void) -> c_int {
+    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    unsafe {
+        original(file)
+            .xFileControl
+            .map_or(ffi::SQLITE_NOTFOUND, |control| note_full(control(file, operation, argument)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::{Connection, OpenFlags};
+
+    use super::*;
+
+    fn connection(directory: &tempfile::TempDir) -> Connection {
+        register();
+        Connection::open_with_flags_and_vfs(directory.path().join("db"), OpenFlags::default(), VFS).unwrap()
+    }
+
+    #[test]
+    fn sql_sees_the_time_of_the_entry() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let connection = connection(&directory);
+        connection.execute_batch("CREATE TABLE t(x, at DEFAULT CURRENT_TIMESTAMP)").unwrap();
+        let entry = enter_entry(951_782_400_123);
+        let mut texts: Vec<String> = Vec::new();
+        for sql in ["SELECT datetime('now')", "SELECT strftime('%Y-%m-%d %H:%M:%f')", "SELECT julianday('now')"] {
+            texts.push(
+                connection
+                    .query_row(sql, [], |row| row.get::<_, rusqlite::types::Value>(0))
+                    .map(|v| format!("{v:?}"))
+                    .unwrap(),
+            );
+        }
+        connection.execute("INSERT INTO t(x) VALUES(1)", []).unwrap();
+        drop(entry);
+        assert_eq!(texts[0], "Text(\"2000-02-29 00:00:00\")");
+        assert_eq!(texts[1], "Text(\"2000-02-29 00:00:00.123\")");
+        assert!(texts[2].starts_with("Real(2451603.5"), "{}", texts[2]);
+        let at: String = connection.query_row("SELECT at FROM t", [], |row| row.get(0)).unwrap();
+        assert_eq!(at, "2000-02-29 00:00:00");
+        let later: bool = connection.query_row("SELECT datetime('now') > '2020-01-01'", [], |row| row.get(0)).unwrap();
+        assert!(later, "the wall clock is back");
+    }
+
+    #[test]
+    fn local_time_is_utc() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let connection = connection(&directory);
+        let shifted = "SELECT datetime('2020-07-01 12:00', 'localtime') || ' ' || datetime('2020-07-01 12:00', 'utc')";
+        let found: String = connection.query_row(shifted, [], |row| row.get(0)).unwrap();
+        assert_eq!(found, "2020-07-01 12:00:00 2020-07-01 12:00:00");
+    }
+
+    #[test]
+    fn a_full_sequence_is_not_a_full_disk() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let connection = connection(&directory);
+        connection.execute_batch("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)").unwrap();
+        connection.execute_batch("INSERT INTO t VALUES(9223372036854775807)").unwrap();
+        let error = connection.execute_batch("INSERT INTO t DEFAULT VALUES").unwrap_err();
+        assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DiskFull));
+        assert!(!take_disk_full());
+    }
+
+    #[test]
+    fn a_full_disk_is_seen() {
+        // Writes to this device always find it full.
+        let device = c"/dev/full";
+        register();
+        // SAFETY: a file structure of the size that the VFS asks for, opened and closed by its own methods.
+        unsafe {
+            let vfs = ffi::sqlite3_vfs_find(VFS.as_ptr());
+            let mut memory = vec![0_u64; usize::try_from((*vfs).szOsFile).unwrap().div_ceil(8)];
+            let file: *mut ffi::sqlite3_file = memory.as_mut_ptr().cast();
+            let flags = ffi::SQLITE_OPEN_READWRITE | ffi::SQLITE_OPEN_TEMP_DB;
+            let code = (*vfs).xOpen.unwrap()(vfs, device.as_ptr(), file, flags, std::ptr::null_mut());
+            assert_eq!(code, ffi::SQLITE_OK);
+            let bytes = [0_u8; 16];
+            let code = (*(*file).pMethods).xWrite.unwrap()(file, bytes.as_ptr().cast(), 16, 0);
+            assert_eq!(code, ffi::SQLITE_FULL);
+            (*(*file).pMethods).xClose.unwrap()(file);
+        }
+        assert!(take_disk_full());
+        assert!(!take_disk_full());
+    }
+}
