@@ -9,6 +9,7 @@ use d3b::{ReplicaId, Slot};
 
 use crate::common::Common;
 use crate::interface::{Reply, Storage, StorageError};
+use crate::leader::Leader;
 use crate::message::{Envelope, Message};
 use crate::planted::CoreBug;
 use crate::replica::{Replica, RoleState};
@@ -85,6 +86,47 @@ fn merge(merged: &mut Vec<Record>, from: Slot, records: Vec<Record>, lowest: boo
     }
 }
 
+impl PreCandidate {
+    fn ask<S: Storage>(&self, common: &mut Common<S>) {
+        let (round, commit) = (common.next_round(), common.acceptor.commit());
+        for id in common.voters() {
+            common.send(id, Message::PreVote { round, commit, nonce: self.nonce });
+        }
+    }
+
+    /// Handles the pre-candidate's timeouts. Returns whether to start over.
+    pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
+        let now = common.now.ticks;
+        if now >= self.deadline {
+            return true;
+        }
+        if now >= self.repeat_at {
+            self.repeat_at = now.after(common.settings.heartbeat);
+            self.ask(common);
+        }
+        false
+    }
+
+    /// Counts an answer. Returns whether a quorum has granted its pre-votes.
+    pub(crate) fn on_pre_vote_reply<S: Storage>(
+        &mut self,
+        common: &Common<S>,
+        from: ReplicaId,
+        nonce: u64,
+        granted: bool,
+    ) -> bool {
+        if self.nonce != nonce || !common.configuration.votes(from) {
+            return false;
+        }
+        if granted {
+            self.grants.insert(from);
+        } else {
+            self.grants.remove(&from);
+        }
+        self.grants.len() + 1 >= common.majority()
+    }
+}
+
 impl Candidate {
     pub(crate) fn ballot(&self) -> Ballot {
         self.ballot
@@ -110,6 +152,25 @@ impl Candidate {
     pub(crate) fn has_requests(&self) -> bool {
         self.requests_due
     }
+
+    /// Handles the candidate's timeouts. Returns whether the campaign has failed. The time counts from when the own
+    /// ballot is durable, so that a slow disk does not make a replica campaign for ever.
+    pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
+        let now = common.now.ticks;
+        if now >= self.repeat_at {
+            self.repeat_at = now.after(common.settings.heartbeat);
+            self.requests_due = true;
+        }
+        if now < self.deadline {
+            return false;
+        }
+        if common.acceptor.is_promising() {
+            self.deadline = common.election_deadline();
+            return false;
+        }
+        common.campaigns_failed = common.campaigns_failed.saturating_add(1);
+        true
+    }
 }
 
 impl<S: Storage> Replica<S> {
@@ -117,7 +178,7 @@ impl<S: Storage> Replica<S> {
 
     /// Asks the other voters whether they would promise. A single voter campaigns at once.
     pub(crate) fn start_pre_vote(&mut self) -> Result<(), StorageError> {
-        if !self.may_campaign() {
+        if !self.common.may_campaign() {
             self.follow(None);
             return Ok(());
         }
@@ -125,35 +186,15 @@ impl<S: Storage> Replica<S> {
             return self.start_campaign();
         }
         let deadline = self.common.election_deadline();
-        let round = self.next_round();
+        let round = self.common.next_round();
         let now = self.common.now.ticks;
         let nonce = mix(self.common.settings.seed, &[now.0, round]);
         let repeat_at = now.after(self.common.settings.heartbeat);
         self.change_role(RoleState::PreCandidate(PreCandidate { nonce, grants: BTreeSet::new(), repeat_at, deadline }));
-        self.ask_pre_votes(nonce);
+        if let RoleState::PreCandidate(pre) = &self.state {
+            pre.ask(&mut self.common);
+        }
         Ok(())
-    }
-
-    fn ask_pre_votes(&mut self, nonce: u64) {
-        let (round, commit) = (self.next_round(), self.common.acceptor.commit());
-        for id in self.common.voters() {
-            self.common.send(id, Message::PreVote { round, commit, nonce });
-        }
-    }
-
-    /// Handles the pre-candidate's timeouts. Returns whether to start over.
-    pub(crate) fn tick_pre_candidate(&mut self) -> bool {
-        let RoleState::PreCandidate(pre) = &mut self.state else { return false };
-        let now = self.common.now.ticks;
-        if now >= pre.deadline {
-            return true;
-        }
-        if now >= pre.repeat_at {
-            pre.repeat_at = now.after(self.common.settings.heartbeat);
-            let nonce = pre.nonce;
-            self.ask_pre_votes(nonce);
-        }
-        false
     }
 
     /// Answers a pre-vote request. A member with a higher commit refuses, so that an up-to-date candidate wins. It then
@@ -180,41 +221,11 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    pub(crate) fn on_pre_vote_reply(&mut self, from: ReplicaId, nonce: u64, granted: bool) -> Result<(), StorageError> {
-        let RoleState::PreCandidate(pre) = &mut self.state else { return Ok(()) };
-        if pre.nonce != nonce || !self.common.configuration.votes(from) {
-            return Ok(());
-        }
-        if granted {
-            pre.grants.insert(from);
-        } else {
-            pre.grants.remove(&from);
-        }
-        if pre.grants.len() + 1 >= self.common.majority() { self.start_campaign() } else { Ok(()) }
-    }
-
     // Phase one.
 
-    /// The round of the next campaign: above every ballot promised or seen. The own promise of it is durable before any
-    /// message names it, so no ballot is used twice, even after a restart.
-    fn next_round(&self) -> u64 {
-        let promised = self.common.acceptor.promised();
-        let fresh = self.common.acceptor.run_ballot() == Ballot::ZERO && promised.replica == self.common.id();
-        if fresh && self.common.acceptor.mutation.breaks(CoreBug::BallotReusedAfterRestart) {
-            return promised.round;
-        }
-        promised.round.max(self.common.round_seen) + 1
-    }
-
-    /// Whether this replica may campaign. It must adopt a chosen configuration first: until then it would ask the
-    /// members of the old configuration about slots that the new one governs.
-    pub(crate) fn may_campaign(&self) -> bool {
-        self.votes() && !self.common.silent && self.common.acceptor.adoptable().is_none()
-    }
-
     pub(crate) fn start_campaign(&mut self) -> Result<(), StorageError> {
-        let round = self.next_round();
-        if round > Ballot::ROUND_MAX || !self.may_campaign() {
+        let round = self.common.next_round();
+        if round > Ballot::ROUND_MAX || !self.common.may_campaign() {
             self.follow(None);
             return Ok(());
         }
@@ -233,26 +244,6 @@ impl<S: Storage> Replica<S> {
         };
         self.change_role(RoleState::Candidate(candidate));
         self.lead_if_promised()
-    }
-
-    /// Handles the candidate's timeouts. Returns whether the campaign has failed. The time counts from when the own
-    /// ballot is durable, so that a slow disk does not make a replica campaign for ever.
-    pub(crate) fn tick_candidate(&mut self) -> bool {
-        let RoleState::Candidate(candidate) = &mut self.state else { return false };
-        let now = self.common.now.ticks;
-        if now >= candidate.repeat_at {
-            candidate.repeat_at = now.after(self.common.settings.heartbeat);
-            candidate.requests_due = true;
-        }
-        if now < candidate.deadline {
-            return false;
-        }
-        if self.common.acceptor.is_promising() {
-            candidate.deadline = self.common.election_deadline();
-            return false;
-        }
-        self.common.campaigns_failed = self.common.campaigns_failed.saturating_add(1);
-        true
     }
 
     /// Restarts the timeout of a campaign when this replica's promise has become durable. Only now can the own campaign
@@ -325,20 +316,22 @@ impl<S: Storage> Replica<S> {
         }
         let Candidate { ballot, from, promises, mut merged, .. } = candidate.clone();
         let lowest = self.common.acceptor.mutation.breaks(CoreBug::AnyValueInPhaseOne);
-        merge(&mut merged, from, self.own_records(from)?, lowest);
+        merge(&mut merged, from, own_records(&self.common, from)?, lowest);
         let promises = promises.into_iter().filter(|(_, promised)| promised.next.is_none()).collect();
-        self.lead(PhaseOneResult { ballot, found: merged, promises })
+        let leader = Leader::new(&mut self.common, PhaseOneResult { ballot, found: merged, promises })?;
+        self.change_role(RoleState::Leader(leader));
+        Ok(())
     }
+}
 
-    /// Everything that this replica has accepted from a slot on.
-    fn own_records(&self, from: Slot) -> Result<Vec<Record>, StorageError> {
-        let acceptor = &self.common.acceptor;
-        let mut records: Vec<Record> = Vec::new();
-        let mut slot = from;
-        while slot <= acceptor.last() {
-            records.extend(acceptor.read(slot, acceptor.last(), self.common.settings.message_bytes_max)?);
-            slot = records.last().map_or(slot, |record| record.slot).next();
-        }
-        Ok(records)
+/// Everything that this replica has accepted from a slot on.
+fn own_records<S: Storage>(common: &Common<S>, from: Slot) -> Result<Vec<Record>, StorageError> {
+    let acceptor = &common.acceptor;
+    let mut records: Vec<Record> = Vec::new();
+    let mut slot = from;
+    while slot <= acceptor.last() {
+        records.extend(acceptor.read(slot, acceptor.last(), common.settings.message_bytes_max)?);
+        slot = records.last().map_or(slot, |record| record.slot).next();
     }
+    Ok(records)
 }

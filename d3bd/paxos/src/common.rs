@@ -1,11 +1,14 @@
 //! The part of a replica that outlives its roles: its acceptor, its clocks and its outgoing messages.
 
+use std::cmp::Ordering;
+
 use d3b::{ReplicaId, Slot};
 
 use crate::acceptor::{Acceptor, ReplyHeader};
-use crate::interface::{ConfirmedRead, CoreSettings, Reply, Storage};
-use crate::message::{Envelope, Message};
-use crate::types::{Ballot, Configuration, LogTime, Now, Ticks, Uncompared, mix};
+use crate::interface::{ConfirmedRead, CoreSettings, Ready, Reply, Storage};
+use crate::message::{Envelope, Message, MessageKind};
+use crate::planted::CoreBug;
+use crate::types::{Ballot, Configuration, Epoch, LogTime, Now, Ticks, Uncompared, mix};
 
 /// When this replica last heard a leader, or a candidate that may win. Until an election timeout later it refuses
 /// pre-votes. Safety does not depend on it.
@@ -31,6 +34,15 @@ pub(crate) struct Outbox {
     pub(crate) send_now: Vec<Envelope>,
     pub(crate) reads: Vec<ConfirmedRead>,
     pub(crate) replies: Vec<Reply>,
+}
+
+/// What to do with a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MessageAction {
+    Accept,
+    Drop,
+    /// Tell the sender about the newer configuration.
+    Superseded,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -186,5 +198,105 @@ impl<S: Storage> Common<S> {
             self.round_seen = furthest.min(Ballot::ROUND_MAX);
         }
         leaps
+    }
+
+    /// Whether the configuration names this disk for this replica. A replica that lost its disk has forgotten its
+    /// promises and must not vote.
+    pub(crate) fn takes_part(&self) -> bool {
+        let named = self.configuration.members.get(&self.settings.id).map(|member| member.disk);
+        named == Some(self.settings.disk) || self.acceptor.mutation.breaks(CoreBug::WipedDiskVotes)
+    }
+
+    /// Whether this replica counts in quorums.
+    pub(crate) fn votes(&self) -> bool {
+        let named = self.configuration.votes(self.settings.id);
+        self.takes_part() && (named || self.acceptor.mutation.breaks(CoreBug::WipedDiskVotes))
+    }
+
+    /// Whether this replica may campaign. It must adopt a chosen configuration first: until then it would ask the
+    /// members of the old configuration about slots that the new one governs.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.votes() && !self.silent && self.acceptor.adoptable().is_none()
+    }
+
+    /// The round of the next campaign: above every ballot promised or seen. The own promise of it is durable before any
+    /// message names it, so no ballot is used twice, even after a restart.
+    pub(crate) fn next_round(&self) -> u64 {
+        let promised = self.acceptor.promised();
+        let fresh = self.acceptor.run_ballot() == Ballot::ZERO && promised.replica == self.id();
+        if fresh && self.acceptor.mutation.breaks(CoreBug::BallotReusedAfterRestart) {
+            return promised.round;
+        }
+        promised.round.max(self.round_seen) + 1
+    }
+
+    pub(crate) fn ready_to_apply(&mut self, ready: &mut Ready) {
+        let upto = self.acceptor.applicable();
+        if upto > self.apply_handed {
+            ready.apply = Some(self.apply_handed.next()..=upto);
+            self.apply_handed = upto;
+        }
+    }
+
+    /// Whether to handle a message. It must be valid, addressed to this replica, and of this cluster; and the
+    /// configurations of the sender and of this replica must allow it.
+    pub(crate) fn admit(&self, envelope: &Envelope) -> MessageAction {
+        let Configuration { cluster, epoch, members, .. } = &self.configuration;
+        let own_ballot = match &envelope.message {
+            Message::Prepare { ballot, .. }
+            | Message::PromiseMore { ballot, .. }
+            | Message::Accept { ballot, .. }
+            | Message::TimeoutNow { ballot }
+            | Message::Behind { ballot, .. } => ballot.replica == envelope.from,
+            Message::PreVote { .. }
+            | Message::PreVoteReply { .. }
+            | Message::Promise { .. }
+            | Message::Accepted { .. }
+            | Message::Nack { .. }
+            | Message::ReadIndex { .. }
+            | Message::ReadIndexReply { .. }
+            | Message::Superseded { .. } => true,
+        };
+        let valid = envelope.cluster == *cluster
+            && envelope.to == self.id()
+            && envelope.from != self.id()
+            && own_ballot
+            && envelope.message.is_sane();
+        if envelope.epoch.0 > epoch.0.saturating_add(Epoch::LEAP_MAX) {
+            return MessageAction::Drop;
+        }
+        let known = members.contains_key(&envelope.from);
+        let kind = (envelope.message.kind(), envelope.epoch.cmp(epoch));
+        if !valid || !self.takes_part() {
+            // A removed replica may be the only one that can tell of its removal.
+            let removed = valid && !members.contains_key(&self.id());
+            let tells = removed && kind == (MessageKind::Request, Ordering::Less);
+            return if tells { MessageAction::Superseded } else { MessageAction::Drop };
+        }
+        let accepted = match kind {
+            // A response names its request, so it counts even if the sender does not know this configuration yet.
+            (MessageKind::Response, order) => match &envelope.message {
+                Message::Superseded { .. } => known && order == Ordering::Greater,
+                _ => known,
+            },
+            (MessageKind::Request, Ordering::Less) => return MessageAction::Superseded,
+            (MessageKind::Request, Ordering::Equal) => known && self.may_answer(&envelope.message),
+            // The sender is ahead of this replica, which will hear of the newer configuration. A leader never hands
+            // over to a replica that does not have its configuration.
+            (MessageKind::Request, Ordering::Greater) => !matches!(envelope.message, Message::TimeoutNow { .. }),
+        };
+        if accepted { MessageAction::Accept } else { MessageAction::Drop }
+    }
+
+    /// Whether this replica may answer a request. One that does not vote answers only those that need no vote.
+    fn may_answer(&self, message: &Message) -> bool {
+        let asks_for_vote = matches!(
+            message,
+            Message::PreVote { .. }
+                | Message::Prepare { .. }
+                | Message::PromiseMore { .. }
+                | Message::TimeoutNow { .. }
+        );
+        !asks_for_vote || (self.votes() && !self.silent)
     }
 }

@@ -5,7 +5,7 @@ use d3b::{ReplicaId, Slot};
 
 use crate::acceptor::AcceptRequest;
 use crate::common::Common;
-use crate::interface::{ConfirmedRead, CoreSettings, Reply, Storage, StorageError};
+use crate::interface::{ConfirmedRead, CoreSettings, Reply, Storage};
 use crate::message::Message;
 use crate::reads::FollowerReads;
 use crate::replica::{Replica, RoleState};
@@ -91,24 +91,23 @@ impl Follower {
         let reads = self.reads.deadline(common.settings.election_timeout_max);
         reads.map_or(self.deadline, |reads| reads.min(self.deadline))
     }
-}
 
-impl<S: Storage> Replica<S> {
     /// Handles the follower's timeouts. Returns whether it has waited long enough for a leader.
-    pub(crate) fn tick_follower(&mut self) -> bool {
-        let RoleState::Follower(follower) = &mut self.state else { return false };
-        follower.expire_reads(&mut self.common);
-        if self.common.now.ticks < follower.deadline {
+    pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
+        self.expire_reads(common);
+        if common.now.ticks < self.deadline {
             return false;
         }
-        if self.common.acceptor.is_promising() {
+        if common.acceptor.is_promising() {
             // The candidate gets the promise only when it is durable, so its time has not begun.
-            follower.deadline = self.common.election_deadline();
+            self.deadline = common.election_deadline();
             return false;
         }
         true
     }
+}
 
+impl<S: Storage> Replica<S> {
     /// Becomes a follower of this leader, or of none yet.
     pub(crate) fn follow(&mut self, leader: Option<ReplicaId>) {
         let follower = Follower::new(&mut self.common, leader);
@@ -124,28 +123,23 @@ impl<S: Storage> Replica<S> {
             self.common.send(from, Message::Nack { ballot, promised, want, round });
             return;
         }
-        self.hear_leader(from, ballot);
+        self.common.expect_leader(Some(from));
+        self.common.campaigns_failed = 0;
+        let same_ballot = self.common.acceptor.run_ballot() == ballot;
+        let deadline = self.common.election_deadline();
+        match &mut self.state {
+            RoleState::Follower(follower) if follower.leader == Some(from) && same_ballot => {
+                follower.deadline = deadline
+            }
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) | RoleState::Leader(_) => {
+                self.follow(Some(from));
+            }
+        }
         self.common.log_time.0 = Some((time, self.common.now.ticks));
         let CoreSettings { inflight_bytes_max, message_bytes_max, .. } = self.common.settings;
         if let Err(want) = self.common.acceptor.accept(request, inflight_bytes_max.saturating_add(message_bytes_max)) {
             let (promised, round) = (self.common.acceptor.promised(), self.common.acceptor.round());
             self.common.send(from, Message::Nack { ballot, promised, want, round });
-        }
-    }
-
-    /// Follows the leader of this ballot, whatever the role was before.
-    fn hear_leader(&mut self, leader: ReplicaId, ballot: Ballot) {
-        self.common.expect_leader(Some(leader));
-        self.common.campaigns_failed = 0;
-        let same_ballot = self.common.acceptor.run_ballot() == ballot;
-        let deadline = self.common.election_deadline();
-        match &mut self.state {
-            RoleState::Follower(follower) if follower.leader == Some(leader) && same_ballot => {
-                follower.deadline = deadline
-            }
-            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) | RoleState::Leader(_) => {
-                self.follow(Some(leader));
-            }
         }
     }
 
@@ -183,12 +177,6 @@ impl<S: Storage> Replica<S> {
             follower.deadline = deadline;
             self.common.expect_leader(None);
         }
-    }
-
-    /// Campaigns at once, because the leader hands over.
-    pub(crate) fn on_timeout_now(&mut self, from: ReplicaId, ballot: Ballot) -> Result<(), StorageError> {
-        let follows = matches!(&self.state, RoleState::Follower(follower) if follower.leader == Some(from));
-        if follows && ballot == self.common.acceptor.promised() { self.start_campaign() } else { Ok(()) }
     }
 
     /// The process of a peer may have died. If it is the leader, this replica campaigns soon, after some jitter.

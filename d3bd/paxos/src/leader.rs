@@ -76,6 +76,72 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
+    /// Begins to lead: proposes all that phase one found again, at the own ballot, and then the barrier.
+    pub(crate) fn new<S: Storage>(common: &mut Common<S>, result: PhaseOneResult) -> Result<Leader, StorageError> {
+        let PhaseOneResult { ballot, found, promises } = result;
+        let now = common.now.ticks;
+        common.acceptor.begin_run(ballot);
+        let commit = common.acceptor.commit();
+        let (mut before, time_ms) = common
+            .acceptor
+            .record(commit)?
+            .map_or((Ballot::ZERO, 0), |record| (record.ballot, record.entry.stamp.time_ms));
+        let mut leader = Leader {
+            ballot,
+            barrier: Slot::ZERO,
+            chosen: commit,
+            time_ms,
+            round: 0,
+            peers: BTreeMap::new(),
+            window: VecDeque::new(),
+            window_bytes: 0,
+            heartbeat_at: now,
+            send_to_all: false,
+            reads: LeaderReads::default(),
+            read_quorum: ReadQuorum::default(),
+            transfer: None,
+        };
+        for record in found.into_iter().filter(|record| record.slot > commit) {
+            let time_ms = record.entry.stamp.time_ms;
+            if time_ms <= leader.time_ms && record.ballot < before {
+                // The rest was left by a leader that others have overtaken: see "Log time" in lib.rs.
+                break;
+            }
+            (before, leader.time_ms) = (record.ballot, leader.time_ms.max(time_ms));
+            leader.append(common, record.entry);
+            if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsBehindConfiguration)
+            {
+                // The slots after a configuration are governed by that configuration. No quorum of this one has chosen
+                // anything there, and this leader must not propose there.
+                break;
+            }
+        }
+        let changing = common.acceptor.is_changing();
+        let end = if changing { common.acceptor.upto() } else { common.acceptor.upto().next() };
+        for id in common.peers() {
+            let peer = match promises.get(&id) {
+                Some(promise) => PeerProgress::known(promise.commit, promise.clock_ms, now),
+                None => PeerProgress::unknown(end.next(), common.configuration.votes(id), now),
+            };
+            leader.peers.insert(id, peer);
+        }
+        // After a configuration this ballot proposes nothing, so it has no barrier and confirms no reads. If the
+        // configuration was chosen before, its members may have acknowledged writes in the slots after it.
+        leader.barrier =
+            if changing { common.acceptor.upto().next() } else { leader.append_new(common, Payload::Noop, 0, None) };
+        if common.acceptor.mutation.breaks(CoreBug::CommitAcrossBallots) {
+            for (id, promise) in &promises {
+                leader.peers.get_mut(id).expect("only peers promise").upto = promise.last;
+            }
+        }
+        // What a member knows to be chosen is chosen at any later ballot, too: phase one has found the same values.
+        let known = promises.values().map(|promise| promise.commit).max().unwrap_or(commit);
+        leader.raise_chosen(common, known);
+        leader.tick(common);
+        common.campaigns_failed = 0;
+        Ok(leader)
+    }
+
     pub(crate) fn ballot(&self) -> Ballot {
         self.ballot
     }
@@ -146,7 +212,7 @@ impl Leader {
     }
 
     /// Proposes a configuration. No entry may follow it until it is chosen.
-    fn reconfigure<S: Storage>(&mut self, common: &mut Common<S>, id: ProposalId, change: &Change) {
+    pub(crate) fn reconfigure<S: Storage>(&mut self, common: &mut Common<S>, id: ProposalId, change: &Change) {
         if self.transfer.is_some() {
             common.reply(Reply::NotLeader { id, leader: None });
             return;
@@ -225,8 +291,39 @@ impl Leader {
         if ballot == self.ballot { self.peers.get_mut(&from) } else { None }
     }
 
+    /// A follower has made entries durable, or acknowledges a heartbeat.
+    pub(crate) fn on_accepted<S: Storage>(&mut self, common: &mut Common<S>, from: ReplicaId, message: &Message) {
+        let Message::Accepted { ballot, upto, round, clock_ms, applied } = *message else { return };
+        let (now, last) = (common.now.ticks, common.acceptor.upto());
+        let (own_round, needed) = (self.round, common.majority() - 1);
+        let Some(peer) = self.peer_of(from, ballot) else { return };
+        if upto > last || round > own_round {
+            common.dropped.0 += 1;
+            return;
+        }
+        peer.heard_at = now;
+        peer.round = peer.round.max(round);
+        peer.clock_ms = clock_ms;
+        peer.applied = peer.applied.max(applied);
+        peer.accepted(upto);
+        if peer.votes {
+            self.read_quorum.answered(from, round, needed);
+        }
+        self.advance(common);
+    }
+
+    /// The connection to a follower broke.
+    pub(crate) fn on_follower_reset(&mut self, id: ReplicaId) {
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        peer.reset();
+        if self.read_quorum.voters.remove(&id) && self.reads.is_under_way() {
+            // A read may have waited for this voter alone.
+            self.send_to_all = true;
+        }
+    }
+
     /// Recounts what the answers of the followers have chosen and confirmed.
-    fn advance<S: Storage>(&mut self, common: &mut Common<S>) {
+    pub(crate) fn advance<S: Storage>(&mut self, common: &mut Common<S>) {
         let own = if common.acceptor.mutation.breaks(CoreBug::CommitAcrossBallots) {
             common.acceptor.last()
         } else {
@@ -304,6 +401,22 @@ impl Leader {
             && self.peers.get(&from).is_some_and(|peer| peer.votes)
     }
 
+    /// Handles a follower's read-index request. `promised` is the follower's promise when it sent the request, if it told.
+    pub(crate) fn on_read_index<S: Storage>(
+        &mut self,
+        common: &mut Common<S>,
+        from: ReplicaId,
+        read: ReadId,
+        promised: Option<Ballot>,
+    ) {
+        let request = IndexRequest::Peer(from, read);
+        if promised.is_some_and(|promised| self.is_confirmed_by(common, from, promised)) {
+            self.answer(common, request, self.chosen);
+        } else {
+            self.read(request);
+        }
+    }
+
     /// Takes a read of this replica's driver, or a read-index request of a follower.
     pub(crate) fn read(&mut self, request: IndexRequest) {
         self.reads.ask(request);
@@ -312,7 +425,7 @@ impl Leader {
     // Time.
 
     /// Handles the timeouts. Returns false if no quorum has acknowledged the ballot for an election timeout.
-    fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
+    pub(crate) fn tick<S: Storage>(&mut self, common: &mut Common<S>) -> bool {
         let now = common.now.ticks;
         if self.transfer.take_if(|transfer| now >= transfer.deadline).is_some() {
             common.reply(Reply::TransferEnded { handed_over: false });
@@ -331,7 +444,7 @@ impl Leader {
         now <= heard.after(common.settings.election_timeout_max)
     }
 
-    fn begin_transfer<S: Storage>(&mut self, common: &mut Common<S>, target: Option<ReplicaId>) {
+    pub(crate) fn begin_transfer<S: Storage>(&mut self, common: &mut Common<S>, target: Option<ReplicaId>) {
         let live = |peer: &PeerProgress| common.now.ticks <= peer.heard_at.after(common.settings.election_timeout_min);
         let voters = || self.peers.iter().filter(|(_, peer)| peer.votes);
         let best = || voters().max_by_key(|(_, peer)| (live(peer), peer.upto)).map(|(id, _)| *id);
@@ -399,111 +512,6 @@ impl Leader {
 }
 
 impl<S: Storage> Replica<S> {
-    /// Begins to lead: proposes all that phase one found again, at the own ballot, and then the barrier.
-    pub(crate) fn lead(&mut self, result: PhaseOneResult) -> Result<(), StorageError> {
-        let PhaseOneResult { ballot, found, promises } = result;
-        let common = &mut self.common;
-        let now = common.now.ticks;
-        common.acceptor.begin_run(ballot);
-        let commit = common.acceptor.commit();
-        let (mut before, time_ms) = common
-            .acceptor
-            .record(commit)?
-            .map_or((Ballot::ZERO, 0), |record| (record.ballot, record.entry.stamp.time_ms));
-        let mut leader = Leader {
-            ballot,
-            barrier: Slot::ZERO,
-            chosen: commit,
-            time_ms,
-            round: 0,
-            peers: BTreeMap::new(),
-            window: VecDeque::new(),
-            window_bytes: 0,
-            heartbeat_at: now,
-            send_to_all: false,
-            reads: LeaderReads::default(),
-            read_quorum: ReadQuorum::default(),
-            transfer: None,
-        };
-        for record in found.into_iter().filter(|record| record.slot > commit) {
-            let time_ms = record.entry.stamp.time_ms;
-            if time_ms <= leader.time_ms && record.ballot < before {
-                // The rest was left by a leader that others have overtaken: see "Log time" in lib.rs.
-                break;
-            }
-            (before, leader.time_ms) = (record.ballot, leader.time_ms.max(time_ms));
-            leader.append(common, record.entry);
-            if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsBehindConfiguration)
-            {
-                // The slots after a configuration are governed by that configuration. No quorum of this one has chosen
-                // anything there, and this leader must not propose there.
-                break;
-            }
-        }
-        let changing = common.acceptor.is_changing();
-        let end = if changing { common.acceptor.upto() } else { common.acceptor.upto().next() };
-        for id in common.peers() {
-            let peer = match promises.get(&id) {
-                Some(promise) => PeerProgress::known(promise.commit, promise.clock_ms, now),
-                None => PeerProgress::unknown(end.next(), common.configuration.votes(id), now),
-            };
-            leader.peers.insert(id, peer);
-        }
-        // After a configuration this ballot proposes nothing, so it has no barrier and confirms no reads. If the
-        // configuration was chosen before, its members may have acknowledged writes in the slots after it.
-        leader.barrier =
-            if changing { common.acceptor.upto().next() } else { leader.append_new(common, Payload::Noop, 0, None) };
-        if common.acceptor.mutation.breaks(CoreBug::CommitAcrossBallots) {
-            for (id, promise) in &promises {
-                leader.peers.get_mut(id).expect("only peers promise").upto = promise.last;
-            }
-        }
-        // What a member knows to be chosen is chosen at any later ballot, too: phase one has found the same values.
-        let known = promises.values().map(|promise| promise.commit).max().unwrap_or(commit);
-        leader.raise_chosen(common, known);
-        leader.tick(common);
-        common.campaigns_failed = 0;
-        self.change_role(RoleState::Leader(leader));
-        Ok(())
-    }
-
-    /// Handles the leader's timeouts. Returns whether it has lost its quorum.
-    pub(crate) fn tick_leader(&mut self) -> bool {
-        let RoleState::Leader(leader) = &mut self.state else { return false };
-        let led = leader.tick(&mut self.common);
-        leader.advance(&mut self.common);
-        !led
-    }
-
-    /// Something became durable here, so more may be chosen.
-    pub(crate) fn advance_leader(&mut self) {
-        if let RoleState::Leader(leader) = &mut self.state {
-            leader.advance(&mut self.common);
-        }
-    }
-
-    /// A follower has made entries durable, or acknowledges a heartbeat.
-    pub(crate) fn on_accepted(&mut self, from: ReplicaId, message: &Message) {
-        let Message::Accepted { ballot, upto, round, clock_ms, applied } = *message else { return };
-        let RoleState::Leader(leader) = &mut self.state else { return };
-        let (now, last) = (self.common.now.ticks, self.common.acceptor.upto());
-        let (own_round, needed) = (leader.round, self.common.majority() - 1);
-        let Some(peer) = leader.peer_of(from, ballot) else { return };
-        if upto > last || round > own_round {
-            self.common.dropped.0 += 1;
-            return;
-        }
-        peer.heard_at = now;
-        peer.round = peer.round.max(round);
-        peer.clock_ms = clock_ms;
-        peer.applied = peer.applied.max(applied);
-        peer.accepted(upto);
-        if peer.votes {
-            leader.read_quorum.answered(from, round, needed);
-        }
-        leader.advance(&mut self.common);
-    }
-
     /// Handles a refusal. Either the follower has promised a higher ballot, or it misses entries and still acknowledges
     /// the ballot.
     pub(crate) fn on_nack(
@@ -556,59 +564,6 @@ impl<S: Storage> Replica<S> {
                 }
                 leader.advance(&mut self.common);
                 Ok(())
-            }
-        }
-    }
-
-    /// The connection to a follower broke.
-    pub(crate) fn on_follower_reset(&mut self, peer: ReplicaId) {
-        if let RoleState::Leader(leader) = &mut self.state
-            && let Some(state) = leader.peers.get_mut(&peer)
-        {
-            state.reset();
-            if leader.read_quorum.voters.remove(&peer) && leader.reads.is_under_way() {
-                // A read may have waited for this voter alone.
-                leader.send_to_all = true;
-            }
-        }
-    }
-
-    /// Handles a follower's read-index request. `promised` is the follower's promise when it sent the request, if it
-    /// told.
-    pub(crate) fn on_read_index(&mut self, from: ReplicaId, read: ReadId, promised: Option<Ballot>) {
-        match &mut self.state {
-            RoleState::Leader(leader) => {
-                let request = IndexRequest::Peer(from, read);
-                if promised.is_some_and(|promised| leader.is_confirmed_by(&self.common, from, promised)) {
-                    leader.answer(&mut self.common, request, leader.chosen);
-                } else {
-                    leader.read(request);
-                }
-            }
-            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
-                let ballot = self.common.acceptor.promised();
-                self.common.send(from, Message::ReadIndexReply { ballot, read, index: None });
-            }
-        }
-    }
-
-    /// Proposes a change of the configuration, if this replica leads.
-    pub(crate) fn on_reconfigure(&mut self, id: ProposalId, change: &Change) {
-        let leader = self.leader();
-        match &mut self.state {
-            RoleState::Leader(leader) => leader.reconfigure(&mut self.common, id, change),
-            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
-                self.common.reply(Reply::NotLeader { id, leader });
-            }
-        }
-    }
-
-    /// Hands the leadership over, if this replica leads.
-    pub(crate) fn on_transfer(&mut self, target: Option<ReplicaId>) {
-        match &mut self.state {
-            RoleState::Leader(leader) => leader.begin_transfer(&mut self.common, target),
-            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
-                self.common.reply(Reply::TransferEnded { handed_over: true });
             }
         }
     }

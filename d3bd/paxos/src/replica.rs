@@ -1,20 +1,19 @@
 //! The replica: gives every input to its current role, and collects what the driver has to do.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use d3b::{ReplicaId, Slot};
 
 use crate::acceptor::{AcceptRequest, Acceptor, Persisted};
 use crate::candidate::{Candidate, PreCandidate};
-use crate::common::Common;
+use crate::common::{Common, MessageAction};
 use crate::follower::Follower;
-use crate::interface::{CoreSettings, Input, Proposal, Ready, Reply, Restored, Role, Status, Storage, StorageError};
+use crate::interface::{CoreSettings, Input, Ready, Reply, Restored, Role, Status, Storage, StorageError};
 use crate::leader::Leader;
-use crate::message::{Envelope, Message, MessageKind};
+use crate::message::{Envelope, Message};
 use crate::planted::CoreBug;
 use crate::reads::IndexRequest;
-use crate::types::{Ballot, Configuration, Epoch, LogTime, Now, PersistId, ReadId, Record, Ticks};
+use crate::types::{Ballot, Configuration, LogTime, Now, PersistId, ReadId, Record, Ticks};
 
 /// The current role with its own state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -25,13 +24,13 @@ pub(crate) enum RoleState {
     Leader(Leader),
 }
 
-/// What to do with a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum MessageAction {
-    Accept,
-    Drop,
-    /// Tell the sender about the newer configuration.
-    Superseded,
+impl RoleState {
+    fn as_leader(&mut self) -> Option<&mut Leader> {
+        match self {
+            RoleState::Leader(leader) => Some(leader),
+            RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
+        }
+    }
 }
 
 /// One replica of the cluster. It only computes: the single thing that it reads is `S`.
@@ -81,7 +80,10 @@ impl<S: Storage> Replica<S> {
         match input {
             Input::Message(envelope) => return self.on_message(envelope),
             Input::Persisted(id) => return self.on_persisted(id),
-            Input::Propose(proposal) => self.on_propose(proposal),
+            Input::Propose(proposal) => match self.state.as_leader() {
+                Some(leader) => leader.propose(&mut self.common, proposal),
+                None => self.common.reply(Reply::NotLeader { id: proposal.id, leader: self.leader() }),
+            },
             Input::Applied(slot) => {
                 debug_assert!(slot <= self.common.apply_handed, "only what was handed out is applied");
                 self.common.applied = self.common.applied.max(slot);
@@ -89,10 +91,18 @@ impl<S: Storage> Replica<S> {
             Input::Read(id) => self.on_read(id),
             Input::ConnectionReset(peer) => {
                 self.on_leader_reset(peer);
-                self.on_follower_reset(peer);
+                if let Some(leader) = self.state.as_leader() {
+                    leader.on_follower_reset(peer);
+                }
             }
-            Input::Transfer(target) => self.on_transfer(target),
-            Input::Reconfigure { id, change } => self.on_reconfigure(id, &change),
+            Input::Transfer(target) => match self.state.as_leader() {
+                Some(leader) => leader.begin_transfer(&mut self.common, target),
+                None => self.common.reply(Reply::TransferEnded { handed_over: true }),
+            },
+            Input::Reconfigure { id, change } => match self.state.as_leader() {
+                Some(leader) => leader.reconfigure(&mut self.common, id, &change),
+                None => self.common.reply(Reply::NotLeader { id, leader: self.leader() }),
+            },
             Input::Vote(may) => {
                 self.common.silent = !may && !self.common.acceptor.mutation.breaks(CoreBug::OldDiskVotes);
             }
@@ -108,15 +118,17 @@ impl<S: Storage> Replica<S> {
     pub fn tick(&mut self, now: Now) -> Result<(), StorageError> {
         self.common.now = now;
         self.check()?;
-        if !self.takes_part() {
+        if !self.common.takes_part() {
             return Ok(());
         }
-        let campaign = match &self.state {
-            RoleState::Follower(_) => self.tick_follower(),
-            RoleState::PreCandidate(_) => self.tick_pre_candidate(),
-            RoleState::Candidate(_) => self.tick_candidate(),
-            RoleState::Leader(_) => {
-                if self.tick_leader() {
+        let campaign = match &mut self.state {
+            RoleState::Follower(follower) => follower.tick(&mut self.common),
+            RoleState::PreCandidate(pre) => pre.tick(&mut self.common),
+            RoleState::Candidate(candidate) => candidate.tick(&mut self.common),
+            RoleState::Leader(leader) => {
+                let has_quorum = leader.tick(&mut self.common);
+                leader.advance(&mut self.common);
+                if !has_quorum {
                     self.follow(None);
                 }
                 false
@@ -128,7 +140,7 @@ impl<S: Storage> Replica<S> {
     /// When [`Replica::tick`] is due if no input comes before. `None` if never.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Ticks> {
-        if !self.takes_part() {
+        if !self.common.takes_part() {
             return None;
         }
         Some(match &self.state {
@@ -145,9 +157,9 @@ impl<S: Storage> Replica<S> {
     /// The log cannot be read. The replica must stop.
     pub fn ready(&mut self) -> Result<Ready, StorageError> {
         self.check()?;
-        if self.takes_part() {
+        if self.common.takes_part() {
             // A single voter needs no election timeout.
-            if self.common.is_alone() && self.may_campaign() && matches!(self.state, RoleState::Follower(_)) {
+            if self.common.is_alone() && self.common.may_campaign() && matches!(self.state, RoleState::Follower(_)) {
                 self.start_campaign()?;
             }
             match &mut self.state {
@@ -158,7 +170,7 @@ impl<S: Storage> Replica<S> {
         }
         let mut ready = Ready::default();
         self.ready_to_persist(&mut ready)?;
-        self.ready_to_apply(&mut ready);
+        self.common.ready_to_apply(&mut ready);
         let outbox = std::mem::take(&mut self.common.outbox);
         ready.send_now.extend(outbox.send_now);
         ready.reads = outbox.reads;
@@ -203,21 +215,13 @@ impl<S: Storage> Replica<S> {
         Ok(())
     }
 
-    fn ready_to_apply(&mut self, ready: &mut Ready) {
-        let upto = self.common.acceptor.applicable();
-        if upto > self.common.apply_handed {
-            ready.apply = Some(self.common.apply_handed.next()..=upto);
-            self.common.apply_handed = upto;
-        }
-    }
-
     // Dispatch.
 
     fn on_message(&mut self, envelope: Envelope) -> Result<(), StorageError> {
         let too_far = |common: &mut Common<S>| {
             envelope.message.raises_ballot_to().is_some_and(|ballot| common.is_too_far_ahead(ballot))
         };
-        match self.admit(&envelope) {
+        match self.common.admit(&envelope) {
             MessageAction::Accept if !too_far(&mut self.common) => {}
             MessageAction::Accept | MessageAction::Drop => {
                 self.common.dropped.0 += 1;
@@ -234,7 +238,11 @@ impl<S: Storage> Replica<S> {
             Message::PreVote { round: _, commit, nonce } => self.on_pre_vote(from, commit, nonce),
             Message::PreVoteReply { nonce, granted, promised, commit: _ } => {
                 self.common.note_ballot(promised);
-                return self.on_pre_vote_reply(from, nonce, granted);
+                if let RoleState::PreCandidate(pre) = &mut self.state
+                    && pre.on_pre_vote_reply(&self.common, from, nonce, granted)
+                {
+                    return self.start_campaign();
+                }
             }
             Message::Prepare { ballot, from: start } => self.on_prepare(from, ballot, start),
             message @ Message::Promise { .. } => return self.on_promise(from, message),
@@ -242,18 +250,30 @@ impl<S: Storage> Replica<S> {
             Message::Accept { ballot, start, entries, commit, round, time } => {
                 self.on_accept(from, AcceptRequest { ballot, start, entries, commit, round }, time);
             }
-            message @ Message::Accepted { .. } => self.on_accepted(from, &message),
+            message @ Message::Accepted { .. } => {
+                if let Some(leader) = self.state.as_leader() {
+                    leader.on_accepted(&mut self.common, from, &message);
+                }
+            }
             Message::Nack { ballot, promised, want, round } => {
                 self.common.note_ballot(promised);
                 return self.on_nack(from, ballot, promised, want, round);
             }
-            Message::ReadIndex { read, ballot } => self.on_read_index(from, read, ballot),
+            Message::ReadIndex { read, ballot } => match self.state.as_leader() {
+                Some(leader) => leader.on_read_index(&mut self.common, from, read, ballot),
+                None => self.common.send(from, Message::ReadIndexReply { ballot: self.promised(), read, index: None }),
+            },
             Message::ReadIndexReply { ballot: _, read, index } => {
                 if let RoleState::Follower(follower) = &mut self.state {
                     follower.on_read_index_reply(&mut self.common, from, read, index);
                 }
             }
-            Message::TimeoutNow { ballot } => return self.on_timeout_now(from, ballot),
+            Message::TimeoutNow { ballot } => {
+                // The leader hands over.
+                if self.leader() == Some(from) && ballot == self.promised() {
+                    return self.start_campaign();
+                }
+            }
             Message::Behind { ballot, base } => {
                 if let RoleState::Follower(follower) = &self.state {
                     follower.on_behind(&mut self.common, from, ballot, base);
@@ -262,81 +282,6 @@ impl<S: Storage> Replica<S> {
             Message::Superseded { configuration } => self.common.reply(Reply::Superseded { configuration }),
         }
         Ok(())
-    }
-
-    /// Whether to handle a message. It must be valid, addressed to this replica, and of this cluster; and the
-    /// configurations of the sender and of this replica must allow it.
-    fn admit(&self, envelope: &Envelope) -> MessageAction {
-        let Configuration { cluster, epoch, members, .. } = &self.common.configuration;
-        let own_ballot = match &envelope.message {
-            Message::Prepare { ballot, .. }
-            | Message::PromiseMore { ballot, .. }
-            | Message::Accept { ballot, .. }
-            | Message::TimeoutNow { ballot }
-            | Message::Behind { ballot, .. } => ballot.replica == envelope.from,
-            Message::PreVote { .. }
-            | Message::PreVoteReply { .. }
-            | Message::Promise { .. }
-            | Message::Accepted { .. }
-            | Message::Nack { .. }
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexReply { .. }
-            | Message::Superseded { .. } => true,
-        };
-        let valid = envelope.cluster == *cluster
-            && envelope.to == self.common.id()
-            && envelope.from != self.common.id()
-            && own_ballot
-            && envelope.message.is_sane();
-        if envelope.epoch.0 > epoch.0.saturating_add(Epoch::LEAP_MAX) {
-            return MessageAction::Drop;
-        }
-        let known = members.contains_key(&envelope.from);
-        let kind = (envelope.message.kind(), envelope.epoch.cmp(epoch));
-        if !valid || !self.takes_part() {
-            // A removed replica may be the only one that can tell of its removal.
-            let removed = valid && !members.contains_key(&self.common.id());
-            let tells = removed && kind == (MessageKind::Request, Ordering::Less);
-            return if tells { MessageAction::Superseded } else { MessageAction::Drop };
-        }
-        let accepted = match kind {
-            // A response names its request, so it counts even if the sender does not know this configuration yet.
-            (MessageKind::Response, order) => match &envelope.message {
-                Message::Superseded { .. } => known && order == Ordering::Greater,
-                _ => known,
-            },
-            (MessageKind::Request, Ordering::Less) => return MessageAction::Superseded,
-            (MessageKind::Request, Ordering::Equal) => known && self.may_answer(&envelope.message),
-            // The sender is ahead of this replica, which will hear of the newer configuration. A leader never hands
-            // over to a replica that does not have its configuration.
-            (MessageKind::Request, Ordering::Greater) => !matches!(envelope.message, Message::TimeoutNow { .. }),
-        };
-        if accepted { MessageAction::Accept } else { MessageAction::Drop }
-    }
-
-    /// Whether this replica may answer a request. One that does not vote answers only those that need no vote.
-    fn may_answer(&self, message: &Message) -> bool {
-        let asks_for_vote = matches!(
-            message,
-            Message::PreVote { .. }
-                | Message::Prepare { .. }
-                | Message::PromiseMore { .. }
-                | Message::TimeoutNow { .. }
-        );
-        !asks_for_vote || (self.votes() && !self.common.silent)
-    }
-
-    fn on_propose(&mut self, proposal: Proposal) {
-        match &mut self.state {
-            RoleState::Leader(leader) => leader.propose(&mut self.common, proposal),
-            RoleState::Follower(Follower { leader, .. }) => {
-                let leader = *leader;
-                self.common.reply(Reply::NotLeader { id: proposal.id, leader });
-            }
-            RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
-                self.common.reply(Reply::NotLeader { id: proposal.id, leader: None });
-            }
-        }
     }
 
     fn on_read(&mut self, id: ReadId) {
@@ -359,7 +304,9 @@ impl<S: Storage> Replica<S> {
             self.adopt(configuration)?;
         }
         self.lead_if_promised()?;
-        self.advance_leader();
+        if let Some(leader) = self.state.as_leader() {
+            leader.advance(&mut self.common);
+        }
         Ok(())
     }
 
@@ -388,19 +335,6 @@ impl<S: Storage> Replica<S> {
 
     fn check(&self) -> Result<(), StorageError> {
         self.fault.clone().map_or(Ok(()), Err)
-    }
-
-    /// Whether the configuration names this disk for this replica. A replica that lost its disk has forgotten its
-    /// promises and must not vote.
-    fn takes_part(&self) -> bool {
-        let named = self.common.configuration.members.get(&self.common.settings.id).map(|member| member.disk);
-        named == Some(self.common.settings.disk) || self.common.acceptor.mutation.breaks(CoreBug::WipedDiskVotes)
-    }
-
-    /// Whether this replica counts in quorums.
-    pub(crate) fn votes(&self) -> bool {
-        let named = self.common.configuration.votes(self.common.settings.id);
-        self.takes_part() && (named || self.common.acceptor.mutation.breaks(CoreBug::WipedDiskVotes))
     }
 
     // Queries.
@@ -511,7 +445,7 @@ impl<S: Storage> Replica<S> {
             barrier_chosen,
             peers,
             transferring,
-            votes: self.votes() && !self.common.silent,
+            votes: self.common.votes() && !self.common.silent,
             changing: acceptor.is_changing(),
             dropped: self.common.dropped.0,
         }
