@@ -3,10 +3,11 @@
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::Role;
 use d3b_paxos::types::{Ballot, Epoch};
+use d3b_tests::oracle::demand;
 
+use crate::player::ScenePlayer;
 use crate::script::{number, replica, slot};
 use crate::words;
-use crate::world::World;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SceneExpectation {
@@ -82,89 +83,80 @@ fn ballot(word: &str) -> Result<Ballot, String> {
     Ok(Ballot { round: number(round)?, replica: ReplicaId(number(replica)?) })
 }
 
-/// An error that says what is the case instead, unless the condition holds.
-fn demand(holds: bool, instead: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(instead()) }
-}
-
 impl SceneExpectation {
-    pub fn check(&self, world: &World) -> Result<(), String> {
+    pub fn check(&self, player: &ScenePlayer) -> Result<(), String> {
+        let leader = player.cluster.leader();
         match self {
-            SceneExpectation::Leader(at) => {
-                let highest = world.leaders().into_iter().max_by_key(|(_, ballot)| *ballot);
-                demand(highest.is_some_and(|(leader, _)| leader == *at), || format!("leaders: {:?}", world.leaders()))
-            }
-            SceneExpectation::NoLeader => {
-                demand(world.leaders().is_empty(), || format!("leaders: {:?}", world.leaders()))
-            }
+            SceneExpectation::Leader(at) => demand(leader == Some(*at), || format!("leader: {leader:?}")),
+            SceneExpectation::NoLeader => demand(leader.is_none(), || format!("leader: {leader:?}")),
             SceneExpectation::Follows(at, leader) => {
-                let status = world.status(*at)?;
+                let status = player.status(*at)?;
                 let follows = status.role == Role::Follower && status.leader == Some(*leader);
                 demand(follows, || format!("{:?} of {:?}", status.role, status.leader))
             }
             SceneExpectation::FollowsNone(at) => {
-                let status = world.status(*at)?;
+                let status = player.status(*at)?;
                 demand(status.leader.is_none(), || format!("{:?} of {:?}", status.role, status.leader))
             }
             SceneExpectation::Promised(at, ballot) => {
-                let promised = world.status(*at)?.promised;
+                let promised = player.status(*at)?.promised;
                 demand(promised == *ballot, || format!("promised {promised}"))
             }
             SceneExpectation::Durable(at, ballot) => {
-                let promised = world.node(*at)?.log().promised();
+                let promised = player.cluster.node(*at).log().promised();
                 demand(promised == *ballot, || format!("promised {promised}"))
             }
             SceneExpectation::Applied(at, upto) => {
-                let applied = world.node(*at)?.applied;
+                let applied = player.cluster.node(*at).applied;
                 demand(applied == *upto, || format!("applied {applied}"))
             }
             SceneExpectation::Holds(at, slot, value, ballot) => {
-                let record = world.node(*at)?.record(*slot);
+                let record = player.cluster.node(*at).log().record(*slot);
                 let held = record.map(|record| (words::payload(&record.entry.payload), record.ballot));
                 demand(held == Some((value.clone(), *ballot)), || format!("holds {held:?}"))
             }
             SceneExpectation::HoldsNothing(at, slot) => {
-                let record = world.node(*at)?.record(*slot);
+                let record = player.cluster.node(*at).log().record(*slot);
                 demand(record.is_none(), || format!("holds {record:?}"))
             }
             SceneExpectation::Chosen(slot, value) => {
-                let chosen = world.chosen(*slot);
+                let chosen = player.chosen(*slot);
                 demand(chosen.as_ref() == Some(value), || format!("chosen: {chosen:?}"))
             }
             SceneExpectation::NotChosen(slot) => {
-                let chosen = world.chosen(*slot);
+                let chosen = player.chosen(*slot);
                 demand(chosen.is_none(), || format!("chosen: {chosen:?}"))
             }
             SceneExpectation::Answer(name, slot) => {
-                let answer = world.answer(name)?;
+                let answer = player.answer(name)?;
                 demand(answer == Some(Some(*slot)), || format!("answer: {answer:?}"))
             }
             SceneExpectation::NoAnswer(name) => {
-                let answer = world.answer(name)?;
+                let answer = player.answer(name)?;
                 demand(!matches!(answer, Some(Some(_))), || format!("answer: {answer:?}"))
             }
             SceneExpectation::Refused(name) => {
-                let answer = world.answer(name)?;
+                let answer = player.answer(name)?;
                 demand(answer == Some(None), || format!("answer: {answer:?}"))
             }
             SceneExpectation::Adopted(at, epoch) => {
-                let configuration = world.node(*at)?.configuration();
+                let configuration = player.configuration(*at);
                 demand(configuration.epoch == *epoch, || words::members(&configuration))
             }
             SceneExpectation::Begins(at, slot) => {
-                let base = world.node(*at)?.log().base();
+                let base = player.cluster.node(*at).log().base();
                 demand(base == *slot, || format!("begins at {base}"))
             }
             SceneExpectation::Superseded(at, epoch) => {
-                let told = world.node(*at)?.superseded;
+                let told = player.notes[at].superseded;
                 demand(told == Some(*epoch), || format!("{told:?}"))
             }
             SceneExpectation::Behind(at, base) => {
-                let told = world.node(*at)?.behind;
+                let told = player.notes[at].behind;
                 demand(told == Some(*base), || format!("{told:?}"))
             }
             SceneExpectation::Silent(at) => {
-                let sent = world.node(*at)?.sent;
+                let sent = player.notes[at].sent;
                 demand(sent == 0, || format!("it has sent {sent} messages"))
             }
         }

@@ -9,14 +9,14 @@
 
 mod expect;
 mod page;
+mod player;
 mod script;
 mod words;
-mod world;
 
 use std::path::{Path, PathBuf};
 
 use page::{ScenePage, first_difference};
-use world::World;
+use player::ScenePlayer;
 
 fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/scenes")
@@ -29,12 +29,12 @@ fn check(name: &str) {
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let page = ScenePage::parse(&text);
     assert!(page.has_header(), "{name}: a scene begins with a comment that says why it matters");
-    let mut world = World::new();
+    let mut player = ScenePlayer::new();
     let mut expectations = 0;
     let played = page.play(|line| {
         let command = script::parse(line)?;
         expectations += usize::from(command.is_expectation());
-        world.run(command)
+        player.run(command)
     });
     let played = played.unwrap_or_else(|fault| panic!("{name}, line {}: {}", fault.line, fault.text));
     assert!(expectations > 0, "{name}: a scene has at least one `expect`");

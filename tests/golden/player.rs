@@ -1,43 +1,30 @@
-//! Plays a scene: replicas, their disks, the network between them, and one clock. It does what the script says and
-//! prints what happens. An [`LogOracle`] watches all disks, so a broken rule of the protocol ends the scene.
+//! Plays a scene on a [`CoreCluster`]: does what the script says, and prints what happens. A broken rule of the protocol
+//! ends the scene.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use d3b::{DiskId, ReplicaId, Slot};
+use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::Envelope;
-use d3b_paxos::types::{Ballot, Change, Configuration, Epoch, Now, ProposalId, ReadId, Record, Ticks};
-use d3b_paxos::{Input, PersistBatch, Proposal, Ready, Replica, Reply, Role, Status, Storage as _};
-use d3b_tests::consensus::{CLOCK_MS, disk_of, founding, settings, start};
-use d3b_tests::oracle::{Checked, LogOracle};
-use d3b_tests::sim::disk::{Disk, LogFile};
+use d3b_paxos::types::{Ballot, Change, Configuration, Epoch, ProposalId, ReadId, Record, Ticks};
+use d3b_paxos::{Input, Replica, Reply, Role, Status};
+use d3b_tests::consensus::{CoreCluster, CoreNode, CoreOutput, founding, settings};
+use d3b_tests::oracle::{Checked, demand};
+use d3b_tests::sim::network::Link;
 
-use crate::script::{Link, SceneCommand};
+use crate::script::SceneCommand;
 use crate::words;
 
-/// A batch that is being written, and the messages to send when it is durable.
-#[derive(Debug)]
-struct Writing {
-    batch: PersistBatch,
-    dependent: Vec<Envelope>,
-}
-
-/// A replica with its surroundings.
-pub struct Node {
-    /// `None` while the process is down.
-    replica: Option<Replica<LogFile>>,
-    /// Survives the process.
-    disk: Disk,
+/// What the player remembers of a replica.
+#[derive(Default)]
+pub struct PlayerNotes {
     /// Whether a batch waits until the script says `sync`.
     is_slow: bool,
-    writing: Option<Writing>,
-    pub applied: Slot,
     /// How many processes the replica has had.
     starts: u64,
     /// How many messages the current process has sent.
     pub sent: usize,
     /// The role, leader and promise that were printed last.
-    printed: (Role, Option<ReplicaId>, Ballot),
+    printed: Option<(Role, Option<ReplicaId>, Ballot)>,
     /// The newest configuration that the driver got as superseding its own.
     pub superseded: Option<Epoch>,
     /// The log base that made the driver ask for a snapshot.
@@ -46,43 +33,9 @@ pub struct Node {
     confirmed: Vec<(Slot, String)>,
 }
 
-impl Node {
-    fn new(id: ReplicaId, configuration: Configuration) -> Node {
-        let disk = Disk::blank(disk_of(id));
-        disk.log.form(configuration);
-        Node {
-            replica: None,
-            disk,
-            is_slow: false,
-            writing: None,
-            applied: Slot::ZERO,
-            starts: 0,
-            sent: 0,
-            printed: (Role::Follower, None, Ballot::ZERO),
-            superseded: None,
-            behind: None,
-            confirmed: Vec::new(),
-        }
-    }
-
-    pub fn log(&self) -> &LogFile {
-        &self.disk.log
-    }
-
-    pub fn configuration(&self) -> Configuration {
-        self.disk.log.configuration().expect("every node begins with a configuration")
-    }
-
-    /// The record in a slot of the log, if there is one.
-    pub fn record(&self, slot: Slot) -> Option<Record> {
-        self.disk.log.read(slot, slot, 0).ok()?.pop()
-    }
-}
-
-pub struct World {
-    nodes: BTreeMap<ReplicaId, Node>,
-    oracle: LogOracle,
-    ticks: u64,
+pub struct ScenePlayer {
+    pub cluster: CoreCluster,
+    pub notes: BTreeMap<ReplicaId, PlayerNotes>,
     /// The messages in flight, in the order in which they were sent.
     network: Vec<Envelope>,
     held: BTreeSet<Link>,
@@ -100,12 +53,11 @@ pub struct World {
     answers: BTreeMap<String, Option<Option<Slot>>>,
 }
 
-impl World {
-    pub fn new() -> World {
-        World {
-            nodes: BTreeMap::new(),
-            oracle: LogOracle::new(founding(0)),
-            ticks: 0,
+impl ScenePlayer {
+    pub fn new() -> ScenePlayer {
+        ScenePlayer {
+            cluster: CoreCluster::new(&founding(0)),
+            notes: BTreeMap::new(),
             network: Vec::new(),
             held: BTreeSet::new(),
             cut: BTreeSet::new(),
@@ -152,13 +104,16 @@ impl World {
             SceneCommand::Release(Some(link)) => drop(self.held.remove(&link)),
             SceneCommand::Release(None) => self.held.clear(),
             SceneCommand::Partition(side) => {
-                let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+                let ids = self.cluster.ids();
                 let links = ids.iter().flat_map(|from| ids.iter().map(|to| (*from, *to)));
                 self.cut.extend(links.filter(|(from, to)| side.contains(from) != side.contains(to)));
             }
             SceneCommand::Heal => self.cut.clear(),
-            SceneCommand::Disk(at, is_slow) => self.node_mut(at)?.is_slow = is_slow,
-            SceneCommand::Sync(at) => self.sync(at)?,
+            SceneCommand::Disk(at, is_slow) => self.notes(at).is_slow = is_slow,
+            SceneCommand::Sync(at) => {
+                self.write(at)?;
+                self.settle(at)?;
+            }
             SceneCommand::Crash(at) => self.crash(at)?,
             SceneCommand::Wipe(at) => self.wipe(at)?,
             SceneCommand::Restart(at, applied) => self.restart(at, applied)?,
@@ -183,35 +138,24 @@ impl World {
 
     // Queries of expectations.
 
-    pub fn node(&self, id: ReplicaId) -> Checked<&Node> {
-        self.nodes.get(&id).ok_or_else(|| format!("there is no replica {id}"))
+    fn notes(&mut self, id: ReplicaId) -> &mut PlayerNotes {
+        self.notes.entry(id).or_default()
     }
 
-    fn node_mut(&mut self, id: ReplicaId) -> Checked<&mut Node> {
-        self.nodes.get_mut(&id).ok_or_else(|| format!("there is no replica {id}"))
-    }
-
-    fn replica_mut(&mut self, id: ReplicaId) -> Checked<&mut Replica<LogFile>> {
-        self.node_mut(id)?.replica.as_mut().ok_or_else(|| format!("{id} is down"))
+    pub fn configuration(&self, id: ReplicaId) -> Configuration {
+        self.cluster.node(id).log().configuration().expect("every replica begins with a configuration")
     }
 
     pub fn status(&self, id: ReplicaId) -> Checked<Status> {
-        let replica = self.node(id)?.replica.as_ref();
+        let replica = self.cluster.node(id).core.as_ref();
         Ok(replica.ok_or_else(|| format!("{id} is down"))?.status())
     }
 
-    /// Every replica that leads, with its ballot.
-    pub fn leaders(&self) -> Vec<(ReplicaId, Ballot)> {
-        let status = |(id, node): (&ReplicaId, &Node)| Some((*id, node.replica.as_ref()?.status()));
-        let leaders = self.nodes.iter().filter_map(status).filter(|(_, status)| status.role == Role::Leader);
-        leaders.map(|(id, status)| (id, status.promised)).collect()
-    }
-
     pub fn chosen(&self, slot: Slot) -> Option<String> {
-        self.oracle.chosen().get(&slot).map(|entry| words::payload(&entry.payload))
+        self.cluster.oracle.chosen().get(&slot).map(|entry| words::payload(&entry.payload))
     }
 
-    /// What the client of a command or read got; see [`World::answers`].
+    /// What the client of a command or read got; see [`ScenePlayer::answers`].
     pub fn answer(&self, name: &str) -> Checked<Option<Option<Slot>>> {
         self.answers.get(name).copied().ok_or_else(|| format!("no client sent {name}"))
     }
@@ -222,24 +166,13 @@ impl World {
         self.lines.push(line);
     }
 
-    fn now(&self) -> Now {
-        Now { ticks: Ticks(self.ticks), clock_ms: CLOCK_MS + self.ticks }
-    }
-
     fn running(&self) -> Vec<ReplicaId> {
-        self.nodes.iter().filter(|(_, node)| node.replica.is_some()).map(|(id, _)| *id).collect()
+        self.cluster.nodes().filter(|(_, node)| node.runs()).map(|(id, _)| id).collect()
     }
 
     fn form(&mut self, count: u32) -> Checked {
-        let configuration = founding(count);
-        self.oracle = LogOracle::new(configuration.clone());
-        for id in (1..=count).map(ReplicaId) {
-            self.nodes.insert(id, Node::new(id, configuration.clone()));
-        }
-        for id in (1..=count).map(ReplicaId) {
-            self.restart(id, None)?;
-        }
-        Ok(())
+        self.cluster = CoreCluster::new(&founding(count));
+        self.cluster.ids().into_iter().try_for_each(|id| self.restart(id, None))
     }
 
     fn change(&mut self, id: ReplicaId, change: Change, name: String) -> Checked {
@@ -250,29 +183,27 @@ impl World {
 
     /// Starts a new replica with the configuration of a member.
     fn join(&mut self, id: ReplicaId, member: ReplicaId) -> Checked {
-        let configuration = self.node(member)?.configuration();
+        let configuration = self.configuration(member);
         self.print(format!("{id} gets {} from {member}", words::members(&configuration)));
-        self.nodes.insert(id, Node::new(id, configuration));
+        self.cluster.add(id).log_mut().form(configuration);
         self.restart(id, None)
     }
 
     fn cut_log(&mut self, id: ReplicaId, base: Slot) -> Checked {
-        if base > self.node(id)?.applied {
-            return Err(format!("{id} has not applied slot {base}"));
-        }
-        self.step(id, Input::Cut(base))?;
-        self.node(id)?.disk.log.cut(base);
+        self.cluster.cut(id, base)?;
+        self.settle(id)?;
         self.print(format!("{id} disk   cuts the log below {base}"));
         Ok(())
     }
 
     /// Installs a snapshot of all that another replica has applied.
     fn install(&mut self, id: ReplicaId, from: ReplicaId) -> Checked {
-        let source = self.node(from)?;
-        let (slot, configuration) = (source.applied, source.configuration());
-        let record = source.record(slot).ok_or_else(|| format!("{from} has no record in slot {slot}"))?;
+        let source = self.cluster.node(from);
+        let slot = source.applied;
+        let (record, configuration) =
+            source.snapshot(slot).ok_or_else(|| format!("{from} has no record in slot {slot}"))?;
         self.crash(id)?;
-        if !self.node(id)?.disk.log.begin_at(&record, &configuration, false) {
+        if !self.cluster.node_mut(id).log_mut().begin_at(&record, &configuration, false) {
             return Err(format!("the log of {id} begins after slot {slot}"));
         }
         self.print(format!("{id} disk   installs a snapshot of {from}, as of {slot}"));
@@ -280,31 +211,23 @@ impl World {
     }
 
     fn restart(&mut self, id: ReplicaId, applied: Option<Slot>) -> Checked {
-        let now = self.now();
-        let node = self.node_mut(id)?;
-        if node.replica.is_some() {
-            return Err(format!("{id} is running"));
-        }
-        node.starts += 1;
-        node.applied = applied.unwrap_or(node.applied);
-        node.sent = 0;
-        node.confirmed.clear();
-        let settings = settings(id, node.disk.id, u64::from(id.0) * 1_000 + node.starts);
-        let (promised, last, applied) = (node.disk.log.promised(), node.disk.log.last(), node.applied);
-        node.printed = (Role::Follower, None, promised);
-        node.replica = Some(start(settings, &node.disk.log, &node.configuration(), applied, now));
-        if node.starts > 1 {
+        let (node, notes) = (self.cluster.node(id), self.notes.entry(id).or_default());
+        let (promised, last, applied) = (node.log().promised(), node.log().last(), applied.unwrap_or(node.applied));
+        notes.starts += 1;
+        notes.sent = 0;
+        notes.confirmed.clear();
+        notes.printed = Some((Role::Follower, None, promised));
+        self.cluster.start(settings(id, node.disk, u64::from(id.0) * 1_000 + notes.starts), applied)?;
+        if notes.starts > 1 {
             self.print(format!("{id} starts: promised {promised}, log up to {last}, applied {applied}"));
         }
         self.settle(id)
     }
 
     fn crash(&mut self, id: ReplicaId) -> Checked {
-        let node = self.node_mut(id)?;
-        node.replica.take().ok_or_else(|| format!("{id} is down already"))?;
-        let lost = node.writing.take();
+        demand(self.cluster.node(id).runs(), || format!("{id} is down already"))?;
         self.print(format!("{id} crashes"));
-        if let Some(Writing { batch, .. }) = lost {
+        if let Some(batch) = self.cluster.crash(id) {
             self.print(format!("{id} disk   did not write: {}", words::batch(&batch)));
         }
         self.waiting.retain(|(at, _), _| *at != id);
@@ -312,15 +235,10 @@ impl World {
     }
 
     fn wipe(&mut self, id: ReplicaId) -> Checked {
-        if self.node(id)?.replica.is_some() {
+        if self.cluster.node(id).core.is_some() {
             self.crash(id)?;
         }
-        let node = self.node_mut(id)?;
-        let configuration = node.configuration();
-        node.disk = Disk::blank(DiskId([0xee; 16]));
-        node.disk.log.form(configuration);
-        node.applied = Slot::ZERO;
-        self.oracle.wiped(id);
+        self.cluster.wipe(id);
         self.print(format!("{id} disk   is replaced by an empty one"));
         Ok(())
     }
@@ -330,26 +248,18 @@ impl World {
             return Err("every command of a scene must be different".to_owned());
         }
         self.print(format!("{id} receives {command}"));
-        let command_bytes = Bytes::from(command.clone());
-        self.proposals.push(command);
-        let proposal = Proposal {
-            id: ProposalId(self.proposals.len() as u64),
-            command: command_bytes,
-            seed: 0,
-            budget: None,
-            earliest_ms: 0,
-        };
-        self.step(id, Input::Propose(proposal))
+        self.proposals.push(command.clone());
+        self.cluster.propose(id, ProposalId(self.proposals.len() as u64), command.into(), 0)?;
+        self.settle(id)
     }
 
     fn campaign(&mut self, id: ReplicaId) -> Checked {
         for _ in 0..10 {
-            let replica = self.replica_mut(id)?;
-            if replica.status().role != Role::Follower {
+            if self.status(id)?.role != Role::Follower {
                 return Ok(());
             }
-            let deadline = replica.next_deadline().ok_or_else(|| format!("{id} has no timeout"))?;
-            self.ticks = self.ticks.max(deadline.0);
+            let deadline = due(self.cluster.node(id)).ok_or_else(|| format!("{id} has no timeout"))?;
+            self.cluster.ticks = self.cluster.ticks.max(deadline.0);
             self.tick(id)?;
         }
         Err(format!("{id} does not campaign"))
@@ -360,7 +270,7 @@ impl World {
         self.campaign(id)?;
         self.deliver_all()?;
         let Status { role, promised, last, .. } = self.status(id)?;
-        if role != Role::Leader || self.nodes.values().any(|node| node.applied != last) {
+        if role != Role::Leader || self.cluster.nodes().any(|(_, node)| node.applied != last) {
             return Err(format!("{id} does not lead every replica"));
         }
         self.lines.clear();
@@ -369,28 +279,31 @@ impl World {
     }
 
     fn tick(&mut self, id: ReplicaId) -> Checked {
-        let now = self.now();
-        self.replica_mut(id)?.tick(now).map_err(|error| error.message)?;
+        self.cluster.tick(id)?;
         self.settle(id)
     }
 
     /// Lets time pass with its timeouts. Messages are delivered at once, or stay in flight.
     fn pass(&mut self, ticks: u64, delivers: bool) -> Checked {
-        let end = self.ticks + ticks;
+        let end = self.cluster.ticks + ticks;
         self.printed.clear();
         self.repeated = Some(0);
         if delivers {
             self.deliver_all()?;
         }
         loop {
-            let due = |node: &Node| node.replica.as_ref().and_then(Replica::next_deadline);
-            let next = self.nodes.values().filter_map(due).min().map_or(end, |next| next.0.max(self.ticks));
+            let next = self
+                .cluster
+                .nodes()
+                .filter_map(|(_, node)| due(node))
+                .min()
+                .map_or(end, |next| next.0.max(self.cluster.ticks));
             if next >= end {
                 break;
             }
-            self.ticks = next;
+            self.cluster.ticks = next;
             for id in self.running() {
-                if due(self.node(id)?).is_some_and(|deadline| deadline.0 <= next) {
+                if due(self.cluster.node(id)).is_some_and(|deadline| deadline.0 <= next) {
                     self.tick(id)?;
                 }
             }
@@ -398,9 +311,9 @@ impl World {
                 self.deliver_all()?;
             }
             // A tick sets a later deadline, except while the replica waits for its disk. Then the clock must go on.
-            self.ticks += 1;
+            self.cluster.ticks += 1;
         }
-        self.ticks = self.ticks.max(end);
+        self.cluster.ticks = self.cluster.ticks.max(end);
         if let Some(repeated) = self.repeated.take().filter(|repeated| *repeated > 0) {
             self.print(format!("({repeated} repeated messages)"));
         }
@@ -408,7 +321,7 @@ impl World {
     }
 
     fn print_status(&mut self) {
-        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        let ids = self.cluster.ids();
         for id in ids {
             let Ok(Status { role, promised, commit, applied, last, .. }) = self.status(id) else {
                 self.print(format!("{id} is down"));
@@ -446,7 +359,7 @@ impl World {
     fn deliver(&mut self, envelope: Envelope) -> Checked {
         let link = (envelope.from, envelope.to);
         // A member that was added may not have started yet.
-        let runs = self.nodes.get(&envelope.to).is_some_and(|node| node.replica.is_some());
+        let runs = self.running().contains(&envelope.to);
         if self.cut.contains(&link) || !runs {
             self.print_message(&envelope, "-x");
             return Ok(());
@@ -468,19 +381,15 @@ impl World {
         self.print(format!("{from} {arrow} {to}   {text}{round}"));
     }
 
-    fn send(&mut self, envelope: Envelope) -> Checked {
-        let node = self.nodes.get_mut(&envelope.from).ok_or("an unknown sender")?;
-        self.oracle.sends(&envelope, &node.disk.log, node.applied)?;
-        node.sent += 1;
-        self.network.push(envelope);
-        Ok(())
+    fn send(&mut self, from: ReplicaId, messages: Vec<Envelope>) {
+        self.notes(from).sent += messages.len();
+        self.network.extend(messages);
     }
 
     // Replicas.
 
     fn step(&mut self, id: ReplicaId, input: Input) -> Checked {
-        let now = self.now();
-        self.replica_mut(id)?.step(now, input).map_err(|error| error.message)?;
+        self.cluster.step(id, input)?;
         self.settle(id)
     }
 
@@ -488,92 +397,69 @@ impl World {
     fn settle(&mut self, id: ReplicaId) -> Checked {
         for _ in 0..100 {
             self.print_role(id)?;
-            let ready = self.replica_mut(id)?.ready().map_err(|error| error.message)?;
-            if ready == Ready::default() {
+            let output = self.cluster.ready(id)?;
+            if output == CoreOutput::default() {
                 return Ok(());
             }
-            self.carry_out(id, ready)?;
+            self.carry_out(id, output)?;
         }
         Err(format!("{id} never settles"))
     }
 
-    fn carry_out(&mut self, id: ReplicaId, ready: Ready) -> Checked {
-        let Ready { persist, send_now, send_after_persist, apply, reads, replies } = ready;
-        for envelope in send_now {
-            self.send(envelope)?;
-        }
-        for reply in replies {
+    fn carry_out(&mut self, id: ReplicaId, output: CoreOutput) -> Checked {
+        self.send(id, output.messages);
+        for reply in output.replies {
             self.take_reply(id, reply)?;
         }
-        if let Some(batch) = persist {
-            let is_slow = self.node(id)?.is_slow;
-            if is_slow {
-                self.print(format!("{id} disk   begins to write: {}", words::batch(&batch)));
+        match self.cluster.node(id).writing().filter(|_| output.writes) {
+            Some(batch) if self.notes[&id].is_slow => {
+                self.print(format!("{id} disk   begins to write: {}", words::batch(batch)))
             }
-            self.node_mut(id)?.writing = Some(Writing { batch, dependent: send_after_persist });
-            if !is_slow {
-                self.write(id)?;
-            }
+            Some(_) => self.write(id)?,
+            None => {}
         }
-        if let Some(slots) = apply {
-            self.apply(id, *slots.start(), *slots.end())?;
+        if output.applies {
+            self.apply(id)?;
         }
-        for read in reads {
-            self.node_mut(id)?.confirmed.push((read.index, format!("r{}", read.id.0)));
-        }
+        self.notes(id).confirmed.extend(output.reads.iter().map(|read| (read.index, format!("r{}", read.id.0))));
         self.answer_reads(id)
-    }
-
-    fn sync(&mut self, id: ReplicaId) -> Checked {
-        if self.node(id)?.writing.is_none() {
-            return Err(format!("the disk of {id} has nothing to write"));
-        }
-        self.write(id)?;
-        self.settle(id)
     }
 
     /// Makes the current batch durable.
     fn write(&mut self, id: ReplicaId) -> Checked {
-        let node = self.node_mut(id)?;
-        let Some(Writing { batch, dependent }) = node.writing.take() else { return Ok(()) };
-        node.disk.log.write(&batch);
+        let batch = self.cluster.node(id).writing().cloned();
+        let batch = batch.ok_or_else(|| format!("the disk of {id} has nothing to write"))?;
         self.print(format!("{id} disk   {}", words::batch(&batch)));
         let open: Vec<&Record> =
-            batch.records.iter().filter(|record| !self.oracle.chosen().contains_key(&record.slot)).collect();
-        self.oracle.written(id, &batch)?;
+            batch.records.iter().filter(|record| !self.cluster.oracle.chosen().contains_key(&record.slot)).collect();
+        let messages = self.cluster.persist(id)?;
+        self.send(id, messages);
         for Record { slot, ballot, .. } in open {
             if let Some(value) = self.chosen(*slot) {
                 self.print(format!("* chosen in slot {slot}: {value}, at {ballot}"));
             }
         }
-        for envelope in dependent {
-            self.send(envelope)?;
-        }
-        let now = self.now();
-        self.replica_mut(id)?.step(now, Input::Persisted(batch.id)).map_err(|error| error.message)
+        Ok(())
     }
 
-    fn apply(&mut self, id: ReplicaId, first: Slot, last: Slot) -> Checked {
-        self.print(format!("{id} applies {}", words::slots(first, last)));
-        for slot in (first.0..=last.0).map(Slot) {
-            let record = self.node(id)?.record(slot).ok_or_else(|| format!("{id} has no record in slot {slot}"))?;
-            self.oracle.applies(id, &record)?;
+    fn apply(&mut self, id: ReplicaId) -> Checked {
+        let node = self.cluster.node(id);
+        self.print(format!("{id} applies {}", words::slots(node.applied.next(), node.to_apply)));
+        while let Some(slot) = self.cluster.apply_next(id)? {
             if let Some(command) = self.waiting.remove(&(id, slot))
-                && words::payload(&record.entry.payload) == command
+                && self.chosen(slot).as_ref() == Some(&command)
             {
                 self.print(format!("{id} answers {command}: slot {slot}"));
                 self.answers.insert(command, Some(Some(slot)));
             }
         }
-        let now = self.now();
-        self.node_mut(id)?.applied = last;
-        self.replica_mut(id)?.step(now, Input::Applied(last)).map_err(|error| error.message)
+        Ok(())
     }
 
     fn answer_reads(&mut self, id: ReplicaId) -> Checked {
-        let node = self.node_mut(id)?;
-        let applied = node.applied;
-        let ready: Vec<(Slot, String)> = node.confirmed.extract_if(.., |(index, _)| *index <= applied).collect();
+        let applied = self.cluster.node(id).applied;
+        let ready: Vec<(Slot, String)> =
+            self.notes(id).confirmed.extract_if(.., |(index, _)| *index <= applied).collect();
         for (index, name) in ready {
             self.print(format!("{id} answers {name}: as of slot {index}"));
             self.answers.insert(name, Some(Some(index)));
@@ -606,12 +492,12 @@ impl World {
                 return Ok(());
             }
             Reply::Behind { peer, base } => {
-                self.node_mut(id)?.behind = Some(base);
+                self.notes(id).behind = Some(base);
                 self.print(format!("{id} needs a snapshot: the log of {peer} begins at {base}"));
                 return Ok(());
             }
             Reply::Superseded { configuration } => {
-                self.node_mut(id)?.superseded = Some(configuration.epoch);
+                self.notes(id).superseded = Some(configuration.epoch);
                 self.print(format!("{id} learns of {}", words::members(&configuration)));
                 return Ok(());
             }
@@ -625,9 +511,8 @@ impl World {
     fn print_role(&mut self, id: ReplicaId) -> Checked {
         let status = self.status(id)?;
         let (role, leader, promised) = (status.role, status.leader, status.promised);
-        let node = self.node_mut(id)?;
-        let before = std::mem::replace(&mut node.printed, (role, leader, promised));
-        if before == node.printed {
+        let before = self.notes(id).printed.replace((role, leader, promised)).expect("it has started");
+        if before == (role, leader, promised) {
             return Ok(());
         }
         let same = (before.0, before.1) == (role, leader);
@@ -654,4 +539,8 @@ impl World {
         }
         Ok(())
     }
+}
+
+fn due(node: &CoreNode) -> Option<Ticks> {
+    node.core.as_ref().and_then(Replica::next_deadline)
 }

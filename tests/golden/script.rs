@@ -3,11 +3,9 @@
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::types::Change;
 use d3b_tests::consensus::disk_of;
+use d3b_tests::sim::network::Link;
 
 use crate::expect::{self, SceneExpectation};
-
-/// The direction from one replica to another.
-pub type Link = (ReplicaId, ReplicaId);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SceneCommand {

@@ -81,7 +81,7 @@ impl DriverCluster {
             replicas,
             configuration: is_formed.then(|| self.configuration.clone()),
             commit_durable: Slot::ZERO,
-            promised: disk.log.promised(),
+            promised: disk.log.get().promised(),
             base: Slot(1),
             last: Slot::ZERO,
             applied: Slot::ZERO,
@@ -169,7 +169,7 @@ impl DriverCluster {
                 node.writing = Some(batch);
             }
             Effect::PersistConfiguration(configuration) => {
-                node.disk.log.form(configuration.clone());
+                node.disk.log.get_mut().form(configuration.clone());
                 self.handle(id, Event::ConfigurationPersisted(configuration));
             }
             Effect::PersistStarts(starts) => self.handle(id, Event::StartsPersisted(starts)),

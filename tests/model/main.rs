@@ -4,10 +4,8 @@
 //! planted bug is found in one of the scenes. `cargo test --test model -- --nocapture` prints the numbers of states,
 //! and `D3B_MODELS_LONG=1` adds larger scenes.
 
-mod disk;
-mod history;
 mod scene;
-mod world;
+mod state;
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -17,40 +15,29 @@ use d3b_paxos::CoreBug;
 use d3b_paxos::types::Change;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-use history::Rule;
 use scene::Scene;
-use world::{Action, World};
+use state::{Action, ModelState};
 
 struct ClusterModel(Scene);
 
 impl Model for ClusterModel {
-    type State = World;
+    type State = ModelState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![World::new(&self.0)]
+    fn init_states(&self) -> Vec<ModelState> {
+        vec![ModelState::new(&self.0)]
     }
 
-    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        world.actions(&self.0, actions);
+    fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
+        state.actions(&self.0, actions);
     }
 
-    fn next_state(&self, world: &World, action: Action) -> Option<World> {
-        world.after(&self.0, action)
+    fn next_state(&self, state: &ModelState, action: Action) -> Option<ModelState> {
+        state.after(&self.0, action)
     }
 
     fn properties(&self) -> Vec<Property<ClusterModel>> {
-        let rules = vec![
-            Property::always("agreement", |_, world: &World| world.keeps(Rule::Agreement)),
-            Property::always("a chosen value stays", |_, world: &World| world.keeps(Rule::ChosenStays)),
-            Property::always("nothing is sent before it is durable", |_, world: &World| world.keeps(Rule::Durability)),
-            Property::always("reads are linearizable", |_, world: &World| world.keeps(Rule::Reads)),
-            Property::always("no ballot is used twice", |_, world: &World| world.keeps(Rule::Ballots)),
-            Property::always("log time rises", |_, world: &World| world.keeps(Rule::LogTime)),
-            Property::always("only chosen configurations are adopted", |_, world: &World| {
-                world.keeps(Rule::Configurations)
-            }),
-        ];
+        let rules = vec![Property::always("no rule is broken", |_, state: &ModelState| state.violation.is_none())];
         if self.0.planted.is_some() {
             return rules;
         }
@@ -63,37 +50,41 @@ impl ClusterModel {
     fn purposes(&self) -> Vec<Property<ClusterModel>> {
         let Scene { campaigns, replicas, reads, crashes, ref changes, .. } = self.0;
         let mut purposes = vec![
-            Property::sometimes("all values are chosen", |model: &ClusterModel, world: &World| {
-                world.history().commands_chosen() >= usize::from(model.0.proposals)
+            Property::sometimes("all values are chosen", |model: &ClusterModel, state: &ModelState| {
+                state.cluster.oracle.commands() >= usize::from(model.0.proposals)
             }),
-            Property::sometimes("every campaign leads", |model: &ClusterModel, world: &World| {
-                world.history().ballots_accepted() >= usize::from(model.0.campaigns)
+            Property::sometimes("every campaign leads", |model: &ClusterModel, state: &ModelState| {
+                state.ballots_accepted() >= usize::from(model.0.campaigns)
             }),
         ];
         if !changes.is_empty() {
             // A change that two rivals ask for is made once.
-            let changed = |model: &ClusterModel, world: &World| {
+            let changed = |model: &ClusterModel, state: &ModelState| {
                 let mut changes = model.0.changes.clone();
                 changes.dedup();
-                world.leads_on(changes.len())
+                state.leads_on(changes.len())
             };
             purposes.push(Property::sometimes("the last configuration has a leader", changed));
         }
         if campaigns > 1 {
-            let taken = |_: &ClusterModel, world: &World| world.history().takes_over();
+            let taken =
+                |_: &ClusterModel, state: &ModelState| state.has_successive_values(|earlier, later| earlier == later);
             purposes.push(Property::sometimes("a later ballot takes an earlier value", taken));
         }
         if campaigns > 1 && replicas > 2 {
-            let passed = |_: &ClusterModel, world: &World| world.history().passes_over();
+            let passed =
+                |_: &ClusterModel, state: &ModelState| state.has_successive_values(|earlier, later| earlier != later);
             purposes.push(Property::sometimes("a later ballot has another value", passed));
         }
         if reads > 0 {
-            let answered = |model: &ClusterModel, world: &World| world.reads_answered() >= model.0.reads;
+            let answered =
+                |model: &ClusterModel, state: &ModelState| state.reads_answered() >= usize::from(model.0.reads);
             purposes.push(Property::sometimes("all reads are answered", answered));
         }
         if crashes > 0 {
-            purposes
-                .push(Property::sometimes("a replica leads again after a crash", |_, world: &World| world.went_on()));
+            purposes.push(Property::sometimes("a replica leads again after a crash", |_, state: &ModelState| {
+                state.went_on()
+            }));
         }
         purposes
     }
@@ -119,12 +110,12 @@ fn check_planted(planted: CoreBug, scene: Scene) {
     let model = ClusterModel(Scene { planted: Some(planted), ..scene });
     let checker = model.checker().threads(2).finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let states = checker.unique_state_count();
-    let Some((rule, path)) = checker.discoveries().into_iter().next() else {
+    let Some(path) = checker.discoveries().into_values().next() else {
         panic!("{planted:?} was not found in {states} states");
     };
-    let (_, what) = path.last_state().violation.unwrap_or((Rule::Agreement, "nothing"));
+    let what = path.last_state().violation.clone().unwrap_or_default();
     let steps = path.into_actions().len();
-    println!("{planted:?}: not \"{rule}\": {what}; {steps} steps, {states} states, {:.1?}", began.elapsed());
+    println!("{planted:?}: {what}; {steps} steps, {states} states, {:.1?}", began.elapsed());
 }
 
 fn long() -> bool {

@@ -1,5 +1,5 @@
-//! The state of the model: shipped cores (`d3b_paxos::Replica`), a network and disks, in one value that can be cloned
-//! and hashed. Each action is one thing that can happen.
+//! The state of the model: a [`CoreCluster`] and a network, in one value that can be cloned and hashed. Each action is
+//! one thing that can happen.
 //!
 //! These simplifications keep the number of states small, and hide nothing that safety could depend on:
 //!
@@ -14,54 +14,33 @@
 //!   ([`Scene::quiet`]), refusals. This is the same as losing these messages. Other scenes have them.
 //! * Where disks go back in time, every replica hears of every start. A replica cannot notice what only others know.
 //!
-//! Every action checks the rules. [`World::violation`] keeps the first one that was broken, so the path of the checker
+//! Every action checks the rules. [`ModelState::violation`] keeps the first one that was broken, so the path of the checker
 //! ends there.
 
-use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use d3b::{DiskId, ReplicaId, Slot};
+use d3b::{ReplicaId, Slot};
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::{Heard, OwnStarts, StartId, Starts, is_known};
-use d3b_paxos::types::{Ballot, Configuration, Now, PersistId, ProposalId, ReadId, Ticks};
-use d3b_paxos::{CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Restored, Role};
-use d3b_tests::consensus::{self, disk_of};
-use d3b_tests::durability;
+use d3b_paxos::types::{Ballot, Configuration, Entry, Now, ProposalId, ReadId, Ticks};
+use d3b_paxos::{CoreSettings, Input, Replica, Role};
+use d3b_tests::consensus::{self, CoreCluster, Hashed, MemoryLog, hash_of};
+use d3b_tests::oracle::Checked;
 
-use crate::disk::Disk;
-use crate::history::{History, Rule};
 use crate::scene::Scene;
 
-/// A replica with its current batch, and the messages that wait for it.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Node {
-    core: Replica<Disk>,
-    disk_id: DiskId,
-    /// The batch has no id here: two equal states may have written different batches before.
-    writing: Option<(PersistBatch, Vec<Envelope>)>,
-    applied: Slot,
-    /// The highest ballot that the replica has campaigned with on this disk.
-    campaigned: Ballot,
-    /// Whether it has ever crashed.
-    restarted: bool,
-}
-
-/// One state of the model.
-#[derive(Debug, Clone)]
-pub struct World {
-    nodes: Vec<Arc<Node>>,
-    /// The hashes of the nodes. Only those of changed nodes are computed again.
-    hashes: Vec<u64>,
+#[derive(Debug, Clone, PartialEq, Hash)]
+pub struct ModelState {
+    pub cluster: CoreCluster,
     /// Messages by their hashes: a set with a fixed order.
-    network: BTreeMap<u64, Arc<Envelope>>,
+    network: BTreeMap<u64, Hashed<Envelope>>,
     past: Past,
-    /// The first rule that was broken, and how.
-    pub violation: Option<(Rule, &'static str)>,
+    /// The first rule that was broken.
+    pub violation: Option<String>,
 }
 
-/// What the rules and the limits of the scene need to know about the past.
+/// What the purposes and the limits of the scene need to know about the past.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Past {
     campaigns: u8,
@@ -74,40 +53,16 @@ struct Past {
     transfers: u8,
     changes: u8,
     configurations_told: u8,
-    answered: u8,
-    history: History,
-    /// The last slot that any replica has applied. Clients may have seen it.
-    visible: Slot,
+    answered: usize,
+    /// The replicas that have crashed.
+    restarted: BTreeSet<ReplicaId>,
     /// What each disk remembers of starts, in scenes where disks go back in time.
     starts: BTreeMap<ReplicaId, Starts>,
-    /// The lowest index that each waiting read may get.
-    floors: BTreeMap<(ReplicaId, ReadId), Slot>,
 }
 
-impl PartialEq for World {
-    fn eq(&self, other: &World) -> bool {
-        self.hashes == other.hashes
-            && self.network.keys().eq(other.network.keys())
-            && self.past == other.past
-            && self.violation == other.violation
-    }
-}
-
-impl Hash for World {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.hashes.hash(state);
-        self.network.len().hash(state);
-        for hash in self.network.keys() {
-            hash.hash(state);
-        }
-        self.past.hash(state);
-        self.violation.hash(state);
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    Deliver(Arc<Envelope>),
+    Deliver(Hashed<Envelope>),
     /// A batch becomes durable.
     Persist(ReplicaId),
     /// An election timeout passes, and the replica asks for pre-votes.
@@ -133,25 +88,32 @@ pub enum Action {
     GoBack(ReplicaId),
 }
 
+impl Action {
+    /// The only replica that the action changes.
+    fn replica(&self) -> ReplicaId {
+        match self {
+            Action::Deliver(envelope) => envelope.to,
+            Action::Persist(id)
+            | Action::Timeout(id)
+            | Action::Campaign(id, _)
+            | Action::Heartbeat(id)
+            | Action::Propose(id)
+            | Action::Read(id)
+            | Action::Transfer(id, _)
+            | Action::Change(id)
+            | Action::RestartWithTold(id, _)
+            | Action::Crash(id, _)
+            | Action::Wipe(id)
+            | Action::GoBack(id) => *id,
+        }
+    }
+}
+
 /// Removes what is only for people.
 fn normalize(envelope: &mut Envelope) {
     if let Message::Accepted { applied, .. } = &mut envelope.message {
         *applied = Slot::ZERO;
     }
-}
-
-fn hash_of(value: &impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
-}
-
-fn id(index: usize) -> ReplicaId {
-    ReplicaId(u32::try_from(index).expect("few replicas") + 1)
-}
-
-fn index(id: ReplicaId) -> usize {
-    id.0 as usize - 1
 }
 
 fn founding(scene: &Scene) -> Configuration {
@@ -165,69 +127,21 @@ fn founding(scene: &Scene) -> Configuration {
 /// The time at every moment.
 const NOW: Now = Now { ticks: Ticks(0), clock_ms: 0 };
 
-fn start(id: ReplicaId, scene: &Scene, disk_id: DiskId, disk: Disk, applied: Slot) -> Replica<Disk> {
-    let settings = CoreSettings {
-        heartbeat: Ticks(0),
-        election_timeout_min: Ticks(0),
-        election_timeout_max: Ticks(0),
-        inflight_bytes_max: usize::MAX,
-        message_bytes_max: if scene.chunks { 1 } else { usize::MAX },
-        clock_ahead_ms_max: 0,
-        ..consensus::settings(id, disk_id, 0)
-    };
-    let (configuration, held) = disk.configuration.clone().unwrap_or_else(|| (founding(scene), false));
-    let restored = Restored {
-        commit_durable: if held { configuration.slot } else { Slot::ZERO },
-        configuration,
-        promised: disk.promised.unwrap_or(Ballot::ZERO),
-        base: Slot(1),
-        last: disk.records.last_key_value().map_or(Slot::ZERO, |(slot, _)| *slot),
-        applied,
-    };
-    let mut replica = Replica::new(settings, restored, disk, NOW);
-    if let Some(planted) = scene.planted {
-        replica.plant(planted);
-    }
-    replica
-}
-
-impl World {
+impl ModelState {
     /// The state after the first start of every replica.
-    pub fn new(scene: &Scene) -> World {
-        let node = |id| Node {
-            core: start(id, scene, disk_of(id), Disk::default(), Slot::ZERO),
-            disk_id: disk_of(id),
-            writing: None,
-            applied: Slot::ZERO,
-            campaigned: Ballot::ZERO,
-            restarted: false,
-        };
-        let nodes: Vec<Arc<Node>> = (1..=scene.replicas).map(ReplicaId).map(node).map(Arc::new).collect();
-        let hashes = nodes.iter().map(hash_of).collect();
-        let mut world = World { nodes, hashes, network: BTreeMap::new(), past: Past::default(), violation: None };
-        if scene.old_disks > 0 {
-            for node in (0..world.nodes.len()).map(id) {
-                assert!(world.tell_start(scene, node, OwnStarts::default()), "every replica hears of the start");
-            }
+    pub fn new(scene: &Scene) -> ModelState {
+        let cluster = CoreCluster::new(&founding(scene));
+        let mut state = ModelState { cluster, network: BTreeMap::new(), past: Past::default(), violation: None };
+        for id in state.cluster.ids() {
+            state.cluster.node_mut(id).clock_ms = NOW.clock_ms;
+            state.start(scene, id, Slot::ZERO).expect("a first start breaks no rule");
+            assert!(scene.old_disks == 0 || state.core(id).status().votes, "every replica hears of the start");
         }
-        for index in 0..world.nodes.len() {
-            // A single voter leads at once.
-            world.settle(scene, id(index));
-            world.hashes[index] = hash_of(&world.nodes[index]);
-        }
-        world
+        state
     }
 
-    fn node(&self, id: ReplicaId) -> &Node {
-        &self.nodes[index(id)]
-    }
-
-    fn node_mut(&mut self, id: ReplicaId) -> &mut Node {
-        Arc::make_mut(&mut self.nodes[index(id)])
-    }
-
-    fn leads(&self, id: ReplicaId) -> bool {
-        self.node(id).core.status().role == Role::Leader
+    fn core(&self, id: ReplicaId) -> &Replica<MemoryLog> {
+        self.cluster.node(id).core.as_ref().expect("a replica restarts at once")
     }
 
     /// Lists what can happen next.
@@ -237,13 +151,13 @@ impl World {
         }
         actions.extend(self.network.values().cloned().map(Action::Deliver));
         let past = &self.past;
-        for (index, node) in self.nodes.iter().enumerate() {
-            let id = id(index);
-            let leads = self.leads(id);
-            if node.writing.is_some() {
+        for (id, node) in self.cluster.nodes() {
+            let core = self.core(id);
+            let leads = core.role() == Role::Leader;
+            if node.writing().is_some() {
                 actions.push(Action::Persist(id));
             }
-            let configuration = node.core.configuration();
+            let configuration = core.configuration();
             let votes = configuration.votes(id);
             if !leads && votes && past.campaigns < scene.campaigns && scene.candidates.contains(&id) {
                 if scene.pre_votes {
@@ -266,12 +180,12 @@ impl World {
                 actions.push(Action::Change(id));
             }
             if past.configurations_told < scene.configurations_told {
-                let newer = past.history.configurations.values().filter(|newer| newer.epoch > configuration.epoch);
+                let newer = self.cluster.oracle.configurations().filter(|newer| newer.epoch > configuration.epoch);
                 let adopted =
-                    |newer: &&Configuration| self.nodes.iter().any(|node| node.core.configuration() == *newer);
+                    |newer: &&Configuration| self.others(id).any(|other| self.core(other).configuration() == *newer);
                 actions.extend(newer.filter(adopted).cloned().map(|newer| Action::RestartWithTold(id, newer)));
             }
-            if past.reads < scene.reads && node.core.leader().is_some() {
+            if past.reads < scene.reads && core.leader().is_some() {
                 actions.push(Action::Read(id));
             }
             if past.crashes < scene.crashes {
@@ -290,319 +204,183 @@ impl World {
     }
 
     fn others(&self, id: ReplicaId) -> impl Iterator<Item = ReplicaId> {
-        (0..self.nodes.len()).map(self::id).filter(move |other| *other != id)
+        self.cluster.nodes().map(|(other, _)| other).filter(move |other| *other != id)
     }
 
     /// The state after an action. `None` if the action changes nothing.
-    pub fn after(&self, scene: &Scene, action: Action) -> Option<World> {
-        let mut world = self.clone();
-        let changed = match action {
-            Action::Deliver(envelope) => world.deliver(scene, &envelope),
-            Action::Persist(id) => world.persist(scene, id),
-            Action::Timeout(id) => {
-                world.tick(scene, id);
-                id
-            }
-            Action::Campaign(id, voter) => world.campaign(scene, id, voter),
-            Action::Heartbeat(id) => {
-                world.past.heartbeats += 1;
-                world.tick(scene, id);
-                id
-            }
-            Action::Propose(id) => {
-                world.past.proposals += 1;
-                // The entry still differs from those of other slots and ballots, by the seed of its stamp.
-                let proposal = Proposal {
-                    id: ProposalId(0),
-                    command: Bytes::from_static(b"value"),
-                    seed: 0,
-                    budget: None,
-                    earliest_ms: 0,
-                };
-                world.step(scene, id, Input::Propose(proposal));
-                id
-            }
-            Action::Read(id) => {
-                world.past.reads += 1;
-                let read = ReadId(u64::from(world.past.reads));
-                let visible = world.past.visible;
-                world.past.floors.insert((id, read), visible);
-                world.step(scene, id, Input::Read(read));
-                id
-            }
-            Action::Transfer(id, target) => {
-                world.past.transfers += 1;
-                world.step(scene, id, Input::Transfer(Some(target)));
-                id
-            }
-            Action::Change(id) => {
-                let (proposal, change) = (ProposalId(0), scene.changes[usize::from(world.past.changes)].clone());
-                let last = world.node(id).core.status().last;
-                world.past.changes += 1;
-                world.step(scene, id, Input::Reconfigure { id: proposal, change });
-                if world.node(id).core.status().last == last {
-                    // The leader has refused the change.
-                    return None;
+    pub fn after(&self, scene: &Scene, action: Action) -> Option<ModelState> {
+        let (mut state, id) = (self.clone(), action.replica());
+        match state.act(scene, id, action) {
+            Ok(false) => return None,
+            Ok(true) if scene.late => {}
+            Ok(true) => state.forget_idle(scene, id, self),
+            Err(violation) => state.violation = Some(violation),
+        }
+        if scene.reads == 0 {
+            // States that differ only in this are the same.
+            state.cluster.visible = Slot::ZERO;
+        }
+        (state != *self).then_some(state)
+    }
+
+    /// Returns false if the action is refused, or exceeds a limit of the scene.
+    fn act(&mut self, scene: &Scene, id: ReplicaId, action: Action) -> Checked<bool> {
+        match action {
+            Action::Deliver(envelope) => {
+                if matches!(envelope.message, Message::ReadIndex { .. }) {
+                    self.network.remove(&hash_of(&*envelope));
                 }
-                id
+                // A pre-vote or a transfer may start a campaign. Above the limit of the scene, that message is lost.
+                self.deliver((*envelope).clone())?;
+                if self.past.campaigns > scene.campaigns {
+                    return Ok(false);
+                }
             }
-            Action::RestartWithTold(id, configuration) => {
-                world.past.configurations_told += 1;
-                let node = world.node(id);
-                let (disk_id, applied, disk) = (node.disk_id, node.applied, node.core.storage().clone());
-                let disk = Disk { configuration: Some((configuration, false)), ..disk };
-                world.restart(scene, id, disk_id, disk, applied)
+            Action::Persist(_) => self.persist(scene, id)?,
+            Action::Timeout(_) => self.cluster.tick(id)?,
+            Action::Campaign(_, voter) => return self.campaign(scene, id, voter),
+            Action::Heartbeat(_) => {
+                self.past.heartbeats += 1;
+                self.cluster.tick(id)?;
             }
-            Action::Crash(id, applied) => {
-                world.past.crashes += 1;
-                let (disk_id, disk) = (world.node(id).disk_id, world.node(id).core.storage().clone());
-                world.restart(scene, id, disk_id, disk, applied)
+            Action::Propose(_) => {
+                self.past.proposals += 1;
+                // The entry still differs from those of other slots and ballots, by the seed of its stamp.
+                self.cluster.propose(id, ProposalId(0), Bytes::from_static(b"value"), 0)?;
             }
-            Action::Wipe(id) => {
-                world.past.wipes += 1;
-                world.node_mut(id).campaigned = Ballot::ZERO;
-                world.restart(scene, id, DiskId([0xee; 16]), Disk::default(), Slot::ZERO)
+            Action::Read(_) => {
+                self.past.reads += 1;
+                self.cluster.step(id, Input::Read(ReadId(u64::from(self.past.reads))))?;
             }
-            Action::GoBack(id) => {
-                world.past.old_disks += 1;
-                world.past.starts.remove(&id);
-                let disk_id = world.node(id).disk_id;
-                world.restart(scene, id, disk_id, Disk::default(), Slot::ZERO)
+            Action::Transfer(_, target) => {
+                self.past.transfers += 1;
+                self.cluster.step(id, Input::Transfer(Some(target)))?;
             }
-        };
-        world.hashes[index(changed)] = hash_of(world.node(changed));
-        if !scene.late {
-            world.forget_idle(scene, changed, self);
+            Action::Change(_) => {
+                let (change, last) =
+                    (scene.changes[usize::from(self.past.changes)].clone(), self.core(id).status().last);
+                self.past.changes += 1;
+                self.cluster.step(id, Input::Reconfigure { id: ProposalId(0), change })?;
+                if self.core(id).status().last == last {
+                    return Ok(false);
+                }
+            }
+            Action::RestartWithTold(_, configuration) => {
+                self.past.configurations_told += 1;
+                self.cluster.node_mut(id).log_mut().form(configuration);
+                self.restart(scene, id, self.cluster.node(id).applied)?;
+            }
+            Action::Crash(_, applied) => {
+                self.past.crashes += 1;
+                self.restart(scene, id, applied)?;
+            }
+            Action::Wipe(_) => {
+                self.past.wipes += 1;
+                self.cluster.wipe(id);
+                self.restart(scene, id, Slot::ZERO)?;
+            }
+            Action::GoBack(_) => {
+                self.past.old_disks += 1;
+                self.past.starts.remove(&id);
+                self.cluster.erase(id, Some(founding(scene)));
+                self.restart(scene, id, Slot::ZERO)?;
+            }
         }
-        (world != *self).then_some(world)
+        self.settle(scene, id)?;
+        Ok(true)
     }
 
-    /// Delivers a message. Returns the receiver.
-    fn deliver(&mut self, scene: &Scene, envelope: &Arc<Envelope>) -> ReplicaId {
+    /// Delivers a message, and counts the campaign that it starts.
+    fn deliver(&mut self, envelope: Envelope) -> Checked {
         let to = envelope.to;
-        if matches!(envelope.message, Message::ReadIndex { .. }) {
-            self.network.remove(&hash_of(&**envelope));
-        }
-        let before = self.clone();
-        if self.step(scene, to, Input::Message((**envelope).clone())) {
-            // A pre-vote or a transfer has started a campaign. Above the limit of the scene, that message is lost.
-            if self.past.campaigns < scene.campaigns {
-                self.past.campaigns += 1;
-            } else {
-                *self = before;
-            }
-        }
-        to
+        let before = self.cluster.node(to).ballot_as(Role::Candidate);
+        self.cluster.step(to, Input::Message(envelope))?;
+        let after = self.cluster.node(to).ballot_as(Role::Candidate);
+        self.past.campaigns += u8::from(after.is_some() && after != before);
+        Ok(())
     }
 
-    /// Starts a campaign with a bare quorum of pre-votes, from `first` on. Nothing happens if one of them is refused.
-    fn campaign(&mut self, scene: &Scene, id: ReplicaId, first: ReplicaId) -> ReplicaId {
-        let before = self.clone();
-        let node = self.node_mut(id);
-        node.core.tick(NOW).expect("this disk never fails");
-        let asked = node.core.ready().expect("this disk never fails").send_now;
-        let configuration = self.node(id).core.configuration().clone();
+    /// Starts a campaign with a bare quorum of pre-votes, from `first` on. Returns false if one of them is refused.
+    fn campaign(&mut self, scene: &Scene, id: ReplicaId, first: ReplicaId) -> Checked<bool> {
+        let before = self.past.campaigns;
+        self.cluster.tick(id)?;
+        let asked = self.cluster.ready(id)?.messages;
+        let configuration = self.core(id).configuration().clone();
         let others = || self.others(id).filter(|other| configuration.votes(*other));
         let voters: Vec<ReplicaId> = others().chain(others()).skip_while(|other| *other != first).collect();
-        let mut began = false;
         for voter in &voters[..configuration.majority() - 1] {
             // A pre-vote changes only the timeouts of the voter, which do not exist here.
-            let mut granter = self.node(*voter).core.clone();
+            let mut granter = self.core(*voter).clone();
             if let Some(question) = asked.iter().find(|envelope| envelope.to == *voter) {
                 granter.step(NOW, Input::Message(question.clone())).expect("this disk never fails");
             }
             let answers = granter.ready().expect("this disk never fails").send_now;
             if let Some(answer) = answers.into_iter().find(|envelope| envelope.to == id) {
-                began |= self.step(scene, id, Input::Message(answer));
+                self.deliver(answer)?;
+                self.settle(scene, id)?;
             }
         }
-        if began {
-            self.past.campaigns += 1;
-        } else {
-            *self = before;
-        }
-        id
-    }
-
-    /// Gives a core an input. Returns whether that started a campaign.
-    fn step(&mut self, scene: &Scene, id: ReplicaId, input: Input) -> bool {
-        let node = self.node_mut(id);
-        let candidacy = |core: &Replica<Disk>| (core.status().role == Role::Candidate).then(|| core.promised());
-        let before = candidacy(&node.core);
-        node.core.step(NOW, input).expect("this disk never fails");
-        let after = candidacy(&node.core);
-        let began = after.is_some() && after != before;
-        if began && after <= Some(node.campaigned) {
-            self.violate(Rule::Ballots, "a ballot was used again");
-        }
-        self.settle(scene, id);
-        began
-    }
-
-    fn tick(&mut self, scene: &Scene, id: ReplicaId) {
-        self.node_mut(id).core.tick(NOW).expect("this disk never fails");
-        self.settle(scene, id);
+        Ok(self.past.campaigns > before)
     }
 
     /// Carries out what the core asks for, until it asks for nothing more.
-    fn settle(&mut self, scene: &Scene, id: ReplicaId) {
+    fn settle(&mut self, scene: &Scene, id: ReplicaId) -> Checked {
         loop {
-            let ready = self.node_mut(id).core.ready().expect("this disk never fails");
-            self.note_epoch(scene, id);
-            let Ready { persist, send_now, send_after_persist, apply, reads, replies: _ } = ready;
-            for envelope in send_now {
-                self.send(scene, id, envelope);
-            }
-            if let Some(batch) = persist {
-                let node = self.node_mut(id);
-                assert!(node.writing.is_none(), "the core asks for one write at a time");
-                node.writing = Some((PersistBatch { id: PersistId(0), ..batch }, send_after_persist));
-            }
-            for read in reads {
-                if let Some(floor) = self.past.floors.remove(&(id, read.id)) {
-                    self.past.answered += 1;
-                    if read.index < floor {
-                        self.violate(Rule::Reads, "a read missed what was acknowledged before it began");
-                    }
-                }
-            }
-            if let Some(range) = &apply {
-                self.apply(scene, id, *range.start(), *range.end());
-                self.node_mut(id).core.step(NOW, Input::Applied(*range.end())).expect("this disk never fails");
-            }
-            if scene.fast_disks && self.node(id).writing.is_some() {
-                self.persist(scene, id);
-            } else if apply.is_none() {
-                return;
+            let output = self.cluster.ready(id)?;
+            self.send(scene, output.messages);
+            self.past.answered += output.reads.len();
+            while self.cluster.apply_next(id)?.is_some() {}
+            if scene.fast_disks && output.writes {
+                self.persist(scene, id)?;
+            } else if !output.applies {
+                return Ok(());
             }
         }
     }
 
-    /// Notes the epoch that a ballot belongs to.
-    fn note_epoch(&mut self, scene: &Scene, id: ReplicaId) {
-        let core = &self.nodes[index(id)].core;
-        let (ballot, epoch) = (core.promised(), core.configuration().epoch);
-        if !scene.changes.is_empty()
-            && core.status().role == Role::Candidate
-            && !self.past.history.belongs(ballot, epoch)
-        {
-            self.violate(Rule::Configurations, "a ballot belongs to two configurations");
+    fn send(&mut self, scene: &Scene, messages: Vec<Envelope>) {
+        for mut envelope in messages.into_iter().filter(|envelope| scene.carries(envelope)) {
+            normalize(&mut envelope);
+            self.network.entry(hash_of(&envelope)).or_insert_with(|| Hashed::new(envelope));
         }
     }
 
-    fn violate(&mut self, rule: Rule, what: &'static str) {
-        self.violation.get_or_insert((rule, what));
+    fn persist(&mut self, scene: &Scene, id: ReplicaId) -> Checked {
+        self.cluster.persist(id).map(|messages| self.send(scene, messages))
     }
 
-    /// Sends a message, and checks that what it says is durable and chosen.
-    fn send(&mut self, scene: &Scene, id: ReplicaId, mut envelope: Envelope) {
-        normalize(&mut envelope);
-        let node = self.node(id);
-        let disk = node.core.storage();
-        let value = |slot| self.past.history.chosen.get(&slot).map(|(_, entry)| entry);
-        let durable = durability::check(&envelope.message, disk, node.applied, value).is_ok();
-        let chosen = |upto: Slot| (1..=upto.0).all(|slot| self.past.history.chosen.contains_key(&Slot(slot)));
-        let mut told = true;
-        match &envelope.message {
-            Message::Prepare { ballot, .. } => {
-                let ballot = *ballot;
-                let campaigned = &mut self.nodes[index(id)];
-                Arc::make_mut(campaigned).campaigned = ballot.max(campaigned.campaigned);
-            }
-            Message::Promise { commit, .. } | Message::Accept { commit, .. } => told = chosen(*commit),
-            Message::ReadIndexReply { index, .. } => told = index.is_none_or(chosen),
-            Message::PreVote { .. }
-            | Message::PreVoteReply { .. }
-            | Message::PromiseMore { .. }
-            | Message::Accepted { .. }
-            | Message::Nack { .. }
-            | Message::ReadIndex { .. }
-            | Message::TimeoutNow { .. }
-            | Message::Behind { .. }
-            | Message::Superseded { .. } => {}
-        }
-        if !durable {
-            self.violate(Rule::Durability, "something was sent before what it says was durable");
-        }
-        if !told {
-            self.violate(Rule::Agreement, "a slot was announced as chosen that is not");
-        }
-        if scene.carries(&envelope) {
-            self.network.insert(hash_of(&envelope), Arc::new(envelope));
-        }
+    fn restart(&mut self, scene: &Scene, id: ReplicaId, applied: Slot) -> Checked {
+        self.past.restarted.insert(id);
+        self.cluster.crash(id);
+        self.start(scene, id, applied)
     }
 
-    fn persist(&mut self, scene: &Scene, id: ReplicaId) -> ReplicaId {
-        let node = self.node_mut(id);
-        let (Some((batch, dependent)), Some(name)) = (node.writing.take(), node.core.outstanding()) else { return id };
-        let disk = node.core.storage_mut();
-        let shrunk = batch.promised.is_some_and(|promised| Some(promised) < disk.promised);
-        disk.promised = batch.promised.or(disk.promised);
-        for record in &batch.records {
-            disk.records.insert(record.slot, record.clone());
+    fn start(&mut self, scene: &Scene, id: ReplicaId, applied: Slot) -> Checked {
+        let settings = CoreSettings {
+            heartbeat: Ticks(0),
+            election_timeout_min: Ticks(0),
+            election_timeout_max: Ticks(0),
+            inflight_bytes_max: usize::MAX,
+            message_bytes_max: if scene.chunks { 1 } else { usize::MAX },
+            clock_ahead_ms_max: 0,
+            ..consensus::settings(id, self.cluster.node(id).disk, 0)
+        };
+        let core = self.cluster.start(settings, applied)?;
+        if let Some(planted) = scene.planted {
+            core.plant(planted);
         }
-        if let Some(configuration) = &batch.configuration {
-            disk.configuration = Some((configuration.clone(), true));
-        }
-        if shrunk {
-            self.violate(Rule::Durability, "a promise fell");
-        }
-        // A replica on an old disk tells no other one what it has accepted.
-        if scene.old_disks == 0 || self.node(id).core.status().votes {
-            for record in batch.records {
-                if let Some(broken) = self.past.history.accept(&founding(scene), id, record) {
-                    self.violation.get_or_insert(broken);
-                }
-            }
-        }
-        if let Some(adopted) = &batch.configuration
-            && self.past.history.configurations.get(&adopted.slot) != Some(adopted)
-        {
-            self.violate(Rule::Configurations, "a configuration was adopted that was not chosen");
-        }
-        for envelope in dependent {
-            self.send(scene, id, envelope);
-        }
-        self.step(scene, id, Input::Persisted(name));
-        id
-    }
-
-    fn apply(&mut self, scene: &Scene, id: ReplicaId, from: Slot, upto: Slot) {
-        if from != self.node(id).applied.next() {
-            self.violate(Rule::Agreement, "slots were left out, or applied again");
-        }
-        for slot in (from.0..=upto.0).map(Slot) {
-            let held = self.node(id).core.storage().records.get(&slot).map(|record| &record.entry);
-            let chosen = self.past.history.chosen.get(&slot).map(|(_, entry)| entry);
-            if held.is_none() {
-                self.violate(Rule::Durability, "a slot was applied that is not on the disk");
-            } else if held != chosen {
-                self.violate(Rule::Agreement, "another value than the chosen one was applied");
-            }
-        }
-        self.node_mut(id).applied = upto;
-        if scene.reads > 0 {
-            self.past.visible = self.past.visible.max(upto);
-        }
-    }
-
-    fn restart(&mut self, scene: &Scene, id: ReplicaId, disk_id: DiskId, disk: Disk, applied: Slot) -> ReplicaId {
-        let campaigned = self.node(id).campaigned;
-        let core = start(id, scene, disk_id, disk, applied);
-        *self.node_mut(id) = Node { core, disk_id, writing: None, applied, campaigned, restarted: true };
         if scene.old_disks > 0 {
             let own = self.past.starts.get(&id).map(|starts| starts.own.clone()).unwrap_or_default();
             let votes = self.tell_start(scene, id, own);
-            self.node_mut(id).core.step(NOW, Input::Vote(votes)).expect("this disk never fails");
+            self.cluster.step(id, Input::Vote(votes))?;
         }
-        self.past.floors.retain(|(reader, _), _| *reader != id);
-        self.settle(scene, id);
-        id
+        // A single voter leads at once.
+        self.settle(scene, id)
     }
 
     /// Starts a replica on a disk that remembers the starts `own`, and tells all others. Returns whether it may vote.
     fn tell_start(&mut self, scene: &Scene, id: ReplicaId, mut own: OwnStarts) -> bool {
-        let (disk_id, others) = (self.node(id).disk_id, self.others(id).collect::<Vec<_>>());
+        let (disk_id, others) = (self.cluster.node(id).disk, self.others(id).collect::<Vec<_>>());
         // A start id is used once.
         own.begin(StartId(u64::from(self.past.crashes) << 8 | u64::from(self.past.old_disks)));
         let mut hear = |other: &ReplicaId| {
@@ -615,7 +393,7 @@ impl World {
     }
 
     /// Drops messages to a replica that can no longer change anything.
-    fn forget_idle(&mut self, scene: &Scene, changed: ReplicaId, before: &World) {
+    fn forget_idle(&mut self, scene: &Scene, changed: ReplicaId, before: &ModelState) {
         let idle: Vec<u64> = self
             .network
             .iter()
@@ -630,7 +408,7 @@ impl World {
 
     /// Whether a message changes nothing at its receiver, and neither do the answers to it.
     fn is_idle(&self, scene: &Scene, envelope: &Envelope, depth: u8) -> bool {
-        let before = &self.node(envelope.to).core;
+        let before = self.core(envelope.to);
         let mut core = before.clone();
         core.step(NOW, Input::Message(envelope.clone())).expect("this disk never fails");
         let mut ready = core.ready().expect("this disk never fails");
@@ -645,29 +423,34 @@ impl World {
 
     // The purposes of scenes.
 
-    pub fn history(&self) -> &History {
-        &self.past.history
-    }
-
     /// Whether a replica leads in the configuration after all changes, and its barrier is chosen.
     pub fn leads_on(&self, changes: usize) -> bool {
-        let changed = |node: &Node| node.core.configuration().epoch.0 == changes as u64;
-        let leads = |node: &Node| node.core.status().role == Role::Leader && node.core.status().barrier_chosen;
-        self.nodes.iter().any(|node| changed(node) && leads(node))
+        self.cluster.nodes().any(|(id, _)| {
+            self.core(id).configuration().epoch.0 == changes as u64 && self.core(id).status().barrier_chosen
+        })
     }
 
-    pub fn reads_answered(&self) -> u8 {
+    pub fn reads_answered(&self) -> usize {
         self.past.answered
     }
 
     /// Whether a replica that crashed leads again, and its barrier is chosen.
     pub fn went_on(&self) -> bool {
-        let leads = |node: &Node| node.core.status().role == Role::Leader && node.core.status().barrier_chosen;
-        self.nodes.iter().any(|node| node.restarted && leads(node))
+        self.past.restarted.iter().any(|id| self.core(*id).status().barrier_chosen)
     }
 
-    /// Whether a rule was not broken.
-    pub fn keeps(&self, rule: Rule) -> bool {
-        self.violation.is_none_or(|(broken, _)| broken != rule)
+    /// How many ballots have a durable record.
+    pub fn ballots_accepted(&self) -> usize {
+        let ballots: BTreeSet<Ballot> =
+            self.cluster.oracle.accepted_from(Slot::ZERO).map(|(_, ballot, _)| ballot).collect();
+        ballots.len()
+    }
+
+    /// Whether a condition holds for the values of one ballot and the next in some slot.
+    pub fn has_successive_values(&self, holds: impl Fn(&Entry, &Entry) -> bool) -> bool {
+        let accepted = || self.cluster.oracle.accepted_from(Slot::ZERO);
+        accepted()
+            .zip(accepted().skip(1))
+            .any(|((slot, _, earlier), (other, _, later))| slot == other && holds(earlier, later))
     }
 }

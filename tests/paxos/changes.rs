@@ -6,8 +6,7 @@ use d3b_paxos::types::{
     Ballot, Change, ChangeError, Configuration, Entry, Epoch, LogTime, Payload, ProposalId, ReadId, Stamp,
 };
 use d3b_paxos::{Input, Reply, Role};
-use d3b_tests::consensus::{CLOCK_MS, disk_of, founding};
-use d3b_tests::sim::disk::LogFile;
+use d3b_tests::consensus::{CLOCK_MS, MemoryLog, disk_of, founding};
 
 use crate::one::{One, accept, accepted, ballot, empty_log, entry, log_after, promise, record};
 
@@ -31,8 +30,8 @@ fn accept_of(ballot: Ballot, start: u64, entries: Vec<Entry>, commit: u64, round
 }
 
 /// A log with a configuration that its replica was told when it joined.
-fn log_told(configuration: &Configuration) -> LogFile {
-    let log = empty_log();
+fn log_told(configuration: &Configuration) -> MemoryLog {
+    let mut log = empty_log();
     log.form(configuration.clone());
     log
 }

@@ -6,4 +6,4 @@ mod one;
 mod planted;
 mod random;
 mod rules;
-mod world;
+mod schedule;

@@ -7,13 +7,12 @@ use d3b_paxos::types::{
     Ballot, Configuration, Entry, LogTime, Now, Payload, PersistId, ProposalId, ReadId, Record, Stamp, Ticks,
 };
 use d3b_paxos::{CoreSettings, Input, PersistBatch, Proposal, Ready, Replica, Reply, Role};
-use d3b_tests::consensus::{CLOCK_MS, disk_of, founding, start};
-use d3b_tests::sim::disk::{Disk, LogFile};
+use d3b_tests::consensus::{CLOCK_MS, MemoryLog, disk_of, founding, start};
 
-use crate::world::settings;
+use crate::schedule::settings;
 
 pub struct One {
-    pub replica: Replica<LogFile>,
+    pub replica: Replica<MemoryLog>,
     pub now: Now,
     count: u32,
     /// The batch that is being written.
@@ -58,13 +57,13 @@ pub fn promise(ballot: Ballot, commit: u64, from: u64, records: Vec<Record>) -> 
 }
 
 /// The log of replica 1 before its first start.
-pub fn empty_log() -> LogFile {
-    Disk::blank(disk_of(ReplicaId(1))).log
+pub fn empty_log() -> MemoryLog {
+    MemoryLog::default()
 }
 
 /// A log on which a configuration was adopted when it was chosen.
-pub fn log_after(configuration: &Configuration) -> LogFile {
-    let log = empty_log();
+pub fn log_after(configuration: &Configuration) -> MemoryLog {
+    let mut log = empty_log();
     let configuration = Some(configuration.clone());
     log.write(&PersistBatch { id: PersistId(0), promised: None, records: Vec::new(), configuration });
     log
@@ -77,12 +76,12 @@ impl One {
     }
 
     /// Replica 1 of a cluster of `count`, with this log.
-    pub fn on(count: u32, log: LogFile, applied: u64, adjust: impl FnOnce(&mut CoreSettings)) -> One {
+    pub fn on(count: u32, log: MemoryLog, applied: u64, adjust: impl FnOnce(&mut CoreSettings)) -> One {
         let now = Now { ticks: Ticks(10_000), clock_ms: CLOCK_MS };
         let id = ReplicaId(1);
         let mut settings = settings(id, disk_of(id), 42);
         adjust(&mut settings);
-        let replica = start(settings, &log, &founding(count), Slot(applied), now);
+        let replica = start(settings, log, &founding(count), Slot(applied), now);
         One { replica, now, count, writing: None, after: Vec::new() }
     }
 
@@ -133,7 +132,7 @@ impl One {
     /// Makes the current batch durable. Returns the messages that waited for it.
     pub fn persist(&mut self) -> Vec<(u32, Message)> {
         let batch = self.writing.take().expect("a batch is being written");
-        self.replica.storage().write(&batch);
+        self.replica.storage_mut().write(&batch);
         self.step(Input::Persisted(batch.id));
         self.after.drain(..).map(|envelope| (envelope.to.0, envelope.message)).collect()
     }

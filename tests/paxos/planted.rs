@@ -3,15 +3,15 @@
 use d3b_paxos::CoreBug;
 
 use crate::random::run;
-use crate::world::World;
+use crate::schedule::RandomSchedule;
 
 /// Runs schedules with the planted bug until one of them fails.
 #[track_caller]
 fn check_found(planted: CoreBug, checks_messages: bool, seeds: u64) {
     let found = (0..seeds).find_map(|seed| {
-        let mut world = World::new(3, seed);
+        let mut world = RandomSchedule::new(3, seed);
         world.planted = Some(planted);
-        world.checks_messages = checks_messages;
+        world.cluster.checks_messages = checks_messages;
         let wipes = planted == CoreBug::WipedDiskVotes;
         run(&mut world, 800, wipes).err().map(|violation| (seed, violation))
     });

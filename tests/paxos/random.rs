@@ -5,18 +5,18 @@ use d3b::ReplicaId;
 use d3b_paxos::Input;
 use d3b_tests::oracle::Checked;
 
-use crate::world::World;
+use crate::schedule::RandomSchedule;
 
 /// Does one random thing.
-fn disturb(world: &mut World) -> Checked {
-    let ids = world.ids();
+fn disturb(world: &mut RandomSchedule) -> Checked {
+    let ids = world.cluster.ids();
     let (id, other) = (*world.random.pick(&ids), *world.random.pick(&ids));
-    let leader = world.leader().unwrap_or(id);
+    let leader = world.cluster.leader().unwrap_or(id);
     // Some time without new faults, in which the others get ahead of a replica that is down, paused or cut off.
     if world.random.percent(2) {
         for _ in 0..world.random.below(80) {
             world.pass()?;
-            if let Some(leader) = world.leader().filter(|_| world.random.percent(20)) {
+            if let Some(leader) = world.cluster.leader().filter(|_| world.random.percent(20)) {
                 world.propose(leader)?;
             }
         }
@@ -49,9 +49,9 @@ fn disturb(world: &mut World) -> Checked {
             world.apply(id, count)?;
         }
         620..800 => {
-            world.ticks += world.random.below(60);
+            world.cluster.ticks += world.random.below(60);
             for id in ids {
-                if !world.node(id).paused && world.random.percent(80) {
+                if !world.paused.contains(&id) && world.random.percent(80) {
                     world.tick(id)?;
                     world.pump(id)?;
                 }
@@ -68,12 +68,12 @@ fn disturb(world: &mut World) -> Checked {
             world.pump(at)?;
         }
         920..935 => {
-            if world.node(id).replica.is_some() {
+            if world.cluster.node(id).core.is_some() {
                 world.crash(id)?;
             }
         }
         935..965 => {
-            if world.node(id).replica.is_none() {
+            if world.cluster.node(id).core.is_none() {
                 world.start(id)?;
             }
         }
@@ -88,16 +88,17 @@ fn disturb(world: &mut World) -> Checked {
         }
         976..986 => world.blocked.clear(),
         986..990 => {
-            let paused = &mut world.nodes.get_mut(&id).unwrap().paused;
-            *paused = !*paused;
+            if !world.paused.remove(&id) {
+                world.paused.insert(id);
+            }
         }
         990..993 => {
-            world.step(id, Input::ConnectionReset(other))?;
+            world.cluster.step(id, Input::ConnectionReset(other))?;
             world.pump(id)?;
         }
         993..996 => {
             let target = world.random.percent(50).then_some(other);
-            world.step(leader, Input::Transfer(target))?;
+            world.cluster.step(leader, Input::Transfer(target))?;
             world.pump(leader)?;
         }
         996..=998 => world.jump_clock(id),
@@ -120,24 +121,24 @@ fn disturb(world: &mut World) -> Checked {
 }
 
 /// Runs a schedule of `steps` steps, then ends all faults and demands progress. Returns how many commands were chosen.
-pub fn run(world: &mut World, steps: usize, wipes: bool) -> Checked<usize> {
-    for id in world.ids() {
+pub fn run(world: &mut RandomSchedule, steps: usize, wipes: bool) -> Checked<usize> {
+    for id in world.cluster.ids() {
         world.start(id)?;
     }
     let wiped_at = wipes.then(|| world.random.below(steps as u64));
     for step in 0..steps {
         if wiped_at == Some(step as u64) {
-            let ids = world.ids();
+            let ids = world.cluster.ids();
             let id = *world.random.pick(&ids);
             world.wipe(id)?;
         }
         disturb(world)?;
     }
-    world.oracle.check_log_time()?;
+    world.cluster.oracle.check_log_time()?;
     world.heal()?;
     world.demand_progress()?;
-    world.oracle.check_log_time()?;
-    Ok(world.commands())
+    world.cluster.oracle.check_log_time()?;
+    Ok(world.cluster.oracle.commands())
 }
 
 /// `D3B_SEEDS=1000-5000` runs these seeds instead of the usual ones.
@@ -152,7 +153,7 @@ fn check(count: u32, seeds: std::ops::Range<u64>, steps: usize) {
     let (mut commands, mut violations) = (0, Vec::new());
     for seed in chosen_seeds(seeds) {
         let wipes = count > 2 && seed % 4 == 0;
-        match run(&mut World::new(count, seed), steps, wipes) {
+        match run(&mut RandomSchedule::new(count, seed), steps, wipes) {
             Ok(chosen) => commands += chosen,
             Err(violation) => violations.push(format!("seed {seed}: {violation}")),
         }
@@ -193,7 +194,7 @@ fn nine_replicas_under_faults() {
 fn dead_links_neither_stop_nor_shake_a_connected_majority() {
     let links = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)].map(|(from, to)| (ReplicaId(from), ReplicaId(to)));
     for dead in 0_u32..64 {
-        let mut world = World::new(3, u64::from(dead));
+        let mut world = RandomSchedule::new(3, u64::from(dead));
         world.heal().unwrap();
         // At first all links work, so the leader may be one that then loses its majority.
         world.demand_progress().unwrap();
@@ -209,15 +210,15 @@ fn dead_links_neither_stop_nor_shake_a_connected_majority() {
         for round in 0..2_000 {
             world.pass().unwrap();
             if round % 10 == 0
-                && let Some(leader) = world.leader()
+                && let Some(leader) = world.cluster.leader()
             {
                 world.propose(leader).unwrap();
             }
-            if round >= 1_000 && led_by != world.leader() {
+            if round >= 1_000 && led_by != world.cluster.leader() {
                 changes += 1;
             }
-            led_by = world.leader();
-            chosen.push(world.commands());
+            led_by = world.cluster.leader();
+            chosen.push(world.cluster.oracle.commands());
         }
         assert!(chosen[1_999] >= chosen[1_000] + 90, "dead links {dead:06b}: {} then {}", chosen[1_000], chosen[1_999]);
         assert_eq!(changes, 0, "dead links {dead:06b}: the leader keeps changing");
@@ -230,23 +231,23 @@ fn dead_links_neither_stop_nor_shake_a_connected_majority() {
 fn a_replica_that_is_behind_leads_if_no_other_can() {
     let hub = ReplicaId(5);
     for seed in 0..20 {
-        let mut world = World::new(5, seed);
+        let mut world = RandomSchedule::new(5, seed);
         world.heal().unwrap();
-        let links = |world: &World, keep: fn(ReplicaId) -> bool| {
-            let ids = world.ids();
+        let links = |world: &RandomSchedule, keep: fn(ReplicaId) -> bool| {
+            let ids = world.cluster.ids();
             let pairs = ids.iter().flat_map(|from| ids.iter().map(|to| (*from, *to)));
             pairs.filter(|(from, to)| from != to && keep(*from) == keep(*to)).collect()
         };
         // Replica 5 is down while the others get ahead.
         world.crash(hub).unwrap();
         world.choose_more(20).unwrap();
-        let leader = world.leader().unwrap();
+        let leader = world.cluster.leader().unwrap();
         world.crash(leader).unwrap();
         world.start(hub).unwrap();
         world.blocked = links(&world, |id| id == ReplicaId(5));
         let done = world.choose_more(20);
         assert!(done.is_ok(), "seed {seed}: {done:?}");
-        assert_eq!(world.leader(), Some(hub));
+        assert_eq!(world.cluster.leader(), Some(hub));
     }
 }
 
@@ -255,22 +256,23 @@ fn a_replica_that_is_behind_leads_if_no_other_can() {
 #[test]
 fn dead_links_do_not_stop_a_replica_with_a_majority() {
     for seed in 0..300 {
-        let mut world = World::new(5, seed);
+        let mut world = RandomSchedule::new(5, seed);
         world.heal().unwrap();
         world.demand_progress().unwrap();
         let dead = 20 + world.random.below(50);
-        for from in world.ids() {
-            for to in world.ids() {
+        for from in world.cluster.ids() {
+            for to in world.cluster.ids() {
                 if from != to && world.random.percent(dead) {
                     world.blocked.insert((from, to));
                 }
             }
         }
-        let hears = |world: &World, one, other| {
+        let hears = |world: &RandomSchedule, one, other| {
             !world.blocked.contains(&(one, other)) && !world.blocked.contains(&(other, one))
         };
-        let heard = |id| world.ids().into_iter().filter(|other| *other != id && hears(&world, id, *other)).count();
-        if world.ids().into_iter().map(heard).max() < Some(2) {
+        let heard =
+            |id| world.cluster.ids().into_iter().filter(|other| *other != id && hears(&world, id, *other)).count();
+        if world.cluster.ids().into_iter().map(heard).max() < Some(2) {
             continue;
         }
         let done = world.choose_more(50);
@@ -282,7 +284,7 @@ fn dead_links_do_not_stop_a_replica_with_a_majority() {
 fn disks_slower_than_an_election_timeout_do_not_stop_the_cluster() {
     for count in [3, 5] {
         for (seed, sync_ticks) in (0..30).zip([400, 800, 1_600].into_iter().cycle()) {
-            let mut world = World::new(count, seed);
+            let mut world = RandomSchedule::new(count, seed);
             world.sync_ticks = sync_ticks;
             world.heal().unwrap();
             if let Err(violation) = world.demand_progress() {
@@ -295,10 +297,10 @@ fn disks_slower_than_an_election_timeout_do_not_stop_the_cluster() {
 #[test]
 fn a_leaders_disk_that_hangs_does_not_stop_the_cluster() {
     for seed in 0..20 {
-        let mut world = World::new(3, seed);
+        let mut world = RandomSchedule::new(3, seed);
         world.heal().unwrap();
         world.demand_progress().unwrap();
-        world.hung = world.leader();
+        world.hung = world.cluster.leader();
         let done = world.choose_more(500);
         assert!(done.is_ok(), "seed {seed}: {done:?}");
     }
@@ -309,20 +311,20 @@ fn a_leaders_disk_that_hangs_does_not_stop_the_cluster() {
 #[test]
 fn a_long_phase_one_is_not_cut_short() {
     for seed in 0..20 {
-        let mut world = World::new(3, seed);
+        let mut world = RandomSchedule::new(3, seed);
         world.heal().unwrap();
         world.demand_progress().unwrap();
         for _ in 0..300 {
             world.pass().unwrap();
-            if let Some(leader) = world.leader() {
+            if let Some(leader) = world.cluster.leader() {
                 for _ in 0..4 {
                     world.propose(leader).unwrap();
                 }
             }
         }
-        assert!(world.commands() > 1_000, "seed {seed}");
+        assert!(world.cluster.oracle.commands() > 1_000, "seed {seed}");
         // After a power cut no replica knows how much of the log is chosen.
-        for id in world.ids() {
+        for id in world.cluster.ids() {
             world.forget_applied(id).unwrap();
         }
         world.heal().unwrap();
@@ -335,9 +337,9 @@ fn a_long_phase_one_is_not_cut_short() {
 #[test]
 fn equal_seeds_give_equal_runs() {
     let run = |seed| {
-        let mut world = World::new(3, seed);
+        let mut world = RandomSchedule::new(3, seed);
         run(&mut world, 600, false).unwrap();
-        (world.oracle.chosen().clone(), world.ticks)
+        (world.cluster.oracle.chosen().clone(), world.cluster.ticks)
     };
     assert_eq!(run(5), run(5));
     assert_ne!(run(5), run(6));

@@ -4,14 +4,7 @@ use d3b::Slot;
 use d3b_paxos::message::Message;
 use d3b_paxos::types::{Ballot, Entry, Record};
 
-/// What survives the process of a replica.
-pub trait Disk {
-    /// The durable promise.
-    fn promised(&self) -> Ballot;
-
-    /// Whether the slot has a record that satisfies the condition.
-    fn holds(&self, slot: Slot, condition: impl FnOnce(&Record) -> bool) -> bool;
-}
+use crate::consensus::MemoryLog;
 
 /// What a message claims and its sender's disk does not hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +22,7 @@ pub enum Overstatement {
 /// The message claims more than the sender's disk holds.
 pub fn check<'a>(
     message: &Message,
-    disk: &impl Disk,
+    disk: &MemoryLog,
     applied: Slot,
     chosen: impl Fn(Slot) -> Option<&'a Entry>,
 ) -> Result<(), Overstatement> {
@@ -61,7 +54,7 @@ pub fn check<'a>(
     }
 }
 
-fn promised(disk: &impl Disk, ballot: Ballot) -> Result<(), Overstatement> {
+fn promised(disk: &MemoryLog, ballot: Ballot) -> Result<(), Overstatement> {
     if disk.promised() >= ballot { Ok(()) } else { Err(Overstatement::Ballot(ballot)) }
 }
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::message::Envelope;
-use d3b_paxos::types::{Ballot, Change, Configuration, Entry, Payload, Record};
+use d3b_paxos::types::{Ballot, Change, Configuration, Entry, Epoch, Payload, Record};
 
+use crate::consensus::MemoryLog;
 use crate::durability;
-use crate::sim::disk::LogFile;
 
 /// An error names the broken rule, or says why the test cannot go on.
 pub type Checked<T = ()> = Result<T, String>;
@@ -18,7 +18,7 @@ pub fn demand(holds: bool, violation: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(violation()) }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Hash)]
 pub struct LogOracle {
     /// The founding configuration in slot 0, and every later one in the slot that chose it.
     configurations: BTreeMap<Slot, Configuration>,
@@ -26,6 +26,8 @@ pub struct LogOracle {
     /// The value of each slot at each ballot, and the replicas that have it on disk.
     accepted: BTreeMap<(Slot, Ballot), (Entry, BTreeSet<ReplicaId>)>,
     chosen: BTreeMap<Slot, Entry>,
+    /// The epoch of the configuration that a ballot belongs to, as far as the test tells.
+    epochs: BTreeMap<Ballot, Epoch>,
 }
 
 impl LogOracle {
@@ -35,6 +37,7 @@ impl LogOracle {
             promised: BTreeMap::new(),
             accepted: BTreeMap::new(),
             chosen: BTreeMap::new(),
+            epochs: BTreeMap::new(),
         }
     }
 
@@ -93,15 +96,14 @@ impl LogOracle {
             self.accepted.entry((*slot, *ballot)).or_insert_with(|| (entry.clone(), BTreeSet::new()));
         demand(value == entry, || format!("ballot {ballot} has two values for slot {slot}"))?;
         acceptors.insert(replica);
-        // The newest configuration below a slot governs it.
-        let (_, governing) = self.configurations.range(..slot).next_back().expect("slot 0 holds no record");
-        if acceptors.iter().filter(|id| governing.votes(**id)).count() < governing.majority() {
+        if !self.has_quorum(*slot, *ballot) {
             return Ok(false);
         }
         if let Some(chosen) = self.chosen.get(slot) {
             demand(chosen == entry, || format!("two values are chosen in slot {slot}"))?;
             return Ok(false);
         }
+        let governing = self.governing(*slot);
         // A new leader may propose again what an earlier one had left. Such a configuration is out of date, and no replica
         // may adopt it.
         if let Payload::Configuration(configuration) = &entry.payload
@@ -119,6 +121,51 @@ impl LogOracle {
         Ok(true)
     }
 
+    /// The newest configuration below a slot governs it.
+    fn governing(&self, slot: Slot) -> &Configuration {
+        self.configurations.range(..slot).next_back().expect("slot 0 holds no record").1
+    }
+
+    /// Whether a quorum has accepted a slot at a ballot. A ballot of an earlier configuration cannot choose anything.
+    fn has_quorum(&self, slot: Slot, ballot: Ballot) -> bool {
+        let (governing, (_, acceptors)) = (self.governing(slot), &self.accepted[&(slot, ballot)]);
+        self.epoch_of(ballot).is_none_or(|epoch| epoch >= governing.epoch)
+            && acceptors.iter().filter(|id| governing.votes(**id)).count() >= governing.majority()
+    }
+
+    /// Every value that was accepted from a slot on, by slot and ballot.
+    pub fn accepted_from(&self, slot: Slot) -> impl Iterator<Item = (Slot, Ballot, &Entry)> {
+        self.accepted.range((slot, Ballot::ZERO)..).map(|((slot, ballot), (entry, _))| (*slot, *ballot, entry))
+    }
+
+    /// How many commands are chosen.
+    pub fn commands(&self) -> usize {
+        self.chosen.values().filter(|entry| matches!(entry.payload, Payload::Command(_))).count()
+    }
+
+    pub fn epoch_of(&self, ballot: Ballot) -> Option<Epoch> {
+        self.epochs.get(&ballot).copied()
+    }
+
+    /// Notes the configuration in which a replica campaigns with a ballot.
+    pub fn campaigns(&mut self, ballot: Ballot, epoch: Epoch) -> Checked {
+        demand(*self.epochs.entry(ballot).or_insert(epoch) == epoch, || {
+            format!("ballot {ballot} belongs to two configurations")
+        })
+    }
+
+    /// Checks that the chosen value of a slot stays at all later ballots, and that its log time fits its neighbours.
+    pub fn check_slot(&self, slot: Slot) -> Checked {
+        let Some(chosen) = self.chosen.get(&slot) else { return Ok(()) };
+        let ballots = self.accepted_from(slot).take_while(|(at, ..)| *at == slot);
+        for (_, ballot, entry) in ballots.skip_while(|(_, ballot, _)| !self.has_quorum(slot, *ballot)) {
+            demand(entry == chosen, || {
+                format!("ballot {ballot} has another value than the chosen one in slot {slot}")
+            })?;
+        }
+        check_rising(self.chosen.range(slot.previous()..=slot.next()))
+    }
+
     /// Forgets the promise of a replica that has lost its disk.
     pub fn wiped(&mut self, replica: ReplicaId) {
         self.promised.remove(&replica);
@@ -131,20 +178,24 @@ impl LogOracle {
     }
 
     /// Checks that a message claims no more than the sender's disk holds.
-    pub fn sends(&self, envelope: &Envelope, log: &LogFile, applied: Slot) -> Checked {
+    pub fn sends(&self, envelope: &Envelope, log: &MemoryLog, applied: Slot) -> Checked {
         durability::check(&envelope.message, log, applied, |slot| self.chosen.get(&slot))
             .map_err(|error| format!("a message of {}: {error}", envelope.from))
     }
 
     /// Checks that log time rises from each chosen slot to the next.
     pub fn check_log_time(&self) -> Checked {
-        for ((slot, entry), (next, later)) in self.chosen.iter().zip(self.chosen.iter().skip(1)) {
-            let (time, later) = (entry.stamp.time_ms, later.stamp.time_ms);
-            let rises = *next != slot.next() || later > time;
-            demand(rises, || format!("slot {next} is dated {later}, and slot {slot} before it {time}"))?;
-        }
-        Ok(())
+        check_rising(self.chosen.iter())
     }
+}
+
+fn check_rising<'a>(chosen: impl Iterator<Item = (&'a Slot, &'a Entry)> + Clone) -> Checked {
+    for ((slot, entry), (next, later)) in chosen.clone().zip(chosen.skip(1)) {
+        let (time, later) = (entry.stamp.time_ms, later.stamp.time_ms);
+        let rises = *next != slot.next() || later > time;
+        demand(rises, || format!("slot {next} is dated {later}, and slot {slot} before it {time}"))?;
+    }
+    Ok(())
 }
 
 /// Whether two configurations differ by one change. Then any two of their majorities have a member in common.

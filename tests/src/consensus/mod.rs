@@ -1,10 +1,16 @@
-//! What the tests of the consensus core share: configurations, settings, and the start of a replica on a simulated log.
+//! What the tests of the consensus core share: a cluster of cores in memory, its configurations and its settings.
+
+mod cluster;
+mod hashed;
+mod log;
 
 use d3b::{ClusterId, DiskId, ReplicaId, Slot};
 use d3b_paxos::types::{Configuration, Member, Now, Ticks};
 use d3b_paxos::{CoreSettings, Replica, Restored};
 
-use crate::sim::disk::LogFile;
+pub use cluster::{CoreCluster, CoreNode, CoreOutput};
+pub use hashed::{Hashed, hash_of};
+pub use log::MemoryLog;
 
 /// Where the wall clocks of these tests begin, in milliseconds since 1970.
 pub const CLOCK_MS: u64 = 1_750_000_000_000;
@@ -37,11 +43,11 @@ pub fn settings(id: ReplicaId, disk: DiskId, seed: u64) -> CoreSettings {
 /// Starts a replica with what its log remembers. `founding` is the configuration if the log has none.
 pub fn start(
     settings: CoreSettings,
-    log: &LogFile,
+    log: MemoryLog,
     founding: &Configuration,
     applied: Slot,
     now: Now,
-) -> Replica<LogFile> {
+) -> Replica<MemoryLog> {
     let restored = Restored {
         configuration: log.configuration().unwrap_or_else(|| founding.clone()),
         commit_durable: log.held(),
@@ -50,5 +56,5 @@ pub fn start(
         last: log.last(),
         applied,
     };
-    Replica::new(settings, restored, log.clone(), now)
+    Replica::new(settings, restored, log, now)
 }

@@ -121,7 +121,7 @@ impl<M: Machine> World<'_, M> {
         let offered = self.offered_slot(id);
         let node = self.node(id);
         let Some(process) = &mut node.process else { return Ok(()) };
-        let wanted = Slot(node.disk.log.last().0.saturating_sub(retain));
+        let wanted = Slot(node.disk.log.get().last().0.saturating_sub(retain));
         let Some(base) = process.retention.cut(wanted, offered) else { return Ok(()) };
         self.event(id, Event::CutDue(base))
     }

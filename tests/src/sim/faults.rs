@@ -49,7 +49,7 @@ impl<M: Machine> World<'_, M> {
     /// Whether a founder is left that has not lost its disk. If all had lost theirs, they would found another cluster.
     fn may_forget(&self, victim: ReplicaId) -> bool {
         let mut founders = self.nodes.values().filter(|node| !node.joins && node.id != victim);
-        founders.any(|node| !node.wiped && node.disk.log.configuration().is_some())
+        founders.any(|node| !node.wiped && node.disk.log.get().configuration().is_some())
     }
 
     /// Whether every other member would recognise the copy of a replica's disk as an old one. Then the replica finds
@@ -57,7 +57,7 @@ impl<M: Machine> World<'_, M> {
     /// reach it in time, which the faults of the network may prevent (see d3b-recovery(7)).
     fn is_found_out(&self, victim: ReplicaId) -> bool {
         let Some((copy, _)) = &self.nodes[&victim].copy else { return false };
-        if copy.log.configuration().is_none_or(|configuration| configuration.voters().eq([victim])) {
+        if copy.log.get().configuration().is_none_or(|configuration| configuration.voters().eq([victim])) {
             return false;
         }
         let next = StartId(self.random.clone().word());
@@ -73,7 +73,7 @@ impl<M: Machine> World<'_, M> {
     /// founder.
     pub(super) fn is_formed(&self) -> bool {
         let mut voters = self.oracle.core.last_configuration().voters().map(|id| &self.nodes[&id]);
-        voters.all(|node| node.disk.log.configuration().is_some() || node.is_lost())
+        voters.all(|node| node.disk.log.get().configuration().is_some() || node.is_lost())
     }
 
     /// A replica that believes that it leads.
@@ -195,10 +195,10 @@ impl<M: Machine> World<'_, M> {
                 if !self.may_lose(victim) {
                     return Ok(false);
                 }
-                let last = self.node(victim).disk.log.last();
+                let last = self.node(victim).disk.log.get().last();
                 let slot = Slot(self.random.between(1, last.0.max(1)));
                 let node = self.node(victim);
-                if !node.disk.log.damage(slot) {
+                if !node.disk.log.get_mut().damage(slot) {
                     return Ok(false);
                 }
                 node.damaged = true;

@@ -97,7 +97,7 @@ impl<M: Machine> World<'_, M> {
     fn is_adopted(&self, without: &BTreeSet<ReplicaId>) -> bool {
         let last = self.oracle.core.last_configuration();
         let knows = |id: &ReplicaId| {
-            let adopted = self.nodes[id].disk.log.configuration();
+            let adopted = self.nodes[id].disk.log.get().configuration();
             !without.contains(id) && adopted.is_some_and(|adopted| adopted.epoch >= last.epoch)
         };
         last.voters().filter(knows).count() >= last.majority()
@@ -232,10 +232,10 @@ impl<M: Machine> World<'_, M> {
     pub(super) fn ignorant(&self) -> Vec<ReplicaId> {
         let last = self.oracle.core.last_configuration();
         let ignorant = |node: &&Node<M>| {
-            let was_member = node.disk.log.configuration().is_some() && !last.members.contains_key(&node.id);
+            let was_member = node.disk.log.get().configuration().is_some() && !last.members.contains_key(&node.id);
             let phase = node.process.as_ref().map(|process| process.driver.status().phase);
             // If every member that it knows was removed, cut off or quarantined, no replica can tell it.
-            let known = node.disk.log.configuration();
+            let known = node.disk.log.get().configuration();
             let tells = |id: &ReplicaId| {
                 let peer = &self.nodes[id];
                 last.members.contains_key(id) && !peer.stopped && !peer.condemned && !peer.is_lost()

@@ -27,7 +27,7 @@ mod faults;
 mod finish;
 mod machine;
 mod members;
-mod network;
+pub mod network;
 mod node;
 mod oracle;
 mod processes;

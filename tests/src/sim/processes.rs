@@ -18,7 +18,7 @@ impl<M: Machine> World<'_, M> {
     pub fn form(&mut self) {
         let founding = self.oracle.core.last_configuration().clone();
         for node in self.nodes.values_mut() {
-            node.disk.log.form(founding.clone());
+            node.disk.log.get_mut().form(founding.clone());
         }
     }
 
@@ -60,17 +60,17 @@ impl<M: Machine> World<'_, M> {
             message_bytes_max,
             clock_ahead_ms_max: 10_000,
         };
-        let last = node.disk.log.last();
+        let last = node.disk.log.get().last();
         let begin = Start {
             settings,
             execution: node.execution,
             joins: node.joins,
             repair: Repair { quarantined: node.quarantined.clone(), auto },
             replicas: node.greets.clone(),
-            configuration: node.disk.log.configuration(),
-            commit_durable: node.disk.log.held(),
-            promised: node.disk.log.promised(),
-            base: node.disk.log.base(),
+            configuration: node.disk.log.get().configuration(),
+            commit_durable: node.disk.log.get().held(),
+            promised: node.disk.log.get().promised(),
+            base: node.disk.log.get().base(),
             last,
             applied: machine.resume_after(),
             starts: node.disk.starts.clone(),
@@ -101,7 +101,7 @@ impl<M: Machine> World<'_, M> {
             started_at: time,
             pace,
             writing: None,
-            adopted: node.disk.log.configuration(),
+            adopted: node.disk.log.get().configuration(),
             taking: None,
             fetches_snapshot: false,
             wanted: BTreeSet::new(),

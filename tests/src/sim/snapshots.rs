@@ -88,7 +88,7 @@ impl<M: Machine> World<'_, M> {
                 let (slot, source) = process.machine.begin_snapshot().map_err(Violation)?;
                 let adopted = process.adopted.clone();
                 let log = &node.disk.log;
-                let record = match if slot < log.base() { Ok(Vec::new()) } else { log.read(slot, slot, 0) } {
+                let record = match if slot < log.get().base() { Ok(Vec::new()) } else { log.read(slot, slot, 0) } {
                     Ok(records) => records.into_iter().next(),
                     Err(error) => return self.lose(id, &error.message),
                 };
@@ -245,9 +245,9 @@ impl<M: Machine> World<'_, M> {
         if dies == 0 {
             return Ok(false);
         }
-        let promised = node.disk.log.promised();
-        if node.disk.log.begin_at(record, configuration, careless) {
-            demand!(node.disk.log.promised() >= promised, "a snapshot lowers the promise of {id}");
+        let promised = node.disk.log.get().promised();
+        if node.disk.log.get_mut().begin_at(record, configuration, careless) {
+            demand!(node.disk.log.get().promised() >= promised, "a snapshot lowers the promise of {id}");
             (node.quarantined, node.offered) = (None, None);
             if dies == 1 {
                 return Ok(false);

@@ -41,7 +41,7 @@ impl<M: Machine> Node<M> {
 
     /// The entry at which the next process is stalled, after the deaths of earlier ones.
     pub(super) fn find_stall(&mut self, machine: &mut M) -> Option<Stall> {
-        let (durable, last) = (machine.resume_after(), self.disk.log.last());
+        let (durable, last) = (machine.resume_after(), self.disk.log.get().last());
         let (mark, answered) = (self.mark.take(), self.answered);
         let found = Found { mark, answered, boot: Some(self.boots.to_string()), durable, last };
         self.deaths = std::mem::take(&mut self.deaths).after(found);

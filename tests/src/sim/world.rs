@@ -405,8 +405,8 @@ impl<'p, M: Machine> World<'p, M> {
                 self.note(400 + u64::from(id.0), |_| format!("{id} is formed"));
                 self.oracle.core.forms(&configuration);
                 let node = self.node(id);
-                demand!(node.disk.log.configuration().is_none(), "{id} is formed twice");
-                node.disk.log.form(configuration.clone());
+                demand!(node.disk.log.get().configuration().is_none(), "{id} is formed twice");
+                node.disk.log.get_mut().form(configuration.clone());
                 self.answer(id, Event::ConfigurationPersisted(configuration))
             }
             Effect::PersistStarts(starts) => {
@@ -433,7 +433,7 @@ impl<'p, M: Machine> World<'p, M> {
                 let node = self.node(id);
                 let durable = node.process.as_ref().map_or(Slot::ZERO, |process| process.machine.resume_after());
                 demand!(base <= durable, "{id} cuts its log at {base}, and what it applied is durable up to {durable}");
-                node.disk.log.cut(base);
+                node.disk.log.get_mut().cut(base);
                 Ok(())
             }
             Effect::TakeSnapshot { to, configuration, above } => self.take_snapshot(id, to, configuration, above),
@@ -445,7 +445,7 @@ impl<'p, M: Machine> World<'p, M> {
             Effect::StartOver(configuration) => {
                 let node = self.node(id);
                 let start = node.starts;
-                node.disk.log.form(configuration);
+                node.disk.log.get_mut().form(configuration);
                 self.after(0, Happening::Again { at: id, start });
                 Ok(())
             }
@@ -479,7 +479,7 @@ impl<'p, M: Machine> World<'p, M> {
             let node = &self.nodes[&from];
             demand!(!node.wiped || votes_nothing(envelope), "{from} has lost its disk and votes: {envelope:?}");
             demand!(!node.outdated || votes_nothing(envelope), "the disk of {from} is old, and it votes: {envelope:?}");
-            self.oracle.core.sends(envelope, &node.disk.log, node.applied())?;
+            self.oracle.core.sends(envelope, &node.disk.log.get(), node.applied())?;
             if let Message::Accept { entries, .. } = &envelope.message {
                 entries.iter().for_each(|entry| self.oracle.proposes(entry));
             }
