@@ -1,9 +1,7 @@
 //! Delivers the driver's answers to the tasks that wait for them.
 
 use std::collections::HashMap;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll};
+use std::sync::{Mutex, MutexGuard};
 
 use d3b::{Outcome, Serial, Slot, Ticket};
 use tokio::sync::oneshot;
@@ -13,8 +11,6 @@ use crate::shares::Share;
 use d3b_driver::{MemberFailure, Serials, Unavailable, WriteFailure};
 
 type WriteResult = Result<(Slot, Outcome), WriteFailure>;
-type ReadResult = Result<Slot, Unavailable>;
-type MemberResult = Result<Slot, MemberFailure>;
 
 /// A write that the driver has not answered yet.
 #[derive(Debug)]
@@ -28,31 +24,30 @@ struct ExpectedWrite {
 type HeldForWrite = (Option<Kept>, Option<Share>);
 
 #[derive(Debug, Default)]
-struct PendingReplies {
+struct PendingWrites {
     closed: bool,
     writes: HashMap<Ticket, ExpectedWrite>,
     serials: Serials,
-    reads: HashMap<Ticket, oneshot::Sender<ReadResult>>,
-    member_requests: HashMap<Ticket, oneshot::Sender<MemberResult>>,
-    turns: HashMap<Ticket, oneshot::Sender<Option<Slot>>>,
 }
 
 /// The requests that wait for an answer of the driver, by ticket. The driver answers every request, at its deadline at
 /// the latest. When the driver has ended, [`Replies::close`] wakes the tasks that still wait.
 #[derive(Debug, Default)]
 pub(crate) struct Replies {
-    pending: Mutex<PendingReplies>,
+    pending: Mutex<PendingWrites>,
+    pub(crate) reads: Waiters<Result<Slot, Unavailable>>,
+    pub(crate) member_requests: Waiters<Result<Slot, MemberFailure>>,
+    pub(crate) turns: Waiters<Option<Slot>>,
 }
 
 impl Replies {
-    fn pending(&self) -> MutexGuard<'_, PendingReplies> {
+    fn pending(&self) -> MutexGuard<'_, PendingWrites> {
         self.pending.lock().expect("no panic while held")
     }
 
     /// How many writes wait for their outcomes, and how many reads for a read index.
     pub(crate) fn waiting(&self) -> (usize, usize) {
-        let pending = self.pending();
-        (pending.writes.len(), pending.reads.len())
+        (self.pending().writes.len(), self.reads.senders().as_ref().map_or(0, HashMap::len))
     }
 
     /// Registers a write before it is sent to the driver. It stays registered until the driver answers, even if the
@@ -66,67 +61,15 @@ impl Replies {
         receiver
     }
 
-    /// Numbers a write that has no idempotency key. [`Replies::forget_write`] or the driver's answer ends it.
+    /// Numbers a write that has no idempotency key. [`UnsentWrite`] or the driver's answer ends it.
     pub(crate) fn number_write(&self, ticket: Ticket) -> Serial {
         self.pending().serials.begin(ticket)
-    }
-
-    /// Removes a write that could not be sent to the driver.
-    pub(crate) fn forget_write(&self, ticket: Ticket) {
-        drop(self.end_write(ticket));
     }
 
     fn end_write(&self, ticket: Ticket) -> Option<ExpectedWrite> {
         let mut pending = self.pending();
         pending.serials.end(ticket);
         pending.writes.remove(&ticket)
-    }
-
-    /// Registers a read before it is sent to the driver. The read is removed when the returned value is dropped.
-    pub(crate) fn expect_read(self: &Arc<Self>, ticket: Ticket) -> ExpectedRead {
-        let (sender, receiver) = oneshot::channel();
-        let mut pending = self.pending();
-        if !pending.closed {
-            pending.reads.insert(ticket, sender);
-        }
-        drop(pending);
-        ExpectedRead { replies: Arc::clone(self), ticket, receiver }
-    }
-
-    /// Registers a change of the members before it is sent to the driver.
-    pub(crate) fn expect_member_request(&self, ticket: Ticket) -> oneshot::Receiver<MemberResult> {
-        let (sender, receiver) = oneshot::channel();
-        let mut pending = self.pending();
-        if !pending.closed {
-            pending.member_requests.insert(ticket, sender);
-        }
-        receiver
-    }
-
-    /// Wakes the task that waits for a change of the members.
-    pub(crate) fn member_request_done(&self, ticket: Ticket, result: MemberResult) {
-        let sender = self.pending().member_requests.remove(&ticket);
-        if let Some(sender) = sender {
-            let _ = sender.send(result);
-        }
-    }
-
-    /// Registers a request for a turn before it is sent to the driver.
-    pub(crate) fn expect_turn(&self, ticket: Ticket) -> oneshot::Receiver<Option<Slot>> {
-        let (sender, receiver) = oneshot::channel();
-        let mut pending = self.pending();
-        if !pending.closed {
-            pending.turns.insert(ticket, sender);
-        }
-        receiver
-    }
-
-    /// Wakes the transaction that waits for its turn.
-    pub(crate) fn turn_done(&self, ticket: Ticket, result: Option<Slot>) {
-        let sender = self.pending().turns.remove(&ticket);
-        if let Some(sender) = sender {
-            let _ = sender.send(result);
-        }
     }
 
     /// Wakes the task that waits for a write.
@@ -138,40 +81,83 @@ impl Replies {
         }
     }
 
-    /// Wakes the task that waits for a read index.
-    pub(crate) fn read_done(&self, ticket: Ticket, result: ReadResult) {
-        let sender = self.pending().reads.remove(&ticket);
-        if let Some(sender) = sender {
-            let _ = sender.send(result);
+    /// Wakes all waiting tasks without an answer, because the driver has ended.
+    pub(crate) fn close(&self) {
+        let ended = std::mem::replace(&mut *self.pending(), PendingWrites { closed: true, ..PendingWrites::default() });
+        drop(ended);
+        *self.reads.senders() = None;
+        *self.member_requests.senders() = None;
+        *self.turns.senders() = None;
+    }
+}
+
+/// Ends a write when it is dropped: the write was refused, or its client went away, before the driver got it.
+pub(crate) struct UnsentWrite<'r> {
+    pub(crate) replies: &'r Replies,
+    pub(crate) ticket: Ticket,
+}
+
+impl UnsentWrite<'_> {
+    /// From now on the driver's answer ends the write.
+    pub(crate) fn sent(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for UnsentWrite<'_> {
+    fn drop(&mut self) {
+        self.replies.end_write(self.ticket);
+    }
+}
+
+/// The tasks that wait for one kind of answer. `None` when the driver has ended.
+#[derive(Debug)]
+pub(crate) struct Waiters<T>(Mutex<Option<HashMap<Ticket, oneshot::Sender<T>>>>);
+
+impl<T> Default for Waiters<T> {
+    fn default() -> Waiters<T> {
+        Waiters(Mutex::new(Some(HashMap::new())))
+    }
+}
+
+impl<T> Waiters<T> {
+    fn senders(&self) -> MutexGuard<'_, Option<HashMap<Ticket, oneshot::Sender<T>>>> {
+        self.0.lock().expect("no panic while held")
+    }
+
+    /// Registers a request before it is sent to the driver, until the future is dropped. The future gives `None` if the
+    /// driver has ended.
+    pub(crate) fn expect(&self, ticket: Ticket) -> impl Future<Output = Option<T>> {
+        let (sender, receiver) = oneshot::channel();
+        if let Some(senders) = &mut *self.senders() {
+            senders.insert(ticket, sender);
+        }
+        let registration = Registration { waiters: self, ticket };
+        async move {
+            let _registration = registration;
+            receiver.await.ok()
         }
     }
 
-    /// Wakes all waiting tasks without an answer, because the driver has ended.
-    pub(crate) fn close(&self) {
-        let ended =
-            std::mem::replace(&mut *self.pending(), PendingReplies { closed: true, ..PendingReplies::default() });
-        drop(ended);
+    pub(crate) fn done(&self, ticket: Ticket, answer: T) {
+        if let Some(sender) = self.remove(ticket) {
+            let _ = sender.send(answer);
+        }
+    }
+
+    fn remove(&self, ticket: Ticket) -> Option<oneshot::Sender<T>> {
+        self.senders().as_mut()?.remove(&ticket)
     }
 }
 
-/// A future of the driver's answer to a read; `None` if the driver has ended.
-pub(crate) struct ExpectedRead {
-    replies: Arc<Replies>,
+struct Registration<'w, T> {
+    waiters: &'w Waiters<T>,
     ticket: Ticket,
-    receiver: oneshot::Receiver<ReadResult>,
 }
 
-impl Future for ExpectedRead {
-    type Output = Option<ReadResult>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ReadResult>> {
-        Pin::new(&mut self.receiver).poll(cx).map(Result::ok)
-    }
-}
-
-impl Drop for ExpectedRead {
+impl<T> Drop for Registration<'_, T> {
     fn drop(&mut self) {
-        self.replies.pending().reads.remove(&self.ticket);
+        self.waiters.remove(self.ticket);
     }
 }
 
@@ -181,22 +167,34 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_is_removed_when_its_future_is_dropped() {
-        let replies = Arc::new(Replies::default());
-        drop(replies.expect_read(Ticket(1)));
-        assert!(replies.pending().reads.is_empty());
-        let read = replies.expect_read(Ticket(2));
-        replies.read_done(Ticket(2), Ok(Slot(7)));
+        let replies = Replies::default();
+        drop(replies.reads.expect(Ticket(1)));
+        assert_eq!(replies.waiting(), (0, 0));
+        let read = replies.reads.expect(Ticket(2));
+        replies.reads.done(Ticket(2), Ok(Slot(7)));
         assert_eq!(read.await, Some(Ok(Slot(7))));
+    }
+
+    #[test]
+    fn a_write_that_was_never_sent_does_not_stay_the_oldest() {
+        let replies = Replies::default();
+        let [refused, sent] = [1, 2].map(Ticket).map(|ticket| {
+            replies.number_write(ticket);
+            UnsentWrite { replies: &replies, ticket }
+        });
+        drop(refused);
+        sent.sent();
+        assert_eq!(replies.number_write(Ticket(3)), Serial { number: 3, oldest: 2 });
     }
 
     #[tokio::test]
     async fn no_task_waits_for_a_driver_that_has_ended() {
-        let replies = Arc::new(Replies::default());
-        let (write, read) = (replies.expect_write(Ticket(1), (None, None)), replies.expect_read(Ticket(2)));
+        let replies = Replies::default();
+        let (write, read) = (replies.expect_write(Ticket(1), (None, None)), replies.reads.expect(Ticket(2)));
         replies.close();
         assert!(write.await.is_err());
         assert_eq!(read.await, None);
         assert!(replies.expect_write(Ticket(3), (None, None)).await.is_err());
-        assert_eq!(replies.expect_read(Ticket(4)).await, None);
+        assert_eq!(replies.reads.expect(Ticket(4)).await, None);
     }
 }

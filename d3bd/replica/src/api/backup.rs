@@ -15,6 +15,7 @@ use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, stopping};
 use crate::apply::ApplierRequest;
 use crate::backup::{self, BackupRequest, PreparedBackup, RestorePoint, RestoredFiles, Unpacked};
 use crate::blocking::{BlockingTask, blocking};
+use crate::replies::UnsentWrite;
 use crate::snapshot::exchange::CopyPurpose;
 use d3b_driver::WriteRequest;
 use d3b_engine::reader::DatabasePage;
@@ -342,10 +343,9 @@ impl BackupApi<'_> {
         let answer = parts.replies.expect_write(ticket, (Some(kept), None));
         let deadline = self.handle.parts().ticks(deadline);
         let request = WriteRequest { ticket, command: Bytes::new(), blob: Some(blob), deadline };
-        if let Err(problem) = self.handle.parts().send(d3b_driver::Event::Write(request)) {
-            parts.replies.forget_write(ticket);
-            return Err(problem);
-        }
+        let unsent = UnsentWrite { replies: &parts.replies, ticket };
+        parts.send(d3b_driver::Event::Write(request))?;
+        unsent.sent();
         match answer.await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(failure)) => Err(Problem::new(Code::NoQuorum, failure.to_string())),

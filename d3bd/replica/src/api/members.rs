@@ -136,7 +136,7 @@ impl MemberApi<'_> {
 
     async fn ask_for_members(self, request: MemberRequest, deadline: Instant) -> Result<Slot, MemberFailure> {
         let ticket = self.handle.ticket();
-        let answer = self.handle.parts().replies.expect_member_request(ticket);
+        let answer = self.handle.parts().replies.member_requests.expect(ticket);
         let event = Event::MemberRequest { ticket, request, deadline: self.handle.parts().ticks(deadline) };
         self.handle.parts().send(event).map_err(|_| MemberFailure::Overloaded)?;
         answer.await.unwrap_or(Err(MemberFailure::NoLeader))

@@ -42,7 +42,7 @@ use crate::log::LogReader;
 use crate::mailbox::Refused;
 use crate::measure;
 use crate::peer::{PeerNetwork, PeerStream};
-use crate::replies::Replies;
+use crate::replies::{Replies, UnsentWrite};
 use crate::shares::Share;
 use crate::steps::Steps;
 use crate::tls::Certificates;
@@ -301,6 +301,7 @@ impl Handle {
         let ticket = self.ticket();
         let parts = self.parts();
         let origin = Origin { replica: parts.replica, incarnation: parts.incarnation, ticket };
+        let unsent = UnsentWrite { replies: &parts.replies, ticket };
         // A write with a file may wait for minutes before it is proposed. Until then, no later number could be forgotten.
         let has_serial = options.key.is_none() && matches!(operation, Operation::Sql { media: None, .. });
         let serial = has_serial.then(|| parts.replies.number_write(ticket));
@@ -315,13 +316,11 @@ impl Handle {
         let command = Bytes::from(d3b::command::encode(&command));
         let share = self.place_for_write(&db, command.len(), options.deadline).await?;
         let running = self.inner.running.begin(&db, StatementKind::Write(command.clone()));
-        let sent = self.parts().check_room(need, command.len()).and_then(|()| {
-            let kept = blob.map(|blob| self.parts().keep_blob(&blob)).transpose()?;
-            let answer = parts.replies.expect_write(ticket, (kept, share));
-            let request = WriteRequest { ticket, command, blob, deadline: self.parts().ticks(options.deadline) };
-            self.parts().send(Event::Write(request)).map(|()| answer)
-        });
-        let answer = sent.inspect_err(|_| parts.replies.forget_write(ticket))?;
+        parts.check_room(need, command.len())?;
+        let kept = blob.map(|blob| parts.keep_blob(&blob)).transpose()?;
+        let answer = parts.replies.expect_write(ticket, (kept, share));
+        parts.send(Event::Write(WriteRequest { ticket, command, blob, deadline: parts.ticks(options.deadline) }))?;
+        unsent.sent();
         let began = Instant::now();
         let answer = answer.await;
         measure::PROPOSALS.add_since(began);

@@ -320,7 +320,7 @@ impl Handle {
     /// `no-quorum`, `not-ready` or `overloaded`; `unauthorized` or `forbidden` if the client has lost its rights meanwhile.
     pub async fn read_index(&self, deadline: Instant) -> Result<Slot, Problem> {
         let ticket = self.ticket();
-        let answer = self.parts().replies.expect_read(ticket);
+        let answer = self.parts().replies.reads.expect(ticket);
         self.parts().send(Event::Read(ReadRequest { ticket, deadline: self.parts().ticks(deadline) }))?;
         let slot = answer.await.map_or_else(|| Err(stopping()), |result| result.map_err(unavailable))?;
         // This replica may have been behind when it let the request in.

@@ -89,15 +89,12 @@ impl TransactionApi<'_> {
         // Without its turn, the statement must have time left.
         let deadline = now + TURN_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
         let db = turn.db.clone();
-        let answer = parts.replies.expect_turn(ticket);
+        let answer = parts.replies.turns.expect(ticket);
         let request = TurnRequest { ticket, turn: turn.clone(), deadline: self.handle.parts().ticks(deadline) };
-        if self.handle.parts().send(Event::Turn(request)).is_err() {
-            parts.replies.turn_done(ticket, None);
-            return None;
-        }
+        parts.send(Event::Turn(request)).ok()?;
         // If the client goes away while it waits, this ends the request.
         let held = HeldTurn { turn, events: parts.events.clone(), committed: false };
-        let slot = answer.await.ok().flatten()?;
+        let slot = answer.await.flatten()?;
         let deadline = Instant::now() + WRITES_PATIENCE;
         let options = ReadOptions { level: Level::AtLeast(slot), deadline, result_bytes_max: None };
         // Without these writes, the transaction is only more likely to be in conflict.

@@ -117,11 +117,11 @@ impl EffectRunner {
                     return Some(Event::SnapshotStaged { manifest, result: Err(reason) });
                 }
             },
-            Effect::MemberRequestDone { ticket, result } => self.replies.member_request_done(ticket, result),
+            Effect::MemberRequestDone { ticket, result } => self.replies.member_requests.done(ticket, result),
             Effect::CutLog(base) => self.log.cut(base),
             Effect::WriteDone { ticket, result } => self.replies.write_done(ticket, result),
-            Effect::TurnDone { ticket, result } => self.replies.turn_done(ticket, result),
-            Effect::ReadDone { ticket, result } => self.replies.read_done(ticket, result),
+            Effect::TurnDone { ticket, result } => self.replies.turns.done(ticket, result),
+            Effect::ReadDone { ticket, result } => self.replies.reads.done(ticket, result),
         }
         None
     }
