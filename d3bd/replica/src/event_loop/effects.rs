@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 
 use d3b::{BlobReference, ClusterId, ReplicaId};
 use d3b_driver::{Effect, Event};
-use d3b_paxos::types::Configuration;
 use tokio::sync::watch;
 
 use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, Damage, Work};
@@ -53,24 +52,22 @@ pub(crate) struct EffectRunner {
 }
 
 impl EffectRunner {
-    /// Carries out one effect. If the result is known at once, returns it as an event.
+    /// Carries out one effect. If the result is known at once, returns it as an event. This must not wait for the log:
+    /// the log thread itself runs the driver when it sends an event.
     pub(crate) fn carry_out(&mut self, effect: Effect<Durable>) -> Option<DriverEvent> {
         match effect {
             Effect::Persist(batch) => self.log.persist(batch),
             Effect::PersistConfiguration(configuration) => {
                 let (cluster, events) = (self.cluster.clone(), self.events.clone());
-                self.persist_configuration(configuration, move |configuration| {
+                self.log.persist_configuration(configuration, move |configuration| {
                     tracing::info!(cluster = %configuration.cluster, "the cluster is formed");
                     cluster.send_replace(Some(configuration.cluster));
                     events.send(Event::ConfigurationPersisted(configuration));
                 });
             }
             Effect::PersistStarts(starts) => {
-                let (events, stop) = (self.events.clone(), Arc::clone(&self.stop));
-                self.log.persist_starts(starts, move |result| match result {
-                    Ok(starts) => events.send(Event::StartsPersisted(starts)),
-                    Err(error) => stop.fatal(format!("the start of this replica cannot be written: {error}")),
-                });
+                let events = self.events.clone();
+                self.log.persist_starts(starts, move |starts| events.send(Event::StartsPersisted(starts)));
             }
             Effect::Send { to, message } => self.peers.send(to, &message),
             Effect::SendDependent { proof, messages } => self.peers.send_dependent(&proof, messages),
@@ -96,7 +93,7 @@ impl EffectRunner {
             }
             Effect::StartOver(configuration) => {
                 let stop = Arc::clone(&self.stop);
-                self.persist_configuration(configuration, move |_| stop.request_restart());
+                self.log.persist_configuration(configuration, move |_| stop.request_restart());
             }
             Effect::TakeSnapshot { to, configuration, above } => {
                 if self
@@ -124,16 +121,6 @@ impl EffectRunner {
             Effect::ReadDone { ticket, result } => self.replies.reads.done(ticket, result),
         }
         None
-    }
-
-    /// Writes a configuration to the log, and calls `then` once it is durable. This must not wait for the log: the
-    /// current thread may be the log thread itself, which also runs the driver when it sends an event.
-    fn persist_configuration(&self, configuration: Configuration, then: impl FnOnce(Configuration) + Send + 'static) {
-        let stop = Arc::clone(&self.stop);
-        self.log.persist_configuration(configuration, move |result| match result {
-            Ok(configuration) => then(configuration),
-            Err(error) => stop.fatal(format!("the configuration cannot be written: {error}")),
-        });
     }
 
     /// Fetches a blob that a peer offers, and tells the driver when it is durable on this disk.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
-use super::LogError;
+use super::{LogError, io};
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
@@ -19,9 +19,7 @@ pub(super) struct Directory {
 impl Directory {
     /// Locks a directory that is empty or holds a d3b log.
     pub(super) fn open(path: &Path) -> Result<Directory, LogError> {
-        let failed = |doing| {
-            move |error: std::io::Error| LogError::Io { path: path.to_owned(), doing, message: error.to_string() }
-        };
+        let failed = |doing| io(path, doing);
         std::fs::create_dir_all(path).map_err(failed("making it"))?;
         let holds_log = || path.join(super::store::FILE).exists();
         if !holds_log() {
@@ -55,8 +53,7 @@ impl Directory {
 /// Refuses a directory that has no log but other files than those that an interrupted first start leaves behind.
 fn refuse_foreign(path: &Path) -> Result<(), LogError> {
     const OURS: &[&str] = &["lock", "applying", "applying.new", "databases", "blobs", "spare", "lost+found"];
-    let failed =
-        |error: std::io::Error| LogError::Io { path: path.to_owned(), doing: "listing it", message: error.to_string() };
+    let failed = &io(path, "listing it");
     for entry in std::fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
         let temporary = name.starts_with(super::store::TEMPORARY);

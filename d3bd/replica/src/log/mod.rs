@@ -142,9 +142,6 @@ pub enum LogError {
         /// The log base.
         base: Slot,
     },
-    /// An earlier write failed, so the log accepts no more writes.
-    #[error("the log was closed after a failed write")]
-    Poisoned,
 }
 
 /// Opens the log in a data directory. An empty directory is formatted for this replica.
@@ -238,11 +235,7 @@ pub fn forget(directory: &Path) -> Result<(), LogError> {
     // The log itself goes last: as long as it exists, the directory is recognised as a d3b directory.
     for suffix in ["-wal", "-shm", ""] {
         let path = directory.join(format!("{}{suffix}", store::FILE));
-        crate::disk::remove_file(&path).map_err(|error| LogError::Io {
-            path,
-            doing: "removing it",
-            message: error.to_string(),
-        })?;
+        crate::disk::remove_file(&path).map_err(io(&path, "removing it"))?;
     }
     Ok(())
 }
@@ -262,6 +255,11 @@ fn sqlite(doing: &'static str) -> impl FnOnce(rusqlite::Error) -> LogError {
         Some(rusqlite::ErrorCode::DiskFull) => LogError::Full { doing },
         _ => LogError::Sqlite { doing, message: error.to_string() },
     }
+}
+
+/// The same for an error of the file system.
+fn io(path: &Path, doing: &'static str) -> impl Fn(std::io::Error) -> LogError {
+    move |error| LogError::Io { path: path.to_owned(), doing, message: error.to_string() }
 }
 
 #[cfg(test)]

@@ -202,31 +202,23 @@ impl LogReader {
     /// Reads records from the file, never from memory, and checks that they are what was written.
     #[must_use]
     pub fn check(&self, from: Slot, upto: Slot, bytes_max: u64) -> LogCheck {
-        let mut file = self.file.lock().expect("no panic while held");
-        if file.is_none() {
-            match store::open_reader(&self.directory) {
-                Ok(open) => *file = Some(open),
-                Err(error) => return LogCheck::Unread(error.to_string()),
-            }
-        }
-        match &*file {
-            Some((connection, disk)) => check::check(connection, *disk, from.max(Slot(1)), upto, bytes_max),
-            None => LogCheck::Unread("it is not open".to_owned()),
-        }
+        let checked =
+            self.with_file(|connection, disk| check::check(connection, disk, from.max(Slot(1)), upto, bytes_max));
+        checked.unwrap_or_else(|error| LogCheck::Unread(error.to_string()))
     }
 
-    fn read_file(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, LogError> {
+    fn with_file<T>(&self, work: impl FnOnce(&Connection, DiskId) -> T) -> Result<T, LogError> {
         let mut file = self.file.lock().expect("no panic while held");
         let (connection, disk) = match &mut *file {
             Some(open) => open,
             closed => closed.insert(store::open_reader(&self.directory)?),
         };
-        let records = store::read(connection, *disk, from, upto, bytes_max)?;
-        match records.first() {
-            Some(first) if first.slot == from => Ok(records),
-            None if from > self.last() => Ok(records),
-            Some(_) | None => Err(store::missing(from)),
-        }
+        Ok(work(connection, *disk))
+    }
+
+    fn read_file(&self, from: Slot, upto: Slot, bytes_max: usize) -> Result<Vec<Record>, LogError> {
+        let records = self.with_file(|connection, disk| store::read(connection, disk, from, upto, bytes_max))??;
+        if records.is_empty() && from <= self.last() { Err(store::missing(from)) } else { Ok(records) }
     }
 }
 

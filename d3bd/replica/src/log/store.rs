@@ -9,6 +9,7 @@
 //! byte, then postcard), and a checksum. The checksum also covers the slot and the disk id, so that a row of another
 //! slot or disk is found as surely as a flipped bit.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use d3b::{DiskId, ReplicaId, Slot};
@@ -16,10 +17,12 @@ use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, Configuration, Entry, Record};
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension as _, params};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::extent::{ROW_BYTES, RecordSize};
-use super::{LogError, preallocate, sqlite};
+use super::{LogError, io, preallocate, sqlite};
 
 /// The log's file in the data directory.
 pub(super) const FILE: &str = "log.sqlite3";
@@ -29,6 +32,8 @@ pub(super) const TEMPORARY: &str = "log.sqlite3.new";
 const VERSION: u32 = 1;
 /// The version byte before an entry and before most values of `meta`.
 const ENTRY_VERSION: u8 = 1;
+
+pub(super) const MISSING: &str = "the record is missing";
 
 /// The identity and state that `meta` holds.
 #[derive(Debug, Clone)]
@@ -96,13 +101,8 @@ impl Store {
     /// Preallocates this many bytes for the WAL. False, and nothing is done, if the disk is too small or too full for
     /// that.
     pub(super) fn lay_out_wal(&self, bytes: u64) -> Result<bool, LogError> {
-        let mut path = self.path.clone().into_os_string();
-        path.push("-wal");
-        preallocate::lay_out(Path::new(&path), bytes).map_err(|error| LogError::Io {
-            path: path.into(),
-            doing: "making room for its WAL",
-            message: error.to_string(),
-        })
+        let path = self.path.with_file_name(format!("{FILE}-wal"));
+        preallocate::lay_out(&path, bytes).map_err(io(&path, "making room for its WAL"))
     }
 
     /// The last slot that the log holds; 0 if it is empty.
@@ -118,13 +118,12 @@ impl Store {
     /// The last slot that a database may have applied although the log does not reach it yet. Such databases came with
     /// a snapshot.
     pub(super) fn snapshot_applied_max(&self) -> Result<Slot, LogError> {
-        Ok(get_slot(&self.connection, self.disk, "ahead")?.unwrap_or(Slot::ZERO))
+        Ok(get_sealed(&self.connection, self.disk, "ahead")?.unwrap_or(Slot::ZERO))
     }
 
     /// Sets the log base, durably. The rows below it are removed later.
     pub(super) fn set_base(&mut self, base: Slot) -> Result<(), LogError> {
-        let base = seal(self.disk, "base", encode(&base));
-        put(&self.connection, "base", &base).map_err(sqlite("cutting it"))
+        put_sealed(&self.connection, self.disk, "base", &base).map_err(sqlite("cutting it"))
     }
 
     /// Removes the oldest rows below a slot: at most `rows_max`, and no more once `bytes_max` is reached. Returns about
@@ -182,13 +181,13 @@ impl Store {
             if found.is_none_or(|found| found < record.ballot) {
                 insert(&transaction, disk, record)?;
             }
-            put(&transaction, "base", &seal(disk, "base", encode(&record.slot)))?;
-            put(&transaction, "ahead", &seal(disk, "ahead", encode(snapshot_applied_max)))?;
+            put_sealed(&transaction, disk, "base", &record.slot)?;
+            put_sealed(&transaction, disk, "ahead", snapshot_applied_max)?;
             if newer {
                 // The log does not hold the chosen values up to a configuration that came after the snapshot's slot.
                 let covered_by_log = configuration.slot <= record.slot;
                 let adopted = Adopted { configuration: configuration.clone(), covered_by_log };
-                put(&transaction, "configuration", &seal(disk, "configuration", encode(&adopted)))?;
+                put_sealed(&transaction, disk, "configuration", &adopted)?;
             }
             Ok(())
         };
@@ -201,13 +200,12 @@ impl Store {
     pub(super) fn persist(&mut self, batch: &PersistBatch) -> Result<(), LogError> {
         let transaction = self.connection.transaction().map_err(sqlite("beginning a batch"))?;
         if let Some(promised) = batch.promised {
-            let promised = seal(self.disk, "promised", encode(&promised));
-            put(&transaction, "promised", &promised).map_err(sqlite("writing a promise"))?;
+            put_sealed(&transaction, self.disk, "promised", &promised).map_err(sqlite("writing a promise"))?;
         }
         if let Some(configuration) = &batch.configuration {
             let adopted = Adopted { configuration: configuration.clone(), covered_by_log: true };
-            let configuration = seal(self.disk, "configuration", encode(&adopted));
-            put(&transaction, "configuration", &configuration).map_err(sqlite("writing the configuration"))?;
+            put_sealed(&transaction, self.disk, "configuration", &adopted)
+                .map_err(sqlite("writing the configuration"))?;
         }
         for record in &batch.records {
             insert(&transaction, self.disk, record).map_err(sqlite("writing records"))?;
@@ -217,7 +215,7 @@ impl Store {
 
     /// Writes what this replica knows about starts. When this returns, it is on disk.
     pub(super) fn persist_starts(&mut self, starts: &Starts) -> Result<(), LogError> {
-        put(&self.connection, "starts", &seal(self.disk, "starts", encode(starts))).map_err(sqlite("writing starts"))
+        put_sealed(&self.connection, self.disk, "starts", starts).map_err(sqlite("writing starts"))
     }
 
     /// Moves the rest of the WAL into the database, so that the next batch starts the WAL over. False if a reader or
@@ -235,8 +233,7 @@ impl Store {
             return Ok(());
         }
         let adopted = Adopted { configuration: configuration.clone(), covered_by_log: false };
-        let configuration = seal(self.disk, "configuration", encode(&adopted));
-        put(&self.connection, "configuration", &configuration).map_err(sqlite("writing the configuration"))
+        put_sealed(&self.connection, self.disk, "configuration", &adopted).map_err(sqlite("writing the configuration"))
     }
 }
 
@@ -287,10 +284,7 @@ pub(super) fn checkpoint(connection: &Connection) -> Result<bool, LogError> {
 
 /// Formats a log for a replica, durably.
 fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogError> {
-    let failed = |doing| {
-        let path = directory.to_owned();
-        move |error: std::io::Error| LogError::Io { path, doing, message: error.to_string() }
-    };
+    let failed = |doing| io(directory, doing);
     let temporary = directory.join(TEMPORARY);
     for leftover in [&temporary, &directory.join(format!("{TEMPORARY}-journal"))] {
         if leftover.exists() {
@@ -352,26 +346,11 @@ fn check_replica(directory: &Path, connection: &Connection, wanted: ReplicaId) -
 }
 
 fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
-    let damaged = |key: &str| LogError::Damaged {
-        place: format!("in its {key}"),
-        problem: "it does not parse, or its checksum is wrong".to_owned(),
-    };
     let disk = get_text(connection, "disk").map_err(sqlite("reading its identity"))?;
-    let disk: DiskId = disk.and_then(|text| text.parse().ok()).ok_or_else(|| damaged("disk id"))?;
-    let promised = get(connection, "promised").map_err(sqlite("reading its promise"))?;
-    let promised = promised.and_then(|bytes| decode(unseal(disk, "promised", &bytes)?));
-    let promised = promised.ok_or_else(|| damaged("promise"))?;
-    let configuration = match get(connection, "configuration").map_err(sqlite("reading its configuration"))? {
-        Some(bytes) => {
-            let found = unseal(disk, "configuration", &bytes).and_then(decode);
-            Some(found.ok_or_else(|| damaged("configuration"))?)
-        }
-        None => None,
-    };
-    let starts = match get(connection, "starts").map_err(sqlite("reading its starts"))? {
-        Some(bytes) => unseal(disk, "starts", &bytes).and_then(decode).ok_or_else(|| damaged("starts"))?,
-        None => Starts::default(),
-    };
+    let disk: DiskId = disk.and_then(|text| text.parse().ok()).ok_or_else(|| damaged_value("disk id"))?;
+    let promised = get_sealed(connection, disk, "promised")?.ok_or_else(|| damaged_value("promised"))?;
+    let configuration = get_sealed(connection, disk, "configuration")?;
+    let starts = get_sealed(connection, disk, "starts")?.unwrap_or_default();
     Ok(LogMeta { disk, configuration, promised, starts })
 }
 
@@ -407,7 +386,7 @@ pub(super) fn ends_offline(directory: &Path) -> Result<(Slot, Slot), LogError> {
 
 fn base(connection: &Connection, disk: DiskId) -> Result<Slot, LogError> {
     // A log that was never cut begins at slot 1. If that record is missing, it was lost.
-    Ok(get_slot(connection, disk, "base")?.unwrap_or(Slot(1)))
+    Ok(get_sealed(connection, disk, "base")?.unwrap_or(Slot(1)))
 }
 
 /// Sizes and log times of the records `from..=upto`, in the order of their slots; at most `rows_max`.
@@ -449,49 +428,57 @@ pub(super) fn read(
     upto: Slot,
     bytes_max: usize,
 ) -> Result<Vec<Record>, LogError> {
-    let reading = || sqlite("reading records");
-    let mut select = connection
-        .prepare_cached(
-            "SELECT slot, round, replica, entry, checksum FROM records WHERE slot BETWEEN ? AND ? ORDER BY slot",
-        )
-        .map_err(reading())?;
-    let mut rows = select.query(params![slot_to_sql(from), slot_to_sql(upto)]).map_err(reading())?;
-    let mut records = Vec::new();
-    let mut bytes = 0;
-    while let Some(row) = rows.next().map_err(reading())? {
-        let slot = slot_from_sql(row.get(0).map_err(reading())?);
-        let round: i64 = row.get(1).map_err(reading())?;
-        let ballot = Ballot { round: round.cast_unsigned(), replica: ReplicaId(row.get(2).map_err(reading())?) };
-        let entry =
-            row.get_ref(3).map_err(reading())?.as_blob().map_err(|error| sqlite("reading records")(error.into()))?;
-        let found: i64 = row.get(4).map_err(reading())?;
-        if let Some(last) = records.last().map(|record: &Record| record.slot)
-            && slot != last.next()
-        {
-            return Err(missing(last.next()));
-        }
-        if checksum(disk, slot, ballot, entry) != found.cast_unsigned() {
-            return Err(LogError::Damaged {
-                place: format!("at slot {slot}"),
-                problem: "the checksum is wrong".to_owned(),
-            });
-        }
+    let (mut records, mut bytes, mut unparsed) = (Vec::new(), 0, None);
+    let damage = walk(connection, disk, from..=upto, |slot, ballot, entry| {
         bytes += entry.len();
         if bytes > bytes_max && !records.is_empty() {
+            return false;
+        }
+        match decode::<Entry>(entry) {
+            Some(entry) => records.push(Record { slot, ballot, entry }),
+            None => unparsed = Some((slot, "the entry does not parse")),
+        }
+        unparsed.is_none()
+    });
+    match damage.map_err(sqlite("reading records"))?.or(unparsed) {
+        Some((slot, problem)) => {
+            Err(LogError::Damaged { place: format!("at slot {slot}"), problem: problem.to_owned() })
+        }
+        None => Ok(records),
+    }
+}
+
+/// Shows the sound records of some slots to `visit`, in order, as long as it returns true. Returns the first slot that is
+/// missing before a later one or has a wrong checksum, and what is wrong with it.
+pub(super) fn walk(
+    connection: &Connection,
+    disk: DiskId,
+    slots: RangeInclusive<Slot>,
+    mut visit: impl FnMut(Slot, Ballot, &[u8]) -> bool,
+) -> rusqlite::Result<Option<(Slot, &'static str)>> {
+    let sql = "SELECT round, replica, slot, entry, checksum FROM records WHERE slot BETWEEN ? AND ? ORDER BY slot";
+    let mut select = connection.prepare_cached(sql)?;
+    let (mut slot, upto) = slots.into_inner();
+    let mut rows = select.query([slot_to_sql(slot), slot_to_sql(upto)])?;
+    while let Some(row) = rows.next()? {
+        if slot_from_sql(row.get(2)?) != slot {
+            return Ok(Some((slot, MISSING)));
+        }
+        let (ballot, entry) = (ballot_of(row)?, row.get_ref(3)?.as_bytes().unwrap_or_default());
+        if checksum(disk, slot, ballot, entry) != row.get::<_, i64>(4)?.cast_unsigned() {
+            return Ok(Some((slot, "the checksum is wrong")));
+        }
+        if !visit(slot, ballot, entry) {
             break;
         }
-        let entry: Entry = decode(entry).ok_or_else(|| LogError::Damaged {
-            place: format!("at slot {slot}"),
-            problem: "the entry does not parse".to_owned(),
-        })?;
-        records.push(Record { slot, ballot, entry });
+        slot = slot.next();
     }
-    Ok(records)
+    Ok(None)
 }
 
 /// The error for a row that should exist: a log has no gaps.
 pub(super) fn missing(slot: Slot) -> LogError {
-    LogError::Damaged { place: format!("at slot {slot}"), problem: "the record is missing".to_owned() }
+    LogError::Damaged { place: format!("at slot {slot}"), problem: MISSING.to_owned() }
 }
 
 /// Appends a checksum over the disk id, the key and the value.
@@ -515,7 +502,7 @@ fn seal_checksum(disk: DiskId, key: &str, value: &[u8]) -> u64 {
     hasher.digest()
 }
 
-pub(super) fn checksum(disk: DiskId, slot: Slot, ballot: Ballot, entry: &[u8]) -> u64 {
+fn checksum(disk: DiskId, slot: Slot, ballot: Ballot, entry: &[u8]) -> u64 {
     let mut hasher = Xxh3::new();
     hasher.update(&disk.0);
     hasher.update(&slot.0.to_le_bytes());
@@ -525,11 +512,11 @@ pub(super) fn checksum(disk: DiskId, slot: Slot, ballot: Ballot, entry: &[u8]) -
     hasher.digest()
 }
 
-fn encode<T: serde::Serialize>(value: &T) -> Vec<u8> {
+fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_extend(value, vec![ENTRY_VERSION]).expect("plain data can be written")
 }
 
-fn decode<T: for<'a> serde::Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (version, body) = bytes.split_first()?;
     if *version != ENTRY_VERSION {
         return None;
@@ -538,11 +525,11 @@ fn decode<T: for<'a> serde::Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
 }
 
 /// SQLite's integers are signed, but no slot comes near their end.
-pub(super) fn slot_to_sql(slot: Slot) -> i64 {
+fn slot_to_sql(slot: Slot) -> i64 {
     i64::try_from(slot.0).unwrap_or(i64::MAX)
 }
 
-pub(super) fn slot_from_sql(slot: i64) -> Slot {
+fn slot_from_sql(slot: i64) -> Slot {
     Slot(u64::try_from(slot).unwrap_or(0))
 }
 
@@ -551,19 +538,27 @@ fn put(connection: &Connection, key: &str, value: &[u8]) -> rusqlite::Result<()>
     Ok(())
 }
 
+fn put_sealed(connection: &Connection, disk: DiskId, key: &str, value: &impl Serialize) -> rusqlite::Result<()> {
+    put(connection, key, &seal(disk, key, encode(value)))
+}
+
 fn get(connection: &Connection, key: &str) -> rusqlite::Result<Option<Vec<u8>>> {
     let select = "SELECT CAST(value AS BLOB) FROM meta WHERE key = ?";
     connection.query_row(select, [key], |row| row.get(0)).optional()
 }
 
-/// Reads a slot from `meta` and checks its checksum.
-fn get_slot(connection: &Connection, disk: DiskId, key: &str) -> Result<Option<Slot>, LogError> {
-    let Some(sealed) = get(connection, key).map_err(sqlite("reading where it begins"))? else { return Ok(None) };
-    let slot = unseal(disk, key, &sealed).and_then(decode).ok_or_else(|| LogError::Damaged {
-        place: format!("in its {key}"),
+/// Reads a value from `meta` and checks its checksum.
+fn get_sealed<T: DeserializeOwned>(connection: &Connection, disk: DiskId, key: &str) -> Result<Option<T>, LogError> {
+    let sealed = get(connection, key).map_err(sqlite("reading its state"))?;
+    sealed.map(|sealed| unseal(disk, key, &sealed).and_then(decode).ok_or_else(|| damaged_value(key))).transpose()
+}
+
+fn damaged_value(key: &str) -> LogError {
+    let name = if key == "promised" { "promise" } else { key };
+    LogError::Damaged {
+        place: format!("in its {name}"),
         problem: "it does not parse, or its checksum is wrong".to_owned(),
-    })?;
-    Ok(Some(slot))
+    }
 }
 
 fn get_text(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {

@@ -61,7 +61,7 @@ fn what_was_durable_is_there_after_a_clean_end() {
     let member = Member::voter(DISK, "127.0.0.1:1".to_owned());
     let members = BTreeMap::from([(ReplicaId(1), member)]);
     let configuration = Configuration::founding(ClusterId([9; 16]), members);
-    opened.log.persist_configuration(configuration.clone(), |result| drop(result.unwrap()));
+    opened.log.persist_configuration(configuration.clone(), drop);
     opened.log.close();
     let (opened, _) = open_at(directory.path());
     assert_eq!((opened.last, opened.promised), (Slot(2), ballot(4)));
@@ -387,8 +387,8 @@ fn starts_are_kept_and_recovery_clears_the_outdated_mark() {
     starts.own.begin(StartId(7));
     let members = BTreeMap::from([(ReplicaId(1), Member::voter(DISK, String::new()))]);
     let configuration = Configuration::founding(ClusterId([7; 16]), members);
-    opened.log.persist_configuration(configuration, |result| drop(result.unwrap()));
-    opened.log.persist_starts(Box::new(starts.clone()), |result| drop(result.unwrap()));
+    opened.log.persist_configuration(configuration, drop);
+    opened.log.persist_starts(Box::new(starts.clone()), drop);
     opened.log.close();
     let (opened, _durable) = open_at(directory.path());
     assert_eq!(opened.starts, starts);

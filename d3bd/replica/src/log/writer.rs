@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, TryRecvError, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use super::extent::Extent;
 use super::reader::RecordCache;
 use super::spare::Spare;
 use super::store::Store;
-use super::{Durable, LogError, OnDurable, sqlite};
+use super::{Durable, LogError, OnDurable, io, sqlite};
 use crate::measure;
 
 /// How often the checkpointer looks at the size of the WAL.
@@ -55,8 +55,8 @@ struct Wal {
     failure: Mutex<Option<LogError>>,
 }
 
-/// Called on the log thread when the write is on disk, or has failed.
-type Then<T> = Box<dyn FnOnce(Result<T, LogError>) + Send>;
+/// Called on the log thread when the write is on disk. If it fails, [`OnDurable`] gets the error.
+type Then<T> = Box<dyn FnOnce(T) + Send>;
 
 enum LogRequest {
     Persist(PersistBatch),
@@ -96,15 +96,14 @@ impl Log {
         store.finish_checkpoint()?;
         let bytes_max = if store.lay_out_wal(WAL_BYTES)? { CHECKPOINT_BYTES.0 } else { CHECKPOINT_BYTES.1 };
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
-            std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|error| LogError::Io {
-                path: path.clone(),
-                doing: "starting a thread",
-                message: error.to_string(),
-            })
+            std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(io(&path, "starting a thread"))
         };
         let (checkpointed, shared) = (path.clone(), Arc::clone(&wal));
-        let checkpointer =
-            spawn("d3bd-wal", Box::new(move || checkpoint(&checkpointed, bytes_max, &shared, &stopped)))?;
+        let work = move || {
+            let failure = checkpoint(&checkpointed, bytes_max, &shared, &stopped).err();
+            *shared.failure.lock().expect("no panic while held") = failure;
+        };
+        let checkpointer = spawn("d3bd-wal", Box::new(work))?;
         let closed = Arc::new(AtomicBool::new(false));
         let (surveyed, known, ended) = (path.clone(), Arc::clone(&cache), Arc::clone(&closed));
         let surveyor = spawn("d3bd-survey", Box::new(move || survey(&surveyed, &known, &ended)))?;
@@ -133,29 +132,18 @@ impl Log {
     }
 
     /// Writes a configuration that this replica learned from a peer. Returns at once; `then` is called on the log
-    /// thread when the configuration is on disk, or cannot be written.
+    /// thread when the configuration is on disk.
     pub fn persist_configuration(
         &self,
         configuration: Configuration,
-        then: impl FnOnce(Result<Configuration, LogError>) + Send + 'static,
+        then: impl FnOnce(Configuration) + Send + 'static,
     ) {
-        let request = LogRequest::Configuration(Box::new(configuration), Box::new(then));
-        if let Err(SendError(LogRequest::Configuration(_, then))) = self.requests.send(request) {
-            then(Err(LogError::Poisoned));
-        }
+        drop(self.requests.send(LogRequest::Configuration(Box::new(configuration), Box::new(then))));
     }
 
     /// Writes what this replica knows about starts. `then` is called as for a configuration.
-    pub fn persist_starts(
-        &self,
-        starts: Box<Starts>,
-        then: impl FnOnce(Result<Box<Starts>, LogError>) + Send + 'static,
-    ) {
-        if let Err(SendError(LogRequest::Starts(_, then))) =
-            self.requests.send(LogRequest::Starts(starts, Box::new(then)))
-        {
-            then(Err(LogError::Poisoned));
-        }
+    pub fn persist_starts(&self, starts: Box<Starts>, then: impl FnOnce(Box<Starts>) + Send + 'static) {
+        drop(self.requests.send(LogRequest::Starts(starts, Box::new(then))));
     }
 
     /// Whether a write waits for room on the disk.
@@ -272,22 +260,10 @@ impl LogThread {
                 self.finish_checkpoint()
             }
             LogRequest::Configuration(configuration, then) => {
-                let result = self.room.wait(|| self.store.persist_configuration(&configuration));
-                if let Err(full @ LogError::Full { .. }) = result {
-                    return Err(full);
-                }
-                // The caller learns of a failure by `then`; returning it here ends the writer and reports it to the
-                // replica.
-                then(result.clone().map(|()| *configuration));
-                result
+                self.room.wait(|| self.store.persist_configuration(&configuration)).map(|()| then(*configuration))
             }
             LogRequest::Starts(starts, then) => {
-                let result = self.room.wait(|| self.store.persist_starts(&starts));
-                if let Err(full @ LogError::Full { .. }) = result {
-                    return Err(full);
-                }
-                then(result.clone().map(|()| starts));
-                result
+                self.room.wait(|| self.store.persist_starts(&starts)).map(|()| then(starts))
             }
             LogRequest::Cut(base) => {
                 if base > self.cache.ends().0 {
@@ -359,38 +335,20 @@ fn sizes(path: &Path, base: Slot, last: Slot, closed: &AtomicBool) -> Result<Opt
     Ok(Some(extent))
 }
 
-/// The checkpointer's thread. It ends with the writer.
-fn checkpoint(path: &Path, bytes_max: u64, wal: &Wal, stopped: &Receiver<()>) {
-    let connection = match open(path) {
-        Ok(connection) => connection,
-        Err(error) => {
-            *wal.failure.lock().expect("no panic while held") = Some(error);
-            return;
-        }
-    };
+/// The checkpointer's thread. It ends with the writer. Nothing is retried: after a failed fsync a later one may succeed
+/// although the bytes were lost.
+fn checkpoint(path: &Path, bytes_max: u64, wal: &Wal, stopped: &Receiver<()>) -> Result<(), LogError> {
+    let opening = || sqlite("opening it for checkpoints");
+    let connection = Connection::open(path).map_err(opening())?;
+    connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0;").map_err(opening())?;
+    connection.busy_timeout(Duration::from_secs(2)).map_err(opening())?;
     let spare = Spare::of(path.parent().unwrap_or(path));
     while matches!(stopped.recv_timeout(CHECKPOINT_INTERVAL), Err(RecvTimeoutError::Timeout)) {
         spare.keep();
-        if wal.bytes.load(Ordering::Relaxed) < bytes_max {
-            continue;
-        }
-        match super::store::checkpoint(&connection) {
-            Ok(_) => wal.finish.store(true, Ordering::Release),
-            // Not retried: after a failed fsync a later one may succeed although the bytes were lost. The writer
-            // reports the error.
-            Err(error) => {
-                *wal.failure.lock().expect("no panic while held") = Some(error);
-                return;
-            }
+        if wal.bytes.load(Ordering::Relaxed) >= bytes_max {
+            super::store::checkpoint(&connection)?;
+            wal.finish.store(true, Ordering::Release);
         }
     }
-}
-
-fn open(path: &Path) -> Result<Connection, LogError> {
-    let connection = Connection::open(path).map_err(sqlite("opening it for checkpoints"))?;
-    connection
-        .execute_batch("PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0;")
-        .map_err(sqlite("opening it for checkpoints"))?;
-    connection.busy_timeout(Duration::from_secs(2)).map_err(sqlite("opening it for checkpoints"))?;
-    Ok(connection)
+    Ok(())
 }
