@@ -4,11 +4,12 @@
 //! room: first files, then writes, and then operations that only remove rows. What deletes a database or a file is never
 //! refused.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use d3b::Hasher;
 use d3b_driver::{DiskRoom, Waits};
 use d3b_engine::Sizes;
 
@@ -40,13 +41,30 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     std::fs::File::open(path)?.sync_all()
 }
 
+/// `None` if the file or directory does not exist.
+pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Hashes the rest of a file. `pace` is called with the number of bytes after each read, and can end this with an error.
+pub(crate) fn hash_file(mut file: &std::fs::File, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
+    let (mut hasher, mut piece) = (Hasher::new(), vec![0; 1 << 20]);
+    loop {
+        let read = file.read(&mut piece)?;
+        if read == 0 {
+            return Ok(hasher);
+        }
+        hasher.update(&piece[..read]);
+        pace(read as u64)?;
+    }
+}
+
 /// Removes a file durably, if it exists.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
-    match std::fs::remove_file(path) {
-        Ok(()) => path.parent().map_or(Ok(()), sync_directory),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
+    if_exists(std::fs::remove_file(path))?.and(path.parent()).map_or(Ok(()), sync_directory)
 }
 
 /// When the engine last found the disk full, and how often in a row before. The replica starts again in the same process

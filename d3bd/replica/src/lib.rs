@@ -8,6 +8,7 @@ mod apply;
 mod backup;
 mod blobs;
 mod blocking;
+mod copies;
 mod describe;
 mod disk;
 mod entry_files;

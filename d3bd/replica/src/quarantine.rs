@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::disk::remove_file;
+use crate::disk::{if_exists, remove_file};
 
 /// The file in the data directory.
 const FILE: &str = "quarantined";
@@ -17,11 +17,8 @@ fn place(data_dir: &Path) -> PathBuf {
 /// The reason of the quarantine; `None` if the replica is not quarantined. An empty or torn file counts too, because a
 /// crash may have interrupted its creation.
 pub(crate) fn read(data_dir: &Path) -> io::Result<Option<String>> {
-    match std::fs::read(place(data_dir)) {
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim_end().to_owned())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    let bytes = if_exists(std::fs::read(place(data_dir)))?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))
 }
 
 /// Quarantines the replica, durably.

@@ -5,7 +5,6 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -22,11 +21,11 @@ use tokio::sync::oneshot;
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::blobs::{self, BlobStore, Fetcher};
 use crate::blocking::{BlockingTask, blocking};
+use crate::copies::{OneAtATime, Temporary};
 use crate::error::with_causes;
 use crate::events::Events;
 use crate::quarantine;
 use crate::rate::Rate;
-use crate::snapshot::Temporary;
 
 /// The beginning of the path of all requests for copies.
 pub(crate) const PATH: &str = "/databases/";
@@ -55,17 +54,7 @@ pub(crate) struct Copier {
     pub blobs: BlobStore,
     /// Bounds the speed of copies.
     pub rate: Arc<Rate>,
-    /// Whether a copy is being made.
-    pub busy: Arc<AtomicBool>,
-}
-
-/// Another copy may be made when this is dropped.
-struct CopyPlace(Arc<AtomicBool>);
-
-impl Drop for CopyPlace {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Release);
-    }
+    pub busy: OneAtATime,
 }
 
 impl Copier {
@@ -76,10 +65,7 @@ impl Copier {
             Some((id, Slot(slot.parse().ok()?)))
         });
         let Some((id, after)) = wanted else { return blobs::status(StatusCode::NOT_FOUND) };
-        if self.busy.swap(true, Ordering::AcqRel) {
-            return blobs::status(StatusCode::TOO_MANY_REQUESTS);
-        }
-        let busy = CopyPlace(Arc::clone(&self.busy));
+        let Some(busy) = self.busy.begin() else { return blobs::status(StatusCode::TOO_MANY_REQUESTS) };
         let copying = blocking(move || {
             let copied = self.copy(id, after);
             drop(busy);

@@ -266,14 +266,16 @@ impl ScrubRound {
 
     fn blob(&mut self, digest: Digest) {
         let ScrubRound { scrubber: Scrubber { blobs, .. }, speed, .. } = self;
-        match blobs.check(&digest, &mut |bytes| speed.read(bytes) && speed.rest()) {
-            Ok(None | Some((_, true))) => {}
-            Ok(Some((length, false))) => {
+        let mut pace =
+            |bytes| if speed.read(bytes) && speed.rest() { Ok(()) } else { Err(io::ErrorKind::Interrupted.into()) };
+        match blobs.check(&digest, &mut pace) {
+            Ok((_, true)) => {}
+            Ok((length, false)) => {
                 blobs.set_aside(&digest);
                 self.fetch(digest, Some(length), 0);
             }
-            // Garbage collection has deleted it in the meantime.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            // Garbage collection has deleted it in the meantime, or the process stops.
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::Interrupted) => {}
             Err(error) => {
                 tracing::error!(%digest, %error, "a file on this disk cannot be read");
                 blobs.set_aside(&digest);

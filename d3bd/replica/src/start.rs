@@ -20,12 +20,13 @@ use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
 use tokio::sync::{mpsc, watch};
 
-use crate::api::{Handle, Parts, Places};
+use crate::api::{Handle, Parts};
 use crate::apply::marks::{self, Marks};
 use crate::apply::missing_files::MissingFiles;
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, Applier, ApplierRequests, Progress, Retain};
 use crate::blobs::{self, BlobStore, Fetcher, Forwarder, Prefetcher};
+use crate::copies::OneAtATime;
 use crate::disk::{Room, is_full, sync_directory};
 use crate::error::ReplicaError;
 use crate::event_loop::effects::EffectRunner;
@@ -214,7 +215,7 @@ impl OpenReplica {
             readers: engine.readers(),
             blobs: blobs.clone(),
             rate: Arc::clone(&rate),
-            busy: Arc::default(),
+            busy: OneAtATime::default(),
         };
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
         let peers = peer::start(
@@ -245,7 +246,7 @@ impl OpenReplica {
             events: events.clone(),
             stop: Arc::clone(&stop),
             configuration: configuration.clone(),
-            busy: Arc::default(),
+            busy: OneAtATime::default(),
             rate,
             refused: Arc::default(),
         };
@@ -358,8 +359,6 @@ impl OpenReplica {
             certificates: host.tls.iter().chain(&settings.peer_tls).cloned().collect(),
             execution: execution(),
             applier_requests: applier_requests.clone(),
-            backups: Places::default(),
-            verifying: Arc::new(tokio::sync::Semaphore::new(1)),
             slow: settings.slow,
         });
         let effects = EffectRunner {
@@ -380,7 +379,7 @@ impl OpenReplica {
                 fetcher: fetcher.clone(),
                 events: events.clone(),
                 staged: Arc::default(),
-                busy: Arc::default(),
+                busy: OneAtATime::default(),
             },
             repairer,
             applier_requests,

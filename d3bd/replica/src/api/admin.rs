@@ -1,7 +1,6 @@
 //! The operator's requests to one replica: checkpoint, compaction of the log, verification, rebuild. A replica also does
 //! these by itself.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::api::{Compared, LogDamage, LogVerified, Verified, Version};
@@ -83,8 +82,8 @@ impl AdminApi<'_> {
             others.map(|member| Compared { replica: member.id.0, databases: (member.compared as u64).min(databases) });
         let compared = compared.collect();
         let log = if log {
-            let place = Arc::clone(&self.handle.parts().verifying).try_acquire_owned();
-            let place = place.map_err(|_| Problem::new(Code::Overloaded, "another request is verifying the log"))?;
+            let place = self.handle.inner.limits.log_check.begin();
+            let place = place.ok_or_else(|| Problem::new(Code::Overloaded, "another request is verifying the log"))?;
             let reader = parts.log.clone();
             let read = blocking(move || {
                 let _place = place;

@@ -1,15 +1,14 @@
 //! The requests that take and restore backups.
 
 use std::io::{self, BufRead, Read, Write};
-use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use d3b::api::LeftOut;
 use d3b::archive::{Header, Member};
 use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Problem};
-use futures_util::Stream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, stopping};
 use crate::apply::ApplierRequest;
@@ -27,19 +26,6 @@ const PIECES_MAX: usize = 4;
 /// How many files are offered to the other replicas at once.
 const OFFERS_MAX: usize = 8;
 
-/// One permit to take a backup and one to restore a backup, because both need much disk space and time.
-#[derive(Debug, Clone)]
-pub(crate) struct Places {
-    taking: Arc<Semaphore>,
-    restoring: Arc<Semaphore>,
-}
-
-impl Default for Places {
-    fn default() -> Places {
-        Places { taking: Arc::new(Semaphore::new(1)), restoring: Arc::new(Semaphore::new(1)) }
-    }
-}
-
 /// A backup that is ready to be sent to a client.
 pub struct BackupStream {
     prepared: PreparedBackup,
@@ -54,10 +40,10 @@ impl BackupStream {
 
     /// Returns the bytes of the archive. After an error the stream ends, and the archive is incomplete.
     pub fn into_stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send {
-        let (sender, receiver) = mpsc::channel(PIECES_MAX);
+        let (sender, mut receiver) = mpsc::channel(PIECES_MAX);
         drop(blocking(move || {
             let place = self.place;
-            let pieces = Pieces { sender: sender.clone(), piece: BytesMut::with_capacity(PIECE) };
+            let pieces = io::BufWriter::with_capacity(PIECE, Pieces(sender.clone()));
             if let Err(error) = self.prepared.stream(pieces) {
                 tracing::warn!(%error, "a backup broke off before its end");
                 // The client may have gone away.
@@ -65,42 +51,27 @@ impl BackupStream {
             }
             drop(place);
         }));
-        futures_util::stream::unfold(receiver, |mut receiver| async move {
-            receiver.recv().await.map(|piece| (piece, receiver))
-        })
+        futures_util::stream::poll_fn(move |context| receiver.poll_recv(context))
     }
 }
 
-/// A writer that collects bytes into pieces and sends them to a channel.
-struct Pieces {
-    sender: mpsc::Sender<io::Result<Bytes>>,
-    piece: BytesMut,
-}
-
-impl Pieces {
-    fn send(&mut self) -> io::Result<()> {
-        let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(PIECE)).freeze();
-        self.sender.blocking_send(Ok(piece)).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-}
+/// A writer that sends its bytes to a channel.
+struct Pieces(mpsc::Sender<io::Result<Bytes>>);
 
 impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= PIECE {
-            self.send()?;
-        }
+        self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.piece.is_empty() { Ok(()) } else { self.send() }
+        Ok(())
     }
 }
 
 /// Passes the bytes of an archive to the thread that unpacks it.
 pub struct Intake {
-    sender: Option<mpsc::Sender<Bytes>>,
+    sender: mpsc::Sender<Bytes>,
     unpacked: BlockingTask<Result<Unpacked, Problem>>,
     _place: OwnedSemaphorePermit,
 }
@@ -109,16 +80,7 @@ impl Intake {
     /// Takes the next bytes. Returns false if the thread needs no more of them, for example because the archive is
     /// damaged.
     pub async fn write(&mut self, bytes: Bytes) -> bool {
-        match &self.sender {
-            Some(sender) => sender.send(bytes).await.is_ok(),
-            None => false,
-        }
-    }
-
-    async fn finish(mut self) -> Result<(Unpacked, OwnedSemaphorePermit), Problem> {
-        self.sender = None;
-        let unpacked = self.unpacked.await??;
-        Ok((unpacked, self._place))
+        self.sender.send(bytes).await.is_ok()
     }
 }
 
@@ -188,8 +150,8 @@ impl BackupApi<'_> {
         self.handle.check_quarantine()?;
         let time = SystemTime::now();
         self.handle.read_index(deadline).await?;
-        let place = Arc::clone(&self.handle.parts().backups.taking).try_acquire_owned();
-        let place = place.map_err(|_| Problem::new(Code::Overloaded, "this replica is already taking a backup"))?;
+        let place = self.handle.inner.limits.backup.begin();
+        let place = place.ok_or_else(|| Problem::new(Code::Overloaded, "this replica is already taking a backup"))?;
         let (reply, source) = oneshot::channel();
         self.handle
             .parts()
@@ -255,8 +217,9 @@ impl BackupApi<'_> {
                 return Err(not_empty(databases.len()));
             }
         }
-        let place = Arc::clone(&self.handle.parts().backups.restoring).try_acquire_owned();
-        let place = place.map_err(|_| Problem::new(Code::Overloaded, "this replica is already restoring a backup"))?;
+        let place = self.handle.inner.limits.restore.begin();
+        let place =
+            place.ok_or_else(|| Problem::new(Code::Overloaded, "this replica is already restoring a backup"))?;
         let (sender, receiver) = mpsc::channel(PIECES_MAX);
         let blobs = self.handle.parts().blobs.clone();
         let unpacked = blocking(move || {
@@ -276,7 +239,7 @@ impl BackupApi<'_> {
                     .with_hint("log=true announces that archives of later backups follow")),
             }
         });
-        Ok(Intake { sender: Some(sender), unpacked, _place: place })
+        Ok(Intake { sender, unpacked, _place: place })
     }
 
     /// Restores the received archive, if this cluster is still empty.
@@ -290,7 +253,9 @@ impl BackupApi<'_> {
         point: RestorePoint,
         options: impl FnOnce(&Digest) -> Result<WriteOptions, Problem>,
     ) -> Result<RestoreAnswer, Problem> {
-        let (unpacked, _place) = intake.finish().await?;
+        let Intake { sender, unpacked, _place } = intake;
+        drop(sender);
+        let unpacked = unpacked.await??;
         let blobs = self.handle.parts().blobs.clone();
         // A repeated restore of the same archive must count as the same request, although the files that it makes may
         // differ in their bytes. So the identity of the request does not include these files.
@@ -303,7 +268,8 @@ impl BackupApi<'_> {
         // With many files, the grace period of the first ones may be nearly over at the end. The second round renews
         // it, and is fast because the replicas have the files already.
         for _ in 0..2 {
-            self.hold_all(&files, options.deadline).await?;
+            let offers = futures_util::stream::iter(files.clone()).map(Ok);
+            offers.try_for_each_concurrent(OFFERS_MAX, |file| self.hold(file, options.deadline)).await?;
         }
         let write =
             self.handle.write(Operation::Catalogue(CatalogueChange::Restore { manifest: reference }), options).await?;
@@ -317,22 +283,6 @@ impl BackupApi<'_> {
             media: manifest.media.len(),
             left_out,
         })
-    }
-
-    /// Makes sure that a majority holds these blobs. Offers a few of them at a time.
-    async fn hold_all(self, files: &[BlobReference], deadline: Instant) -> Result<(), Problem> {
-        let mut waiting = tokio::task::JoinSet::new();
-        for file in files {
-            if waiting.len() >= OFFERS_MAX {
-                joined(waiting.join_next().await)?;
-            }
-            let (handle, file) = (self.handle.clone(), *file);
-            waiting.spawn(async move { handle.backups().hold(file, deadline).await });
-        }
-        while let Some(one) = waiting.join_next().await {
-            joined(Some(one))?;
-        }
-        Ok(())
     }
 
     /// Makes sure that a majority holds a blob. Each replica keeps it for its grace period.
@@ -351,15 +301,6 @@ impl BackupApi<'_> {
             Ok(Err(failure)) => Err(Problem::new(Code::NoQuorum, failure.to_string())),
             Err(_) => Err(stopping()),
         }
-    }
-}
-
-/// Flattens the result of a finished task.
-fn joined(one: Option<Result<Result<(), Problem>, tokio::task::JoinError>>) -> Result<(), Problem> {
-    match one {
-        Some(Ok(result)) => result,
-        Some(Err(panic)) => Err(Problem::new(Code::Internal, panic.to_string())),
-        None => Ok(()),
     }
 }
 

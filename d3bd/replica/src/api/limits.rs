@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use d3b::Problem;
 
 use super::client::current_client;
+use crate::copies::OneAtATime;
 use crate::shares::{Share, Shares};
 
-/// One client gets half of each, see [`Shares`].
+/// One client gets half of each of the [`Shares`].
 pub(super) struct Limits {
     /// Reads that run in SQLite.
     pub reads: Shares,
@@ -23,6 +24,9 @@ pub(super) struct Limits {
     pub exports: Shares,
     /// Requests to other replicas on behalf of clients. Each has a connection.
     pub remote: Shares,
+    pub backup: OneAtATime,
+    pub restore: OneAtATime,
+    pub log_check: OneAtATime,
 }
 
 impl Default for Limits {
@@ -35,6 +39,9 @@ impl Default for Limits {
             checks: Shares::new("places for checks of uploaded databases", 4),
             exports: Shares::new("places for copies of databases", 16),
             remote: Shares::new("places for requests to other replicas", 256),
+            backup: OneAtATime::default(),
+            restore: OneAtATime::default(),
+            log_check: OneAtATime::default(),
         }
     }
 }

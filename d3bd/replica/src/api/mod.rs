@@ -32,7 +32,7 @@ use d3b::{
 use d3b_engine::reader::Readers;
 use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 pub use crate::apply::Progress;
 use crate::blobs::{BlobStore, Fetcher, Forwarder, Kept};
@@ -51,7 +51,6 @@ use d3b_driver::{DriverStatus, Event, Need, Unavailable, WriteFailure, WriteRequ
 
 use admin::AdminApi;
 use backup::BackupApi;
-pub(crate) use backup::Places;
 pub use backup::{BackupStream, RestoreAnswer};
 use databases::DatabaseApi;
 pub use databases::Recorded;
@@ -156,9 +155,6 @@ pub(crate) struct Parts {
     pub(crate) certificates: Vec<Arc<Certificates>>,
     pub(crate) execution: u32,
     pub(crate) applier_requests: crate::apply::ApplierRequests,
-    pub(crate) backups: Places,
-    /// One permit: only one request at a time may verify the log.
-    pub(crate) verifying: Arc<Semaphore>,
     /// Statements that take at least so long are logged; `None` for none.
     pub(crate) slow: Option<Duration>,
 }

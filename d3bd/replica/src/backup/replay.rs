@@ -5,7 +5,7 @@ use std::path::Path;
 use d3b::api::LeftOut;
 use d3b::entry::ChosenEntry;
 use d3b::restore::{RestoreManifest, RestoredDatabase};
-use d3b::{BlobReference, Code, Digest, Problem, Slot};
+use d3b::{BlobReference, Code, Problem, Slot};
 use d3b_engine::snapshot::leave_out;
 use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_restorable};
 use d3b_paxos::types::{Payload, Record, Voided};
@@ -267,14 +267,8 @@ impl Collecting<'_> {
         }
         let cluster = self.unpacked.header.cluster.clone();
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
-        let bytes = manifest.encode();
-        self.kept.push(self.store.keep(&Digest::of(&bytes)));
-        let write = || -> std::io::Result<BlobReference> {
-            let mut writer = self.store.writer(bytes.len() as u64)?;
-            writer.write(&bytes)?;
-            writer.finish()
-        };
-        let reference = write().map_err(io_problem)?;
+        let (reference, kept) = self.store.put(&manifest.encode()).map_err(io_problem)?;
+        self.kept.push(kept);
         Ok(RestoredFiles { manifest, reference, time_ms, left_out, kept: self.kept })
     }
 

@@ -2,28 +2,28 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read as _, Write};
+use std::io::{self, Write};
 use std::path::Path;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use d3b::api::LeftOut;
 use d3b::archive::{self, ArchiveWriter, Header, LogRange};
-use d3b::{BlobReference, Code, Digest, Hasher, Problem, Slot};
+use d3b::{BlobReference, Code, Digest, Problem, Slot};
 use d3b_engine::SnapshotError;
 use d3b_engine::snapshot::Copied;
 
 use super::records;
 use crate::blobs::{BlobStore, Kept};
+use crate::copies::{self, Temporary};
+use crate::disk::hash_file;
 use crate::entry_files::blobs_of;
 use crate::error::io_problem;
 use crate::log::{LogError, LogReader};
-use crate::snapshot::Temporary;
-use crate::snapshot::exchange::{BackupSource, PAUSE_MAX};
+use crate::rate::Rate;
+use crate::snapshot::exchange::BackupSource;
 
 /// How many bytes of the log are in one part of the archive, unless a single record is larger.
 const LOG_BYTES: usize = 4 << 20;
-/// How many bytes are hashed at once.
-const PIECE: usize = 1 << 20;
 
 /// What the client wants, and the facts about the cluster for the archive's header.
 pub(crate) struct BackupRequest {
@@ -72,8 +72,7 @@ pub(crate) fn prepare(
         backup.source.accept_damaged();
     }
     let source = &backup.source;
-    let mut copies =
-        Copies { context, since: Instant::now(), files: Vec::new(), databases: Vec::new(), media: BTreeMap::new() };
+    let mut copies = Copies { context, files: Vec::new(), databases: Vec::new(), media: BTreeMap::new() };
     let listed = copies.add(|to, pace| source.copy_catalogue(to, pace))?;
     let mut left_out = Vec::new();
     for one in &listed {
@@ -147,7 +146,6 @@ fn fenced(detail: String) -> Problem {
 /// The copies that were made so far.
 struct Copies<'a> {
     context: &'a BackupContext<'a>,
-    since: Instant,
     files: Vec<Temporary>,
     databases: Vec<archive::Database>,
     /// The media files of these databases, with their sizes.
@@ -160,16 +158,8 @@ impl Copies<'_> {
         copy: impl FnOnce(&Path, d3b_engine::snapshot::Pace<'_>) -> Result<(Copied, T), SnapshotError>,
     ) -> Result<T, Problem> {
         let to = Temporary::new(self.context.blobs);
-        let (context, since) = (self.context, &mut self.since);
-        let mut pace = |bytes| {
-            context.blobs.room()?.for_file(bytes)?;
-            if (context.abandoned)() {
-                return Err(io::Error::other("the client no longer waits for the backup"));
-            }
-            std::thread::sleep(since.elapsed().min(PAUSE_MAX));
-            *since = Instant::now();
-            Ok(())
-        };
+        let unlimited = Rate::new(0);
+        let mut pace = copies::pace(self.context.blobs, &unlimited, self.context.abandoned);
         let (copied, rest) = copy(&to.0, &mut pace).map_err(|error| match error {
             SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_problem(error),
             SnapshotError::Damaged { .. } => fenced(error.to_string()),
@@ -179,7 +169,8 @@ impl Copies<'_> {
         d3b_engine::media_of_file(&to.0, &mut |reference| media.push((reference.digest, reference.size)))
             .map_err(|error| fenced(format!("the media files of {} cannot be listed: {error}", copied.name)))?;
         self.media.extend(media);
-        let file = digest(&to.0, &mut pace).map_err(io_problem)?;
+        let hasher = File::open(&to.0).and_then(|file| hash_file(&file, &mut |_| pace(0))).map_err(io_problem)?;
+        let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
         self.databases.push(archive::Database {
             name: copied.name.to_string(),
             id: copied.id.to_string(),
@@ -190,21 +181,6 @@ impl Copies<'_> {
         });
         self.files.push(to);
         Ok(rest)
-    }
-}
-
-fn digest(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<archive::File> {
-    let mut file = File::open(path)?;
-    let mut hasher = Hasher::new();
-    let mut piece = vec![0; PIECE];
-    loop {
-        let read = file.read(&mut piece)?;
-        if read == 0 {
-            let size = hasher.length();
-            return Ok(archive::File { sha256: hasher.finish(), size });
-        }
-        hasher.update(&piece[..read]);
-        pace(0)?;
     }
 }
 

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::{BlobReference, Digest, ReplicaId};
-use futures_util::Stream;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::{FutureExt as _, Stream};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::{Body, Incoming};
 use hyper::header::{HOST, RANGE};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::BlobStore;
@@ -68,14 +68,14 @@ impl From<NoResult> for FetchError {
 /// Opens an authenticated stream to a peer, which serves its blobs on it.
 pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, io::Result<PeerStream>> + Send + Sync>;
 
-type FetchVerdict = Option<Result<(), FetchError>>;
+type SharedFetch = Shared<BoxFuture<'static, Result<(), FetchError>>>;
 
 /// Fetches blobs; clones share the fetches that are under way.
 #[derive(Clone)]
 pub struct Fetcher {
     store: BlobStore,
     connect: Connect,
-    under_way: Arc<Mutex<HashMap<Digest, watch::Receiver<FetchVerdict>>>>,
+    under_way: Arc<Mutex<HashMap<Digest, SharedFetch>>>,
     places: Arc<Semaphore>,
 }
 
@@ -99,27 +99,19 @@ impl Fetcher {
     /// # Errors
     /// Why the last source failed.
     pub async fn fetch(&self, reference: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
-        let mut verdict = {
-            let mut under_way = self.under_way.lock().expect("no panic while held");
-            match under_way.get(&reference.digest) {
-                Some(verdict) => verdict.clone(),
-                None => {
-                    let (tell, verdict) = watch::channel(None);
-                    under_way.insert(reference.digest, verdict.clone());
-                    // The fetch runs on its own task, so that it goes on for the others if one caller stops waiting.
-                    tokio::spawn(self.clone().run(reference, sources.to_vec(), tell));
-                    verdict
-                }
-            }
+        let begin = || {
+            let (fetcher, sources) = (self.clone(), sources.to_vec());
+            // The fetch runs on its own task, so that it goes on for the others if one caller stops waiting.
+            let task = tokio::spawn(async move {
+                let result = fetcher.fetch_from_any(reference, &sources).await;
+                fetcher.under_way.lock().expect("no panic while held").remove(&reference.digest);
+                result
+            });
+            task.map(|result| result.unwrap_or(Err(FetchError::GivenUp))).boxed().shared()
         };
-        let result = verdict.wait_for(Option::is_some).await;
-        result.map_or(Err(FetchError::GivenUp), |verdict| verdict.clone().unwrap_or(Err(FetchError::GivenUp)))
-    }
-
-    async fn run(self, reference: BlobReference, sources: Vec<ReplicaId>, tell: watch::Sender<FetchVerdict>) {
-        let result = self.fetch_from_any(reference, &sources).await;
-        self.under_way.lock().expect("no panic while held").remove(&reference.digest);
-        tell.send_replace(Some(result));
+        let fetch =
+            self.under_way.lock().expect("no panic while held").entry(reference.digest).or_insert_with(begin).clone();
+        fetch.await
     }
 
     async fn fetch_from_any(&self, reference: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
@@ -189,8 +181,8 @@ impl Fetcher {
                 let full = std::mem::replace(&mut piece, Vec::with_capacity(PIECE));
                 let store = self.store.clone();
                 let write = move || {
-                    let partial = partial.write(&full, &store)?;
-                    if more { Ok(partial) } else { partial.settle() }
+                    partial.write(&full, &store)?;
+                    if more { Ok(partial) } else { partial.settle().map(|()| partial) }
                 };
                 partial = blocking(write).await??;
             }
@@ -206,11 +198,21 @@ impl Fetcher {
     /// # Errors
     /// Why the last source failed.
     pub async fn length(&self, digest: Digest, sources: &[ReplicaId]) -> Result<u64, FetchError> {
+        let (answer, replica) = self.request_from_any(digest, 0, 0, sources).await?;
+        let unknown = FetchError::Connection { replica, problem: "its answer has no length".to_owned() };
+        answer.size_hint().exact().ok_or(unknown)
+    }
+
+    async fn request_from_any(
+        &self,
+        digest: Digest,
+        offset: u64,
+        length: u64,
+        sources: &[ReplicaId],
+    ) -> Result<(Incoming, ReplicaId), FetchError> {
         let mut result = Err(FetchError::NoSource);
         for source in sources {
-            let unknown = FetchError::Connection { replica: *source, problem: "its answer has no length".to_owned() };
-            let answer = self.request(digest, 0, 0, *source).await;
-            result = answer.and_then(|answer| answer.body().size_hint().exact().ok_or(unknown));
+            result = self.request(digest, offset, length, *source).await.map(|answer| (answer.into_body(), *source));
             if result.is_ok() {
                 break;
             }
@@ -253,33 +255,22 @@ impl Fetcher {
         length: u64,
         sources: &[ReplicaId],
     ) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, FetchError> {
-        let mut result = Err(FetchError::NoSource);
-        for source in sources {
-            result = self.request(digest, offset, length, *source).await.map(|answer| (answer.into_body(), *source));
-            if result.is_ok() {
-                break;
-            }
-        }
-        let state = result?;
-        Ok(futures_util::stream::unfold((state.0, state.1, length), |(mut body, source, left)| async move {
+        let (body, source) = self.request_from_any(digest, offset, length, sources).await?;
+        Ok(futures_util::stream::try_unfold((body, length), move |(mut body, left)| async move {
             if left == 0 {
-                return None;
+                return Ok(None);
             }
-            match next_frame(&mut body, source).await {
-                Ok(Some(bytes)) => {
-                    let left = left.saturating_sub(bytes.len() as u64);
-                    Some((Ok(bytes), (body, source, left)))
-                }
-                Ok(None) => Some((Err(io::ErrorKind::UnexpectedEof.into()), (body, source, 0))),
-                Err(error) => Some((Err(io::Error::other(error.to_string())), (body, source, 0))),
-            }
+            let bytes = next_frame(&mut body, source).await.map_err(io::Error::other)?;
+            let bytes = bytes.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let left = left.saturating_sub(bytes.len() as u64);
+            Ok(Some((bytes, (body, left))))
         }))
     }
 }
 
 /// Sends a request to a peer on a connection of its own, and returns the answer or what has failed. Dropping the future
 /// closes the connection.
-pub(super) async fn send<B>(connect: &Connect, to: ReplicaId, request: Request<B>) -> Result<Response<Incoming>, String>
+pub(crate) async fn send<B>(connect: &Connect, to: ReplicaId, request: Request<B>) -> Result<Response<Incoming>, String>
 where
     B: Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + Unpin + 'static,
 {
@@ -288,7 +279,7 @@ where
     let (mut sender, connection) = handshake.await.map_err(|error| error.to_string())?;
     let connection = AbortOnDropHandle::new(tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "a stream for blobs ended");
+            tracing::debug!(%error, "a stream to a peer ended");
         }
     }));
     let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
@@ -320,7 +311,7 @@ async fn next_frame(body: &mut Incoming, source: ReplicaId) -> Result<Option<Byt
 pub(super) mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+    use futures_util::{StreamExt as _, TryFutureExt as _};
     use tokio::net::TcpStream;
 
     use super::*;

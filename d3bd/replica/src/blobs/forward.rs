@@ -68,7 +68,7 @@ pub(super) struct Travelling {
 }
 
 /// Asks the task that receives an upload to hand over the file.
-type Claim = oneshot::Sender<oneshot::Sender<Arrived>>;
+type Claim = oneshot::Sender<oneshot::Sender<Partial>>;
 
 /// How far a client's upload has come.
 #[derive(Debug, Clone, Copy, Default)]
@@ -96,7 +96,7 @@ impl Travelling {
     }
 
     /// Takes over the file that has arrived here under the number in an answer.
-    pub(super) async fn claim(&self, answer: &HeaderMap) -> Option<Arrived> {
+    pub(super) async fn claim(&self, answer: &HeaderMap) -> Option<Partial> {
         let number = answer.get(NUMBER)?.to_str().ok()?.parse().ok()?;
         let claim = self.arriving().remove(&number)?;
         let (give, given) = oneshot::channel();
@@ -197,38 +197,6 @@ fn growing(file: Arc<File>, upload: watch::Receiver<UploadProgress>) -> impl Str
         .try_flatten()
 }
 
-/// A temporary file with the bytes that have arrived of a forwarded upload. Dropping this value deletes the file, unless
-/// [`Arrived::name`] has made it the partial file of a blob.
-#[derive(Debug)]
-pub(super) struct Arrived(Option<Partial>);
-
-impl Arrived {
-    fn write(mut self, bytes: &[u8], store: &BlobStore) -> io::Result<Arrived> {
-        // The upload may still be refused, so it must not take the room of files that others want to write.
-        store.room()?.for_forwarded(bytes.len() as u64)?;
-        self.0 = self.0.take().map(|partial| partial.write(bytes, store)).transpose()?;
-        Ok(self)
-    }
-
-    /// Makes it the partial file of a blob.
-    pub(super) fn name(mut self, store: &BlobStore, digest: &Digest) -> io::Result<Partial> {
-        let partial = self.0.take().ok_or(io::ErrorKind::NotFound)?;
-        partial.name(store, digest)
-    }
-}
-
-impl Drop for Arrived {
-    fn drop(&mut self) {
-        if let Some(partial) = self.0.take() {
-            let path = partial.path().to_owned();
-            // Closed before it is deleted, so that another thread frees its blocks.
-            drop(partial);
-            // A file that cannot be deleted now is deleted at the next start.
-            let _ = d3b_engine::delete_file(&path, &path.with_extension("deleted"));
-        }
-    }
-}
-
 /// Removes an upload from the list when its transfer ends.
 struct ListedUpload {
     store: BlobStore,
@@ -254,10 +222,9 @@ pub(super) async fn receive(number: u64, mut body: Incoming, store: BlobStore) -
     }
     let _listed = ListedUpload { store: store.clone(), number };
     let path = store.temporary_directory().join(format!("forwarded-{number}"));
-    let Ok(Ok(begun)) = blocking(move || Partial::unnamed(path)).await else {
+    let Ok(Ok(mut arrived)) = blocking(move || Partial::unnamed(path)).await else {
         return StatusCode::INTERNAL_SERVER_ERROR;
     };
-    let mut arrived = Arrived(Some(begun));
     let (mut piece, mut complete) = (Vec::new(), false);
     loop {
         let claimant = tokio::select! {
@@ -275,7 +242,12 @@ pub(super) async fn receive(number: u64, mut body: Incoming, store: BlobStore) -
         };
         if piece.len() >= PIECE || complete || claimant.is_some() {
             let (full, into) = (std::mem::take(&mut piece), store.clone());
-            arrived = match blocking(move || arrived.write(&full, &into)).await {
+            let write = move || {
+                // The upload may still be refused, so it must not take the room of files that others want to write.
+                into.room()?.for_forwarded(full.len() as u64)?;
+                arrived.write(&full, &into).map(|()| arrived)
+            };
+            arrived = match blocking(write).await {
                 Ok(Ok(arrived)) => arrived,
                 Ok(Err(_)) | Err(_) => return StatusCode::INSUFFICIENT_STORAGE,
             };
@@ -346,9 +318,9 @@ mod tests {
         there.travelling().sent().insert(7, watched);
         let (claim, claimed) = oneshot::channel();
         here.travelling().arriving().insert(7, claim);
-        let begun = Partial::unnamed(here.temporary_directory().join("forwarded-7")).unwrap();
-        let begun = begun.write(&bytes()[..5_000_001], &here).unwrap();
-        tokio::spawn(async move { claimed.await.unwrap().send(Arrived(Some(begun))).unwrap() });
+        let mut begun = Partial::unnamed(here.temporary_directory().join("forwarded-7")).unwrap();
+        begun.write(&bytes()[..5_000_001], &here).unwrap();
+        tokio::spawn(async move { claimed.await.unwrap().send(begun).unwrap() });
         Fetcher::new(here.clone(), to_there).fetch(reference, SOURCE).await.unwrap();
         assert!(std::fs::read(here.path(&reference.digest).unwrap()).unwrap() == bytes());
         assert_eq!(connections.load(std::sync::atomic::Ordering::Relaxed), 2, "the second one asks for the rest");

@@ -16,6 +16,7 @@ mod store;
 mod stream;
 mod writeback;
 
+pub(crate) use fetcher::send;
 pub use fetcher::{Connect, FetchError, Fetcher};
 pub use forward::Forwarder;
 pub use prefetch::Prefetcher;

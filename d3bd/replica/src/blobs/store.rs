@@ -6,28 +6,23 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use d3b::{BlobReference, Digest, Hasher};
+use d3b::{BlobReference, Digest};
 
 use super::forward::{self, Forwarder, Forwarding, Travelling};
+use super::partial::Partial;
 use super::sound::{FileStamp, Sound};
-use super::writeback::Writeback;
-use crate::disk::{Room, sync_directory};
+use crate::disk::{Room, hash_file, if_exists, sync_directory};
 
 /// The directory for files that are being written.
 const TEMPORARY: &str = "tmp";
 /// The prefix of the names of partial fetches.
 const PARTIAL: &str = "fetch-";
-/// How many bytes are read at once when a blob is checked.
-const CHECK_BYTES: usize = 256 << 10;
-
-/// How many bytes are hashed at once when a file is imported.
-const PIECE: usize = 1 << 20;
 
 /// The blobs of one replica; clones share the state.
 #[derive(Debug, Clone)]
@@ -160,17 +155,15 @@ impl BlobStore {
     pub fn writer(&self, size_max: u64) -> io::Result<BlobWriter> {
         let number = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.temporary.join(format!("upload-{}-{number}", std::process::id()));
-        let file = OpenOptions::new().write(true).create_new(true).open(&path)?;
-        let writeback = Writeback::of(path.clone());
-        Ok(BlobWriter {
-            store: self.clone(),
-            file,
-            path: Some(path),
-            writeback,
-            hasher: Hasher::new(),
-            size_max,
-            forward: Forward::Never,
-        })
+        Ok(BlobWriter { store: self.clone(), partial: Partial::unnamed(path)?, size_max, forward: Forward::Never })
+    }
+
+    /// Stores a small blob. It is not collected while the returned [`Kept`] lives.
+    pub(crate) fn put(&self, bytes: &[u8]) -> io::Result<(BlobReference, Kept)> {
+        let kept = self.keep(&Digest::of(bytes));
+        let mut writer = self.writer(bytes.len() as u64)?;
+        writer.write(bytes)?;
+        Ok((writer.finish()?, kept))
     }
 
     /// The path of a blob; `None` if it is not here.
@@ -208,57 +201,40 @@ impl BlobStore {
     /// The blobs whose digest begins with this byte.
     pub(crate) fn list(&self, first: u8) -> io::Result<Vec<Digest>> {
         let directory = self.shared.directory.join(format!("{first:02x}"));
-        let entries = match std::fs::read_dir(directory) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
+        let entries = if_exists(std::fs::read_dir(directory))?.into_iter().flatten();
         let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().parse().ok()));
         names.filter_map(io::Result::transpose).collect()
     }
 
-    /// Reads a blob completely and checks its digest. `pace` is called with the number of bytes after each read, and
-    /// ends the check by returning false. Returns the blob's size and whether it is sound, or `None` if `pace` ended
-    /// the check.
+    /// Reads a blob completely and checks its digest. `pace` is that of [`hash_file`]. Returns the blob's size, and whether
+    /// it is sound.
     ///
     /// # Errors
-    /// `NotFound` if the blob is not here, or any error of the disk.
-    pub(crate) fn check(&self, digest: &Digest, pace: &mut dyn FnMut(u64) -> bool) -> io::Result<Option<(u64, bool)>> {
-        let mut file = self.open_file(digest)?;
+    /// `NotFound` if the blob is not here, or any error of the disk or of `pace`.
+    pub(crate) fn check(
+        &self,
+        digest: &Digest,
+        pace: &mut dyn FnMut(u64) -> io::Result<()>,
+    ) -> io::Result<(u64, bool)> {
+        let file = self.open_file(digest)?;
         let identity = FileStamp::of(&file)?;
         // The file counts as unchecked until all of it was read.
         self.sound().forget(digest);
-        let mut hasher = Hasher::new();
-        let mut piece = vec![0; CHECK_BYTES];
-        loop {
-            let read = file.read(&mut piece)?;
-            if read == 0 {
-                let length = hasher.length();
-                let sound = hasher.finish() == *digest;
-                if sound {
-                    self.sound().remember(*digest, identity);
-                }
-                return Ok(Some((length, sound)));
-            }
-            hasher.update(&piece[..read]);
-            if !pace(read as u64) {
-                return Ok(None);
-            }
+        let hasher = hash_file(&file, pace)?;
+        let (length, sound) = (hasher.length(), hasher.finish() == *digest);
+        if sound {
+            self.sound().remember(*digest, identity);
         }
+        Ok((length, sound))
     }
 
     /// Restarts a blob's grace period, durably. False if the blob is not here.
     pub fn renew(&self, digest: &Digest) -> io::Result<bool> {
         let file = {
             let _kept = self.shared.kept();
-            match File::open(self.place(digest)) {
-                Ok(file) => {
-                    file.set_modified(SystemTime::now())?;
-                    file
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-                Err(error) => return Err(error),
-            }
+            let Some(file) = if_exists(self.open_file(digest))? else { return Ok(false) };
+            file.set_modified(SystemTime::now())?;
+            file
         };
         file.sync_all()?;
         Ok(true)
@@ -328,7 +304,7 @@ impl BlobStore {
 
     /// Moves a complete file, whose bytes were hashed, into its place, durably: first the file is synced, then its
     /// directory.
-    fn install(&self, file: &File, path: &Path, digest: &Digest) -> io::Result<()> {
+    pub(super) fn install(&self, file: &File, path: &Path, digest: &Digest) -> io::Result<()> {
         file.set_modified(SystemTime::now())?;
         file.sync_all()?;
         let place = self.place(digest);
@@ -356,17 +332,8 @@ impl BlobStore {
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(BlobReference, Kept)> {
-        let mut file = OpenOptions::new().read(true).write(true).open(path)?;
-        let mut hasher = Hasher::new();
-        let mut piece = vec![0; PIECE];
-        loop {
-            let read = file.read(&mut piece)?;
-            if read == 0 {
-                break;
-            }
-            hasher.update(&piece[..read]);
-            pace(read as u64)?;
-        }
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        let hasher = hash_file(&file, pace)?;
         let size = hasher.length();
         let digest = hasher.finish();
         let kept = self.keep(&digest);
@@ -390,16 +357,6 @@ impl BlobStore {
         }
         Ok(true)
     }
-
-    /// Moves a fetched file into its place if its digest is right. Otherwise removes it and returns false.
-    pub(super) fn adopt(&self, file: &File, path: &Path, found: &Digest, wanted: &Digest) -> io::Result<bool> {
-        if found != wanted {
-            std::fs::remove_file(path)?;
-            return Ok(false);
-        }
-        self.install(file, path, wanted)?;
-        Ok(true)
-    }
 }
 
 impl d3b_engine::Blobs for BlobStore {
@@ -416,11 +373,7 @@ impl d3b_engine::Blobs for BlobStore {
 #[derive(Debug)]
 pub struct BlobWriter {
     store: BlobStore,
-    file: File,
-    /// `None` once the file is in its place.
-    path: Option<PathBuf>,
-    writeback: Writeback,
-    hasher: Hasher,
+    partial: Partial,
     size_max: u64,
     forward: Forward,
 }
@@ -441,15 +394,13 @@ impl BlobWriter {
     /// `FileTooLarge` if the blob exceeds its bound, `StorageFull` if the disk must keep its free space for the log, or
     /// any error of the disk.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.hasher.length() + bytes.len() as u64 > self.size_max {
+        if self.partial.length() + bytes.len() as u64 > self.size_max {
             let text = format!("the file is larger than {} bytes, which is the most that is taken in", self.size_max);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
         }
-        self.store.room()?.for_file(bytes.len() as u64)?;
-        self.hasher.update(bytes);
-        self.file.write_all(bytes)?;
+        self.partial.write(bytes, &self.store)?;
         self.forward();
-        self.writeback.written(bytes.len() as u64)
+        Ok(())
     }
 
     /// Sends the blob to the other replicas while it is written, if it becomes large.
@@ -460,12 +411,11 @@ impl BlobWriter {
     }
 
     fn forward(&mut self) {
-        let length = self.hasher.length();
+        let length = self.partial.length();
         if let Forward::Later(forwarder) = &self.forward
             && length >= forward::SIZE_MIN
         {
-            let path = self.path.as_ref().expect("it has no place yet");
-            let begun = Forwarding::begin(forwarder, &self.store, path);
+            let begun = Forwarding::begin(forwarder, &self.store, self.partial.path());
             self.forward = begun.map_or(Forward::Never, Forward::Now);
         }
         if let Forward::Now(forwarding) = &self.forward {
@@ -474,26 +424,13 @@ impl BlobWriter {
     }
 
     /// Makes the blob durable and moves it into its place. After an error nothing is left behind.
-    pub fn finish(mut self) -> io::Result<BlobReference> {
-        self.writeback.settle()?;
-        let size = self.hasher.length();
-        let digest = std::mem::take(&mut self.hasher).finish();
-        let path = self.path.as_ref().expect("it has no place yet");
-        if let Forward::Now(forwarding) = std::mem::replace(&mut self.forward, Forward::Never) {
-            forwarding.complete(digest);
+    pub fn finish(self) -> io::Result<BlobReference> {
+        let reference = self.partial.reference();
+        if let Forward::Now(forwarding) = self.forward {
+            forwarding.complete(reference.digest);
         }
-        self.store.install(&self.file, path, &digest)?;
-        self.path = None;
-        Ok(BlobReference { digest, size })
-    }
-}
-
-impl Drop for BlobWriter {
-    fn drop(&mut self) {
-        if let Some(path) = &self.path {
-            // A file that cannot be removed now is removed at the next start.
-            let _ = std::fs::remove_file(path);
-        }
+        self.partial.finish(&self.store, &reference.digest)?;
+        Ok(reference)
     }
 }
 

@@ -1,9 +1,7 @@
 //! Takes snapshots for peers on a thread of their own, and fetches snapshots from peers.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -14,6 +12,7 @@ use d3b_paxos::types::{Configuration, Payload, Record};
 
 use crate::blobs::{BlobStore, Fetcher};
 use crate::blocking::blocking;
+use crate::copies::{self, OneAtATime};
 use crate::error::{Failure, with_causes};
 use crate::events::Events;
 use crate::log::LogReader;
@@ -21,10 +20,6 @@ use crate::process::Stop;
 use crate::rate::Rate;
 use crate::snapshot::{self, Manifest, PublishedSnapshot, Reservation, Staging, TakeError};
 use d3b_driver::Event;
-
-/// Clients come first: after each copied piece, the copying thread sleeps for as long as the piece took, but at most
-/// this long.
-pub(crate) const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// A peer that was refused a snapshot because a database is damaged here, and that asks again within this time, has found no
 /// better one. It gets the snapshot without that database.
@@ -54,6 +49,7 @@ pub(crate) struct BackupSource {
 }
 
 /// Takes snapshots for peers, one at a time.
+#[derive(Clone)]
 pub(crate) struct Snapshotter {
     pub(crate) log: LogReader,
     pub(crate) blobs: BlobStore,
@@ -62,8 +58,7 @@ pub(crate) struct Snapshotter {
     pub(crate) stop: Arc<Stop>,
     /// The newest configuration that is known to be adopted; `None` before the cluster is formed.
     pub(crate) configuration: Option<Configuration>,
-    /// Whether a snapshot is being taken.
-    pub(crate) busy: Arc<AtomicBool>,
+    pub(crate) busy: OneAtATime,
     /// Bounds the speed of copies. All work for snapshots shares it.
     pub(crate) rate: Arc<Rate>,
     /// The peers that were last refused a snapshot because a database is damaged here, and when.
@@ -107,10 +102,10 @@ impl Snapshotter {
             self.answer(to, Ok((manifest.slot, reference)));
             return Ok(());
         }
-        if self.busy.swap(true, Ordering::AcqRel) {
+        let Some(permit) = self.busy.begin() else {
             self.answer(to, Err("another snapshot is being taken".to_owned()));
             return Ok(());
-        }
+        };
         let mut source = engine.begin_snapshot()?;
         if self.refused.lock().expect("no panic while held").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
             source.accept_damaged();
@@ -125,93 +120,47 @@ impl Snapshotter {
         let records = if slot < self.log.base() { Ok(Vec::new()) } else { self.log.read(slot, slot, 0) };
         let record = records.map_err(|error| error.to_string())?.into_iter().next();
         let (Some(configuration), Some(record)) = (configuration, record) else {
-            self.busy.store(false, Ordering::Release);
             self.answer(to, Err(format!("there is nothing to take at slot {slot} yet")));
             return Ok(());
         };
-        let (blobs, published, events) = (self.blobs.clone(), self.published.clone(), self.events.clone());
-        let (stop, busy, rate) = (Arc::clone(&self.stop), Arc::clone(&self.busy), Arc::clone(&self.rate));
-        let refused = Arc::clone(&self.refused);
+        let snapshotter = self.clone();
         let work = move || {
             let began = Instant::now();
-            let result = copy_and_publish(
-                &source,
-                record,
-                configuration,
-                &blobs,
-                &published,
-                &CopySpeed { rate: &rate, stop: &stop },
-            );
-            drop((source, reservation));
-            let result = result.map_err(|error| {
-                if matches!(error, TakeError::Copy(d3b_engine::SnapshotError::Damaged { .. })) {
-                    refused.lock().expect("no panic while held").insert(to, Instant::now());
-                }
-                with_causes(&error)
-            });
-            busy.store(false, Ordering::Release);
+            let result = snapshotter.copy_and_publish(&source, record, configuration);
+            if matches!(result, Err(TakeError::Copy(d3b_engine::SnapshotError::Damaged { .. }))) {
+                snapshotter.refused.lock().expect("no panic while held").insert(to, Instant::now());
+            }
+            drop((source, reservation, permit));
+            let result = result.map_err(|error| with_causes(&error));
             match &result {
                 Ok((slot, _)) => tracing::info!(%slot, peer = %to, took = ?began.elapsed(), "took a snapshot"),
                 Err(reason) => tracing::warn!(peer = %to, reason, "could not take a snapshot"),
             }
-            // The driver only goes away when the process ends.
-            events.send(Event::SnapshotTaken { to, result });
+            snapshotter.answer(to, result);
         };
         if let Err(error) = std::thread::Builder::new().name("d3bd-snapshot".to_owned()).spawn(work) {
-            self.busy.store(false, Ordering::Release);
             self.answer(to, Err(format!("the system refused a thread: {error}")));
         }
         Ok(())
     }
 
+    fn copy_and_publish(
+        &self,
+        source: &d3b_engine::SnapshotSource,
+        record: Record,
+        configuration: Configuration,
+    ) -> Result<(Slot, BlobReference), TakeError> {
+        let earlier = self.published.current().map(|(_, manifest)| manifest);
+        let mut pace = copies::pace(&self.blobs, &self.rate, || self.stop.asked());
+        let taken = snapshot::make_snapshot(source, record, configuration, &self.blobs, earlier.as_deref(), &mut pace)?;
+        let answer = (taken.manifest.slot, taken.reference);
+        self.published.publish(taken, Instant::now()).map_err(TakeError::Blobs)?;
+        Ok(answer)
+    }
+
     fn answer(&self, to: ReplicaId, result: Result<(Slot, BlobReference), String>) {
         self.events.send(Event::SnapshotTaken { to, result });
     }
-}
-
-/// Limits the speed at which a snapshot is taken.
-struct CopySpeed<'a> {
-    rate: &'a Rate,
-    stop: &'a Stop,
-}
-
-impl CopySpeed<'_> {
-    /// Sleeps after `bytes` bytes were copied, which took the time `took`.
-    fn pause(&self, bytes: u64, took: Duration) -> io::Result<()> {
-        let mut left = self.rate.wait(bytes, Instant::now()).max(took.min(PAUSE_MAX));
-        loop {
-            if self.stop.asked() {
-                return Err(io::Error::other("the process stops"));
-            }
-            if left.is_zero() {
-                return Ok(());
-            }
-            let step = left.min(PAUSE_MAX);
-            std::thread::sleep(step);
-            left -= step;
-        }
-    }
-}
-
-fn copy_and_publish(
-    source: &d3b_engine::SnapshotSource,
-    record: Record,
-    configuration: Configuration,
-    blobs: &BlobStore,
-    published: &PublishedSnapshot,
-    speed: &CopySpeed<'_>,
-) -> Result<(Slot, BlobReference), TakeError> {
-    let earlier = published.current().map(|(_, manifest)| manifest);
-    let mut since = Instant::now();
-    let mut pace = |bytes: u64| {
-        speed.pause(bytes, since.elapsed())?;
-        since = Instant::now();
-        Ok(())
-    };
-    let taken = snapshot::make_snapshot(source, record, configuration, blobs, earlier.as_deref(), &mut pace)?;
-    let answer = (taken.manifest.slot, taken.reference);
-    published.publish(taken, Instant::now()).map_err(TakeError::Blobs)?;
-    Ok(answer)
 }
 
 /// Fetches snapshots, one at a time.
@@ -223,18 +172,17 @@ pub(crate) struct SnapshotFetcher {
     pub(crate) events: Events,
     /// The snapshot that was fetched completely and can be installed, with the digest of its manifest.
     pub(crate) staged: Arc<Mutex<Option<(Digest, Staging)>>>,
-    /// Whether a snapshot is being fetched.
-    pub(crate) busy: Arc<AtomicBool>,
+    pub(crate) busy: OneAtATime,
 }
 
 impl SnapshotFetcher {
     /// Fetches a snapshot, file by file. Does not fetch again what an earlier attempt has fetched.
     pub(crate) async fn run(self, from: ReplicaId, manifest: BlobReference) {
-        if self.busy.swap(true, Ordering::AcqRel) {
+        let Some(permit) = self.busy.begin() else {
             return;
-        }
+        };
         let result = self.fetch(from, manifest).await;
-        self.busy.store(false, Ordering::Release);
+        drop(permit);
         let _ = self.events.try_send(Event::SnapshotStaged { manifest: manifest.digest, result });
     }
 
@@ -256,10 +204,14 @@ impl SnapshotFetcher {
         loop {
             let missing = staging.missing();
             let here = of.saturating_sub(missing.iter().map(|file| file.size).fold(0, u64::saturating_add));
-            let _ = self.events.try_send(Event::SnapshotProgress { manifest: manifest.digest, here, of });
+            let report = |more: u64| {
+                let _ =
+                    self.events.try_send(Event::SnapshotProgress { manifest: manifest.digest, here: here + more, of });
+            };
+            report(0);
             let Some(file) = missing.first().copied() else { break };
             let _kept = self.blobs.keep(&file.digest);
-            self.fetch_file(file, from, (manifest.digest, here, of)).await?;
+            self.fetch_file(file, from, report).await?;
             let blobs = self.blobs.clone();
             staging = on_blocking_thread(move || staging.stage(&file.digest, &blobs).map(|()| staging)).await?;
         }
@@ -269,12 +221,7 @@ impl SnapshotFetcher {
 
     /// Fetches one file, and reports progress about every second while the file grows. Without that, the driver would
     /// give up a large file that takes long.
-    async fn fetch_file(
-        &self,
-        file: BlobReference,
-        from: ReplicaId,
-        (manifest, here, of): (Digest, u64, u64),
-    ) -> Result<(), String> {
+    async fn fetch_file(&self, file: BlobReference, from: ReplicaId, report: impl Fn(u64)) -> Result<(), String> {
         let sources = [from];
         let fetched = self.fetcher.fetch(file, &sources);
         tokio::pin!(fetched);
@@ -287,8 +234,7 @@ impl SnapshotFetcher {
                     let grown = self.blobs.partial_length(&file.digest);
                     if grown > known {
                         known = grown;
-                        let here = here + grown;
-                        let _ = self.events.try_send(Event::SnapshotProgress { manifest, here, of });
+                        report(grown);
                     }
                 }
             }

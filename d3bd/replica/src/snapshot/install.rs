@@ -13,6 +13,7 @@ use d3b::Slot;
 
 use super::staging::{DATABASES, INSTALL, MANIFEST, read_manifest};
 use super::{ManifestError, remove_directory, sync_directory};
+use crate::disk::if_exists;
 use crate::log::{Locked, LogError};
 
 /// The name of the directory with the replaced databases until it is deleted.
@@ -105,10 +106,7 @@ fn clean(data: &Path, install: &Path, step: &mut dyn FnMut() -> io::Result<()>) 
     // would take databases without a manifest for damage.
     remove_directory(&install.join(DATABASES))?;
     step()?;
-    match std::fs::remove_file(install.join(MANIFEST)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
+    if_exists(std::fs::remove_file(install.join(MANIFEST)))?;
     step()?;
     remove_directory(install)?;
     sync_directory(data)

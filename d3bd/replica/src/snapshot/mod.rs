@@ -29,10 +29,9 @@ pub use published::{PublishedSnapshot, Reservation};
 pub use staging::Staging;
 #[cfg(test)]
 pub use staging::StagingError;
-pub(crate) use take::Temporary;
 pub use take::{TakeError, Taken, make_snapshot};
 
-use crate::disk::sync_directory;
+use crate::disk::{if_exists, sync_directory};
 
 /// Replaces a small file atomically and durably.
 fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -46,8 +45,5 @@ fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Removes a directory with its contents, if it exists.
 fn remove_directory(path: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
+    if_exists(std::fs::remove_dir_all(path)).map(drop)
 }

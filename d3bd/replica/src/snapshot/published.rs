@@ -11,7 +11,7 @@ use d3b::{BlobReference, Digest, Slot};
 
 use super::{Manifest, Taken, write_whole};
 use crate::blobs::{BlobStore, Kept};
-use crate::disk::remove_file;
+use crate::disk::{if_exists, remove_file};
 
 /// The file in the data directory that names the manifest of the published snapshot.
 const PUBLISHED: &str = "snapshot";
@@ -84,11 +84,7 @@ impl PublishedSnapshot {
     /// The file that names the snapshot cannot be read or removed.
     pub fn open(data_directory: &Path, blobs: &BlobStore, now: Instant) -> io::Result<PublishedSnapshot> {
         let path = data_directory.join(PUBLISHED);
-        let current = match std::fs::read_to_string(&path) {
-            Ok(text) => load(text.trim(), blobs, now),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error),
-        };
+        let current = if_exists(std::fs::read_to_string(&path))?.and_then(|text| load(text.trim(), blobs, now));
         let state = Mutex::new(PublishedState { current, ..PublishedState::default() });
         let published = PublishedSnapshot { shared: Arc::new(SharedSnapshot { path, state }) };
         if published.current().is_none() {

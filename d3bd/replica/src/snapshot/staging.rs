@@ -77,7 +77,8 @@ impl Staging {
         if !self.path.join(MANIFEST).exists() {
             write_whole(&self.path.join(MANIFEST), &self.manifest.encode())?;
         }
-        for other in list(incoming)?.into_iter().filter(|path| *path != self.path) {
+        let entries = std::fs::read_dir(incoming)?.collect::<io::Result<Vec<_>>>()?;
+        for other in entries.iter().map(std::fs::DirEntry::path).filter(|path| *path != self.path) {
             self.inherit(&other)?;
             remove_directory(&other)?;
         }
@@ -156,15 +157,4 @@ fn file(staging: &Path, database: &ManifestDatabase) -> PathBuf {
 pub(super) fn read_manifest(directory: &Path) -> Result<Manifest, ManifestError> {
     let bytes = std::fs::read(directory.join(MANIFEST)).map_err(|error| ManifestError::Unread(error.to_string()))?;
     Manifest::decode(&bytes)
-}
-
-fn list(incoming: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match std::fs::read_dir(incoming) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
-    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()?;
-    paths.sort();
-    Ok(paths)
 }

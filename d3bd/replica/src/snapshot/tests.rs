@@ -344,7 +344,7 @@ async fn an_interrupted_fetch_of_a_snapshot_is_continued() {
         fetcher: Fetcher::new(blobs.clone(), peer(from.clone()).await),
         events,
         staged: Arc::default(),
-        busy: Arc::default(),
+        busy: crate::copies::OneAtATime::default(),
     };
     let result = || {
         told.take().into_iter().find_map(|event| match event {

@@ -11,11 +11,10 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::HOST;
 use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 
 use super::{Finished, TransactionId, Transactions};
-use crate::blobs::Connect;
+use crate::blobs::{Connect, send};
 
 /// The path of all requests for transactions.
 pub(crate) const PATH: &str = "/transactions";
@@ -114,12 +113,8 @@ impl Remote {
     }
 
     async fn send(&self, to: ReplicaId, body: Vec<u8>) -> io::Result<Result<TransactionReply, Rejection>> {
-        let stream = (self.connect)(to).await?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
         let request = Request::post(PATH).header(HOST, "peer").body(Full::new(Bytes::from(body)));
-        let response = sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
+        let response = send(&self.connect, to, request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
         if response.status() != StatusCode::OK {
             return Err(io::Error::other(format!("it answered {}", response.status())));
         }
