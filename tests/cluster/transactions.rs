@@ -100,8 +100,7 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
                         return;
                     }
                     let url = &urls[round as usize % urls.len()];
-                    let (from, to) = (round % ACCOUNTS, (round / ACCOUNTS + 1 + round) % ACCOUNTS);
-                    committed.fetch_add(u64::from(transfer(&http, urls, url, (from, to)).is_some()), Ordering::Relaxed);
+                    committed.fetch_add(u64::from(transfer(&http, urls, url, round).is_some()), Ordering::Relaxed);
                 }
             });
         }
@@ -122,7 +121,8 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
     cluster.assert_same_everywhere();
 
     /// Moves money in one transaction. Returns `None` if that certainly has not happened.
-    fn transfer(http: &Http, urls: &[String], url: &str, (from, to): (u64, u64)) -> Option<()> {
+    fn transfer(http: &Http, urls: &[String], url: &str, round: u64) -> Option<()> {
+        let (from, to) = (round % ACCOUNTS, (round / ACCOUNTS + 1 + round) % ACCOUNTS);
         let client = TransactionClient::begin(http, url)?;
         let total = client.value(url, "SELECT sum(money) FROM accounts", json!([]))?;
         assert_eq!(total, TOTAL, "a transaction sees a state that never was");

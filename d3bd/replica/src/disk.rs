@@ -17,11 +17,13 @@ use d3b_engine::Sizes;
 /// the disk, within these bounds. Half of the largest reserve is more than one operation can take. The rows that an
 /// operation changes are bounded ([`d3b_engine::WRITTEN_BYTES_MAX`]), and are written with their indexes to a
 /// write-ahead log and to the database.
-const RESERVE: (u64, u64) = (8 << 20, 8 * d3b_engine::WRITTEN_BYTES_MAX);
+const RESERVE_MIN: u64 = 8 << 20;
+const RESERVE_MAX: u64 = 8 * d3b_engine::WRITTEN_BYTES_MAX;
 /// With less free space, in bytes, nothing is applied. The engine must be able to write to the catalogue.
 const ENTRIES: u64 = 512 << 10;
 /// The first and the longest pause after the engine has found the disk full.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// With this much free space, in bytes, a few writes cannot fill the disk.
 const SCARCE: u64 = 4 << 30;
 
@@ -72,7 +74,7 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
 static LAST_FULL: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
 
 fn pause_after(times: u32) -> Duration {
-    (PAUSE.0 * 2_u32.saturating_pow(times)).min(PAUSE.1)
+    (PAUSE_MIN * 2_u32.saturating_pow(times)).min(PAUSE_MAX)
 }
 
 /// Notes that the engine has found the disk full. After its next start the replica waits before it applies entries.
@@ -133,7 +135,7 @@ impl Room {
     }
 
     fn reserve(self) -> u64 {
-        (self.total / 20).clamp(RESERVE.0, RESERVE.1)
+        (self.total / 20).clamp(RESERVE_MIN, RESERVE_MAX)
     }
 
     /// How many bytes databases must leave free, whatever an entry writes.

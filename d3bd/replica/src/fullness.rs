@@ -15,7 +15,8 @@ use crate::log::Spare;
 use crate::process::Stop;
 
 /// How often the disk is looked at: in general, and if it has so little room that a few writes may take it all.
-const LOOK_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(10));
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const LOOK_INTERVAL_IF_SCARCE: Duration = Duration::from_millis(10);
 /// A look that takes long, because there are many databases, is followed by a pause that is this many times longer.
 const LOOK_PAUSES: u32 = 20;
 
@@ -60,7 +61,7 @@ pub(crate) fn watch(data_dir: &Path, fullness: Arc<Fullness>, events: Events, st
             events.send(Event::Disk(disk));
         }
         let is_scarce = room.is_some_and(Room::is_scarce);
-        let interval = if is_scarce { LOOK_INTERVAL.1 } else { LOOK_INTERVAL.0 };
+        let interval = if is_scarce { LOOK_INTERVAL_IF_SCARCE } else { LOOK_INTERVAL };
         interval.max(began.elapsed() * LOOK_PAUSES)
     };
     let mut pause = look();

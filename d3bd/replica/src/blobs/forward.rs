@@ -41,7 +41,8 @@ const ARRIVING_MAX: usize = 64;
 const PAUSE: Duration = Duration::from_secs(5);
 /// A sender that sends nothing for this long has failed; and how long a complete file is kept at most. The check of an
 /// uploaded database may take an hour.
-const SILENCE_MAX: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(2 * 3600));
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+const UNCLAIMED_MAX: Duration = Duration::from_secs(2 * 3600);
 /// How many bytes are hashed and written at once.
 const PIECE: usize = 1 << 20;
 
@@ -238,7 +239,7 @@ pub(super) async fn receive(number: u64, mut body: Incoming, store: BlobStore) -
                 }
                 None
             }
-            () = tokio::time::sleep(if complete { SILENCE_MAX.1 } else { SILENCE_MAX.0 }) => return StatusCode::REQUEST_TIMEOUT,
+            () = tokio::time::sleep(if complete { UNCLAIMED_MAX } else { SILENCE_MAX }) => return StatusCode::REQUEST_TIMEOUT,
         };
         if piece.len() >= PIECE || complete || claimant.is_some() {
             let (full, into) = (std::mem::take(&mut piece), store.clone());

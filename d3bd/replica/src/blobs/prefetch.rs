@@ -21,10 +21,12 @@ const CONCURRENT_MAX: usize = 2;
 /// How many files may wait.
 const WAITING_MAX: usize = 16_384;
 /// The back-off after failures: the first pause, and the longest.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// After how many attempts a file is given up, and after how many if the replicas that answer do not have it: then it
 /// was probably deleted.
-const ATTEMPTS_MAX: (u32, u32) = (60, 6);
+const ATTEMPTS_MAX: u32 = 60;
+const ATTEMPTS_IF_MISSING_MAX: u32 = 6;
 /// How long a file that was given up is not tried again.
 const GIVEN_UP: Duration = Duration::from_secs(600);
 
@@ -160,7 +162,7 @@ impl PrefetchQueue {
             self.forget(reference.digest);
             return;
         };
-        let attempts_max = if matches!(error, FetchError::Missing(_)) { ATTEMPTS_MAX.1 } else { ATTEMPTS_MAX.0 };
+        let attempts_max = if matches!(error, FetchError::Missing(_)) { ATTEMPTS_IF_MISSING_MAX } else { ATTEMPTS_MAX };
         if attempt >= attempts_max {
             self.give_up(reference.digest);
             tracing::warn!(
@@ -170,7 +172,7 @@ impl PrefetchQueue {
             );
             return;
         }
-        let pause = PAUSE.0.saturating_mul(1 << attempt.min(10)).min(PAUSE.1);
+        let pause = PAUSE_MIN.saturating_mul(1 << attempt.min(10)).min(PAUSE_MAX);
         self.due.insert((Instant::now() + pause, reference.digest), (reference, attempt + 1));
     }
 }
@@ -219,8 +221,8 @@ mod tests {
 
     #[test]
     fn failed_fetches_are_retried_and_given_up_in_the_end() {
-        check_attempts(&FetchError::NoSource, ATTEMPTS_MAX.0);
-        check_attempts(&FetchError::Missing(ReplicaId(2)), ATTEMPTS_MAX.1);
+        check_attempts(&FetchError::NoSource, ATTEMPTS_MAX);
+        check_attempts(&FetchError::Missing(ReplicaId(2)), ATTEMPTS_IF_MISSING_MAX);
     }
 
     #[test]

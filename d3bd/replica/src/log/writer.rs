@@ -25,7 +25,8 @@ use crate::measure;
 /// How often the checkpointer looks at the size of the WAL.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(100);
 /// A checkpoint starts when the WAL has this many bytes: for a WAL whose file was preallocated, and for any other.
-const CHECKPOINT_BYTES: (u64, u64) = (12 << 20, 4 << 20);
+const PREALLOCATED_CHECKPOINT_BYTES: u64 = 12 << 20;
+const CHECKPOINT_BYTES: u64 = 4 << 20;
 /// Size to which the WAL file is preallocated: room for the bytes of one checkpoint, and for what is written during it.
 const WAL_BYTES: u64 = 16 << 20;
 /// Size of a database page, and of the frame that holds a page in the WAL.
@@ -94,7 +95,7 @@ impl Log {
         // Frames that a crash left in the WAL are moved into the database first, durably. Then the first batch starts
         // the WAL over.
         store.finish_checkpoint()?;
-        let bytes_max = if store.lay_out_wal(WAL_BYTES)? { CHECKPOINT_BYTES.0 } else { CHECKPOINT_BYTES.1 };
+        let bytes_max = if store.lay_out_wal(WAL_BYTES)? { PREALLOCATED_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
             std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(io(&path, "starting a thread"))
         };

@@ -24,7 +24,8 @@ const WRITTEN_BYTES: usize = 1 << 20;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Back-off between attempts to connect: the first pause, and the longest. The longest is short, because nothing tells
 /// us when the peer is back, and an attempt costs only a few packets.
-const RECONNECT: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(250));
+const RECONNECT_MIN: Duration = Duration::from_millis(25);
+const RECONNECT_MAX: Duration = Duration::from_millis(250);
 
 /// The receiving end of the queue of one peer.
 pub(super) struct QueueReceiver {
@@ -48,12 +49,12 @@ impl QueueReceiver {
 
 /// Keeps a connection to one peer, and writes to it what is in the queue.
 pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, mut end: QueueReceiver) {
-    let mut pause = RECONNECT.0;
+    let mut pause = RECONNECT_MIN;
     loop {
         match shared.connect(to, ConnectionPurpose::Messages).await {
             Ok(stream) => {
                 tracing::debug!(peer = %to, "connected");
-                pause = RECONNECT.0;
+                pause = RECONNECT_MIN;
                 // Messages that waited for a connection are stale. The driver repeats what is still needed.
                 end.drain();
                 if !write_all(stream, &mut end).await {
@@ -82,7 +83,7 @@ pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, mut
         if end.waiting.is_closed() {
             return;
         }
-        pause = (pause * 2).min(RECONNECT.1);
+        pause = (pause * 2).min(RECONNECT_MAX);
     }
 }
 
