@@ -372,7 +372,7 @@ fn every_planted_bug_is_found() {
             CoreBug::SendBeforePersist => slow_disks(),
             CoreBug::WipedDiskVotes => wiped(),
             CoreBug::OldDiskVotes => old_disk(),
-            CoreBug::ConfigurationAdoptedUnchosen | CoreBug::ProposalsBehindConfiguration => from_two_to_three(),
+            CoreBug::ConfigurationAdoptedUnchosen | CoreBug::ProposalsAfterConfiguration => from_two_to_three(),
         };
         check_planted(planted, scene);
     }

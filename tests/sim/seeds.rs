@@ -79,7 +79,7 @@ const FOUND: &[(u64, Scale, &str)] = &[
         Scale::Short,
         "several replicas fetched corrupted snapshots at once, and the simulator counted each as the only one",
     ),
-    (1_795_535_480_722_904_922, Scale::Short, "a quarantined replica cut its log behind the snapshot that it fetched"),
+    (1_795_535_480_722_904_922, Scale::Short, "a quarantined replica cut its log after the snapshot that it fetched"),
     (
         1_795_547_319_604_771_494,
         Scale::Short,

@@ -290,7 +290,7 @@ impl<S: Storage> Acceptor<S> {
     }
 
     /// Takes an Accept that is not refused. If `unwritten_bytes_max` bytes wait for the disk, the rest of the entries
-    /// is dropped as if it had been lost. No correct leader has so much in flight; another one would fill the memory.
+    /// is dropped as if it had been lost. No correct leader has that much in flight; another one would fill the memory.
     ///
     /// # Errors
     /// There is a gap between the run and the entries. The error is the slot that is needed next.

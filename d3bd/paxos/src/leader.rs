@@ -109,8 +109,7 @@ impl Leader {
             }
             (before, leader.time_ms) = (record.ballot, leader.time_ms.max(time_ms));
             leader.append(common, record.entry);
-            if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsBehindConfiguration)
-            {
+            if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsAfterConfiguration) {
                 // The slots after a configuration are governed by that configuration. No quorum of this one has chosen
                 // anything there, and this leader must not propose there.
                 break;
@@ -188,7 +187,7 @@ impl Leader {
     pub(crate) fn propose<S: Storage>(&mut self, common: &mut Common<S>, proposal: Proposal) {
         let Proposal { id, command, seed, budget, earliest_ms } = proposal;
         let draining =
-            common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsBehindConfiguration);
+            common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsAfterConfiguration);
         if self.transfer.is_some() || draining {
             common.reply(Reply::NotLeader { id, leader: None });
             return;
@@ -203,7 +202,7 @@ impl Leader {
             return;
         }
         if earliest_ms > self.time_ms {
-            // Who said that it was so late may have been ahead of a quorum by as much as this leader may be.
+            // The replica that named this time may have been ahead of a quorum by as much as this leader may be.
             let latest = self.bound_ms(common).saturating_add(common.settings.clock_ahead_ms_max);
             self.time_ms = self.time_ms.max(earliest_ms.min(latest) - 1);
         }

@@ -136,7 +136,7 @@
 //! **A replica on an old copy of its disk never votes** (`starts.rs`). A restored VM snapshot has the right disk id,
 //! but has forgotten what was promised and accepted since. Only the other members can tell. So every process takes a
 //! new *start*, and its replica votes only when the start is on the disks of a quorum, its own included. A member
-//! refuses a start if the disk behind it does not remember the last start that this member has noted.
+//! refuses a start if the disk of its replica does not remember the last start that this member has noted.
 //!
 //! - *With an even number of voters n this is complete.* The last start s before the copy came back is on the disks of
 //!   n/2 other voters. The copy must ask n/2 others, too. There are only n - 1 others, so one of them knows s and

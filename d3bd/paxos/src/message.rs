@@ -255,5 +255,5 @@ impl Message {
     }
 }
 
-/// Messages with higher slots are dropped: no log grows so long.
+/// Messages with higher slots are dropped: no log grows that long.
 const SLOT_MAX: u64 = 1 << 60;

@@ -33,7 +33,7 @@ pub enum CoreBug {
     /// A configuration is adopted when it is accepted, chosen or not.
     ConfigurationAdoptedUnchosen,
     /// A leader proposes entries after a configuration that is not chosen yet.
-    ProposalsBehindConfiguration,
+    ProposalsAfterConfiguration,
 }
 
 #[cfg(feature = "planted-bugs")]
@@ -53,7 +53,7 @@ impl CoreBug {
         CoreBug::WipedDiskVotes,
         CoreBug::OldDiskVotes,
         CoreBug::ConfigurationAdoptedUnchosen,
-        CoreBug::ProposalsBehindConfiguration,
+        CoreBug::ProposalsAfterConfiguration,
     ];
 }
 

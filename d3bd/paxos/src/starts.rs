@@ -2,7 +2,7 @@
 //!
 //! Such a disk has forgotten what its replica promised and accepted since the copy was made. It has the right id, so
 //! only the other members can tell. Therefore each process takes a new random [`StartId`], writes it to its own disk,
-//! and then tells it to the other members, who write it down. A member refuses a start if the disk behind it does not
+//! and then tells it to the other members, who write it down. A member refuses a start if the disk of its replica does not
 //! remember the last start that this member has noted: then the disk is an old copy. A replica votes when its start is
 //! on the disks of a quorum, its own included.
 

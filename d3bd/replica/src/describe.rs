@@ -114,7 +114,7 @@ fn is_gone(
 ) -> bool {
     let Some(db) = entry.db.as_ref().filter(|db| *db != DatabaseName::CATALOGUE) else { return false };
     if !created.contains_key(db) {
-        // If the catalogue cannot be read, nobody is shown what may belong to others.
+        // If the catalogue cannot be read, no client is shown what may belong to others.
         created.insert(db.clone(), readers.created(db).ok().flatten());
     }
     Slot(entry.slot) <= status.applied && created[db].is_none_or(|created| Slot(entry.slot) < created)

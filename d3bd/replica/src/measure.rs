@@ -32,7 +32,7 @@ impl Histogram {
         self.add(began.elapsed());
     }
 
-    /// For each bound in seconds, how many durations were at most so long. The last bound is infinite.
+    /// For each bound in seconds, how many durations were at most this long. The last bound is infinite.
     pub fn cumulated(&self) -> impl Iterator<Item = (f64, u64)> {
         let bounds = BOUNDS.iter().map(|bound| *bound as f64 / 1e6).chain([f64::INFINITY]);
         let counts = self.buckets.iter().scan(0, |sum, bucket| {

@@ -49,7 +49,7 @@ pub struct ReplicaSettings {
     pub snapshot_bytes_per_second: u64,
     /// How much memory open databases may take together, roughly, in bytes.
     pub database_memory: u64,
-    /// Statements that take at least so long are logged; `None` for none.
+    /// Statements that take at least this long are logged; `None` for none.
     pub slow: Option<Duration>,
 }
 

@@ -450,7 +450,7 @@ impl RunningReplica {
             if leads && others {
                 asked |= self.events.try_send(Event::HandOver).is_ok();
             }
-            // If all replicas stop at the same time, there is none left that could take over.
+            // If all replicas stop at the same time, no replica is left that could take over.
             if !asked || !others {
                 return;
             }

@@ -53,7 +53,7 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// Whether every other member would recognise the copy of a replica's disk as an old one. Then the replica finds
-    /// out, whichever majority it asks. A replica that was the only voter asks nobody: it finds out only if the others
+    /// out, whichever majority it asks. A replica that was the only voter asks no peer: it finds out only if the others
     /// reach it in time, which the faults of the network may prevent (see d3b-recovery(7)).
     fn is_found_out(&self, victim: ReplicaId) -> bool {
         let Some((copy, _)) = &self.nodes[&victim].copy else { return false };

@@ -1,7 +1,7 @@
 //! The oracle sees all replicas at once, and checks the invariants:
 //!
 //! - one value is chosen in a slot, and a durable promise never falls;
-//! - a message says no more than the disk behind it holds;
+//! - a message says no more than its sender's disk holds;
 //! - replicas apply only what was chosen, and their fingerprints are equal;
 //! - a read sees every write that was acknowledged before it began.
 

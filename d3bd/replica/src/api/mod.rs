@@ -64,7 +64,7 @@ use running::{StatementKind, StatementList};
 use transactions::{TransactionApi, WeakHandle};
 pub use upload::BlobUpload;
 
-/// For so long after a database was found damaged, requests wait for its repair.
+/// How long requests wait for the repair of a database after it was found damaged.
 const REPAIR_MAX: Duration = Duration::from_secs(5);
 
 /// How often they look whether it is repaired.
@@ -155,7 +155,7 @@ pub(crate) struct Parts {
     pub(crate) certificates: Vec<Arc<Certificates>>,
     pub(crate) execution: u32,
     pub(crate) applier_requests: crate::apply::ApplierRequests,
-    /// Statements that take at least so long are logged; `None` for none.
+    /// Statements that take at least this long are logged; `None` for none.
     pub(crate) slow: Option<Duration>,
 }
 
@@ -392,7 +392,7 @@ fn holding<T>(place: Share, stream: impl Stream<Item = T> + Send) -> impl Stream
     })
 }
 
-/// The key of a write that came without one, and whose outcome is stored. Nobody can guess it, because it opens the answer.
+/// The key of a write that came without one, and whose outcome is stored. It is random, because it opens the answer.
 fn secret_key() -> Result<IdempotencyKey, Problem> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;

@@ -37,7 +37,7 @@ impl StatementKind {
 }
 
 pub(super) struct StatementList {
-    /// Statements that take at least so long are logged.
+    /// Statements that take at least this long are logged.
     slow: Option<Duration>,
     next: AtomicU64,
     /// By a number that grows, so that the oldest is the first.

@@ -81,7 +81,7 @@ impl Transactions {
                 let lengths: HashMap<DatabaseName, u64> =
                     databases.into_iter().map(|db| (db.clone(), readers.log_bytes(&db))).collect();
                 for (db, length) in &lengths {
-                    // A long log that nobody writes to does no harm.
+                    // A long log that no client writes to does no harm.
                     if *length > log_bytes_max() && before.get(db).is_some_and(|before| before < length) {
                         tokio::spawn(Arc::clone(&transactions).start_over(db.clone(), *length));
                     }

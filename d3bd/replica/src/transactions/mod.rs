@@ -36,19 +36,19 @@ use crate::shares::{Share, Shares};
 use logs::Logs;
 pub(crate) use remote::{PATH, Remote, TransactionAction, TransactionReply, answer};
 
-/// A transaction that gets no statement for so long is rolled back.
+/// A transaction that gets no statement for this long is rolled back.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
-/// A transaction is rolled back so long after its beginning. Until then its database keeps all older pages.
+/// A transaction is rolled back this long after its beginning. Until then its database keeps all older pages.
 const OPEN_MAX: Duration = Duration::from_secs(600);
 /// How many transactions may be open on a replica. One client gets half of the places.
 const TRANSACTIONS_MAX: u64 = 256;
 /// When a transaction gets its turn, it repeats its statements before if they have taken no longer than this.
 const REPEATED_MAX: Duration = Duration::from_millis(250);
-/// A transaction that is to end is looked at again so long after one of its statements was running.
+/// A transaction that is to end is looked at again this long after one of its statements was running.
 const BUSY_AGAIN: Duration = Duration::from_secs(1);
 /// How often a cancelled statement is told to end.
 const CANCEL_AGAIN: Duration = Duration::from_millis(50);
-/// So long after a conflict, transactions on the same database take turns.
+/// For this long after a conflict, transactions on the same database take turns.
 const CONTENDED: Duration = Duration::from_secs(2);
 
 /// Names an open transaction and the replica that holds it. It cannot be guessed.
