@@ -298,7 +298,9 @@ fn another_replica_answers_for_a_database_that_is_under_repair() {
         [("content-type", "application/json"), ("x-forwarded-for", "203.0.113.9"), ("d3b-relayed-for", &*forged)];
     let url = replica.url("/v1/db/shop/query");
     let answer = cluster.http.send("POST", &url, &headers, update.to_string().as_bytes()).expect(200);
-    let entry: LogEntryInfo = replica.get(&format!("/v1/log/{}", answer.slot())).expect(200).json();
+    let path = format!("/v1/log/{}", answer.slot());
+    wait_until("the entry reaches this replica", || replica.get(&path).status == 200);
+    let entry: LogEntryInfo = replica.get(&path).expect(200).json();
     assert_eq!(entry.address.as_deref(), Some("203.0.113.9"));
     assert!(is_damaged(), "all this was during the repair");
 }
