@@ -15,6 +15,7 @@ use d3b::{
     Arguments, Counters, DatabaseId, Digest, Rejection, ReplicaId, RowSink, Shown, SinkClosed, Slot, Statement,
     StatementResult, Transaction, ValueRef,
 };
+use d3b_engine::branch::StepStamp;
 use d3b_engine::reader::CancelToken;
 use d3b_engine::scrub::{Pace, Scrubbed};
 use d3b_engine::{ApplyResult, Blobs, Engine, Options, Readers, SnapshotError, SnapshotSource};
@@ -325,7 +326,7 @@ impl Machine for Real {
 }
 
 impl BankBranch for d3b_engine::branch::Branch {
-    fn run(&mut self, statement: Statement, moment: (u64, u64)) -> Result<StatementResult, Rejection> {
+    fn run(&mut self, statement: Statement, moment: StepStamp) -> Result<StatementResult, Rejection> {
         self.run(statement, Shown::ALL, moment, Duration::from_secs(60)).result
     }
 

@@ -12,6 +12,7 @@ use d3b::{
     FileId, IdempotencyKey, MediaChange, Operation, Outcome, Rejection, ReplicaId, Shown, Slot, Statement,
     StatementResult, Transaction, TransactionStep, Value,
 };
+use d3b_engine::branch::StepStamp;
 use d3b_engine::{ApplyResult, Blobs};
 
 use super::SimBug;
@@ -252,7 +253,11 @@ pub struct StandInBranch {
 }
 
 impl BankBranch for StandInBranch {
-    fn run(&mut self, statement: Statement, (time_ms, seed): (u64, u64)) -> Result<StatementResult, Rejection> {
+    fn run(
+        &mut self,
+        statement: Statement,
+        StepStamp { time_ms, seed }: StepStamp,
+    ) -> Result<StatementResult, Rejection> {
         let result = self.state.run(&statement, &mut Vec::new());
         let (reads, answer) = (statement.sql.starts_with("SELECT"), digest(&result));
         self.transaction.steps.push(TransactionStep { statement, time_ms, seed, reads, shown: Shown::ALL, answer });

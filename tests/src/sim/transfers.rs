@@ -7,6 +7,7 @@
 
 use d3b::{Rejection, ReplicaId, Statement, StatementResult, Transaction, Value};
 use d3b_engine::EXECUTION;
+use d3b_engine::branch::StepStamp;
 
 use super::SimBug;
 use super::clients::SimRequest;
@@ -38,7 +39,7 @@ pub trait BankBranch {
     ///
     /// # Errors
     /// The statement is refused.
-    fn run(&mut self, statement: Statement, moment: (u64, u64)) -> Result<StatementResult, Rejection>;
+    fn run(&mut self, statement: Statement, moment: StepStamp) -> Result<StatementResult, Rejection>;
 
     /// What a commit must propose.
     fn into_transaction(self) -> Transaction;
@@ -67,7 +68,8 @@ impl BankTransfer {
         let looks_around = random.percent(30);
         let accounts: Vec<u64> = [from, to].into_iter().chain(others.filter(|_| looks_around)).collect();
         let mut run = |sql: &str, arguments: &[u64]| {
-            let answer = branch.run(statement(sql, arguments, None), (clock_ms, random.word()));
+            let answer =
+                branch.run(statement(sql, arguments, None), StepStamp { time_ms: clock_ms, seed: random.word() });
             answer.map_err(|rejection| Violation(format!("{sql} is refused on a branch: {rejection:?}")))
         };
         let mut found = Vec::new();

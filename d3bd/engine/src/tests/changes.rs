@@ -7,6 +7,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::generated::{Generator, Making};
 use super::*;
+use crate::reader::branch::StepStamp;
 use crate::{ChangedRow, Changes};
 
 fn keep(lab: &mut Lab, keep: bool) -> Applied {
@@ -103,8 +104,12 @@ fn changes_that_a_transaction_has_undone_are_left_out() {
         let branch = lab.engine().readers().branch(&name("shop"), true, d3b::Counters::default(), EXECUTION);
         let mut branch = branch.unwrap();
         for text in [text, "INSERT INTO t(x) VALUES(NULL)"] {
-            let answered =
-                branch.run(statement(text, vec![]), d3b::Shown::ALL, (1, 2), std::time::Duration::from_secs(60));
+            let answered = branch.run(
+                statement(text, vec![]),
+                d3b::Shown::ALL,
+                StepStamp { time_ms: 1, seed: 2 },
+                std::time::Duration::from_secs(60),
+            );
             assert!(answered.open, "{text}: {answered:?}");
         }
         results(&lab.one(Operation::Transaction(branch.into_transaction())));
@@ -146,7 +151,12 @@ fn columns_are_named_as_they_were() {
         "ROLLBACK TO s",
         "INSERT INTO t VALUES(5, 6)",
     ] {
-        let answered = branch.run(statement(text, vec![]), d3b::Shown::ALL, (1, 2), std::time::Duration::from_secs(60));
+        let answered = branch.run(
+            statement(text, vec![]),
+            d3b::Shown::ALL,
+            StepStamp { time_ms: 1, seed: 2 },
+            std::time::Duration::from_secs(60),
+        );
         answered.result.unwrap();
     }
     results(&lab.one(Operation::Transaction(branch.into_transaction())));

@@ -5,10 +5,10 @@ use std::time::Duration;
 use d3b::{Counters, Rejection, Shown, Ticket, Transaction};
 
 use super::*;
-use crate::reader::branch::{Answered, Branch};
+use crate::reader::branch::{Answered, Branch, StepStamp};
 
 /// Time and randomness of the statements on branches.
-const MOMENT: (u64, u64) = (946_684_800_000, 7);
+const MOMENT: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 7 };
 const TIME_MAX: Duration = Duration::from_secs(60);
 
 fn begin(lab: &mut Lab) -> Branch {
@@ -173,7 +173,7 @@ fn no_time_after_that_of_the_commit_is_stored() {
     let insert = "INSERT INTO t(x) VALUES(strftime('%Y'))";
     let mut early = |text: &str| {
         let mut branch = begin(&mut lab);
-        let moment = (lab.clock_ms + year_ms, 7);
+        let moment = StepStamp { time_ms: lab.clock_ms + year_ms, seed: 7 };
         branch.run(statement(text, vec![]), Shown::ALL, moment, TIME_MAX).result.unwrap();
         run(&mut branch, "INSERT INTO t(x) SELECT 'later ' || strftime('%Y')").result.unwrap();
         // Otherwise what was read needs no check.

@@ -24,7 +24,7 @@ use d3b::{
 };
 use d3b_driver::Event;
 use d3b_driver::Turn;
-use d3b_engine::branch::{Answered, Branch, may_write};
+use d3b_engine::branch::{Answered, Branch, StepStamp, may_write};
 use d3b_engine::reader::{Readers, timed_out};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -301,7 +301,7 @@ impl Transactions {
             };
         }
         open.statements.store(statements + 1, Ordering::Relaxed);
-        let moment = (host.log_time_ms()?, u64::from_le_bytes(random()?));
+        let moment = StepStamp { time_ms: host.log_time_ms()?, seed: u64::from_le_bytes(random()?) };
         if looks_anew {
             self.logs.pass(db, deadline).await;
         }

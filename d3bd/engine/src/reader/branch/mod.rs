@@ -53,6 +53,14 @@ pub struct Answered {
     pub open: bool,
 }
 
+/// The time and the randomness that a statement of a transaction sees.
+#[derive(Debug, Clone, Copy)]
+pub struct StepStamp {
+    /// Log time, in milliseconds since 1970.
+    pub time_ms: u64,
+    pub seed: u64,
+}
+
 impl Readers {
     /// Finds a database, and checks that it can have branches.
     ///
@@ -123,7 +131,7 @@ impl Branch {
         &mut self,
         statement: Statement,
         shown: Shown,
-        (time_ms, seed): (u64, u64),
+        StepStamp { time_ms, seed }: StepStamp,
         time_max: Duration,
     ) -> Answered {
         let bytes = statement.size();
@@ -175,7 +183,12 @@ impl Branch {
         let deadline = Instant::now() + time_max;
         older.transaction.steps.iter().all(|step| {
             let time_max = deadline.saturating_duration_since(Instant::now());
-            let answered = self.run(step.statement.clone(), step.shown, (step.time_ms, step.seed), time_max);
+            let answered = self.run(
+                step.statement.clone(),
+                step.shown,
+                StepStamp { time_ms: step.time_ms, seed: step.seed },
+                time_max,
+            );
             answered.open && self.transaction.steps.last().is_some_and(|again| again.answer == step.answer)
         })
     }

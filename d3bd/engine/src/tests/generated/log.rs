@@ -9,6 +9,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension};
 use super::applications::{APPLICATIONS, Application, complete};
 use super::schema::{Kind, Schema};
 use super::{Dice, Generator};
+use crate::reader::branch::StepStamp;
 use crate::tests::*;
 
 /// The databases of generated statements, some more often than others, and the one of an application.
@@ -215,7 +216,8 @@ impl Generator {
                 3 => statement("PRAGMA defer_foreign_keys = ON", vec![]),
                 _ => self.statement(&schema),
             };
-            let moment = (making.lab.clock_ms - self.dice.below(1000), self.dice.below(u64::MAX));
+            let moment =
+                StepStamp { time_ms: making.lab.clock_ms - self.dice.below(1000), seed: self.dice.below(u64::MAX) };
             if !branch.run(next, Shown::ALL, moment, std::time::Duration::from_secs(600)).open {
                 return;
             }
