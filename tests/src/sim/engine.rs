@@ -402,7 +402,7 @@ fn logs(directory: &Path) -> Synced {
     logs.collect()
 }
 
-/// Undoes a random part of what was written since the last sync. Behind that point the file holds what it held before,
+/// Undoes a random part of what was written since the last sync. After that point the file holds what it held before,
 /// or noise.
 fn tear(bytes: &mut Vec<u8>, synced: &[u8], random: &mut Random) {
     let same = bytes.iter().zip(synced).take_while(|(now, then)| now == then).count();

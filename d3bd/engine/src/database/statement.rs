@@ -186,7 +186,7 @@ fn check_answer(prepared: &Prepared<'_>, sql: &str) -> Result<(), Rejection> {
             .with_hint("send EXPLAIN as a query of its own, or use EXPLAIN QUERY PLAN"));
     }
     if prepared.columns().any(|column| is_made_up(column.name(), sql, RANDOM_DIGITS_MIN)) {
-        return Err(Rejection::new(Code::StatementDenied, "so many columns with one name get random names")
+        return Err(Rejection::new(Code::StatementDenied, "too many columns with one name get random names")
             .with_hint("name every column with AS"));
     }
     Ok(())

@@ -76,7 +76,7 @@ fn a_value_of_the_wrong_type_violates_a_constraint() {
 #[test]
 fn cached_statements_do_not_change_the_count_of_steps() {
     let mut lab = shop();
-    // SQLite needs more steps to find names for so many columns than to run the query.
+    // SQLite needs more steps to find names for these columns than to run the query.
     let wide = format!("SELECT count(*) FROM (SELECT {})", ["1 a"; 1_990].join(","));
     results(&lab.one(sql("shop", &["CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO t(x) VALUES(1), (2)"])));
     let fill =
