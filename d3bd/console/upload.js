@@ -8,7 +8,7 @@ export function refusal(title, detail, hint) {
   return Object.assign(new Error(detail), { title, detail, hint });
 }
 
-// Refuses a file that is no SQLite database before it is sent.
+// Refuses a file that is not an SQLite database before it is sent.
 export async function checkDatabaseFile(file) {
   if (!file || file.size === 0) return;
   const head = await file.slice(0, 16).text();
