@@ -3,11 +3,12 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use d3b::json::{Style, parse_arguments, parse_value, write_array, write_string};
+use d3b::json::{Style, parse_arguments, parse_value, write_array};
 use d3b::{Value, ValueRef};
+use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::error::{CliError, UsageError, at};
+use crate::error::{CliError, Exit, at, usage};
 use crate::transfer::is_standard_stream;
 
 /// The text of a statement, which may be in `@FILE` or in standard input (`-`).
@@ -31,7 +32,8 @@ pub fn contents(path: &Path) -> Result<Vec<u8>, CliError> {
 
 /// The value of an argument: a number as in JSON, `null`, `text:TEXT`, `blob:@FILE`, `blob:HEX`, or any other text.
 pub fn value(argument: &str) -> Result<Value, CliError> {
-    let wrong = |problem: String| UsageError::Argument { argument: argument.to_owned(), problem };
+    const AS_TEXT: &str = "use text:TEXT to pass the argument as text";
+    let wrong = |problem: &str| Exit::Usage.with_hint(format!("the argument {argument:?}: {problem}"), AS_TEXT);
     if let Some(text) = argument.strip_prefix("text:") {
         return Ok(Value::Text(text.to_owned()));
     }
@@ -39,9 +41,8 @@ pub fn value(argument: &str) -> Result<Value, CliError> {
         return Ok(Value::Blob(contents(Path::new(file))?));
     }
     if let Some(digits) = argument.strip_prefix("blob:") {
-        let bytes =
-            from_hex(digits).ok_or_else(|| wrong("expected @FILE or pairs of hexadecimal digits".to_owned()))?;
-        return Ok(Value::Blob(bytes));
+        let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes());
+        return bytes.map(Value::Blob).map_err(|_| wrong("expected @FILE or pairs of hexadecimal digits"));
     }
     if argument == "null" {
         return Ok(Value::Null);
@@ -49,7 +50,7 @@ pub fn value(argument: &str) -> Result<Value, CliError> {
     if is_number(argument)
         && let Ok(number) = serde_json::from_str::<&RawValue>(argument)
     {
-        return Ok(parse_value(number).map_err(|error| wrong(error.to_string()))?);
+        return parse_value(number).map_err(|error| wrong(&error.to_string()));
     }
     Ok(Value::Text(argument.to_owned()))
 }
@@ -60,19 +61,12 @@ fn is_number(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'+' | b'.' | b'e' | b'E'))
 }
 
-pub(crate) fn from_hex(digits: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u32>> = digits.chars().map(|digit| digit.to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len().is_multiple_of(2))?;
-    let bytes = digits.chunks_exact(2).map(|pair| u8::try_from(pair[0] * 16 + pair[1]).ok());
-    bytes.collect()
-}
-
 /// The arguments for the body of a request: `args` as a JSON array, or `json`, the value of `--args-json`.
 pub fn arguments(args: &[String], json: Option<&str>) -> Result<Vec<u8>, CliError> {
     if let Some(text) = json {
         let raw: &RawValue =
-            serde_json::from_str(text.trim()).map_err(|error| UsageError::ArgumentsJson(error.to_string()))?;
-        parse_arguments(Some(raw)).map_err(|error| UsageError::ArgumentsJson(error.to_string()))?;
+            serde_json::from_str(text.trim()).map_err(|error| usage(format!("--args-json: {error}")))?;
+        parse_arguments(Some(raw)).map_err(|error| usage(format!("--args-json: {error}")))?;
         return Ok(raw.get().into());
     }
     let values = args.iter().map(|argument| value(argument)).collect::<Result<Vec<Value>, _>>()?;
@@ -82,32 +76,10 @@ pub fn arguments(args: &[String], json: Option<&str>) -> Result<Vec<u8>, CliErro
     Ok(out)
 }
 
-/// Arguments that are all text, as a JSON array.
-pub fn texts(args: &[String]) -> Vec<u8> {
-    let values: Vec<ValueRef<'_>> = args.iter().map(|text| ValueRef::Text(text.into())).collect();
-    let mut out = Vec::new();
-    write_array(&mut out, &values, Style::default());
-    out
-}
-
-/// The JSON body of a request with some text members and perhaps a statement.
-pub fn body(members: &[(&str, &str)], sql: Option<&str>, args: &[u8]) -> Vec<u8> {
-    let mut out = vec![b'{'];
-    let sql = sql.map(|sql| ("sql", sql));
-    for (index, (name, text)) in members.iter().copied().chain(sql).enumerate() {
-        if index > 0 {
-            out.push(b',');
-        }
-        write_string(&mut out, name);
-        out.push(b':');
-        write_string(&mut out, text);
-    }
-    if sql.is_some() {
-        out.extend_from_slice(b",\"args\":");
-        out.extend_from_slice(args);
-    }
-    out.push(b'}');
-    out
+/// The JSON body of a request with a statement, and perhaps with the id of a media file.
+pub fn body(file_id: Option<&str>, sql: &str, args: &[u8]) -> Vec<u8> {
+    let file_id = file_id.map(|id| format!("\"file_id\":{},", json!(id))).unwrap_or_default();
+    [format!("{{{file_id}\"sql\":{},\"args\":", json!(sql)).as_bytes(), args, b"}"].concat()
 }
 
 #[cfg(test)]
@@ -184,7 +156,7 @@ mod tests {
 
     #[test]
     fn bodies_are_json_objects() {
-        assert_eq!(body(&[], Some("SELECT ?"), b"[1]"), br#"{"sql":"SELECT ?","args":[1]}"#);
-        assert_eq!(body(&[("file_id", "a\"b")], None, b"[]"), br#"{"file_id":"a\"b"}"#);
+        assert_eq!(body(None, "SELECT ?", b"[1]"), br#"{"sql":"SELECT ?","args":[1]}"#);
+        assert_eq!(body(Some("a\"b"), "S", b"[]"), br#"{"file_id":"a\"b","sql":"S","args":[]}"#);
     }
 }

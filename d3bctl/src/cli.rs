@@ -14,9 +14,9 @@ pub mod examples;
 mod globals;
 mod local;
 
-pub use diagnosis::{BundleFile, DebugCommand, RequestId, Requests};
+pub use diagnosis::{DebugCommand, Requests};
 pub use globals::{Color, Format, Globals, Level, given};
-pub use local::{Completion, ContextCommand, ContextName, LocalCommand};
+pub use local::{ContextCommand, ContextName, LocalCommand};
 pub use sql::{Import, ImportFormat, Migrate, Query, Shell, Watch};
 
 /// The command line of d3b, a RESTful distributed database server.
@@ -69,34 +69,38 @@ pub enum Command {
     /// Follow the rows that writes change in a database
     Watch(Watch),
     /// Store and fetch the media files of a database
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Media(Media),
     /// Read the Paxos log: which entries were chosen, at which ballot, with which outcome
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Log(Log),
     /// Back up all databases and media into one file, or verify such a file
     Backup(Backup),
     /// Restore a backup into an empty cluster
     Restore(Restore),
     /// Show and change the members of the cluster, and compare their data
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Cluster(Cluster),
     /// Manage the accounts, which decide who may do what; the first one switches access control on
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Account(Account),
     /// Manage tokens, with which programs prove who they are
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Token(Token),
     /// Show and cancel requests that run now
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Requests(Requests),
     /// Collect what a bug report needs
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Debug(DebugCommand),
     /// Show for each endpoint whether it can serve
     Status,
     /// Wait for a leader, or until a replica has applied a slot
-    Wait(Wait),
+    Wait {
+        /// leader: there is a leader, so that a linearizable read succeeds; slot=N: a replica has applied slot N
+        #[arg(long = "for", value_name = "CONDITION", value_parser = Condition::parse)]
+        condition: Condition,
+    },
     /// Measure the cluster under load, and verify that it lost no acknowledged write
     Bench(Bench),
     /// Print the versions of d3bctl and of the server
@@ -106,14 +110,12 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct Database {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
 }
 
 #[derive(Debug, Args)]
 pub struct Upload {
     /// The name for the database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// An SQLite 3 file, or an empty file for an empty database; - is standard input
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -129,7 +131,6 @@ pub struct Upload {
 #[derive(Debug, Args)]
 pub struct Download {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The file to write; the default is DB.sqlite3; - is standard output
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -165,10 +166,8 @@ pub struct Restore {
 #[derive(Debug, Args)]
 pub struct Schema {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// Only this table or view, with its indexes and triggers
-    #[arg(value_name = "TABLE")]
     pub table: Option<String>,
 }
 
@@ -189,7 +188,6 @@ pub enum Media {
 #[derive(Debug, Args)]
 pub struct MediaPut {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The file; - is standard input
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -211,7 +209,6 @@ pub struct MediaPut {
 #[derive(Debug, Args)]
 pub struct MediaGet {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The id of the file
     #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
@@ -233,17 +230,14 @@ pub struct MediaGet {
 #[derive(Debug, Args)]
 pub struct MediaInfo {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The id of the file
-    #[arg(value_name = "ID")]
     pub id: String,
 }
 
 #[derive(Debug, Args)]
 pub struct MediaDelete {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The ids of the files
     #[arg(value_name = "ID", required = true)]
@@ -323,54 +317,35 @@ pub enum Cluster {
     /// The same as status
     Members,
     /// Add a replica that runs on a fresh disk, and wait until it votes
-    Add(ClusterAdd),
+    Add {
+        /// The id of the new replica; no replica ever had it
+        id: u32,
+        /// The HTTP address of the new replica
+        url: String,
+    },
     /// Remove a replica; it cannot come back under its id
-    Remove(ClusterMember),
+    Remove {
+        /// The id of the replica
+        id: u32,
+    },
     /// Add a replica, and remove another one when the new one votes
-    Replace(ClusterReplace),
+    Replace {
+        /// The id of the replica to remove
+        old: u32,
+        /// The id of the new replica; no replica ever had it
+        new: u32,
+        /// The HTTP address of the new replica
+        url: String,
+    },
     /// Make another replica the leader
-    Transfer(ClusterTransfer),
+    Transfer {
+        /// The id of the next leader; by default the leader chooses
+        id: Option<u32>,
+    },
     /// Ask each replica whether its databases are the same as those of the others
     Verify,
-    /// Rebuild the quarantined replicas, or else one with a damaged database, from a healthy one
+    /// Rebuild the quarantined replicas from a healthy one
     Rebuild,
-}
-
-#[derive(Debug, Args)]
-pub struct ClusterAdd {
-    /// The id of the new replica; no replica ever had it
-    #[arg(value_name = "ID")]
-    pub id: u32,
-    /// The HTTP address of the new replica
-    #[arg(value_name = "URL")]
-    pub url: String,
-}
-
-#[derive(Debug, Args)]
-pub struct ClusterMember {
-    /// The id of the replica
-    #[arg(value_name = "ID")]
-    pub id: u32,
-}
-
-#[derive(Debug, Args)]
-pub struct ClusterReplace {
-    /// The id of the replica to remove
-    #[arg(value_name = "OLD")]
-    pub old: u32,
-    /// The id of the new replica; no replica ever had it
-    #[arg(value_name = "NEW")]
-    pub new: u32,
-    /// The HTTP address of the new replica
-    #[arg(value_name = "URL")]
-    pub url: String,
-}
-
-#[derive(Debug, Args)]
-pub struct ClusterTransfer {
-    /// The id of the next leader; by default the leader chooses
-    #[arg(value_name = "ID")]
-    pub id: Option<u32>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -384,20 +359,15 @@ pub enum Account {
     /// Change a password, by default your own; this ends the other tokens and logins of the account
     Password(AccountPassword),
     /// Delete an account with its tokens
-    Delete(AccountName),
-}
-
-#[derive(Debug, Args)]
-pub struct AccountName {
-    /// The account
-    #[arg(value_name = "NAME")]
-    pub name: String,
+    Delete {
+        /// The account
+        name: String,
+    },
 }
 
 #[derive(Debug, Args)]
 pub struct AccountCreate {
     /// The name of the new account
-    #[arg(value_name = "NAME")]
     pub name: String,
     /// What it may do: read; also write and create databases; or everything. The first account is an admin, later ones are
     /// writers by default
@@ -411,7 +381,6 @@ pub struct AccountCreate {
 #[derive(Debug, Args)]
 pub struct AccountRights {
     /// The account
-    #[arg(value_name = "NAME")]
     pub name: String,
     /// Its new role
     #[arg(long, value_name = "ROLE")]
@@ -424,7 +393,6 @@ pub struct AccountRights {
 #[derive(Debug, Args)]
 pub struct AccountPassword {
     /// The account
-    #[arg(value_name = "NAME")]
     pub name: Option<String>,
     /// A token that goes on; may be repeated. The one that you use now always does
     #[arg(long = "keep-token", value_name = "ID")]
@@ -448,7 +416,10 @@ pub enum Token {
     /// List the tokens, without their secrets
     List,
     /// Delete a token
-    Delete(TokenId),
+    Delete {
+        /// The id of the token
+        id: String,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -462,20 +433,6 @@ pub struct TokenCreate {
     /// The account that it acts for; the default is your own
     #[arg(long = "for", value_name = "ACCOUNT")]
     pub account: Option<String>,
-}
-
-#[derive(Debug, Args)]
-pub struct TokenId {
-    /// The id of the token
-    #[arg(value_name = "ID")]
-    pub id: String,
-}
-
-#[derive(Debug, Args)]
-pub struct Wait {
-    /// leader: there is a leader, so that a linearizable read succeeds; slot=N: a replica has applied slot N
-    #[arg(long = "for", value_name = "CONDITION", value_parser = Condition::parse)]
-    pub condition: Condition,
 }
 
 #[derive(Debug, Args)]
@@ -526,7 +483,8 @@ pub struct Bench {
     pub keep: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum BenchTarget {
     /// All endpoints, each with the same number of clients
     All,
@@ -559,30 +517,12 @@ impl Condition {
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let form = || "expected a duration such as 500ms, 5s or 2m".to_owned();
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| form())?;
-    let unit = match unit {
-        "ms" => 1,
-        "s" | "" => 1_000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err(form()),
-    };
-    match number.checked_mul(unit).map(Duration::from_millis) {
-        Some(duration) if duration.is_zero() => Err("it must be more than 0".to_owned()),
-        Some(duration) if duration <= TIMEOUT_MAX => Ok(duration),
-        Some(_) | None => Err("it must be at most an hour".to_owned()),
-    }
+    Some(parse_duration_or_none(text)?).filter(|it| !it.is_zero()).ok_or_else(|| "it must be more than 0".to_owned())
 }
 
 fn parse_duration_or_none(text: &str) -> Result<Duration, String> {
-    let unit = text.trim_start_matches('0');
-    if unit.len() < text.len() && matches!(unit, "" | "ms" | "s" | "m" | "min" | "h") {
-        return Ok(Duration::ZERO);
-    }
-    parse_duration(text)
+    let duration = d3b::parse_duration(text).ok_or("expected a duration such as 500ms, 5s or 2m")?;
+    if duration <= TIMEOUT_MAX { Ok(duration) } else { Err("it must be at most an hour".to_owned()) }
 }
 
 fn parse_rate(text: &str) -> Result<f64, String> {

@@ -58,7 +58,7 @@ fn source(group: &str, name: &str, argument: &Arg) -> Option<NameSource> {
         }
         ("token", _, "ID") => |line| line.list(&["v1", "tokens"], "tokens", "id"),
         ("account", "create", _) => return None,
-        ("account", _, "NAME") | (_, _, "ACCOUNT") => |line| line.list(&["v1", "accounts"], "accounts", "name"),
+        ("account", _, "NAME") | (_, _, "ACCOUNT") => |line| line.list(&["v1", "accounts"], "accounts", "account"),
         _ => return None,
     })
 }

@@ -9,14 +9,13 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use crate::cli::{Globals, given};
-use crate::error::{CliError, UsageError, at};
+use crate::error::{CliError, Exit, at};
 
 /// The contexts of the user, as their file has them.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contexts {
     /// The context of commands that name neither a context nor endpoints.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     #[serde(default, rename = "context")]
     pub by_name: BTreeMap<String, Context>,
@@ -71,8 +70,9 @@ impl Contexts {
         write().map_err(at(&path))
     }
 
-    pub fn get(&self, name: &str) -> Result<&Context, UsageError> {
-        self.by_name.get(name).ok_or_else(|| UsageError::NoContext(name.to_owned()))
+    pub fn get(&self, name: &str) -> Result<&Context, CliError> {
+        let hint = "d3bctl context list shows them, and d3bctl context save makes one";
+        self.by_name.get(name).ok_or_else(|| Exit::Usage.with_hint(format!("there is no context {name}"), hint))
     }
 }
 

@@ -1,26 +1,19 @@
 //! Who the user is: a token, or an account with its password.
 
-use std::fmt;
-use std::path::Path;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::cli::{Globals, given};
 use crate::curl::quoted;
-use crate::error::{CliError, UsageError, at};
+use crate::error::{CliError, Exit, at, usage};
 
 /// What proves who the user is. It is never shown.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub enum Credentials {
+    #[debug("a token")]
     Token(String),
+    #[debug("a password")]
     Password { account: String, password: String },
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Credentials")
-    }
 }
 
 impl Globals {
@@ -44,18 +37,13 @@ impl Credentials {
     pub fn of(globals: &Globals) -> Result<Option<Credentials>, CliError> {
         if let Some(account) = globals.account() {
             if account.contains(':') {
-                return Err(UsageError::AccountName(account).into());
+                return Err(usage(format!("--as takes the name of an account, not {account:?}")));
             }
-            let password = match variable("D3B_PASSWORD") {
-                Some(password) => password,
-                None => rpassword::prompt_password(format!("Password of {account}: ")).map_err(CliError::Password)?,
-            };
+            let password = variable("D3B_PASSWORD").map_or_else(|| prompt(&format!("Password of {account}: ")), Ok)?;
             return Ok(Some(Credentials::Password { account, password }));
         }
-        match given(&globals.token_file) {
-            Some(file) => read_token(&file).map(Some),
-            None => Ok(variable("D3B_TOKEN").map(Credentials::Token)),
-        }
+        let Some(file) = given(&globals.token_file) else { return Ok(variable("D3B_TOKEN").map(Credentials::Token)) };
+        Ok(Some(Credentials::Token(std::fs::read_to_string(&file).map_err(at(file))?.trim().to_owned())))
     }
 
     /// The value of the header `Authorization`.
@@ -77,10 +65,13 @@ impl Credentials {
     }
 }
 
-fn read_token(file: &Path) -> Result<Credentials, CliError> {
-    Ok(Credentials::Token(std::fs::read_to_string(file).map_err(at(file))?.trim().to_owned()))
-}
-
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Asks for a password on the terminal.
+pub fn prompt(question: &str) -> Result<String, CliError> {
+    let hint = "without a terminal, D3B_PASSWORD has the password, or D3B_TOKEN a token";
+    let failed = |error| Exit::Rejected.with_hint(format!("a password cannot be asked for: {error}"), hint);
+    rpassword::prompt_password(question).map_err(failed)
 }

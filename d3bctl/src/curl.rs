@@ -47,7 +47,7 @@ mod tests {
     fn requests_are_shown_as_curl_commands() {
         let endpoint: Endpoint = "127.0.0.1:1".parse().unwrap();
         let key = IdempotencyKey::new("k 1").unwrap();
-        let request = Request::new(Method::POST, &["v1", "db", "a b", "query"])
+        let request = Request::post(&["v1", "db", "a b", "query"])
             .body("application/json", Body::bytes(br#"{"sql":"SELECT 'x'"}"#))
             .write(&key, "a b");
         assert_eq!(

@@ -1,7 +1,5 @@
 //! Names of local files for ids of media files.
 
-use std::fmt::Write as _;
-
 use d3b::Digest;
 
 /// The longest name. File systems allow 255 bytes, and a suffix such as `.part` must still fit.
@@ -17,10 +15,7 @@ pub fn file_name(file_id: &str) -> String {
         if plain && !hidden {
             name.push(c);
         } else {
-            let mut bytes = [0; 4];
-            for byte in c.encode_utf8(&mut bytes).bytes() {
-                write!(name, "%{byte:02X}").expect("writing into a string does not fail");
-            }
+            name.extend(c.to_string().bytes().map(|byte| format!("%{byte:02X}")));
         }
     }
     if name.len() <= NAME_BYTES_MAX {

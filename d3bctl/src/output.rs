@@ -11,10 +11,23 @@ use crate::cli::Format;
 use crate::error::CliError;
 use crate::settings::Settings;
 
-pub use sheet::Sheet;
+pub use sheet::{Sheet, escaped};
 
 /// A column of a list: its name, and the value of an item in it.
 pub type Column<T> = (&'static str, fn(&T) -> Value);
+
+/// Makes a list of columns. Each one is the name of a field, or `"name" = |item| value`.
+macro_rules! columns {
+    (@one $field:ident) => { (stringify!($field), |item| $crate::output::cell(&item.$field)) };
+    (@one $name:literal $value:expr) => { ($name, $value) };
+    ($($name:tt $(= $value:expr)?),* $(,)?) => { &[$(columns!(@one $name $($value)?)),*] };
+}
+pub(crate) use columns;
+
+/// The names and values of the columns of one item.
+pub fn fields<T>(item: &T, columns: &[Column<T>]) -> Vec<(&'static str, Value)> {
+    columns.iter().map(|(name, value)| (*name, value(item))).collect()
+}
 
 pub struct Output {
     out: BufWriter<Box<dyn Write>>,
@@ -109,10 +122,7 @@ impl Output {
 
     /// Writes the result of a change: a sentence for people, or an object.
     pub fn change(&mut self, json: &[u8], sentence: &str, fields: Vec<(&str, Value)>) -> Result<(), CliError> {
-        match self.format {
-            Format::Table => self.line(sentence.as_bytes()),
-            Format::Json | Format::Ndjson | Format::Csv | Format::Line => self.object(json, fields),
-        }
+        if self.format == Format::Table { self.line(sentence.as_bytes()) } else { self.object(json, fields) }
     }
 
     /// Writes a complete list. `json` is the list as the server sent it.
@@ -120,7 +130,7 @@ impl Output {
         if self.format == Format::Json {
             return self.line(json);
         }
-        let mut listing = Listing::new(self, "", columns);
+        let mut listing = Listing::new(self, None, columns);
         items.iter().try_for_each(|item| listing.add(item))?;
         listing.end()
     }
@@ -131,44 +141,30 @@ pub struct Listing<'o, T> {
     output: &'o mut Output,
     columns: Vec<Column<T>>,
     sheet: Sheet,
-    member: &'static str,
-    /// Whether also [`Format::Json`] writes one line for each item.
-    endless: bool,
+    member: Option<&'static str>,
     items: u64,
 }
 
 impl<'o, T: Serialize> Listing<'o, T> {
-    /// Begins a list. In JSON it is an object with the list as `member`.
-    pub fn new(output: &'o mut Output, member: &'static str, columns: &[Column<T>]) -> Listing<'o, T> {
+    /// Begins a list. In JSON it is an object with the list as `member`. A list that may never end has no member,
+    /// and one line for each item.
+    pub fn new(output: &'o mut Output, member: Option<&'static str>, columns: &[Column<T>]) -> Listing<'o, T> {
         let sheet = output.sheet(columns.iter().map(|(name, _)| (*name).to_owned()).collect()).blank();
-        Listing { output, columns: columns.to_vec(), sheet, member, endless: false, items: 0 }
-    }
-
-    /// For a list that may never end: its JSON has one line for each item.
-    pub fn endless(mut self) -> Listing<'o, T> {
-        self.endless = true;
-        self
+        Listing { output, columns: columns.to_vec(), sheet, member, items: 0 }
     }
 
     pub fn add(&mut self, item: &T) -> Result<(), CliError> {
-        match self.output.format {
-            Format::Table | Format::Csv | Format::Line => {
-                let values = self.columns.iter().map(|(_, value)| value(item)).collect();
-                self.output.row(&mut self.sheet, values)?;
+        self.items += 1;
+        match (self.output.format, self.member) {
+            (Format::Table | Format::Csv | Format::Line, _) => {
+                self.output.row(&mut self.sheet, self.columns.iter().map(|(_, value)| value(item)).collect())
             }
-            Format::Ndjson => self.output.line(&json(item))?,
-            Format::Json if self.endless => self.output.line(&json(item))?,
-            Format::Json => {
-                if self.items == 0 {
-                    self.output.raw(format!("{{\"{}\":[", self.member).as_bytes())?;
-                } else {
-                    self.output.raw(b",")?;
-                }
-                self.output.raw(&json(item))?;
+            (Format::Ndjson, _) | (Format::Json, None) => self.output.line(&json(item)),
+            (Format::Json, Some(member)) => {
+                let before = if self.items == 1 { format!("{{\"{member}\":[") } else { ",".to_owned() };
+                self.output.raw(&[before.into_bytes(), json(item)].concat())
             }
         }
-        self.items += 1;
-        Ok(())
     }
 
     /// Writes the items that are still buffered.
@@ -177,12 +173,10 @@ impl<'o, T: Serialize> Listing<'o, T> {
     }
 
     pub fn end(mut self) -> Result<(), CliError> {
-        match self.output.format {
-            Format::Table | Format::Csv | Format::Line => self.output.end(&mut self.sheet),
-            Format::Ndjson => Ok(()),
-            Format::Json if self.endless => Ok(()),
-            Format::Json if self.items == 0 => self.output.line(format!("{{\"{}\":[]}}", self.member).as_bytes()),
-            Format::Json => self.output.line(b"]}"),
+        match self.member.filter(|_| self.output.format == Format::Json) {
+            None => self.output.end(&mut self.sheet),
+            Some(member) if self.items == 0 => self.output.line(format!("{{\"{member}\":[]}}").as_bytes()),
+            Some(_) => self.output.line(b"]}"),
         }
     }
 }
@@ -191,28 +185,16 @@ pub fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the types of d3b can be written as JSON")
 }
 
-/// Escapes control characters in a text of several lines.
-pub fn printable(text: &str) -> String {
-    sheet::escaped(text, true)
-}
-
-/// Escapes all control characters, also line ends.
-pub fn one_line(text: &str) -> String {
-    sheet::escaped(text, false)
-}
-
-pub fn number(number: u64) -> Value {
-    i64::try_from(number).map_or_else(|_| Value::Text(number.to_string()), Value::Integer)
+/// A field as a table shows it.
+pub fn cell(field: impl Serialize) -> Value {
+    match serde_json::json!(field) {
+        serde_json::Value::Null => Value::Null,
+        serde_json::Value::Bool(yes) => text(if yes { "yes" } else { "no" }),
+        serde_json::Value::String(text) => Value::Text(text),
+        other => other.as_i64().map_or_else(|| text(other.to_string()), Value::Integer),
+    }
 }
 
 pub fn text(text: impl Into<String>) -> Value {
     Value::Text(text.into())
-}
-
-pub fn yes_or_no(yes: bool) -> Value {
-    text(if yes { "yes" } else { "no" })
-}
-
-pub fn optional<T>(value: Option<T>, make: impl FnOnce(T) -> Value) -> Value {
-    value.map_or(Value::Null, make)
 }

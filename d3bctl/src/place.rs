@@ -2,13 +2,12 @@
 
 use std::ops::Range;
 
-use d3b::client::ClientError;
 use d3b::sql::tokens;
 use d3b::{Code, Problem};
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::error::{CliError, Place};
-use crate::output::one_line;
+use crate::output::escaped;
 use crate::session::Session;
 use crate::tables::Tables;
 
@@ -43,7 +42,7 @@ impl<'a> Text<'a> {
 
     /// Adds the place to an error of `statement`, which is a part of the text. `name` is the name of the place.
     pub fn locate(&self, error: CliError, statement: &str, name: String, session: &Session, db: &str) -> CliError {
-        let CliError::Client(ClientError::Problem { problem, .. }) = &error else {
+        let Some(problem) = error.problem() else {
             return if name.is_empty() { error } else { Place { name, ..Place::default() }.of(error) };
         };
         let begin = self.position(statement);
@@ -57,7 +56,7 @@ impl<'a> Text<'a> {
         let before = before.rsplit('\n').next().unwrap_or_default();
         let rest = rest.lines().next().unwrap_or_default();
         let cut = before.char_indices().rev().nth(SHOWN_BEFORE - 1).map_or(0, |(at, _)| at);
-        let clean = |text: &str| one_line(&text.replace('\t', " "));
+        let clean = |text: &str| escaped(&text.replace('\t', " "), false);
         let shown: String = rest.chars().take(SHOWN_AFTER).collect();
         let marked = clean(shown.get(..place.len()).unwrap_or(&shown)).width().max(1);
         let before = format!("{}{}", if cut > 0 { "..." } else { "" }, clean(&before[cut..]));
@@ -128,20 +127,14 @@ pub fn near<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<Stri
 
 /// Suggests the name of another database if there is none with the given name.
 pub fn suggest_database(error: CliError, session: &Session) -> CliError {
-    let wanted = match &error {
-        CliError::Client(ClientError::Problem { problem, .. }) if problem.code == Code::DatabaseNotFound => {
-            problem.db.clone()
-        }
-        _ => None,
-    };
-    let suggestion = wanted.and_then(|wanted| {
-        let names = session.database_names().ok()?;
-        near(&wanted, names.iter().map(String::as_str))
-    });
-    match suggestion {
-        Some(_) => Place { suggestion, ..Place::default() }.of(error),
-        None => error,
-    }
+    let missing = error.problem().filter(|problem| problem.code == Code::DatabaseNotFound);
+    let Some(wanted) = missing.and_then(|problem| problem.db.clone()) else { return error };
+    suggest(error, &wanted, session.database_names().iter().flatten().map(String::as_str))
+}
+
+/// Adds to an error the one of `names` that the user may have meant.
+pub fn suggest<'a>(error: CliError, name: &str, names: impl Iterator<Item = &'a str>) -> CliError {
+    Place { suggestion: near(name, names), ..Place::default() }.of(error)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ impl Drop for Progress {
 
 impl Progress {
     fn new(settings: &Settings, length: Option<u64>, template: &str, message: String) -> Progress {
-        if settings.quiet || !settings.interactive {
+        if settings.flags.quiet || !settings.interactive {
             return Progress::hidden();
         }
         let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");

@@ -20,11 +20,8 @@ pub fn report(error: &CliError, color: bool, verbose: bool) {
         innermost = error;
     }
     cause.push_str(&innermost.to_string());
-    let mut source = innermost.source();
-    while let Some(error) = source {
-        cause.push_str(&format!(": {error}"));
-        source = error.source();
-    }
+    let sources = std::iter::successors(innermost.source(), |&source| source.source());
+    cause.extend(sources.map(|source| format!(": {source}")));
     let mut code = String::new();
     if let CliError::Client(ClientError::Problem { endpoint, problem }) = innermost {
         code = format!("[{}]", problem.code);

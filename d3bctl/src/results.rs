@@ -2,9 +2,10 @@
 
 use std::io::{BufRead as _, BufReader};
 
-use d3b::client::{Body, ClientError, Method, Request, Response};
-use d3b::json::parse_value;
+use d3b::client::{Body, ClientError, Request, Response};
+use d3b::json::{JsonError, parse_value};
 use d3b::{Problem, Value};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -13,33 +14,26 @@ use crate::error::CliError;
 use crate::session::Session;
 use crate::settings::TIMEOUT_DEFAULT;
 
+/// The media type of a result with one JSON value on each line.
+pub const NDJSON: &str = "application/x-ndjson";
+
 /// A request for one statement.
 pub fn request(db: &str, sql: &str, args: &[u8], session: &Session) -> Request {
-    let request = Request::new(Method::POST, &["v1", "db", db, "query"])
-        .body("application/json", Body::bytes(body(&[], Some(sql), args)));
+    let request =
+        Request::post(&["v1", "db", db, "query"]).body("application/json", Body::bytes(body(None, sql, args)));
     session.long_read(request, TIMEOUT_DEFAULT)
 }
 
-/// A line of a result in `application/x-ndjson`.
-pub enum Line<'a> {
-    /// The first line.
-    Columns(Columns),
-    /// A row, as a JSON array.
-    Row(&'a str),
-    /// The last line.
-    End(End),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Columns {
     pub columns: Vec<String>,
     pub types: Vec<String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct End {
+pub struct ResultEnd {
     pub end: bool,
     pub rows: u64,
     pub rows_affected: u64,
@@ -49,85 +43,86 @@ pub struct End {
     pub slot: u64,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ErrorLine {
-    error: Box<RawValue>,
-}
-
-/// Reads the lines of a result. A result without [`Line::End`] is an error.
-pub struct Lines {
+/// Reads a result in [`NDJSON`]. A result without its last line is an error.
+pub struct ResultReader {
     reader: BufReader<Response>,
-    line: Vec<u8>,
+    line: String,
+    /// The number of rows so far.
     rows: u64,
-    ended: bool,
+    /// The first line.
+    pub columns: Columns,
+    /// The last line, after all rows were read.
+    pub end: ResultEnd,
 }
 
-impl Lines {
-    pub fn new(response: Response) -> Lines {
-        Lines { reader: BufReader::with_capacity(64 << 10, response), line: Vec::new(), rows: 0, ended: false }
+impl ResultReader {
+    pub fn new(response: Response) -> Result<ResultReader, CliError> {
+        let (reader, (line, rows, columns, end)) = (BufReader::with_capacity(64 << 10, response), Default::default());
+        let mut result = ResultReader { reader, line, rows, columns, end };
+        result.read_line()?;
+        result.columns = parse_line(&result.line, result.response())?;
+        Ok(result)
     }
 
-    /// The next line; `None` after [`Line::End`].
-    pub fn next(&mut self) -> Result<Option<Line<'_>>, CliError> {
-        if self.ended {
-            return Ok(None);
-        }
-        self.line.clear();
-        let read = self.reader.read_until(b'\n', &mut self.line);
-        let response = self.reader.get_ref();
-        read.map_err(|error| response.broken_off(&error))?;
-        let malformed = |detail: String| CliError::from(response.malformed(detail));
-        if self.line.last() != Some(&b'\n') {
-            // The result is incomplete, even if the HTTP body is not.
-            return Err(response.broken_off(&std::io::ErrorKind::UnexpectedEof.into()).into());
-        }
-        let text = std::str::from_utf8(&self.line).map_err(|error| malformed(error.to_string()))?.trim_end();
-        if text.starts_with('[') {
-            self.rows += 1;
-            return Ok(Some(Line::Row(text)));
-        }
-        if let Ok(columns) = serde_json::from_str(text) {
-            return Ok(Some(Line::Columns(columns)));
-        }
-        if let Ok(ErrorLine { error }) = serde_json::from_str(text) {
-            let problem = Problem::from_json(error.get().as_bytes())
-                .ok_or_else(|| malformed("its last line is not an error of d3b".to_owned()))?;
-            let endpoint = response.endpoint().clone();
-            return Err(ClientError::Problem { endpoint, problem: Box::new(problem) }.into());
-        }
-        let end: End = serde_json::from_str(text).map_err(|error| malformed(error.to_string()))?;
-        if !end.end || end.rows != self.rows {
-            return Err(malformed(format!("it has {} rows instead of {}", self.rows, end.rows)));
-        }
-        self.ended = true;
-        Ok(Some(Line::End(end)))
+    /// Runs a query that only reads.
+    pub fn select(session: &Session, db: &str, sql: &str) -> Result<ResultReader, CliError> {
+        ResultReader::new(session.send(&request(db, sql, b"[]", session).header("accept", NDJSON))?)
     }
+
+    pub fn response(&self) -> &Response {
+        self.reader.get_ref()
+    }
+
+    fn read_line(&mut self) -> Result<(), ClientError> {
+        self.line.clear();
+        match self.reader.read_line(&mut self.line) {
+            Ok(_) if self.line.ends_with('\n') => Ok(()),
+            // The result is incomplete, even if the HTTP body is not.
+            Ok(_) => Err(self.response().broken_off(&std::io::ErrorKind::UnexpectedEof.into())),
+            Err(error) => Err(self.response().broken_off(&error)),
+        }
+    }
+
+    /// The next row, as a JSON array; `None` at the end.
+    pub fn next_json(&mut self) -> Result<Option<&str>, CliError> {
+        self.read_line()?;
+        if self.line.starts_with('[') {
+            self.rows += 1;
+            return Ok(Some(self.line.trim_end()));
+        }
+        self.end = parse_line(&self.line, self.response())?;
+        if !self.end.end || self.end.rows != self.rows {
+            let detail = format!("it has {} rows instead of {}", self.rows, self.end.rows);
+            return Err(self.response().malformed(detail).into());
+        }
+        Ok(None)
+    }
+
+    /// The values of the next row; `None` at the end.
+    pub fn next(&mut self) -> Result<Option<Vec<Value>>, CliError> {
+        Ok(self.next_json()?.map(values).transpose().map_err(|error| self.response().malformed(error))?)
+    }
+}
+
+/// Parses a line of a response. The replica may have sent an error in its place.
+pub fn parse_line<T: DeserializeOwned>(line: &str, response: &Response) -> Result<T, ClientError> {
+    let line: serde_json::Value = serde_json::from_str(line).map_err(|error| response.malformed(error))?;
+    let Some(error) = line.get("error") else { return T::deserialize(line).map_err(|error| response.malformed(error)) };
+    Err(match Problem::from_json(error.to_string().as_bytes()) {
+        Some(problem) => ClientError::Problem { endpoint: response.endpoint().clone(), problem: Box::new(problem) },
+        None => response.malformed("its last line is not an error of d3b"),
+    })
 }
 
 /// Parses the values of a row.
-pub fn values(row: &str) -> Result<Vec<Value>, String> {
-    let raw: Vec<&RawValue> = serde_json::from_str(row).map_err(|error| error.to_string())?;
-    raw.into_iter().map(|value| parse_value(value).map_err(|error| error.to_string())).collect()
+pub fn values(row: &str) -> Result<Vec<Value>, JsonError> {
+    serde_json::from_str::<Vec<&RawValue>>(row)?.into_iter().map(parse_value).collect()
 }
 
 /// Runs a query that only reads and whose result fits memory, and returns its rows.
 pub fn select(session: &Session, db: &str, sql: &str) -> Result<Vec<Vec<Value>>, CliError> {
-    let request = request(db, sql, b"[]", session).header("accept", "application/x-ndjson");
-    let response = session.send(&request)?;
-    let endpoint = response.endpoint().clone();
-    let mut lines = Lines::new(response);
-    let mut rows = Vec::new();
-    while let Some(line) = lines.next()? {
-        match line {
-            Line::Columns(_) | Line::End(_) => {}
-            Line::Row(row) => {
-                let row = values(row).map_err(|detail| ClientError::Malformed { endpoint: endpoint.clone(), detail });
-                rows.push(row?);
-            }
-        }
-    }
-    Ok(rows)
+    let mut result = ResultReader::select(session, db, sql)?;
+    std::iter::from_fn(|| result.next().transpose()).collect()
 }
 
 #[cfg(test)]
@@ -140,15 +135,10 @@ mod tests {
 
     /// Reads all lines, and returns the rows.
     fn read(text: &str, cut: bool) -> Result<Vec<Vec<Value>>, CliError> {
-        let mut lines = Lines::new(response(chunked(text.as_bytes(), cut)));
-        let mut rows = Vec::new();
-        while let Some(line) = lines.next()? {
-            match line {
-                Line::Row(row) => rows.push(values(row).unwrap()),
-                Line::Columns(columns) => assert_eq!(columns.columns, ["id"]),
-                Line::End(end) => assert_eq!(end.slot, 7),
-            }
-        }
+        let mut result = ResultReader::new(response(chunked(text.as_bytes(), cut)))?;
+        assert_eq!(result.columns.columns, ["id"]);
+        let rows = std::iter::from_fn(|| result.next().transpose()).collect::<Result<_, _>>()?;
+        assert_eq!(result.end.slot, 7);
         Ok(rows)
     }
 

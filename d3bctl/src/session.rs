@@ -1,16 +1,17 @@
 //! The session of one command: its settings, the client, and how requests are made and sent.
 
 use std::io::Write as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::IdempotencyKey;
-use d3b::api::{ClusterInfo, DatabaseList};
-use d3b::client::{Client, Endpoint, Failure, Observer, Request, Response};
+use d3b::api::{ClusterInfo, DatabaseList, ReplicaInfo};
+use d3b::client::{Client, Endpoint, Request, Response};
 use serde::de::DeserializeOwned;
 
+use crate::cli::TIMEOUT_MAX;
 use crate::curl;
-use crate::error::{CliError, UsageError};
+use crate::error::{CliError, Exit, usage};
+use crate::progress::Progress;
 use crate::settings::{ReadLevel, Settings};
 use crate::signals;
 
@@ -20,7 +21,7 @@ pub const CATALOGUE: &str = d3b::DatabaseName::CATALOGUE;
 /// How long to wait for one particular replica to answer a simple question.
 const QUICK_MAX: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Session {
     pub settings: Settings,
     pub client: Client,
@@ -29,10 +30,12 @@ pub struct Session {
 impl Session {
     pub fn new(settings: Settings) -> Result<Session, CliError> {
         let agent = concat!("d3bctl/", env!("CARGO_PKG_VERSION"));
-        let log = RequestLog { verbose: settings.verbose };
-        let mut client = Client::new(settings.endpoints.clone(), &settings.tls, agent, Arc::new(log));
+        let mut client = Client::new(settings.endpoints.clone(), &settings.tls, agent);
+        if settings.flags.verbose {
+            client = client.with_trace(print_error);
+        }
         if let Some(credentials) = &settings.credentials {
-            client = client.with_authorization(&credentials.header()).map_err(UsageError::Name)?;
+            client = client.with_authorization(&credentials.header()).map_err(usage)?;
         }
         Ok(Session { settings, client })
     }
@@ -56,7 +59,7 @@ impl Session {
         match self.settings.level {
             ReadLevel::Linearizable => request,
             ReadLevel::Stale => request.parameter("level", "stale"),
-            ReadLevel::AtLeast(slot) => request.parameter("level", "at-least").parameter("slot", slot.to_string()),
+            ReadLevel::AtLeast(slot) => request.parameter("level", "at-least").parameter("slot", slot),
         }
     }
 
@@ -75,6 +78,12 @@ impl Session {
         request.write(&self.key(), db).waiting(self.settings.wait(), true)
     }
 
+    /// Refuses `--idempotency-key`, for a command that makes several writes.
+    pub fn refuse_key(&self) -> Result<(), CliError> {
+        let cause = "--idempotency-key names one write, but this command makes several";
+        if self.settings.key.is_some() { Err(usage(cause)) } else { Ok(()) }
+    }
+
     /// The key of `--idempotency-key`, or a new one.
     pub fn key(&self) -> IdempotencyKey {
         self.settings.key.clone().unwrap_or_else(|| {
@@ -83,10 +92,15 @@ impl Session {
     }
 
     /// A client for one member of the cluster, whose HTTP address may be unknown.
-    pub fn client_of(&self, http: Option<&str>) -> Result<Client, CliError> {
-        let endpoint: Option<Endpoint> = http.and_then(|http| http.parse().ok());
-        let endpoint = endpoint.ok_or_else(|| CliError::NoAddress("its HTTP address is not known".to_owned()))?;
+    pub fn client_of(&self, replica: &ReplicaInfo) -> Result<Client, CliError> {
+        let endpoint: Option<Endpoint> = replica.http.as_ref().and_then(|http| http.parse().ok());
+        let endpoint = endpoint.ok_or_else(|| Exit::Timeout.error("its HTTP address is not known"))?;
         Ok(self.client.only(&endpoint))
+    }
+
+    /// Asks one member of the cluster a simple question, and parses the answer.
+    pub fn ask<T: DeserializeOwned>(&self, replica: &ReplicaInfo, request: Request) -> Result<T, CliError> {
+        Ok(self.send_with(&self.client_of(replica)?, &self.quick(request))?.json()?)
     }
 
     /// Sends a read.
@@ -122,6 +136,19 @@ impl Session {
         self.write_with(&self.client, request, &[])
     }
 
+    /// Sends a write with a large body, and shows its progress. The cluster may take `wait` after the last byte.
+    pub fn upload(
+        &self,
+        request: Request,
+        message: String,
+        wait: Duration,
+        curl: &[String],
+    ) -> Result<Option<Response>, CliError> {
+        let progress = Progress::bytes(&self.settings, message, Some(request.body.length()));
+        let request = request.waiting(self.settings.timeout.unwrap_or(wait.min(TIMEOUT_MAX)), true);
+        self.write_with(&self.client, &request.probing("readyz").reporting(progress.setter()), curl)
+    }
+
     /// Sends a write with another client. `curl` are the arguments with which curl sends the body, if it is not in memory.
     pub fn write_with(
         &self,
@@ -131,47 +158,28 @@ impl Session {
     ) -> Result<Option<Response>, CliError> {
         self.show_curl(client, request, curl);
         let endpoint = &client.endpoints()[0];
-        if self.settings.dry_run {
+        if self.settings.flags.dry_run {
             let length = request.body.length();
             let line = format!("would send: {} {endpoint}{} ({length} bytes)\n", request.method, request.target);
             std::io::stdout().write_all(line.as_bytes()).map_err(CliError::Output)?;
             return Ok(None);
         }
-        signals::set_pending_write(request.key.clone().map(|key| (key, endpoint.clone())));
+        signals::set_pending_write(request.key.as_ref().map(|key| key.hint(endpoint.as_str())));
         let answer = client.send(request);
         signals::set_pending_write(None);
         Ok(Some(answer?))
     }
 
     fn show_curl(&self, client: &Client, request: &Request, curl: &[String]) {
-        if self.settings.show_curl {
+        if self.settings.flags.show_curl {
             print_error(&curl::command(&client.endpoints()[0], &self.settings.curl_options, request, curl));
         }
     }
 
     /// Prints a note for people, which is not part of the output.
     pub fn note(&self, text: &str) {
-        if !self.settings.quiet && (self.settings.interactive || self.settings.verbose) {
+        if !self.settings.flags.quiet && (self.settings.interactive || self.settings.flags.verbose) {
             print_error(text);
-        }
-    }
-}
-
-/// With `--verbose`, prints each request and each failed attempt.
-struct RequestLog {
-    verbose: bool,
-}
-
-impl Observer for RequestLog {
-    fn sending(&self, endpoint: &Endpoint, request: &Request) {
-        if self.verbose {
-            print_error(&format!("> {} {endpoint}{}", request.method, request.target));
-        }
-    }
-
-    fn failed(&self, failure: &Failure) {
-        if self.verbose {
-            print_error(&format!("< {}: {}", failure.endpoint, failure.cause));
         }
     }
 }

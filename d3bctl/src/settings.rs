@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use d3b::IdempotencyKey;
 use d3b::client::Endpoint;
-use d3b::tls::ClientTls;
+use d3b::tls::{ClientTls, IdentityFiles};
 
 use crate::cli::{Color, Format, Globals, Level, given};
 use crate::credentials::Credentials;
 use crate::curl::quoted;
-use crate::error::{CliError, UsageError};
+use crate::error::{CliError, Exit, usage};
 
 /// How long to wait for an answer without `--timeout`.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -27,8 +27,8 @@ pub enum ReadLevel {
 /// The global options. [`Globals`] has their descriptions.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The name of the context that these settings come from.
-    pub context: Option<String>,
+    /// The options as they were given, for those that need no validation.
+    pub flags: Globals,
     /// Never empty.
     pub endpoints: Vec<Endpoint>,
     pub tls: ClientTls,
@@ -40,11 +40,6 @@ pub struct Settings {
     pub timeout: Option<Duration>,
     pub level: ReadLevel,
     pub key: Option<IdempotencyKey>,
-    pub quiet: bool,
-    pub verbose: bool,
-    pub yes: bool,
-    pub dry_run: bool,
-    pub show_curl: bool,
     /// Whether to use colours on standard output.
     pub color: bool,
     /// Whether standard error is a terminal.
@@ -55,7 +50,7 @@ impl Settings {
     pub fn new(globals: &Globals) -> Result<Settings, CliError> {
         let endpoints: Result<Vec<Endpoint>, _> =
             globals.endpoints.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse()).collect();
-        let mut endpoints = endpoints.map_err(UsageError::Endpoint)?;
+        let mut endpoints = endpoints.map_err(usage)?;
         if endpoints.is_empty() {
             endpoints.push("http://127.0.0.1:8055".parse().expect("the default is an endpoint"));
         }
@@ -66,14 +61,20 @@ impl Settings {
             (None | Some(Level::Linearizable), None) => ReadLevel::Linearizable,
             (Some(Level::Stale), None) => ReadLevel::Stale,
             (None | Some(Level::AtLeast), Some(slot)) => ReadLevel::AtLeast(slot),
-            (Some(Level::AtLeast), None) => return Err(UsageError::LevelWithoutSlot.into()),
-            (Some(Level::Linearizable | Level::Stale), Some(_)) => return Err(UsageError::SlotWithoutLevel.into()),
+            (Some(Level::AtLeast), None) => {
+                return Err(
+                    Exit::Usage.with_hint("--level at-least needs --slot", "the answer to a write has its slot")
+                );
+            }
+            (Some(Level::Linearizable | Level::Stale), Some(_)) => {
+                return Err(usage("--slot belongs to --level at-least"));
+            }
         };
-        let key = globals.idempotency_key.clone().map(IdempotencyKey::new).transpose().map_err(UsageError::Key)?;
+        let key = globals.idempotency_key.clone().map(IdempotencyKey::new).transpose().map_err(usage)?;
         let terminal = std::io::stdout().is_terminal();
         let format = globals.output.unwrap_or(if terminal { Format::Table } else { Format::Json });
         Ok(Settings {
-            context: globals.context.clone(),
+            flags: globals.clone(),
             endpoints,
             tls,
             credentials,
@@ -82,11 +83,6 @@ impl Settings {
             timeout: globals.timeout,
             level,
             key,
-            quiet: globals.quiet,
-            verbose: globals.verbose,
-            yes: globals.yes,
-            dry_run: globals.dry_run,
-            show_curl: globals.show_curl,
             color: colored(globals.color, terminal),
             interactive: std::io::stderr().is_terminal(),
         })
@@ -99,18 +95,20 @@ impl Settings {
 }
 
 /// Reads the files with certificates.
-fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), UsageError> {
+fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), CliError> {
     let (ca, certificate, key) = (given(&globals.ca), given(&globals.cert), given(&globals.key));
     if key.is_some() && certificate.is_none() {
-        return Err(UsageError::KeyWithoutCertificate);
+        return Err(usage("--key belongs to --cert"));
     }
-    let identity = certificate.as_deref().map(|certificate| (certificate, key.as_deref().unwrap_or(certificate)));
+    let identity = certificate
+        .as_deref()
+        .map(|certificate| IdentityFiles { certificate, key: key.as_deref().unwrap_or(certificate) });
     let options = [("--cacert", &ca), ("--cert", &certificate), ("--key", &key)];
     let curl = options.into_iter().filter_map(|(option, path)| {
         let path = path.as_ref()?.display().to_string();
         Some(format!("{option} {}", quoted(&path)))
     });
-    Ok((ClientTls::read(ca.as_deref(), identity).map_err(UsageError::Tls)?, curl.collect()))
+    Ok((ClientTls::read(ca.as_deref(), identity).map_err(usage)?, curl.collect()))
 }
 
 /// Whether to use colours. `terminal` tells whether the output is a terminal.
@@ -145,10 +143,9 @@ mod tests {
         assert_eq!(settings(&["--slot", "7"]).unwrap().level, ReadLevel::AtLeast(7));
         assert_eq!(settings(&["--slot", "7", "--level", "at-least"]).unwrap().level, ReadLevel::AtLeast(7));
         assert_eq!(settings(&[]).unwrap().level, ReadLevel::Linearizable);
-        assert!(matches!(settings(&["--level", "at-least"]), Err(CliError::Usage(UsageError::LevelWithoutSlot))));
-        assert!(matches!(
-            settings(&["--level", "stale", "--slot", "7"]),
-            Err(CliError::Usage(UsageError::SlotWithoutLevel))
-        ));
+        let error = settings(&["--level", "at-least"]).unwrap_err();
+        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--level at-least needs --slot"));
+        let error = settings(&["--level", "stale", "--slot", "7"]).unwrap_err();
+        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--slot belongs to --level at-least"));
     }
 }

@@ -10,12 +10,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use d3b::client::{Client, ClientError, Endpoint, Failure, WriteKey};
+use d3b::client::Client;
 
 /// Incomplete files, which are removed when the process is interrupted.
 static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-/// The write that has no answer yet, and the endpoint where its outcome can be asked for.
-static PENDING_WRITE: Mutex<Option<(WriteKey, Endpoint)>> = Mutex::new(None);
+/// While a write has no answer: how to ask for its outcome.
+static PENDING_WRITE: Mutex<Option<String>> = Mutex::new(None);
 
 /// Two signals within this time count as one. timeout(1) signals both the process and its group.
 const SAME_SIGNAL: Duration = Duration::from_millis(300);
@@ -46,8 +46,8 @@ impl Drop for Unfinished {
     }
 }
 
-/// Sets the write that has no answer yet.
-pub fn set_pending_write(write: Option<(WriteKey, Endpoint)>) {
+/// Sets the hint for a write that has no answer yet.
+pub fn set_pending_write(write: Option<String>) {
     *PENDING_WRITE.lock().expect("no panic while held") = write;
 }
 
@@ -125,9 +125,7 @@ fn end(signal: i32, interactive: bool) {
         text.push_str("\r\x1b[K");
     }
     text.push_str("interrupted\n");
-    if let Some((key, endpoint)) = PENDING_WRITE.lock().expect("no panic while held").take() {
-        let failures = vec![Failure { endpoint, cause: "interrupted".to_owned(), hint: None }];
-        let hint = ClientError::OutcomeUnknown { key, failures }.hint().unwrap_or_default();
+    if let Some(hint) = PENDING_WRITE.lock().expect("no panic while held").take() {
         text.push_str(&format!("hint: a write may have taken effect: {hint}\n"));
     }
     if let Some(leftovers) = LEFTOVERS.lock().expect("no panic while held").take() {

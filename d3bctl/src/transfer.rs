@@ -3,16 +3,18 @@
 //! A download goes into a temporary file beside its target. When it is complete and verified, it is synced and renamed. So the
 //! target is always the old file or the whole new one.
 
+use std::ffi::OsString;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek as _, Write};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use d3b::client::{Body, Response};
 use d3b::{Digest, Hasher};
-use tempfile::NamedTempFile;
+use tempfile::TempPath;
 
-use crate::error::{CliError, Damage, at};
+use crate::error::{CliError, Damage, Exit, at};
 use crate::progress::Progress;
 use crate::signals::Unfinished;
 
@@ -26,7 +28,9 @@ pub fn is_standard_stream(path: &Path) -> bool {
 
 /// The default target of a download. Only a file that the user has named is replaced, so it must not exist.
 pub fn default_target(path: PathBuf) -> Result<PathBuf, CliError> {
-    if path.exists() { Err(CliError::FileExists(path)) } else { Ok(path) }
+    let (cause, hint) =
+        (format!("{} exists already", path.display()), "to replace the file, name it on the command line");
+    if path.exists() { Err(Exit::Conflict.with_hint(cause, hint)) } else { Ok(path) }
 }
 
 /// Digests a file from its current position to its end.
@@ -106,6 +110,10 @@ pub struct Expected {
 }
 
 impl Expected {
+    pub fn of(response: &Response) -> Expected {
+        Expected { size: response.number("content-length"), digest: response.digest() }
+    }
+
     pub fn check(&self, hasher: Hasher) -> Result<(), CliError> {
         let found = hasher.length();
         if let Some(expected) = self.size
@@ -124,152 +132,116 @@ impl Expected {
 /// Where a download is written.
 #[derive(Debug)]
 pub struct Target {
-    kind: TransferKind,
+    file: File,
+    kind: TargetKind,
     /// For error messages.
     path: PathBuf,
+    /// Has read everything that is in the file.
+    hasher: Hasher,
 }
 
 #[derive(Debug)]
-enum TransferKind {
-    StandardOutput,
-    /// A pipe or a device, which a file must not replace.
-    Stream(File),
-    /// A file that gets its name when it is complete.
-    Temporary {
-        file: NamedTempFile,
-        target: PathBuf,
-        _unfinished: Unfinished,
-    },
-    /// A file that is kept when the download breaks off, to be continued later.
-    Partial {
-        file: File,
-        part: PathBuf,
-        target: PathBuf,
-    },
+enum TargetKind {
+    /// Standard output, a pipe or a device, which a file must not replace.
+    Stream,
+    /// A file that gets the name `target` when it is complete. Without `_unfinished`, it is kept when the download breaks
+    /// off, to be continued later.
+    Part { part: TempPath, target: PathBuf, _unfinished: Option<Unfinished> },
 }
 
 impl Target {
     /// Opens a target: a file, a device, or standard output (`-`).
     pub fn create(path: &Path) -> Result<Target, CliError> {
-        if is_standard_stream(path) {
-            return Ok(Target { kind: TransferKind::StandardOutput, path: path.to_owned() });
-        }
         // For a symbolic link, the file that it points to is replaced, not the link.
         let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        if let Ok(metadata) = std::fs::metadata(&target)
-            && !metadata.is_file()
-        {
-            let file = OpenOptions::new().write(true).open(&target).map_err(at(path))?;
-            return Ok(Target { kind: TransferKind::Stream(file), path: path.to_owned() });
-        }
-        let file = tempfile::Builder::new()
-            .prefix(".d3bctl-")
-            .permissions(Permissions::from_mode(0o666))
-            .tempfile_in(directory(&target))
-            .map_err(at(path))?;
-        let unfinished = Unfinished::new(file.path());
-        Ok(Target { kind: TransferKind::Temporary { file, target, _unfinished: unfinished }, path: path.to_owned() })
-    }
-
-    /// Opens a target that may have a part from an earlier download. The part is in `FILE.part`, and the hasher has read it.
-    pub fn resume(path: &Path, progress: &Progress) -> Result<(Target, Hasher), CliError> {
-        let mut part = path.as_os_str().to_owned();
-        part.push(".part");
-        let part = PathBuf::from(part);
-        let mut file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&part).map_err(at(&part))?;
-        let hasher = digest_rest(&mut file, progress).map_err(at(&part))?;
-        let kind = TransferKind::Partial { file, part: part.clone(), target: path.to_owned() };
-        Ok((Target { kind, path: part }, hasher))
-    }
-
-    /// Discards what was written so far, if [`Target::can_restart`].
-    pub fn restart(&mut self) -> Result<Hasher, CliError> {
-        let file = match &mut self.kind {
-            TransferKind::Partial { file, .. } => file,
-            TransferKind::Temporary { file, .. } => file.as_file_mut(),
-            TransferKind::StandardOutput | TransferKind::Stream(_) => return Ok(Hasher::new()),
+        let (file, kind) = if is_standard_stream(path) {
+            (io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?.into(), TargetKind::Stream)
+        } else if target.exists() && !target.is_file() {
+            (OpenOptions::new().write(true).open(&target).map_err(at(path))?, TargetKind::Stream)
+        } else {
+            let mut builder = tempfile::Builder::new();
+            builder.prefix(".d3bctl-").permissions(Permissions::from_mode(0o666));
+            let (file, part) = builder.tempfile_in(directory(&target)).map_err(at(path))?.into_parts();
+            (file, TargetKind::Part { _unfinished: Some(Unfinished::new(&part)), part, target })
         };
-        file.set_len(0).and_then(|()| file.rewind()).map_err(at(&self.path))?;
-        Ok(Hasher::new())
+        Ok(Target { file, kind, path: path.to_owned(), hasher: Hasher::new() })
+    }
+
+    /// Opens a target that may have a part from an earlier download, in `FILE.part`.
+    pub fn resume(target: &Path, progress: &Progress) -> Result<Target, CliError> {
+        let path = with_suffix(target, ".part");
+        let mut file = OpenOptions::new().read(true).append(true).create(true).open(&path).map_err(at(&path))?;
+        let hasher = digest_rest(&mut file, progress).map_err(at(&path))?;
+        let mut part = TempPath::try_from_path(&path).map_err(at(&path))?;
+        part.disable_cleanup(true);
+        Ok(Target { file, kind: TargetKind::Part { part, target: target.to_owned(), _unfinished: None }, path, hasher })
+    }
+
+    /// The number of bytes so far.
+    pub fn length(&self) -> u64 {
+        self.hasher.length()
     }
 
     pub fn can_restart(&self) -> bool {
-        match self.kind {
-            TransferKind::Temporary { .. } | TransferKind::Partial { .. } => true,
-            TransferKind::StandardOutput | TransferKind::Stream(_) => false,
-        }
+        matches!(self.kind, TargetKind::Part { .. })
     }
 
-    /// Writes the body of an answer, and adds it to the hasher.
-    pub fn receive(
-        &mut self,
-        response: &mut Response,
-        hasher: &mut Hasher,
-        progress: &Progress,
-    ) -> Result<(), CliError> {
+    /// Discards what was written so far. Only for targets that [`Target::can_restart`].
+    pub fn restart(&mut self) -> Result<(), CliError> {
+        self.hasher = Hasher::new();
+        self.file.set_len(0).and_then(|()| self.file.rewind()).map_err(at(&self.path))
+    }
+
+    /// Writes the body of an answer.
+    pub fn receive(&mut self, response: &mut Response, progress: &Progress) -> Result<(), CliError> {
         let mut buffer = vec![0; BUFFER_BYTES];
+        while self.receive_piece(response, &mut buffer)? > 0 {
+            progress.set(self.length());
+        }
+        Ok(())
+    }
+
+    /// Reads the next bytes of an answer into `buffer`, writes them, and returns their number.
+    pub fn receive_piece(&mut self, response: &mut Response, buffer: &mut [u8]) -> Result<usize, CliError> {
         loop {
-            let read = match response.read(&mut buffer) {
-                Ok(0) => return Ok(()),
-                Ok(read) => read,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            match response.read(buffer) {
+                Ok(read) => return self.write(&buffer[..read]).map(|()| read),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(response.broken_off(&error).into()),
-            };
-            hasher.update(&buffer[..read]);
-            self.write(&buffer[..read])?;
-            progress.set(hasher.length());
+            }
         }
     }
 
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        let file: &mut dyn Write = match &mut self.kind {
-            TransferKind::StandardOutput => return io::stdout().lock().write_all(bytes).map_err(CliError::Output),
-            TransferKind::Stream(file) | TransferKind::Partial { file, .. } => file,
-            TransferKind::Temporary { file, .. } => file,
-        };
-        file.write_all(bytes).map_err(at(&self.path))
+        self.hasher.update(bytes);
+        let written = self.file.write_all(bytes);
+        if is_standard_stream(&self.path) { written.map_err(CliError::Output) } else { written.map_err(at(&self.path)) }
     }
 
-    /// Verifies the download, syncs it, and gives it its name. A damaged download is deleted.
-    pub fn finish(self, hasher: Hasher, expected: &Expected) -> Result<(), CliError> {
-        let checked = expected.check(hasher);
-        match self.kind {
-            TransferKind::StandardOutput => {
-                checked?;
-                io::stdout().flush().map_err(CliError::Output)
-            }
-            TransferKind::Stream(_) => checked,
-            TransferKind::Temporary { file, target, _unfinished } => {
-                checked?;
-                file.as_file().sync_all().map_err(at(&self.path))?;
-                file.persist(&target).map_err(|error| at(&self.path)(error.error))?;
-                sync_directory(&target).map_err(at(&self.path))
-            }
-            TransferKind::Partial { file, part, target } => {
-                if let Err(damage) = checked {
-                    // A damaged part cannot be continued. If removing it fails, the next download finds the damage again.
-                    let _ = std::fs::remove_file(&part);
-                    return Err(damage);
-                }
-                file.sync_all().map_err(at(&part))?;
-                std::fs::rename(&part, &target).map_err(at(&target))?;
-                sync_directory(&target).map_err(at(&target))
-            }
+    /// Verifies the download, syncs it, gives it its name, and returns its length. A damaged download is deleted.
+    pub fn finish(self, expected: &Expected) -> Result<u64, CliError> {
+        let length = self.length();
+        let checked = expected.check(self.hasher).map(|()| length);
+        let TargetKind::Part { mut part, target, _unfinished } = self.kind else { return checked };
+        if checked.is_err() {
+            part.disable_cleanup(false);
+            return checked;
         }
+        self.file.sync_all().map_err(at(&self.path))?;
+        part.persist(&target).map_err(|error| at(&target)(error.error))?;
+        File::open(directory(&target)).and_then(|directory| directory.sync_all()).map_err(at(&target))?;
+        Ok(length)
     }
 }
 
 /// The directory of a file.
 fn directory(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        Some(_) | None => Path::new("."),
-    }
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(directory(path))?.sync_all()
+/// A path with more characters at its end.
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    [path.as_os_str(), suffix.as_ref()].into_iter().collect::<OsString>().into()
 }
 
 #[cfg(test)]

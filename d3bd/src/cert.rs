@@ -88,17 +88,9 @@ pub enum CertError {
     #[error("{} exists already (hint: --force replaces it)", .0.display())]
     Exists(PathBuf),
     #[error("cannot write {}", path.display())]
-    Write {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Write { path: PathBuf, source: io::Error },
     #[error("there is no usable CA in {} (hint: d3bd cert ca makes one)", dir.display())]
-    NoCa {
-        dir: PathBuf,
-        #[source]
-        source: TlsError,
-    },
+    NoCa { dir: PathBuf, source: TlsError },
     #[error("{name:?} {problem}")]
     Name { name: String, problem: &'static str },
     #[error("cannot make the certificate")]
@@ -139,7 +131,7 @@ fn make_node(NodeArguments { name, address, days, files }: &NodeArguments) -> Re
         match ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)) {
             Ok(ServerName::DnsName(_)) => {}
             Ok(_) => return Err(wrong("is an address (hint: use --address)")),
-            Err(_) => return Err(wrong("is no host name")),
+            Err(_) => return Err(wrong("is not a host name")),
         }
         parameters.subject_alt_names.push(SanType::DnsName(name.try_into()?));
     }

@@ -66,7 +66,6 @@ pub struct LogArguments {
 }
 
 /// The definition of the command line, for manual pages and completions.
-#[must_use]
 pub fn command() -> clap::Command {
     <Cli as clap::CommandFactory>::command()
 }

@@ -6,7 +6,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use d3b::ReplicaId;
@@ -14,13 +13,13 @@ use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
-use crate::http::{Pages, Proxies};
+use crate::http::{self, Pages, Proxies};
 use crate::logging::LogFormat;
 
 mod parse;
 
 use parse::{
-    list, parse_address, parse_duration, parse_duration_or_none, parse_filter, parse_grace, parse_origins, parse_rate,
+    list, parse_address, parse_duration, parse_duration_or_none, parse_grace, parse_origins, parse_rate,
     parse_replicas, parse_size, parse_snapshot_rate, read_key, read_token,
 };
 
@@ -28,47 +27,32 @@ use parse::{
 pub(crate) const VARIABLE: &str = "D3BD_";
 
 /// Where a value came from.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum Source {
+    #[display("flag --{_0}")]
     Flag(&'static str),
+    #[display("environment {_0}")]
     Environment(String),
+    #[display("file {}", _0.display())]
     File(PathBuf),
+    #[display("default")]
     Default,
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Source::Flag(flag) => write!(f, "flag --{flag}"),
-            Source::Environment(name) => write!(f, "environment {name}"),
-            Source::File(path) => write!(f, "file {}", path.display()),
-            Source::Default => f.write_str("default"),
-        }
-    }
 }
 
 /// Why settings cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration file {}", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Read { path: PathBuf, source: std::io::Error },
     /// The file is not what it should be; the source names line and column.
     #[error("the configuration file {} is in error", path.display())]
-    Parse {
-        path: PathBuf,
-        #[source]
-        source: Box<toml::de::Error>,
-    },
-    /// Something in the file is no setting.
+    Parse { path: PathBuf, source: Box<toml::de::Error> },
+    /// Something in the file is not a setting.
     #[error("{}, line {line}, column {column}: {problem}", path.display())]
     File { path: PathBuf, line: usize, column: usize, problem: String },
     /// An environment variable that no setting has.
-    #[error("the environment variable {name} names no setting{}", hint(.suggestion))]
-    UnknownVariable { name: String, suggestion: Option<String> },
+    #[error("the environment variable {name} names no setting{suggestion}")]
+    UnknownVariable { name: String, suggestion: String },
     /// An environment variable of ours whose value is not text.
     #[error("the environment variable {name} is not UTF-8")]
     NotText { name: String },
@@ -78,10 +62,6 @@ pub enum ConfigError {
     /// Values that do not fit together.
     #[error("{problem} (hint: {hint})")]
     Conflict { problem: String, hint: String },
-}
-
-fn hint(suggestion: &Option<String>) -> String {
-    suggestion.as_ref().map(|name| format!(" (did you mean {name}?)")).unwrap_or_default()
 }
 
 /// One setting. Files, variables, flags, `--help` and the manual are derived from it.
@@ -101,7 +81,6 @@ pub struct Setting {
 
 impl Setting {
     /// The environment variable: `D3BD_SECTION_KEY`.
-    #[must_use]
     pub fn variable(&self) -> String {
         format!("{VARIABLE}{}", self.key.replace('.', "_").to_uppercase())
     }
@@ -143,23 +122,23 @@ settings! {
     "peer.join_token_file", "join-token-file", "FILE", "",
         "File with a token of an admin, to join a cluster that has accounts.";
     "peer.key_file", "cluster-key-file", "FILE", "", "File with the secret that the cluster's replicas share.";
-    "peer.tls.cert", "peer-tls-cert", "FILE", "", "Certificate of this replica for the others, which encrypts their talk.";
+    "peer.tls.cert", "peer-tls-cert", "FILE", "", "Certificate of this replica for the others, which encrypts their connections.";
     "peer.tls.key", "peer-tls-key", "FILE", "", "Its private key, if that is in another file.";
     "peer.tls.ca", "peer-tls-ca", "FILE", "", "Certificate of the cluster's CA, which has signed those of all replicas.";
-    "paxos.heartbeat", "heartbeat", "DURATION", "50ms", "How often a leader makes itself heard.";
+    "paxos.heartbeat", "heartbeat", "DURATION", "50ms", "How often the leader sends a heartbeat.";
     "paxos.election_timeout", "election-timeout", "DURATION", "300ms",
         "How long a replica waits for a leader before it campaigns; drawn between this and twice this.";
-    "limits.upload_max", "upload-max", "SIZE", "64GiB", "Largest database or media file that is taken in.";
+    "limits.upload_max", "upload-max", "SIZE", "64GiB", "Largest database or media file that may be uploaded.";
     "limits.database_memory", "database-memory", "SIZE", "200MiB",
         "How much memory open databases take together, roughly; it also bounds how many are open at once.";
     "blobs.grace", "blob-grace", "DURATION", "15min", "How long a file that nothing refers to is kept.";
     "repair.auto", "repair-auto", "true|false", "false",
-        "Whether this replica is rebuilt from a peer by itself when its data differs from the majority's.";
+        "Whether this replica is rebuilt from a peer by itself when its catalogue differs from the majority's.";
     "repair.scrub_bytes_per_second", "scrub-bytes-per-second", "SIZE", "8MiB",
         "How much is read each second to look for damage on the disk; 0 looks for none.";
     "log.level", "log-level", "FILTER", "info", "What to log: error, warn, info, debug, or a filter such as d3bd=debug.";
     "log.format", "log-format", "text|json", "text", "Whether a line of the log is text or a JSON object.";
-    "log.slow", "log-slow", "DURATION", "1s", "Statements that take at least so long are logged; 0 logs none.";
+    "log.slow", "log-slow", "DURATION", "1s", "Statements that take at least this long are logged; 0 logs none.";
     "log.retain_bytes", "log-retain-bytes", "SIZE", "256MiB",
         "How much of the replicated log is kept at most; a replica that needs more of it gets a snapshot.";
     "log.retain_age", "log-retain-age", "DURATION", "168h", "How long the replicated log is kept at most.";
@@ -211,31 +190,18 @@ pub struct Settings {
     pub replica: d3b_replica::ReplicaSettings,
     /// Where HTTP is served.
     pub listen: SocketAddr,
-    /// Whether other machines may use this replica without TLS and accounts.
-    pub insecure: bool,
     /// The unix socket on which HTTP is served as well.
     pub listen_unix: Option<PathBuf>,
-    /// The web pages that may send requests.
-    pub pages: Pages,
-    /// The proxies that say for whom they forward requests.
-    pub proxies: Proxies,
-    /// The certificates with which HTTPS is served; `None` for plain HTTP.
-    pub tls: Option<Arc<Certificates>>,
-    /// How long a connection waits for the next request.
-    pub keep_alive: Duration,
-    /// Bytes of an uploaded file at most.
-    pub upload_max: u64,
+    pub http: http::Options,
     /// Which messages are logged.
     pub log_level: Targets,
     pub log_format: LogFormat,
-    /// Every setting with its value and its source, for bug reports.
-    pub description: String,
 }
 
 impl Settings {
     /// All certificates in use.
     pub fn certificates(&self) -> impl Iterator<Item = &Certificates> {
-        self.tls.iter().chain(&self.replica.peer_tls).map(Arc::as_ref)
+        self.http.tls.iter().chain(&self.replica.peer_tls).map(Arc::as_ref)
     }
 }
 
@@ -277,7 +243,9 @@ impl Merged {
         for (name, value) in environment.iter().filter(|(name, _)| name.starts_with(VARIABLE) && *name != "D3BD_CONFIG")
         {
             let Some(setting) = SETTINGS.iter().find(|setting| setting.variable() == *name) else {
-                let suggestion = SETTINGS.iter().map(Setting::variable).find(|known| known.ends_with(last_word(name)));
+                let last_word = name.rsplit('_').next().unwrap_or(name);
+                let similar = SETTINGS.iter().map(Setting::variable).find(|known| known.ends_with(last_word));
+                let suggestion = similar.map(|name| format!(" (did you mean {name}?)")).unwrap_or_default();
                 return Err(ConfigError::UnknownVariable { name: name.clone(), suggestion });
             };
             values.insert(setting.key, (value.clone(), Source::Environment(name.clone())));
@@ -291,7 +259,7 @@ impl Merged {
     }
 
     fn get(&self, key: &'static str) -> &str {
-        &self.values.get(key).expect("every setting has a value").0
+        &self.values[key].0
     }
 
     fn is_given(&self, key: &'static str) -> bool {
@@ -334,7 +302,7 @@ impl Merged {
             replicas,
             given_addresses,
             cluster_key: self.parse("peer.key_file", read_key)?,
-            peer_tls: self.certificates(CertificateUse::Peers, ["peer.tls.cert", "peer.tls.key", "peer.tls.ca"])?,
+            peer_tls: self.certificates(CertificateUse::Peers)?,
             heartbeat: self.parse("paxos.heartbeat", parse_duration)?,
             election_timeout: self.parse("paxos.election_timeout", parse_duration)?,
             blob_grace: self.parse("blobs.grace", parse_grace)?,
@@ -346,57 +314,43 @@ impl Merged {
             database_memory: self.parse("limits.database_memory", parse_size)?,
             slow: self.parse("log.slow", parse_duration_or_none)?,
         };
-        let settings = Settings {
-            replica,
-            listen: self.parse("http.listen", parse_address)?,
+        let http = http::Options {
             insecure: self.parse("security.insecure", str::parse::<bool>)?,
-            listen_unix: (!self.get("http.listen_unix").is_empty()).then(|| self.get("http.listen_unix").into()),
             pages: Pages { hosts: list(self.get("http.hosts")), origins: self.parse("http.origins", parse_origins)? },
             proxies: self.parse("http.trusted_proxies", |text| Proxies::parse(&list(text)))?,
-            tls: self.certificates(CertificateUse::Http, ["tls.cert", "tls.key", "tls.ca"])?,
+            tls: self.certificates(CertificateUse::Http)?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,
             upload_max: self.parse("limits.upload_max", parse_size)?,
-            log_level: self.parse("log.level", parse_filter)?,
+            settings: self.describe(),
+        };
+        let settings = Settings {
+            replica,
+            http,
+            listen: self.parse("http.listen", parse_address)?,
+            listen_unix: (!self.get("http.listen_unix").is_empty()).then(|| self.get("http.listen_unix").into()),
+            log_level: self.parse("log.level", str::parse)?,
             log_format: self.parse("log.format", str::parse)?,
-            description: self.describe(),
         };
         check(&settings)?;
         Ok(settings)
     }
 
-    /// Reads the certificates that these three settings name; `None` if none of them is given.
-    fn certificates(
-        &self,
-        purpose: CertificateUse,
-        [certificate, key, ca]: [&'static str; 3],
-    ) -> Result<Option<Arc<Certificates>>, ConfigError> {
+    /// Reads the certificates for a purpose; `None` if none of their settings is given.
+    fn certificates(&self, purpose: CertificateUse) -> Result<Option<Arc<Certificates>>, ConfigError> {
+        let keys @ [certificate, key, ca] = match purpose {
+            CertificateUse::Http => ["tls.cert", "tls.key", "tls.ca"],
+            CertificateUse::Peers => ["peer.tls.cert", "peer.tls.key", "peer.tls.ca"],
+        };
         let path = |key| Some(self.get(key)).filter(|path| !path.is_empty()).map(PathBuf::from);
-        let needed = match purpose {
-            CertificateUse::Http => &[certificate][..],
-            // Replicas always check each other.
-            CertificateUse::Peers => &[certificate, ca],
-        };
-        let given = [certificate, key, ca].into_iter().find(|key| path(key).is_some());
-        let missing = needed.iter().find(|key| path(key).is_none());
-        let (given, missing) = match (given, missing) {
-            (None, _) => return Ok(None),
-            (Some(given), Some(missing)) => (given, *missing),
-            (Some(_), None) => {
-                let file = path(certificate).unwrap_or_default();
-                let files = CertificateFiles {
-                    key: path(key).unwrap_or_else(|| file.clone()),
-                    certificate: file,
-                    ca: path(ca),
-                };
-                return self
-                    .parse(certificate, |_| Certificates::read(purpose, files))
-                    .map(|read| Some(Arc::new(read)));
-            }
-        };
-        Err(ConfigError::Conflict {
-            problem: format!("{given} is given, but {missing} is not"),
-            hint: "d3bd cert makes certificates".to_owned(),
-        })
+        let Some(given) = keys.into_iter().find(|key| path(key).is_some()) else { return Ok(None) };
+        let missing = |key| conflict(format!("{given} is given, but {key} is not"), "d3bd cert makes certificates");
+        let Some(file) = path(certificate) else { return missing(certificate) };
+        // Replicas always check each other.
+        if matches!(purpose, CertificateUse::Peers) && path(ca).is_none() {
+            return missing(ca);
+        }
+        let files = CertificateFiles { key: path(key).unwrap_or(file.clone()), certificate: file, ca: path(ca) };
+        Ok(Some(Arc::new(self.parse(certificate, |_| Certificates::read(purpose, files))?)))
     }
 
     fn data_dir(&self, id: ReplicaId) -> Result<PathBuf, ConfigError> {
@@ -406,15 +360,11 @@ impl Merged {
         }
         match directories::ProjectDirs::from("", "", "d3b") {
             Some(directories) => Ok(directories.data_dir().join(format!("replica-{id}"))),
-            None => Err(ConfigError::Conflict {
-                problem: "there is no home directory to keep data in".to_owned(),
-                hint: "name a directory with --data-dir".to_owned(),
-            }),
+            None => conflict("there is no home directory to keep data in", "name a directory with --data-dir"),
         }
     }
 
     /// Every setting with its value and where it came from, one a line.
-    #[must_use]
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for setting in SETTINGS {
@@ -423,10 +373,6 @@ impl Merged {
         }
         text
     }
-}
-
-fn last_word(name: &str) -> &str {
-    name.rsplit('_').next().unwrap_or(name)
 }
 
 fn file_to_read(flags: &Flags, environment: &BTreeMap<String, String>) -> Option<PathBuf> {
@@ -495,42 +441,33 @@ fn place(text: &str, at: usize) -> (usize, usize) {
 }
 
 fn check(settings: &Settings) -> Result<(), ConfigError> {
-    let replica = &settings.replica;
-    let conflict = |problem: String, hint: &str| Err(ConfigError::Conflict { problem, hint: hint.to_owned() });
-    if !replica.replicas.contains_key(&replica.id) && replica.join.is_none() {
-        return conflict(
-            format!("this is replica {}, and --replicas does not name it", replica.id),
-            "--replicas names every replica of the cluster, this one included",
-        );
+    let replica @ d3b_replica::ReplicaSettings { id, heartbeat, election_timeout, .. } = &settings.replica;
+    if !replica.replicas.contains_key(id) && replica.join.is_none() {
+        let problem = format!("this is replica {id}, and --replicas does not name it");
+        return conflict(problem, "--replicas names every replica of the cluster, this one included");
     }
-    if replica.election_timeout < replica.heartbeat * 3 {
-        return conflict(
-            format!(
-                "the election timeout {:?} is too close to the heartbeat {:?}",
-                replica.election_timeout, replica.heartbeat
-            ),
-            "let it be at least three heartbeats, six are better",
-        );
+    if *election_timeout < *heartbeat * 3 {
+        let problem = format!("the election timeout {election_timeout:?} is too close to the heartbeat {heartbeat:?}");
+        return conflict(problem, "let it be at least three heartbeats, six are better");
     }
-    if settings.insecure { Ok(()) } else { check_exposure(settings) }
+    if settings.http.insecure { Ok(()) } else { check_exposure(settings) }
+}
+
+fn conflict<T>(problem: impl Into<String>, hint: &str) -> Result<T, ConfigError> {
+    Err(ConfigError::Conflict { problem: problem.into(), hint: hint.to_owned() })
 }
 
 /// Decides whether d3bd may listen on its addresses: beyond this machine it needs encryption. `--insecure` switches this
 /// rule off.
 fn check_exposure(settings: &Settings) -> Result<(), ConfigError> {
     let doors = [
-        ("HTTP", settings.listen, settings.tls.is_some(), "--tls-cert"),
+        ("HTTP", settings.listen, settings.http.tls.is_some(), "--tls-cert"),
         ("peers", settings.replica.peer_listen, settings.replica.peer_tls.is_some(), "--peer-tls-cert"),
     ];
-    match doors.into_iter().find(|(_, address, encrypted, _)| !address.ip().is_loopback() && !encrypted) {
-        None => Ok(()),
-        Some((what, address, _, flag)) => Err(ConfigError::Conflict {
-            problem: format!("{what} on {address} would be open to the network without encryption"),
-            hint: format!(
-                "use a certificate with {flag} (d3bd cert makes one), listen on 127.0.0.1, or say --insecure"
-            ),
-        }),
-    }
+    let open = doors.into_iter().find(|(_, address, encrypted, _)| !address.ip().is_loopback() && !encrypted);
+    let Some((what, address, _, flag)) = open else { return Ok(()) };
+    let hint = format!("use a certificate with {flag} (d3bd cert makes one), listen on 127.0.0.1, or say --insecure");
+    conflict(format!("{what} on {address} would be open to the network without encryption"), &hint)
 }
 
 #[cfg(test)]
@@ -569,7 +506,7 @@ mod tests {
         let settings = merge(Flags::default(), &[]).unwrap();
         assert_eq!(settings.replica.replicas, BTreeMap::from([(ReplicaId(1), "127.0.0.1:8124".to_owned())]));
         assert!(settings.listen.ip().is_loopback());
-        assert_eq!(settings.upload_max, 64 << 30);
+        assert_eq!(settings.http.upload_max, 64 << 30);
     }
 
     #[test]

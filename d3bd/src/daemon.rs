@@ -32,18 +32,10 @@ pub enum DaemonError {
     #[error(transparent)]
     Replica(#[from] ReplicaError),
     #[error("cannot listen on {address} (HTTP)")]
-    Listen {
-        address: String,
-        #[source]
-        source: std::io::Error,
-    },
+    Listen { address: String, source: std::io::Error },
     /// The system provided no threads, sockets or signals.
     #[error("the system refused {what}")]
-    System {
-        what: &'static str,
-        #[source]
-        source: std::io::Error,
-    },
+    System { what: &'static str, source: std::io::Error },
 }
 
 fn refused(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonError {
@@ -84,7 +76,7 @@ fn run_once(settings: &mut Settings, signals: &mut Option<Signals>) -> Result<Re
     let alive = || {
         systemd::notify(Notification::Alive);
     };
-    let host = Host { runtime: runtime.handle(), http: settings.listen, tls: settings.tls.clone(), alive };
+    let host = Host { runtime: runtime.handle(), http: settings.listen, tls: settings.http.tls.clone(), alive };
     let replica = opened.start(&host)?;
     let served = runtime.block_on(serve(settings, &replica, listener, signals));
     let ended = replica.stop();
@@ -136,16 +128,7 @@ async fn serve(
     let listener = tokio::net::TcpListener::from_std(listener).map_err(refused("a socket"))?;
     let unix = settings.listen_unix.as_deref().map(listen_unix).transpose()?;
     let (draining, drain) = watch::channel(false);
-    let options = http::Options {
-        upload_max: settings.upload_max,
-        pages: settings.pages.clone(),
-        proxies: settings.proxies.clone(),
-        tls: settings.tls.clone(),
-        insecure: settings.insecure,
-        keep_alive: settings.keep_alive,
-        settings: settings.description.clone(),
-    };
-    let server = tokio::spawn(http::serve(listener, unix, replica.handle().clone(), options, drain));
+    let server = tokio::spawn(http::serve(listener, unix, replica.handle().clone(), settings.http.clone(), drain));
     tracing::info!(
         replica = %replica.handle().replica(),
         http = %settings.listen,
@@ -182,17 +165,13 @@ fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {
     let failed = |source| DaemonError::Listen { address: path.display().to_string(), source };
     // Removes the socket of an earlier run. Any other file at that path stays, and binding fails. The refused
     // connection alone does not show that it is a socket: connecting to any other file is refused too.
-    let left_behind = is_socket(path)
+    let is_abandoned = std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
         && std::os::unix::net::UnixStream::connect(path)
             .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused);
-    if left_behind {
+    if is_abandoned {
         let _ = std::fs::remove_file(path);
     }
     UnixListener::bind(path).map_err(failed)
-}
-
-fn is_socket(path: &Path) -> bool {
-    std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
 /// The signals that the daemon handles.

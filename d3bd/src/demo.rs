@@ -5,9 +5,13 @@ use std::io::Write as _;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use d3b::client::{Body, Client, ClientError, Method, Request};
+use d3b::tls::ClientTls;
+use rustix::process::{self, Pid, Signal};
 use serde_json::json;
 
 /// How long the replicas may take to become ready.
@@ -33,24 +37,14 @@ pub struct DemoArguments {
 pub enum DemoError {
     /// The system provided no directory, port, process or signal.
     #[error("cannot {what}")]
-    System {
-        /// Completes "cannot".
-        what: &'static str,
-        #[source]
-        source: std::io::Error,
-    },
+    System { what: &'static str, source: std::io::Error },
     /// A replica's process ended by itself.
     #[error("replica {id} has stopped ({status}); the end of its log:\n{log}")]
-    Died {
-        id: u32,
-        status: std::process::ExitStatus,
-        /// The last lines of its log.
-        log: String,
-    },
+    Died { id: u32, status: std::process::ExitStatus, log: String },
     #[error("the cluster was not ready after {READY_MAX:?}; the end of replica 1's log:\n{0}")]
     NotReady(String),
-    #[error("the demonstration's own request failed: {0}")]
-    Request(String),
+    #[error("the demonstration's own request failed")]
+    Request(#[from] ClientError),
 }
 
 fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> DemoError {
@@ -78,50 +72,25 @@ pub fn run(arguments: &DemoArguments) -> Result<(), DemoError> {
     let directory = tempfile::Builder::new().prefix("d3b-demo-").tempdir().map_err(system("make a directory"))?;
     say(&format!("starting {} replicas on loopback in {}", arguments.replicas, directory.path().display()));
     let mut processes = start(arguments.replicas, directory.path())?;
-    let result = play(arguments, directory.path(), &mut processes, interrupted);
+    let result = play(arguments, directory.path(), &mut processes, &interrupted);
     say("\nstopping");
     stop(processes);
     result.and(directory.close().map_err(system("remove the directory")))
 }
 
-/// Prints progress. A closed terminal or pipe is no error: the demonstration must still stop its cluster and remove its
+/// Prints progress. A closed terminal or pipe is not an error: the demonstration must still stop its cluster and remove its
 /// files.
 fn say(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
 /// Sets a flag on Ctrl-C, on SIGTERM, and when the terminal is closed, so that the demonstration always cleans up.
-fn catch_interrupts() -> Result<&'static AtomicBool, DemoError> {
-    static INTERRUPTED: AtomicBool = AtomicBool::new(false);
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system("start a thread"))?;
-    let (installed, ready) = std::sync::mpsc::sync_channel(1);
-    std::thread::spawn(move || {
-        runtime.block_on(async {
-            use tokio::signal::unix::{SignalKind, signal};
-            let catch = || {
-                let [interrupt, terminate, hang_up] =
-                    [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
-                std::io::Result::Ok((interrupt?, terminate?, hang_up?))
-            };
-            let (mut interrupt, mut terminate, mut hang_up) = match catch() {
-                Ok(signals) => signals,
-                Err(error) => return drop(installed.send(Err(error))),
-            };
-            drop(installed.send(Ok(())));
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-                _ = hang_up.recv() => {}
-            }
-            INTERRUPTED.store(true, Ordering::Release);
-        });
-    });
-    match ready.recv() {
-        Ok(result) => result.map_err(system("watch for Ctrl-C"))?,
-        Err(_) => return Err(DemoError::Request("the thread that watches for Ctrl-C ended".to_owned())),
+fn catch_interrupts() -> Result<Arc<AtomicBool>, DemoError> {
+    let interrupted = Arc::default();
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
+        signal_hook::flag::register(signal, Arc::clone(&interrupted)).map_err(system("watch for Ctrl-C"))?;
     }
-    Ok(&INTERRUPTED)
+    Ok(interrupted)
 }
 
 /// Finds free ports. All of them stay bound until the last one is found, so that no two are the same.
@@ -180,9 +149,7 @@ fn separate(command: &mut Command) {
         // SAFETY: prctl and getppid are async-signal-safe and touch nothing of the parent.
         unsafe {
             command.pre_exec(move || {
-                if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) != 0 {
-                    return Err(std::io::Error::last_os_error());
-                }
+                process::set_parent_process_death_signal(Some(Signal::TERM))?;
                 // The parent may have died before the call above.
                 if libc::getppid() == demo { Ok(()) } else { Err(std::io::ErrorKind::NotFound.into()) }
             });
@@ -207,7 +174,7 @@ fn play(
     interrupted: &AtomicBool,
 ) -> Result<(), DemoError> {
     let Some(leader) = wait_until_ready(directory, processes, interrupted)? else { return Ok(()) };
-    fill(&endpoint(&processes[0]))?;
+    fill(&client(&processes[0]))?;
     let mut out = std::io::stdout();
     match writeln!(out, "{}", explain(directory, processes, leader)).and_then(|()| out.flush()) {
         // The reader of the output has closed the pipe.
@@ -239,10 +206,8 @@ fn wait_until_ready(
     interrupted: &AtomicBool,
 ) -> Result<Option<u32>, DemoError> {
     let deadline = Instant::now() + READY_MAX;
-    let agent = agent();
     for process in processes.iter_mut() {
-        let url = format!("{}/readyz", endpoint(process));
-        while agent.get(&url).call().is_err() {
+        while client(process).send(&Request::get(&["readyz"]).once()).is_err() {
             if interrupted.load(Ordering::Acquire) {
                 return Ok(None);
             }
@@ -255,46 +220,30 @@ fn wait_until_ready(
             std::thread::sleep(LOOK);
         }
     }
-    let url = format!("{}/v1/cluster", endpoint(&processes[0]));
-    let body = agent.get(&url).call().and_then(|mut response| response.body_mut().read_to_vec());
-    let body = body.map_err(|error| DemoError::Request(error.to_string()))?;
-    let cluster: d3b::api::ClusterInfo =
-        serde_json::from_slice(&body).map_err(|error| DemoError::Request(error.to_string()))?;
+    let cluster: d3b::api::ClusterInfo = client(&processes[0]).send(&Request::get(&["v1", "cluster"]))?.json()?;
     Ok(Some(cluster.leader.unwrap_or(1)))
 }
 
-fn agent() -> ureq::Agent {
-    ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(15))).build().new_agent()
+fn client(process: &ReplicaProcess) -> Client {
+    let endpoint = endpoint(process).parse().expect("a port on loopback is an endpoint");
+    Client::new(vec![endpoint], &ClientTls::default(), "d3bd demo")
 }
 
 /// Creates the sample: a database of birds, and a picture of each.
-fn fill(endpoint: &str) -> Result<(), DemoError> {
-    let agent = agent();
-    let failed = |error: ureq::Error| DemoError::Request(error.to_string());
-    agent.put(format!("{endpoint}/v1/db/birds/file")).send_empty().map_err(failed)?;
-    let mut statements = vec![json!({"sql":
-        "CREATE TABLE birds(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, wingspan_cm REAL, \
-         picture TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)"})];
-    for (name, wingspan, _) in BIRDS {
-        let picture = format!("{name}.svg");
-        statements.push(json!({
-            "sql": "INSERT INTO birds(name, wingspan_cm, picture) VALUES(?, ?, ?)",
-            "args": [name, wingspan, picture],
-        }));
-    }
-    let batch = serde_json::to_vec(&json!({ "statements": statements })).expect("JSON of texts and numbers");
-    agent
-        .post(format!("{endpoint}/v1/db/birds/batch"))
-        .header("content-type", "application/json")
-        .send(&batch[..])
-        .map_err(failed)?;
+fn fill(client: &Client) -> Result<(), DemoError> {
+    const CREATE: &str = "CREATE TABLE birds(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, wingspan_cm REAL, \
+        picture TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)";
+    const INSERT: &str = "INSERT INTO birds(name, wingspan_cm, picture) VALUES(?, ?, ?)";
+    let send = |request: Request| client.send(&request.waiting(READY_MAX, false).once());
+    send(Request::new(Method::PUT, &["v1", "db", "birds", "file"]))?;
+    let mut statements = vec![json!({ "sql": CREATE })];
     for (name, wingspan, colour) in BIRDS {
-        agent
-            .put(format!("{endpoint}/v1/db/birds/media/{name}.svg"))
-            .header("content-type", "image/svg+xml")
-            .send(picture(*wingspan, colour).as_bytes())
-            .map_err(failed)?;
+        let file = format!("{name}.svg");
+        let put = Request::new(Method::PUT, &["v1", "db", "birds", "media", &file]);
+        send(put.body("image/svg+xml", Body::bytes(picture(*wingspan, colour))))?;
+        statements.push(json!({ "sql": INSERT, "args": [name, wingspan, file] }));
     }
+    send(Request::post(&["v1", "db", "birds", "batch"]).json(&json!({ "statements": statements })))?;
     Ok(())
 }
 
@@ -351,11 +300,10 @@ fn explain(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> Strin
 
 /// Asks every replica to stop, and waits for a bounded time. Dropping the processes kills those that are left.
 fn stop(mut processes: Vec<ReplicaProcess>) {
+    // The id of a child that has ended may belong to another process by now.
+    processes.retain_mut(|process| matches!(process.child.try_wait(), Ok(None)));
     for process in &processes {
-        if let Ok(pid) = i32::try_from(process.child.id()) {
-            // SAFETY: the process is a child that was not waited for, so its id is still its own.
-            unsafe { libc::kill(pid, libc::SIGTERM) };
-        }
+        let _ = process::kill_process(Pid::from_child(&process.child), Signal::TERM);
     }
     let deadline = Instant::now() + STOP_MAX;
     for process in &mut processes {

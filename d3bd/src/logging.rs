@@ -55,7 +55,7 @@ impl FromStr for LogFormat {
 /// The system refused a thread.
 pub fn start(format: LogFormat, level: Targets) -> io::Result<()> {
     let _ = PRINTER.set(Printer::start(io::stderr())?);
-    // Rust's own panic hook writes to standard error. If nobody reads that, the write blocks, and the thread that panics
+    // Rust's own panic hook writes to standard error. If that is not read, the write blocks, and the thread that panics
     // never ends. Then the replica would not notice the panic.
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = Some(Backtrace::capture()).filter(|trace| trace.status() == BacktraceStatus::Captured);
@@ -91,7 +91,6 @@ pub fn finish(text: &str) {
 }
 
 /// The newest lines of the log.
-#[must_use]
 pub fn recent() -> Vec<String> {
     lines().iter().cloned().collect()
 }
@@ -129,7 +128,7 @@ impl Printer {
                 let _ = output.write_all(&line.text);
                 let lines = left_out.swap(0, Ordering::Relaxed);
                 if lines > 0 {
-                    tracing::warn!(lines, "nobody has read the log for a while, so lines are missing here");
+                    tracing::warn!(lines, "the log was not read for a while, so lines are missing here");
                 }
                 is_stuck.store(false, Ordering::Relaxed);
             }

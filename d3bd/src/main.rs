@@ -1,12 +1,13 @@
 //! `d3bd`: parses the command line, runs the command, and maps errors to exit codes.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::error::Error;
+use std::io::{BufRead, ErrorKind, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
 use clap::Parser as _;
 use d3b_replica::offline::{self, Asking, RecoverError};
 use d3bd::cli::{Cli, Command, LogArguments, RecoverArguments};
-use d3bd::config::{ConfigError, Merged, Settings, environment};
+use d3bd::config::{ConfigError, Flags, Merged, Settings, environment};
 use d3bd::{cert, daemon, demo, logging};
 
 /// Wrong flags, environment variables or settings file.
@@ -34,70 +35,57 @@ fn main() -> ExitCode {
     share_heaps();
     enlarge_stacks();
     let cli = Cli::parse();
-    let result = match cli.command.unwrap_or(Command::Run(cli.flags)) {
-        Command::Run(flags) => settings(&flags).and_then(|(_, settings)| run_replica(&settings)),
-        Command::Demo(arguments) => demo::run(&arguments).map_err(|error| failure(&error)),
-        Command::Cert(command) => cert::run(&command).map_err(|error| failure(&error)).and_then(|made| print(&made)),
-        Command::CheckConfig(flags) => settings(&flags).and_then(|_| print("the configuration is in order\n")),
-        Command::PrintConfig(flags) => settings(&flags).and_then(|(merged, _)| print(&merged.describe())),
-        Command::Log(LogArguments { from, limit, flags }) => {
-            settings(&flags).and_then(|(_, settings)| read_log(&settings, from, limit))
-        }
-        Command::Recover(RecoverArguments { yes, flags }) => {
-            settings(&flags).and_then(|(_, settings)| make_new_cluster(&settings, yes))
-        }
+    let (code, text) = match run(cli.command.unwrap_or(Command::Run(cli.flags))) {
+        Ok(()) => (0, String::new()),
+        Err(error) => failure(&*error),
     };
-    let (code, text) = result.map_or_else(|(code, text)| (code, text + "\n"), |()| (0, String::new()));
     logging::finish(&text);
     ExitCode::from(code)
 }
 
-type ExitFailure = (u8, String);
-
-/// The text of an error, with each cause on a line of its own.
-fn failure(error: &dyn std::error::Error) -> ExitFailure {
-    let mut text = format!("error: {error}");
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(&format!("\n  because: {error}"));
-        cause = error.source();
+fn run(command: Command) -> Result<(), Box<dyn Error>> {
+    match command {
+        Command::Run(flags) => {
+            let settings = settings(&flags)?;
+            logging::start(settings.log_format, settings.log_level.clone())?;
+            daemon::run(&settings)?;
+        }
+        Command::Demo(arguments) => demo::run(&arguments)?,
+        Command::Cert(command) => print(&cert::run(&command)?)?,
+        Command::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is in order\n")?)?,
+        Command::PrintConfig(flags) => print(&settings(&flags)?.http.settings)?,
+        Command::Log(LogArguments { from, limit, flags }) => {
+            match offline::print_log(&settings(&flags)?.replica.data_dir, from, limit, &mut std::io::stdout().lock()) {
+                Err(offline::OfflineError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {}
+                other => other?,
+            }
+        }
+        Command::Recover(RecoverArguments { yes, flags }) => {
+            let mut input = std::io::stdin().lock();
+            let answers = input.is_terminal().then_some(&mut input as &mut dyn BufRead);
+            let asking = Asking { yes, answers, out: &mut std::io::stdout() };
+            offline::recover(&settings(&flags)?.replica.data_dir, asking)?;
+        }
     }
-    (EXIT_FAILED, text)
+    Ok(())
 }
 
-fn settings(flags: &d3bd::config::Flags) -> Result<(Merged, Settings), ExitFailure> {
-    let wrong = |error: ConfigError| (EXIT_USAGE, failure(&error).1);
-    let merged = environment(std::env::vars_os()).and_then(|found| Merged::collect(flags, &found)).map_err(wrong)?;
-    let settings = merged.settings().map_err(wrong)?;
-    Ok((merged, settings))
+/// The exit code of an error, and its text with each cause on a line of its own.
+fn failure(error: &(dyn Error + 'static)) -> (u8, String) {
+    let is_usage = error.is::<ConfigError>() || matches!(error.downcast_ref(), Some(RecoverError::NeedsYes));
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    let causes: String = causes.map(|cause| format!("  because: {cause}\n")).collect();
+    (if is_usage { EXIT_USAGE } else { EXIT_FAILED }, format!("error: {error}\n{causes}"))
 }
 
-fn print(text: &str) -> Result<(), ExitFailure> {
+fn settings(flags: &Flags) -> Result<Settings, ConfigError> {
+    Merged::collect(flags, &environment(std::env::vars_os())?)?.settings()
+}
+
+fn print(text: &str) -> std::io::Result<()> {
     match std::io::stdout().write_all(text.as_bytes()) {
-        // The reader of the output has closed the pipe, as `head` does. That is no error.
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        other => other.map_err(|error| failure(&error)),
+        // The reader of the output has closed the pipe, as `head` does. That is not an error.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        other => other,
     }
-}
-
-fn run_replica(settings: &Settings) -> Result<(), ExitFailure> {
-    logging::start(settings.log_format, settings.log_level.clone()).map_err(|error| failure(&error))?;
-    daemon::run(settings).map_err(|error| failure(&error))
-}
-
-fn read_log(settings: &Settings, from: u64, limit: u64) -> Result<(), ExitFailure> {
-    match offline::print_log(&settings.replica.data_dir, from, limit, &mut std::io::stdout().lock()) {
-        Err(offline::OfflineError::Write(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        other => other.map_err(|error| failure(&error)),
-    }
-}
-
-fn make_new_cluster(settings: &Settings, yes: bool) -> Result<(), ExitFailure> {
-    let mut input = std::io::stdin().lock();
-    let answers = input.is_terminal().then_some(&mut input as &mut dyn std::io::BufRead);
-    let asking = Asking { yes, answers, out: &mut std::io::stdout() };
-    offline::recover(&settings.replica.data_dir, asking).map_err(|error| {
-        let code = if matches!(error, RecoverError::NeedsYes) { EXIT_USAGE } else { EXIT_FAILED };
-        (code, failure(&error).1)
-    })
 }

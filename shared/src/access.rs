@@ -4,14 +4,16 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
 
+use derive_more::Display;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{AccountName, DatabaseName, Digest, Slot};
 
 /// What an account may do. Each role includes the ones before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub enum Role {
     /// Reads databases and their media.
     Reader,
@@ -24,16 +26,6 @@ pub enum Role {
 impl Role {
     /// All roles.
     pub const ALL: [Role; 3] = [Role::Reader, Role::Writer, Role::Admin];
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Role::Reader => "reader",
-            Role::Writer => "writer",
-            Role::Admin => "admin",
-        })
-    }
 }
 
 impl std::str::FromStr for Role {
@@ -88,14 +80,9 @@ impl Rights {
 /// For example "writer of shop, blog".
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of ", self.role)?;
-        if self.databases.is_empty() {
-            return f.write_str("all databases");
-        }
-        for (index, db) in self.databases.iter().enumerate() {
-            write!(f, "{}{db}", if index > 0 { ", " } else { "" })?;
-        }
-        Ok(())
+        let names: Vec<&str> = self.databases.iter().map(DatabaseName::as_str).collect();
+        let names = if names.is_empty() { "all databases".to_owned() } else { names.join(", ") };
+        write!(f, "{} of {names}", self.role)
     }
 }
 
@@ -112,7 +99,6 @@ pub enum Identity {
 
 impl Identity {
     /// What lists and logs show: the name of the account, or `(operator)`.
-    #[must_use]
     pub fn name(&self) -> Option<String> {
         match self {
             Identity::Anyone => None,
@@ -138,7 +124,6 @@ pub struct Author {
 
 impl Author {
     /// A user without an account, at an address.
-    #[must_use]
     pub fn anyone(address: Option<IpAddr>) -> Author {
         Author { identity: Identity::Anyone, address, proof: Proof::None, checked_at: Slot::ZERO }
     }
@@ -162,29 +147,21 @@ pub enum Proof {
 
 impl Proof {
     /// Whether it has expired.
-    #[must_use]
     pub fn has_expired(&self, now_ms: u64) -> bool {
         matches!(self, Proof::Token { expires_ms: Some(expires_ms), .. } if *expires_ms <= now_ms)
     }
 }
 
 /// The hash of a password in the PHC format. Its value is never shown.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
-pub struct PasswordHash(pub String);
+pub struct PasswordHash(#[debug(skip)] pub String);
 
 impl PasswordHash {
     /// Differs for each time that a password is set, because each hash has its own salt.
-    #[must_use]
     pub fn id(&self) -> u64 {
         let Digest(bytes) = Digest::of(self.0.as_bytes());
         u64::from_le_bytes(bytes[..8].try_into().expect("a digest has 32 bytes"))
-    }
-}
-
-impl fmt::Debug for PasswordHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PasswordHash")
     }
 }
 
@@ -207,7 +184,6 @@ pub struct NewToken {
 
 impl NewToken {
     /// What a request with this token proves.
-    #[must_use]
     pub fn proof(&self) -> Proof {
         Proof::Token { id: self.id.clone(), expires_ms: self.expires_ms }
     }
@@ -285,14 +261,12 @@ pub struct Accounts {
 
 impl Accounts {
     /// The token with a secret, unless it has expired.
-    #[must_use]
     pub fn token(&self, secret: &str, now_ms: u64) -> Option<&NewToken> {
         let token = &self.tokens.get(&Digest::of(secret.as_bytes()))?.new;
         token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token)
     }
 
     /// The rights that an author has by these accounts; `None` if what proved the author's identity is not valid any more.
-    #[must_use]
     pub fn rights_of(&self, author: &Author, now_ms: u64) -> Option<Rights> {
         let name = match &author.identity {
             Identity::Operator => return Some(Rights::ADMIN),

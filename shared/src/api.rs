@@ -548,6 +548,22 @@ pub struct LeftOut {
     pub problem: String,
 }
 
+/// The answer to a write that only tells where it is in the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Changed {
+    /// The slot of the change.
+    pub slot: u64,
+}
+
+/// The answer of `POST /v1/db/{db}/transactions`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Begun {
+    /// The id of the open transaction.
+    pub transaction: String,
+    /// When it ends if it gets no statement (RFC 3339).
+    pub expires: String,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -133,13 +133,11 @@ pub struct LogRange {
 
 impl Header {
     /// The lowest slot to which the archive can be restored: the highest slot of a database copy.
-    #[must_use]
     pub fn slot_min(&self) -> u64 {
         self.databases.iter().map(|database| database.slot).max().unwrap_or(self.from).max(self.from)
     }
 
     /// The size of all databases and blobs together, in bytes.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         let files = self.databases.iter().map(|database| database.file).chain(self.blobs.iter().copied());
         files.map(|file| file.size).sum()
@@ -168,10 +166,6 @@ impl Checksum {
         self.hasher.update(&length.to_be_bytes());
     }
 
-    fn bytes(&mut self, bytes: &[u8]) {
-        self.hasher.update(bytes);
-    }
-
     fn end(self) -> End {
         End { entries: self.entries, sha256: self.hasher.finish() }
     }
@@ -183,8 +177,4 @@ fn database_name(id: &str) -> String {
 
 fn blob_name(file: &File) -> String {
     format!("blobs/{}", file.sha256)
-}
-
-fn log_name(first: u64, last: u64) -> String {
-    format!("log/{first}-{last}")
 }

@@ -20,7 +20,6 @@ mod error;
 mod request;
 mod response;
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -29,7 +28,7 @@ use ureq::http::HeaderValue;
 use ureq::http::header::AUTHORIZATION;
 
 use crate::tls::ClientTls;
-use crate::{Code, InvalidId, Problem};
+use crate::{Code, InvalidId, Problem, Retry};
 
 use error::{AttemptError, FailedAttempt};
 
@@ -51,26 +50,22 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The shortest wait that is worth an attempt.
 const WAIT_MIN: Duration = Duration::from_millis(20);
-/// Idle connections are closed after this time. It must be less than the ten seconds after which d3bd closes them.
+/// Idle connections are closed after this time. It must be less than the time after which d3bd closes them.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A client of one cluster. Clones share their idle connections.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("a client of {endpoints:?}")]
 pub struct Client {
     agent: ureq::Agent,
     /// Never empty.
     endpoints: Vec<Endpoint>,
-    observer: Arc<dyn Observer>,
+    /// Gets a line for each attempt, and for each failure.
+    trace: fn(&str),
     /// What proves who the user is.
     authorization: Option<HeaderValue>,
     /// Whether [`Client::stop`] was called.
     stopped: Arc<AtomicBool>,
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("endpoints", &self.endpoints).finish_non_exhaustive()
-    }
 }
 
 impl Client {
@@ -78,8 +73,7 @@ impl Client {
     ///
     /// # Panics
     /// There are no endpoints.
-    #[must_use]
-    pub fn new(endpoints: Vec<Endpoint>, tls: &ClientTls, user_agent: &str, observer: Arc<dyn Observer>) -> Client {
+    pub fn new(endpoints: Vec<Endpoint>, tls: &ClientTls, user_agent: &str) -> Client {
         assert!(!endpoints.is_empty(), "a client has at least one endpoint");
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
@@ -92,7 +86,13 @@ impl Client {
             .max_idle_connections_per_host(8)
             .timeout_per_write(Some(SEND_STALL_MAX))
             .build();
-        Client { agent: config.new_agent(), endpoints, observer, authorization: None, stopped: Arc::default() }
+        Client { agent: config.new_agent(), endpoints, trace: |_| {}, authorization: None, stopped: Arc::default() }
+    }
+
+    /// The same client, which gives `trace` a line for each attempt and for each failure.
+    #[must_use]
+    pub fn with_trace(self, trace: fn(&str)) -> Client {
+        Client { trace, ..self }
     }
 
     /// The same client, which sends this value of the header `Authorization` with every request.
@@ -107,7 +107,6 @@ impl Client {
     }
 
     /// The endpoints in the order in which they are tried.
-    #[must_use]
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
     }
@@ -134,7 +133,6 @@ impl Client {
     }
 
     /// Whether [`Client::stop`] was called.
-    #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
@@ -161,19 +159,19 @@ impl Client {
                     break;
                 }
                 let others = self.endpoints.len() - place - 1;
-                let mut time = AttemptTime { left, sending: Duration::ZERO };
+                let mut attempt = EndpointAttempt { client: self, endpoint, sending: Duration::ZERO };
                 let began = Instant::now();
-                match self.attempt(endpoint, request, others, &mut time) {
+                match attempt.run(request, others, left) {
                     Ok(response) => return Ok(response),
                     Err(AttemptError::Final(error)) => return Err(error),
                     Err(AttemptError::Failed(failed)) => {
-                        left = left.saturating_sub(began.elapsed().saturating_sub(time.sending));
+                        left = left.saturating_sub(began.elapsed().saturating_sub(attempt.sending));
                         again |= failed.again;
                         let failure = failures.add(endpoint, failed);
                         if self.is_stopped() {
                             return Err(failures.conclude(request));
                         }
-                        self.observer.failed(failure);
+                        (self.trace)(&format!("< {endpoint}: {}", failure.cause));
                     }
                 }
             }
@@ -186,54 +184,50 @@ impl Client {
             pause = PAUSE_MAX.min(pause * 2);
         }
     }
+}
 
-    /// Tries one endpoint. `others` is the number of endpoints after it in this round, with which it shares the time left.
-    fn attempt(
-        &self,
-        endpoint: &Endpoint,
-        request: &Request,
-        others: usize,
-        time: &mut AttemptTime,
-    ) -> Result<Response, AttemptError> {
+/// An attempt to get an answer from one endpoint.
+struct EndpointAttempt<'a> {
+    client: &'a Client,
+    endpoint: &'a Endpoint,
+    /// How long a body was being sent, which does not count as waiting.
+    sending: Duration,
+}
+
+impl EndpointAttempt<'_> {
+    /// `others` is the number of endpoints after it in this round, with which it shares the time left.
+    fn run(&mut self, request: &Request, others: usize, left: Duration) -> Result<Response, AttemptError> {
         let divisor = u32::try_from(others + 1).unwrap_or(u32::MAX);
-        let share = (time.left / divisor).max(WAIT_MIN);
+        let share = (left / divisor).max(WAIT_MIN);
         let Some(probe) = request.probe.filter(|_| others > 0) else {
-            let wait = if request.probe.is_some() { request.long_wait(time.left) } else { share };
-            return self.exchange(endpoint, request, wait.max(WAIT_MIN), time);
+            let wait = if request.probe.is_some() { request.long_wait(left) } else { share };
+            return self.exchange(request, wait.max(WAIT_MIN));
         };
         // The replica gets all the time left, but only after it has answered a short probe.
         let began = Instant::now();
         let question = Request::get(&[probe]).waiting(share, false);
-        match self.exchange(endpoint, &question, share, time) {
-            Ok(_) => {}
-            Err(AttemptError::Failed(failed)) => {
-                return Err(AttemptError::Failed(FailedAttempt { sent: false, ..failed }));
-            }
-            Err(AttemptError::Final(error)) => return Err(AttemptError::Final(error)),
-        }
-        let wait = request.long_wait(time.left.saturating_sub(began.elapsed()));
-        self.exchange(endpoint, request, wait.max(WAIT_MIN), time)
+        self.exchange(&question, share).map_err(|error| match error {
+            AttemptError::Failed(failed) => AttemptError::Failed(FailedAttempt { sent: false, ..failed }),
+            AttemptError::Final(_) => error,
+        })?;
+        let wait = request.long_wait(left.saturating_sub(began.elapsed()));
+        self.exchange(request, wait.max(WAIT_MIN))
     }
 
     /// Sends a request once and reads the head of the answer, or all of it if it is small.
-    fn exchange(
-        &self,
-        endpoint: &Endpoint,
-        request: &Request,
-        wait: Duration,
-        time: &mut AttemptTime,
-    ) -> Result<Response, AttemptError> {
-        self.observer.sending(endpoint, request);
+    fn exchange(&mut self, request: &Request, wait: Duration) -> Result<Response, AttemptError> {
+        let EndpointAttempt { client, endpoint, .. } = *self;
+        (client.trace)(&format!("> {} {endpoint}{}", request.method, request.target));
         let mut reader = request.body.reader(request.progress.as_deref());
         let mut head =
             request.head(endpoint, wait).map_err(|error| AttemptError::Final(ClientError::Request(error)))?;
-        if let Some(authorization) = &self.authorization {
+        if let Some(authorization) = &client.authorization {
             head.headers_mut().insert(AUTHORIZATION, authorization.clone());
         }
         let connect = wait.min(CONNECT_MAX);
         let answer = if request.is_limited_by_replica() { wait + GRACE } else { wait };
         let stall = if request.endless { None } else { Some(RECEIVE_STALL_MAX.max(answer)) };
-        let configured = self
+        let configured = client
             .agent
             .configure_request(head)
             .timeout_resolve(Some(connect))
@@ -243,28 +237,22 @@ impl Client {
             .timeout_per_read(stall)
             .build();
         let answer = if request.has_body() {
-            self.agent.run(configured.map(|()| ureq::SendBody::from_reader(&mut reader)))
+            client.agent.run(configured.map(|()| ureq::SendBody::from_reader(&mut reader)))
         } else {
-            self.agent.run(configured)
+            client.agent.run(configured)
         };
-        time.sending += reader.duration();
-        if let Some(error) = reader.take_error() {
+        self.sending += reader.duration();
+        if let Some(error) = reader.error {
             return Err(AttemptError::Final(ClientError::Source(error)));
         }
         let answer = answer.map_err(|error| AttemptError::Failed(FailedAttempt::from(&error)))?;
         let response = Response::receive(endpoint, answer).map_err(AttemptError::lost)?;
-        self.judge(endpoint, request, response, wait)
+        self.judge(request, response, wait)
     }
 
     /// Decides whether an answer is good, a final problem, or a reason for another attempt.
-    fn judge(
-        &self,
-        endpoint: &Endpoint,
-        request: &Request,
-        response: Response,
-        wait: Duration,
-    ) -> Result<Response, AttemptError> {
-        let status = response.status();
+    fn judge(&mut self, request: &Request, response: Response, wait: Duration) -> Result<Response, AttemptError> {
+        let (endpoint, status) = (self.endpoint, response.status());
         if status < 400 {
             return Ok(response);
         }
@@ -273,18 +261,13 @@ impl Client {
             // The answer to a HEAD has no body for the problem. The same request as a GET returns it.
             None if request.method == Method::HEAD && status < 500 => {
                 let get = Request { method: Method::GET, once: true, ..request.clone() };
-                let mut time = AttemptTime { left: wait, sending: Duration::ZERO };
-                return match self.exchange(endpoint, &get, wait, &mut time) {
-                    Ok(_) => Err(AttemptError::lost("the answer changed meanwhile".to_owned())),
-                    Err(error) => Err(error),
-                };
+                self.exchange(&get, wait)?;
+                return Err(AttemptError::lost("the answer changed meanwhile".to_owned()));
             }
             None if request.method == Method::HEAD => {
                 let code = Code::ALL.iter().copied().find(|code| code.status() == status);
-                Problem::new(
-                    code.unwrap_or(Code::Internal),
-                    format!("the replica cannot serve this now: status {status}"),
-                )
+                let detail = format!("the replica cannot serve this now: status {status}");
+                Problem::new(code.unwrap_or(Code::Internal), detail)
             }
             // This may be a proxy in front of a replica that does not answer. The replica may have got the request.
             None if status >= 500 => {
@@ -292,46 +275,14 @@ impl Client {
             }
             None => return Err(AttemptError::Final(ClientError::Foreign { endpoint: endpoint.clone(), status })),
         };
-        Err(match error::retry(problem.code) {
-            Some(again) => AttemptError::Failed(FailedAttempt {
-                cause: problem.detail.clone(),
-                sent: problem.code == Code::OutcomeUnknown,
-                again,
-                late: false,
-                hint: None,
-                problem: Some(Box::new(problem)),
-            }),
-            None => {
-                AttemptError::Final(ClientError::Problem { endpoint: endpoint.clone(), problem: Box::new(problem) })
-            }
-        })
+        let (code, problem) = (problem.code, Box::new(problem));
+        if code.retry() == Retry::Never {
+            return Err(AttemptError::Final(ClientError::Problem { endpoint: endpoint.clone(), problem }));
+        }
+        let (sent, again) = (code == Code::OutcomeUnknown, code.retry() == Retry::Later);
+        let lost = FailedAttempt::lost(problem.detail.clone());
+        Err(AttemptError::Failed(FailedAttempt { sent, again, problem: Some(problem), ..lost }))
     }
-}
-
-/// Gets a call for each attempt, for example to log it.
-pub trait Observer: Send + Sync {
-    /// Called before a request is sent.
-    fn sending(&self, endpoint: &Endpoint, request: &Request);
-
-    /// Called after an attempt has failed.
-    fn failed(&self, failure: &Failure);
-}
-
-/// An observer that does nothing.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Unobserved;
-
-impl Observer for Unobserved {
-    fn sending(&self, _: &Endpoint, _: &Request) {}
-
-    fn failed(&self, _: &Failure) {}
-}
-
-struct AttemptTime {
-    /// How long the attempt may wait.
-    left: Duration,
-    /// How long a body was being sent, which does not count as waiting.
-    sending: Duration,
 }
 
 /// The failed attempts of one request.

@@ -58,7 +58,6 @@ impl Origin {
     ///
     /// # Panics
     /// Never: the key is well formed.
-    #[must_use]
     pub fn key(&self) -> IdempotencyKey {
         // Every replica makes the key of every write several times, and `format!` would take ten times as long.
         let mut key = String::with_capacity(64);
@@ -105,7 +104,6 @@ enum Repeated {
 type CommandHead = (u64, Repeated, Counters, Option<Author>, Origin);
 
 /// Encodes a command for the log.
-#[must_use]
 pub fn encode(command: &Command) -> Vec<u8> {
     let Command { origin, author, serial, counters, keyed: KeyedOperation { key, request, operation } } = command;
     let earliest_ms = match operation {
@@ -142,8 +140,7 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
 }
 
 /// The idempotency key of an encoded command, if it has one, and the database that it writes to. Reads only the beginning
-/// of the command. `None` for changes of the catalogue and of accounts, and for bytes that are no command.
-#[must_use]
+/// of the command. `None` for changes of the catalogue and of accounts, and for bytes that are not a command.
 pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
     /// The variants of [`Operation`] that begin with the name of a database.
     const WITH_DATABASE: [u32; 3] = [0, 2, 4];
@@ -161,7 +158,6 @@ pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
 
 /// Whether the operation of an encoded command may name a file, or leave one without a reference. Writes with a [`Serial`] are
 /// plain SQL and do not, so most commands need not be decoded to know it.
-#[must_use]
 pub fn may_concern_files(bytes: &[u8]) -> bool {
     let head = bytes.get(1..).map(postcard::take_from_bytes::<(u64, Repeated)>);
     !matches!(head, Some(Ok(((_, Repeated::Serial(_)), _))))
@@ -169,7 +165,6 @@ pub fn may_concern_files(bytes: &[u8]) -> bool {
 
 /// The earliest log time that the entry of an encoded command may have, in milliseconds since 1970: the latest one that the
 /// client of a transaction has seen. 0 if every time will do.
-#[must_use]
 pub fn earliest_ms(bytes: &[u8]) -> u64 {
     match bytes.split_first() {
         Some((&VERSION, body)) => postcard::take_from_bytes(body).map_or(0, |(time, _)| time),

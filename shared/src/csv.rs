@@ -4,7 +4,7 @@
 use std::io::{BufRead, Read as _, Write as _};
 
 use crate::ValueRef;
-use crate::json::write_base64;
+use crate::json::{write_base64, write_separated};
 
 /// The longest record that [`Reader`] accepts, in bytes.
 const RECORD_BYTES_MAX: u64 = 64 << 20;
@@ -44,7 +44,6 @@ enum FieldPlace {
 
 impl<R: BufRead> Reader<R> {
     /// Reads fields with this separator: a comma, or a tab.
-    #[must_use]
     pub fn new(input: R, separator: u8) -> Reader<R> {
         Reader { input, separator, line: 0 }
     }
@@ -115,36 +114,23 @@ fn text(field: &mut Vec<u8>, place: FieldPlace, line: u64) -> Result<Option<Stri
 
 /// Writes the line with the names of the columns, or nothing if there are none.
 pub fn write_header(out: &mut Vec<u8>, names: &[String]) {
-    if names.is_empty() {
-        return;
+    if !names.is_empty() {
+        write_separated(out, names, |out, name| write_text(out, name));
+        out.extend_from_slice(b"\r\n");
     }
-    for (index, name) in names.iter().enumerate() {
-        separate(out, index);
-        write_text(out, name);
-    }
-    out.extend_from_slice(b"\r\n");
 }
 
 /// Writes the line of a row.
 pub fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>]) {
-    for (index, value) in values.iter().enumerate() {
-        separate(out, index);
-        match value {
-            ValueRef::Null => {}
-            ValueRef::Integer(integer) => write!(out, "{integer}").expect("writing into memory does not fail"),
-            // The shortest text that reads back as the same number. Infinities are `inf` and `-inf`.
-            ValueRef::Real(real) => write!(out, "{real:?}").expect("writing into memory does not fail"),
-            ValueRef::Text(text) => write_text(out, text),
-            ValueRef::Blob(bytes) => write_base64(out, bytes),
-        }
-    }
+    write_separated(out, values, |out, value| match value {
+        ValueRef::Null => {}
+        ValueRef::Integer(integer) => write!(out, "{integer}").expect("writing into memory does not fail"),
+        // The shortest text that reads back as the same number. Infinities are `inf` and `-inf`.
+        ValueRef::Real(real) => write!(out, "{real:?}").expect("writing into memory does not fail"),
+        ValueRef::Text(text) => write_text(out, text),
+        ValueRef::Blob(bytes) => write_base64(out, bytes),
+    });
     out.extend_from_slice(b"\r\n");
-}
-
-fn separate(out: &mut Vec<u8>, index: usize) {
-    if index > 0 {
-        out.push(b',');
-    }
 }
 
 fn write_text(out: &mut Vec<u8>, text: &str) {

@@ -1,7 +1,5 @@
 //! SHA-256 digests.
 
-use std::fmt;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha2::Digest as _;
@@ -16,15 +14,11 @@ hex_id! {
 
 impl Digest {
     /// The digest of these bytes.
-    #[must_use]
     pub fn of(bytes: &[u8]) -> Digest {
-        let mut hasher = Hasher::new();
-        hasher.update(bytes);
-        hasher.finish()
+        Digest(sha2::Sha256::digest(bytes).into())
     }
 
     /// The value of a `Repr-Digest` header (RFC 9530) for a body with this digest.
-    #[must_use]
     pub fn to_repr_digest(&self) -> String {
         format!("sha-256=:{}:", STANDARD.encode(self.0))
     }
@@ -37,21 +31,15 @@ impl Digest {
         let Some(member) = header.split(',').find_map(|member| member.trim().strip_prefix("sha-256=")) else {
             return Ok(None);
         };
-        member
-            .strip_prefix(':')
-            .and_then(|rest| rest.strip_suffix(':'))
-            .and_then(|text| STANDARD.decode(text).ok())
-            .and_then(|bytes| <[u8; 32]>::try_from(bytes).ok())
-            .map(|bytes| Some(Digest(bytes)))
-            .ok_or_else(|| InvalidId {
-                what: "Repr-Digest",
-                problem: format!("must be sha-256=:BASE64: with 32 bytes, not {member:?}"),
-            })
+        let text = member.strip_prefix(':').and_then(|rest| rest.strip_suffix(':'));
+        let bytes = text.and_then(|text| STANDARD.decode(text).ok()?.try_into().ok());
+        let problem = || format!("must be sha-256=:BASE64: with 32 bytes, not {member:?}");
+        Ok(Some(Digest(bytes.ok_or_else(|| InvalidId { what: "Repr-Digest", problem: problem() })?)))
     }
 }
 
 /// Digests a stream of any length, piece by piece.
-#[derive(Clone, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Hasher {
     sha256: sha2::Sha256,
     length: u64,
@@ -59,7 +47,6 @@ pub struct Hasher {
 
 impl Hasher {
     /// A hasher without any bytes yet.
-    #[must_use]
     pub fn new() -> Hasher {
         Hasher::default()
     }
@@ -71,21 +58,13 @@ impl Hasher {
     }
 
     /// The number of bytes so far.
-    #[must_use]
     pub fn length(&self) -> u64 {
         self.length
     }
 
     /// The digest of all bytes.
-    #[must_use]
     pub fn finish(self) -> Digest {
         Digest(self.sha256.finalize().into())
-    }
-}
-
-impl fmt::Debug for Hasher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hasher").field("length", &self.length).finish_non_exhaustive()
     }
 }
 

@@ -2,13 +2,15 @@
 //!
 //! Programs decide by the [`Code`]; its texts are for people.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Declares [`Code`] from the table below.
 macro_rules! codes {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal, $status:literal, $exit:literal, $title:literal;)*) => {
+    ($($(#[$doc:meta])* $variant:ident = $name:literal, $status:literal, $exit:literal, $retry:ident, $title:literal;)*) => {
         /// The kind of an error.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
+        #[display("{}", self.name())]
         pub enum Code {
             $($(#[$doc])* #[serde(rename = $name)] $variant,)*
         }
@@ -18,31 +20,31 @@ macro_rules! codes {
             pub const ALL: &'static [Code] = &[$(Code::$variant),*];
 
             /// The name, which `urn:d3b:problem:NAME` ends with.
-            #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $(Code::$variant => $name),* }
             }
 
             /// The HTTP status.
-            #[must_use]
             pub fn status(self) -> u16 {
                 match self { $(Code::$variant => $status),* }
             }
 
             /// The exit code of `d3bctl` after this error.
-            #[must_use]
             pub fn exit_code(self) -> u8 {
                 match self { $(Code::$variant => $exit),* }
             }
 
+            /// Whether a client tries again.
+            pub fn retry(self) -> Retry {
+                match self { $(Code::$variant => Retry::$retry),* }
+            }
+
             /// A short description, the same for every error with this code.
-            #[must_use]
             pub fn title(self) -> &'static str {
                 match self { $(Code::$variant => $title),* }
             }
 
             /// The code with this name.
-            #[must_use]
             pub fn from_name(name: &str) -> Option<Code> {
                 match name { $($name => Some(Code::$variant),)* _ => None }
             }
@@ -52,88 +54,95 @@ macro_rules! codes {
 
 codes! {
     /// The request is malformed.
-    BadRequest = "bad-request", 400, 1, "The request is malformed";
+    BadRequest = "bad-request", 400, 1, Never, "The request is malformed";
     /// SQLite refused the statement.
-    SqlError = "sql-error", 400, 1, "The SQL statement is in error";
+    SqlError = "sql-error", 400, 1, Never, "The SQL statement is in error";
     /// Credentials are missing or wrong.
-    Unauthorized = "unauthorized", 401, 4, "Credentials are missing or wrong";
+    Unauthorized = "unauthorized", 401, 4, Never, "Credentials are missing or wrong";
     /// The credentials do not allow the request, or it comes from a foreign web page.
-    Forbidden = "forbidden", 403, 4, "This is not allowed";
+    Forbidden = "forbidden", 403, 4, Never, "This is not allowed";
     /// A replicated database cannot run this statement, such as `ATTACH`.
-    StatementDenied = "statement-denied", 403, 1, "This statement is not allowed here";
+    StatementDenied = "statement-denied", 403, 1, Never, "This statement is not allowed here";
     /// There is no such route or resource.
-    NotFound = "not-found", 404, 5, "There is no such resource";
+    NotFound = "not-found", 404, 5, Never, "There is no such resource";
     /// There is no database with this name.
-    DatabaseNotFound = "db-not-found", 404, 5, "There is no such database";
+    DatabaseNotFound = "db-not-found", 404, 5, Never, "There is no such database";
     /// There is no media file with this id.
-    MediaNotFound = "media-not-found", 404, 5, "There is no such media file";
+    MediaNotFound = "media-not-found", 404, 5, Never, "There is no such media file";
     /// The log was cut above this slot.
-    SlotCompacted = "slot-compacted", 410, 5, "The log no longer holds this slot";
+    SlotCompacted = "slot-compacted", 410, 5, Never, "The log no longer holds this slot";
     /// The route exists, but not with this method.
-    MethodNotAllowed = "method-not-allowed", 405, 1, "The method is not allowed here";
+    MethodNotAllowed = "method-not-allowed", 405, 1, Never, "The method is not allowed here";
     /// The client sent the request too slowly, or a read did not end in time.
-    RequestTimeout = "request-timeout", 408, 8, "The request took too long";
+    RequestTimeout = "request-timeout", 408, 8, Elsewhere, "The request took too long";
     /// The statement violates a constraint of the schema.
-    Constraint = "constraint", 409, 1, "A constraint was violated";
+    Constraint = "constraint", 409, 1, Never, "A constraint was violated";
     /// The database exists already, or the cluster to restore into is not empty.
-    Exists = "exists", 409, 6, "It exists already";
+    Exists = "exists", 409, 6, Never, "It exists already";
     /// A statement of a batch did not meet its [`Expectation`](crate::Expectation).
-    ExpectationFailed = "expectation-failed", 409, 6, "An expectation was not met";
+    ExpectationFailed = "expectation-failed", 409, 6, Never, "An expectation was not met";
     /// The idempotency key is older than keys are kept, or its time is in the future.
-    KeyExpired = "key-expired", 409, 6, "The idempotency key has expired";
+    KeyExpired = "key-expired", 409, 6, Never, "The idempotency key has expired";
     /// A precondition of the request does not hold.
-    Precondition = "precondition", 412, 6, "A precondition does not hold";
+    Precondition = "precondition", 412, 6, Never, "A precondition does not hold";
     /// A body, statement, batch or result is larger than allowed.
-    TooLarge = "too-large", 413, 1, "It is too large";
+    TooLarge = "too-large", 413, 1, Never, "It is too large";
     /// The route does not accept this content type.
-    UnsupportedMediaType = "unsupported-media-type", 415, 1, "The content type is not supported here";
+    UnsupportedMediaType = "unsupported-media-type", 415, 1, Never, "The content type is not supported here";
     /// The `Range` header cannot be satisfied.
-    Range = "range", 416, 1, "The range cannot be satisfied";
+    Range = "range", 416, 1, Never, "The range cannot be satisfied";
     /// The `Host` header names another server.
-    WrongHost = "wrong-host", 421, 1, "The request names another host";
+    WrongHost = "wrong-host", 421, 1, Never, "The request names another host";
     /// The uploaded file is not a database that d3b can serve.
-    NotADatabase = "not-a-database", 422, 1, "The file is not a usable SQLite database";
+    NotADatabase = "not-a-database", 422, 1, Never, "The file is not a usable SQLite database";
     /// The idempotency key was used with another request.
-    KeyReused = "key-reused", 422, 6, "The idempotency key belongs to another request";
+    KeyReused = "key-reused", 422, 6, Never, "The idempotency key belongs to another request";
     /// The bytes received do not have the announced digest.
-    DigestMismatch = "digest-mismatch", 422, 9, "The digest does not match";
+    DigestMismatch = "digest-mismatch", 422, 9, Never, "The digest does not match";
     /// A queue is full. Try again later.
-    Overloaded = "overloaded", 429, 7, "Too much is under way";
+    Overloaded = "overloaded", 429, 7, Later, "Too much is under way";
     /// A bug in d3b.
-    Internal = "internal", 500, 10, "An internal error";
+    #[default]
+    Internal = "internal", 500, 10, Never, "An internal error";
     /// This replica reaches no majority of the replicas.
-    NoQuorum = "no-quorum", 503, 7, "No majority of replicas can be reached";
+    NoQuorum = "no-quorum", 503, 7, Later, "No majority of replicas can be reached";
     /// This replica cannot serve now: it starts, stops, is stalled, or does not belong to the cluster.
-    NotReady = "not-ready", 503, 7, "This replica is not ready";
-    /// The data of this replica differs from that of the majority.
-    Quarantined = "quarantined", 503, 10, "This replica is quarantined";
+    NotReady = "not-ready", 503, 7, Later, "This replica is not ready";
+    /// The catalogue of this replica differs from that of the majority.
+    Quarantined = "quarantined", 503, 10, Elsewhere, "This replica is quarantined";
     /// The database is damaged on this replica.
-    DatabaseFenced = "database-fenced", 503, 10, "This database is fenced on this replica";
+    DatabaseFenced = "database-fenced", 503, 10, Elsewhere, "This database is fenced on this replica";
     /// The write may have taken effect or not. The same request with the same key tells.
-    OutcomeUnknown = "outcome-unknown", 504, 8, "The outcome is unknown";
+    OutcomeUnknown = "outcome-unknown", 504, 8, Later, "The outcome is unknown";
     /// The disk is full. The write was not proposed.
-    DiskFull = "disk-full", 507, 10, "The disk is full";
+    DiskFull = "disk-full", 507, 10, Elsewhere, "The disk is full";
     /// The cluster refused the operation, because it ended the process of every replica that applied it.
-    Voided = "voided", 422, 1, "The operation stops replicas and was refused";
+    Voided = "voided", 422, 1, Never, "The operation stops replicas and was refused";
     /// Something that the transaction has read was changed by another write. Run the transaction again.
-    Conflict = "conflict", 409, 6, "The transaction is in conflict with another write";
+    Conflict = "conflict", 409, 6, Never, "The transaction is in conflict with another write";
     /// There is no such open transaction. After a commit this means that nothing of it took effect.
-    TransactionNotFound = "transaction-not-found", 404, 5, "There is no such open transaction";
+    TransactionNotFound = "transaction-not-found", 404, 5, Never, "There is no such open transaction";
     /// A client has cancelled the request with `DELETE /v1/requests/{id}`.
-    Cancelled = "cancelled", 409, 1, "The request was cancelled";
+    Cancelled = "cancelled", 409, 1, Never, "The request was cancelled";
 }
 
-impl std::fmt::Display for Code {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.name())
-    }
+/// Whether a client sends its request again after an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retry {
+    /// The answer is final.
+    Never,
+    /// Another replica may serve it.
+    Elsewhere,
+    /// Any replica may serve it after a pause.
+    Later,
 }
 
 /// An error as users see it: `application/problem+json` (RFC 9457).
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema, thiserror::Error)]
 #[error("{detail}")]
 pub struct Problem {
     /// The kind of error.
+    #[serde(skip)]
     pub code: Code,
     /// The cause, for people.
     pub detail: String,
@@ -152,25 +161,15 @@ pub struct Problem {
     /// The key with which the client can ask for the outcome later.
     pub idempotency_key: Option<String>,
     /// The value of `Retry-After`, in seconds; not part of the JSON.
+    #[serde(skip)]
     pub retry_after: Option<u32>,
 }
 
 impl Problem {
     /// A problem with a cause and nothing else. With status 429 and 503, `retry_after` is one second.
-    #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Problem {
-        Problem {
-            code,
-            detail: detail.into(),
-            hint: None,
-            db: None,
-            sqlite_code: None,
-            offset: None,
-            statement: None,
-            request_id: None,
-            idempotency_key: None,
-            retry_after: matches!(code.status(), 429 | 503).then_some(1),
-        }
+        let retry_after = matches!(code.status(), 429 | 503).then_some(1);
+        Problem { code, detail: detail.into(), retry_after, ..Problem::default() }
     }
 
     /// Sets the hint.
@@ -188,65 +187,30 @@ impl Problem {
     }
 
     /// The JSON body, without members that are `None`.
-    #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
-        serde_json::to_value(ProblemBody {
-            r#type: format!("urn:d3b:problem:{}", self.code),
-            title: self.code.title().to_owned(),
-            status: self.code.status(),
-            detail: self.detail.clone(),
-            request_id: self.request_id.clone(),
-            db: self.db.clone(),
-            sqlite_code: self.sqlite_code,
-            offset: self.offset,
-            statement: self.statement,
-            hint: self.hint.clone(),
-            idempotency_key: self.idempotency_key.clone(),
-        })
-        .expect("a struct of strings and numbers is JSON")
+        let (r#type, title) = (format!("urn:d3b:problem:{}", self.code), self.code.title().to_owned());
+        let mut json = serde_json::json!(ProblemBody { r#type, title, status: self.code.status(), rest: self.clone() });
+        json.as_object_mut().expect("a struct is an object").retain(|_, value| !value.is_null());
+        json
     }
 
     /// Reads what [`Problem::to_json`] made; `None` for anything else, such as the error page of a proxy.
-    #[must_use]
     pub fn from_json(bytes: &[u8]) -> Option<Problem> {
         let body: ProblemBody = serde_json::from_slice(bytes).ok()?;
         let code = Code::from_name(body.r#type.strip_prefix("urn:d3b:problem:")?)?;
-        Some(Problem {
-            code,
-            detail: body.detail,
-            hint: body.hint,
-            db: body.db,
-            sqlite_code: body.sqlite_code,
-            offset: body.offset,
-            statement: body.statement,
-            request_id: body.request_id,
-            idempotency_key: body.idempotency_key,
-            retry_after: None,
-        })
+        Some(Problem { code, ..body.rest })
     }
 }
 
-/// The members of a problem in JSON, in the order in which people read them.
-#[derive(Serialize, Deserialize)]
-struct ProblemBody {
+/// An error in JSON (RFC 9457).
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub struct ProblemBody {
     r#type: String,
     title: String,
     status: u16,
-    detail: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    hint: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    db: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    sqlite_code: Option<i32>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    offset: Option<u32>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    statement: Option<u32>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    request_id: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    idempotency_key: Option<String>,
+    #[serde(flatten)]
+    rest: Problem,
 }
 
 /// A text is not an identifier of the expected kind.

@@ -1,25 +1,18 @@
 //! Identifiers of a fixed number of bytes.
 
-use std::fmt;
-
 use crate::InvalidId;
 
 /// Declares an identifier of `$n` bytes: hexadecimal digits in text and JSON, plain bytes in binary formats.
 macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident, $n:literal, $what:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+        #[debug("{self}")]
         pub struct $name(pub [u8; $n]);
 
         impl std::fmt::Display for $name {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                $crate::hex::write_hex(&self.0, f)
-            }
-        }
-
-        impl std::fmt::Debug for $name {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                std::fmt::Display::fmt(self, f)
+                f.write_str(data_encoding::HEXLOWER.encode_mut_str(&self.0, &mut [0; 2 * $n]))
             }
         }
 
@@ -54,29 +47,9 @@ macro_rules! hex_id {
 }
 pub(crate) use hex_id;
 
-/// Writes bytes as lower-case hexadecimal digits, 32 bytes in one call: every write formats several ids.
-pub(crate) fn write_hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    for piece in bytes.chunks(32) {
-        let mut text = [0; 64];
-        for (pair, byte) in text.chunks_exact_mut(2).zip(piece) {
-            pair.copy_from_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
-        }
-        f.write_str(std::str::from_utf8(&text[..2 * piece.len()]).expect("hexadecimal digits are ASCII"))?;
-    }
-    Ok(())
-}
-
 /// Reads exactly `N` bytes from hexadecimal digits of either case.
 pub(crate) fn parse_hex<const N: usize>(what: &'static str, text: &str) -> Result<[u8; N], InvalidId> {
     let invalid = || InvalidId { what, problem: format!("must be {} hexadecimal digits, not {text:?}", 2 * N) };
-    if text.len() != 2 * N || !text.is_ascii() {
-        return Err(invalid());
-    }
-    let mut bytes = [0; N];
-    for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-        let digit = |c: u8| (c as char).to_digit(16).ok_or_else(invalid);
-        *byte = u8::try_from(digit(pair[0])? * 16 + digit(pair[1])?).expect("two hexadecimal digits fit a byte");
-    }
-    Ok(bytes)
+    let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).map_err(|_| invalid())?;
+    bytes.try_into().map_err(|_| invalid())
 }

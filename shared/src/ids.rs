@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::LazyLock;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use derive_more::Display;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -13,7 +13,7 @@ use crate::error::InvalidId;
 use crate::hex::hex_id;
 
 /// A position in the replicated log. The first entry has slot 1; 0 means "before every entry".
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Display, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Slot(pub u64);
 
@@ -34,22 +34,10 @@ impl Slot {
     }
 }
 
-impl fmt::Display for Slot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
 /// The number of a replica in its cluster, from 1. A cluster never uses an id twice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReplicaId(pub u32);
-
-impl fmt::Display for ReplicaId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 impl FromStr for ReplicaId {
     type Err = InvalidId;
@@ -74,13 +62,12 @@ hex_id! {
 }
 
 /// The id of a database on disk and between replicas: a hash, see [`DatabaseId::derive`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DatabaseId(pub Digest);
 
 impl DatabaseId {
     /// The id of the catalogue, which is the same in every cluster.
-    #[must_use]
     pub fn catalogue() -> DatabaseId {
         static CATALOGUE: LazyLock<DatabaseId> = LazyLock::new(|| DatabaseId::derive(&DatabaseName::catalogue(), ""));
         *CATALOGUE
@@ -89,7 +76,6 @@ impl DatabaseId {
     /// The id of a new database: SHA-256 over a domain tag, the name, and `unique`, which names the request that creates it
     /// (its idempotency key, or the file id that a client of the original API chose). So a database that is dropped and
     /// created again gets a new id.
-    #[must_use]
     pub fn derive(name: &DatabaseName, unique: &str) -> DatabaseId {
         let mut hasher = Hasher::new();
         hasher.update(b"d3b database id v1\0");
@@ -97,12 +83,6 @@ impl DatabaseId {
         hasher.update(b"\0");
         hasher.update(unique.as_bytes());
         DatabaseId(hasher.finish())
-    }
-}
-
-impl fmt::Display for DatabaseId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 
@@ -114,11 +94,11 @@ impl FromStr for DatabaseId {
     }
 }
 
-/// Declares an identifier that is a text which `$check` accepts.
+/// Declares an identifier that is a text which is not empty, and which `$check` accepts.
 macro_rules! text_id {
-    ($(#[$doc:meta])* $name:ident, $check:path) => {
+    ($(#[$doc:meta])* $name:ident, $what:literal, $check:path) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, JsonSchema)]
+        #[derive(Debug, Display, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, JsonSchema)]
         #[serde(transparent)]
         pub struct $name(String);
 
@@ -129,20 +109,14 @@ macro_rules! text_id {
             /// The rule that the text breaks.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidId> {
                 let text = text.into();
-                $check(&text)?;
+                let checked = if text.is_empty() { Err("must not be empty".to_owned()) } else { $check(&text) };
+                checked.map_err(|problem| InvalidId { what: $what, problem })?;
                 Ok($name(text))
             }
 
             /// The text.
-            #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
             }
         }
 
@@ -167,7 +141,7 @@ text_id! {
     ///
     /// Names are compared character by character: `Shop` is not `shop`, and a composed `é` is not a decomposed one. Case
     /// folding and normalization would depend on the version of Unicode, which may differ between replicas.
-    DatabaseName, check_database_name
+    DatabaseName, "database name", check_database_name
 }
 
 impl DatabaseName {
@@ -175,39 +149,31 @@ impl DatabaseName {
     pub const CATALOGUE: &'static str = "schemas";
 
     /// [`DatabaseName::CATALOGUE`] as a name.
-    #[must_use]
     pub fn catalogue() -> DatabaseName {
         DatabaseName(Self::CATALOGUE.to_owned())
     }
 
     /// The name, percent-encoded as one segment of a URL's path.
-    #[must_use]
     pub fn in_path(&self) -> impl fmt::Display + '_ {
-        const KEPT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-        utf8_percent_encode(&self.0, KEPT)
+        crate::percent_encoded(&self.0)
     }
 
     /// Whether this is the catalogue.
-    #[must_use]
     pub fn is_catalogue(&self) -> bool {
         self.0 == Self::CATALOGUE
     }
 }
 
-fn check_database_name(text: &str) -> Result<(), InvalidId> {
-    let invalid = |problem: String| Err(InvalidId { what: "database name", problem });
-    if text.is_empty() {
-        return invalid("must not be empty".to_owned());
-    }
+fn check_database_name(text: &str) -> Result<(), String> {
     let length = text.chars().count();
     if length > 64 {
-        return invalid(format!("must have at most 64 characters, not {length}"));
+        return Err(format!("must have at most 64 characters, not {length}"));
     }
     if text.starts_with('.') {
-        return invalid("must not start with a dot".to_owned());
+        return Err("must not start with a dot".to_owned());
     }
     match text.chars().find(|c| *c == '/' || c.is_control()) {
-        Some(c) => invalid(format!("must not hold {c:?}")),
+        Some(c) => Err(format!("must not hold {c:?}")),
         None => Ok(()),
     }
 }
@@ -216,19 +182,15 @@ text_id! {
     /// The id of a media file in its database: 1 to 255 bytes of UTF-8 without control characters.
     ///
     /// It is a key in a table, never a path: on disk, a file is named by its digest.
-    FileId, check_file_id
+    FileId, "file_id", check_file_id
 }
 
-fn check_file_id(text: &str) -> Result<(), InvalidId> {
-    let invalid = |problem: String| Err(InvalidId { what: "file_id", problem });
-    if text.is_empty() {
-        return invalid("must not be empty".to_owned());
-    }
+fn check_file_id(text: &str) -> Result<(), String> {
     if text.len() > 255 {
-        return invalid(format!("must have at most 255 bytes, not {}", text.len()));
+        return Err(format!("must have at most 255 bytes, not {}", text.len()));
     }
     match text.chars().find(|c| c.is_control()) {
-        Some(c) => invalid(format!("must not hold control characters such as {c:?}")),
+        Some(c) => Err(format!("must not hold control characters such as {c:?}")),
         None => Ok(()),
     }
 }
@@ -236,49 +198,40 @@ fn check_file_id(text: &str) -> Result<(), InvalidId> {
 text_id! {
     /// Names a write, so that the cluster executes it once however often it is sent: 1 to 128 printable ASCII characters.
     /// A UUIDv7 is advised.
-    IdempotencyKey, check_idempotency_key
+    IdempotencyKey, "idempotency key", check_idempotency_key
 }
 
 impl IdempotencyKey {
     /// The time in a UUIDv7 key, in milliseconds since 1970; `None` for any other key.
-    #[must_use]
     pub fn uuid_v7_time_ms(&self) -> Option<u64> {
-        let uuid = uuid::Uuid::try_parse(&self.0).ok()?;
-        if uuid.get_version_num() != 7 {
-            return None;
-        }
+        let uuid = uuid::Uuid::try_parse(&self.0).ok().filter(|uuid| uuid.get_version_num() == 7)?;
         let bytes = uuid.as_bytes();
         Some(bytes[..6].iter().fold(0, |time, byte| (time << 8) | u64::from(*byte)))
     }
 }
 
-fn check_idempotency_key(text: &str) -> Result<(), InvalidId> {
-    let invalid = |problem: &str| Err(InvalidId { what: "idempotency key", problem: problem.to_owned() });
-    if text.is_empty() {
-        return invalid("must not be empty");
-    }
+fn check_idempotency_key(text: &str) -> Result<(), String> {
     if text.len() > 128 {
-        return invalid("must have at most 128 characters");
+        return Err("must have at most 128 characters".to_owned());
     }
     if !text.bytes().all(|b| (b' '..=b'~').contains(&b)) {
-        return invalid("may hold printable ASCII characters only");
+        return Err("may hold printable ASCII characters only".to_owned());
     }
     Ok(())
 }
 
 text_id! {
     /// The name of an account: 1 to 64 characters without `:`, `/` and control characters.
-    AccountName, check_account_name
+    AccountName, "account name", check_account_name
 }
 
-fn check_account_name(text: &str) -> Result<(), InvalidId> {
-    let invalid = |problem: String| Err(InvalidId { what: "account name", problem });
+fn check_account_name(text: &str) -> Result<(), String> {
     let length = text.chars().count();
     if !(1..=64).contains(&length) {
-        return invalid(format!("must have 1 to 64 characters, not {length}"));
+        return Err(format!("must have 1 to 64 characters, not {length}"));
     }
     match text.chars().find(|c| matches!(c, ':' | '/') || c.is_control()) {
-        Some(c) => invalid(format!("must not hold {c:?}")),
+        Some(c) => Err(format!("must not hold {c:?}")),
         None => Ok(()),
     }
 }

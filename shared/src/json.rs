@@ -10,7 +10,11 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+use crate::text::shortened;
 use crate::{Arguments, Value, ValueRef};
+
+/// How many characters of a client's text an error message shows.
+const SHOWN_MAX: usize = 40;
 
 /// Why JSON is not an SQL value, or not a list of arguments.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -85,10 +89,10 @@ pub fn parse_value(raw: &RawValue) -> Result<Value, JsonError> {
 
 fn parse_number(text: &str) -> Result<Value, JsonError> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-') {
-        return text.parse().map(Value::Integer).map_err(|_| JsonError::IntegerTooLarge(shortened(text)));
+        return text.parse().map(Value::Integer).map_err(|_| JsonError::IntegerTooLarge(shortened(text, SHOWN_MAX)));
     }
-    let real: f64 = text.parse().map_err(|_| JsonError::Syntax(shortened(text)))?;
-    if real.is_finite() { Ok(Value::Real(real)) } else { Err(JsonError::RealTooLarge(shortened(text))) }
+    let real: f64 = text.parse().map_err(|_| JsonError::Syntax(shortened(text, SHOWN_MAX)))?;
+    if real.is_finite() { Ok(Value::Real(real)) } else { Err(JsonError::RealTooLarge(shortened(text, SHOWN_MAX))) }
 }
 
 fn parse_tagged(text: &str) -> Result<Value, JsonError> {
@@ -99,24 +103,16 @@ fn parse_tagged(text: &str) -> Result<Value, JsonError> {
     let inner = inner.get();
     match tag.as_str() {
         "$blob" => {
-            let text: String = serde_json::from_str(inner).map_err(|_| JsonError::Blob(shortened(inner)))?;
+            let text: String = serde_json::from_str(inner).map_err(|_| JsonError::Blob(shortened(inner, SHOWN_MAX)))?;
             STANDARD.decode(text).map(Value::Blob).map_err(|error| JsonError::Blob(error.to_string()))
         }
         "$real" => match inner {
             "\"inf\"" => Ok(Value::Real(f64::INFINITY)),
             "\"-inf\"" => Ok(Value::Real(f64::NEG_INFINITY)),
             "\"nan\"" => Err(JsonError::NotANumber),
-            other => Err(JsonError::Real(shortened(other))),
+            other => Err(JsonError::Real(shortened(other, SHOWN_MAX))),
         },
         _ => Err(JsonError::Object),
-    }
-}
-
-/// The first 40 characters of a text from a client, for an error message.
-fn shortened(text: &str) -> String {
-    match text.char_indices().nth(40) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text.to_owned(),
     }
 }
 
@@ -141,10 +137,10 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
             let mut names = std::collections::BTreeSet::new();
             for (name, _) in &members {
                 if !name.starts_with([':', '@', '$']) {
-                    return Err(JsonError::NameWithoutSign(shortened(name)));
+                    return Err(JsonError::NameWithoutSign(shortened(name, SHOWN_MAX)));
                 }
                 if !names.insert(name.as_str()) {
-                    return Err(JsonError::NameTwice(shortened(name)));
+                    return Err(JsonError::NameTwice(shortened(name, SHOWN_MAX)));
                 }
             }
             let values = members.iter().map(|(name, value)| Ok((name.clone(), parse_argument(name, value)?)));
@@ -155,13 +151,15 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
 }
 
 fn parse_argument(place: &str, value: &RawValue) -> Result<Value, JsonError> {
-    parse_value(value).map_err(|problem| JsonError::Argument { place: shortened(place), problem: Box::new(problem) })
+    parse_value(value)
+        .map_err(|problem| JsonError::Argument { place: shortened(place, SHOWN_MAX), problem: Box::new(problem) })
 }
 
 /// The members of an object in their order, including those with equal names.
-struct ObjectMembers<'a>(Vec<(String, &'a RawValue)>);
+#[derive(Debug)]
+pub struct ObjectMembers<'a>(pub Vec<(String, &'a RawValue)>);
 
-impl<'de> Deserialize<'de> for ObjectMembers<'de> {
+impl<'de: 'a, 'a> Deserialize<'de> for ObjectMembers<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Collect;
         impl<'de> Visitor<'de> for Collect {
@@ -172,11 +170,7 @@ impl<'de> Deserialize<'de> for ObjectMembers<'de> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut members = Vec::new();
-                while let Some(member) = map.next_entry()? {
-                    members.push(member);
-                }
-                Ok(ObjectMembers(members))
+                std::iter::from_fn(|| map.next_entry().transpose()).collect::<Result<_, _>>().map(ObjectMembers)
             }
         }
         deserializer.deserialize_map(Collect)
@@ -274,14 +268,24 @@ pub fn write_base64(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Writes a row as an array.
 pub fn write_array(out: &mut Vec<u8>, values: &[ValueRef<'_>], style: Style) {
+    write_list(out, values, |out, value| write_value(out, value, style));
+}
+
+/// Writes items as an array.
+pub fn write_list<I: IntoIterator>(out: &mut Vec<u8>, items: I, write: impl Fn(&mut Vec<u8>, I::Item)) {
     out.push(b'[');
-    for (index, value) in values.iter().enumerate() {
+    write_separated(out, items, write);
+    out.push(b']');
+}
+
+/// Writes items with commas between them.
+pub(crate) fn write_separated<I: IntoIterator>(out: &mut Vec<u8>, items: I, write: impl Fn(&mut Vec<u8>, I::Item)) {
+    for (index, item) in items.into_iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        write_value(out, value, style);
+        write(out, item);
     }
-    out.push(b']');
 }
 
 /// Writes an array of strings.
@@ -299,12 +303,8 @@ pub struct ObjectKeys {
 
 impl ObjectKeys {
     /// Encodes the names.
-    #[must_use]
     pub fn new(names: &[String]) -> ObjectKeys {
-        let mut last = std::collections::BTreeMap::new();
-        for (index, name) in names.iter().enumerate() {
-            last.insert(name, index);
-        }
+        let last: std::collections::BTreeMap<&String, usize> = names.iter().zip(0..).collect();
         let keys = names.iter().enumerate().map(|(index, name)| {
             (last.get(name) == Some(&index)).then(|| {
                 let mut key = Vec::with_capacity(name.len() + 3);
@@ -319,16 +319,11 @@ impl ObjectKeys {
     /// Writes a row as an object.
     pub fn write_object(&self, out: &mut Vec<u8>, values: &[ValueRef<'_>], style: Style) {
         out.push(b'{');
-        let mut first = true;
-        for (key, value) in self.keys.iter().zip(values) {
-            let Some(key) = key else { continue };
-            if !first {
-                out.push(b',');
-            }
-            first = false;
+        let members = self.keys.iter().zip(values).filter_map(|(key, value)| Some((key.as_ref()?, value)));
+        write_separated(out, members, |out, (key, value)| {
             out.extend_from_slice(key);
             write_value(out, value, style);
-        }
+        });
         out.push(b'}');
     }
 }

@@ -1,7 +1,7 @@
 //! Types that the daemon, the command line and the tests of d3b share: ids, operations and their outcomes, the bodies of
 //! the HTTP API, and error codes.
 //!
-//! Only [`client`] with [`tls`], and [`archive`], do I/O. They are behind the features `client` and `archive`.
+//! Only [`client`] with [`tls`], and [`archive`], do I/O. They need the features `client` and `archive`.
 
 #![warn(missing_docs)]
 
@@ -34,7 +34,7 @@ mod text;
 pub use access::{AccessChange, Author, Identity, Rights, Role};
 pub use command::{Command, Origin, Serial, Ticket};
 pub use digest::{Digest, Hasher};
-pub use error::{Code, InvalidId, Problem};
+pub use error::{Code, InvalidId, Problem, ProblemBody, Retry};
 pub use ids::{AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, ReplicaId, Slot};
 pub use operation::{
     Answer, AnswerDigest, Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation,
@@ -43,4 +43,4 @@ pub use operation::{
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};
 pub use shares::Client;
 pub use splitmix::splitmix64;
-pub use text::beginning;
+pub use text::{beginning, parse_duration, percent_encoded, shortened};

@@ -49,7 +49,6 @@ pub enum RestoreManifestError {
 
 impl RestoreManifest {
     /// Encodes the list.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![VERSION]).expect("plain data can be written")
     }

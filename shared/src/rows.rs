@@ -21,7 +21,6 @@ pub enum Value {
 
 impl Value {
     /// Borrows the value.
-    #[must_use]
     pub fn as_ref(&self) -> ValueRef<'_> {
         match self {
             Value::Null => ValueRef::Null,
@@ -50,7 +49,6 @@ pub enum ValueRef<'a> {
 
 impl ValueRef<'_> {
     /// Copies the value.
-    #[must_use]
     pub fn to_owned(&self) -> Value {
         match self {
             ValueRef::Null => Value::Null,
@@ -62,7 +60,6 @@ impl ValueRef<'_> {
     }
 
     /// The size in bytes, by which results are limited.
-    #[must_use]
     pub fn size(&self) -> usize {
         match self {
             ValueRef::Null => 1,

@@ -3,7 +3,6 @@
 //! A client may take more only if it then holds no more than was free before. So one client gets half at most, and there
 //! is room for the next one.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
@@ -17,19 +16,21 @@ pub fn may_take(held: u64, amount: u64, free: u64) -> bool {
 }
 
 /// Who has a share: an account, or else an address.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 pub enum Client {
     /// All requests of an account, wherever they come from.
+    #[display("the account {_0}")]
     Account(AccountName),
     /// Requests without an account from an address. An IPv6 network has one share, because its user has all addresses of it.
+    #[display("the address {_0}")]
     Address(IpAddr),
     /// Requests through the Unix socket without an account, and the replica's own work.
+    #[display("this machine")]
     Host,
 }
 
 impl Client {
     /// The client that sends a request. `address` is `None` for the Unix socket.
-    #[must_use]
     pub fn of(identity: &Identity, address: Option<IpAddr>) -> Client {
         match (identity, address) {
             (Identity::Account(name), _) => Client::Account(name.clone()),
@@ -39,18 +40,7 @@ impl Client {
     }
 }
 
-impl fmt::Display for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Client::Account(name) => write!(f, "the account {name}"),
-            Client::Address(address) => write!(f, "the address {address}"),
-            Client::Host => f.write_str("this machine"),
-        }
-    }
-}
-
 /// The first address of an IPv6 network, which is usually given to one user. An IPv4 address stands for itself.
-#[must_use]
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),

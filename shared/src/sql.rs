@@ -33,13 +33,11 @@ pub struct Token<'a> {
 
 impl<'a> Token<'a> {
     /// Whether the token is a keyword.
-    #[must_use]
     pub fn is(&self, keyword: &str) -> bool {
         self.kind == TokenKind::Word && self.text.eq_ignore_ascii_case(keyword)
     }
 
     /// The name that a token means, without quotes.
-    #[must_use]
     pub fn name(&self) -> Option<String> {
         match self.kind {
             TokenKind::Word => Some(self.text.to_owned()),
@@ -136,14 +134,17 @@ pub fn tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
 }
 
 /// Whether a statement removes rows or tables. It needs less room on the disk than other writes.
-#[must_use]
 pub fn removes(sql: &str) -> bool {
+    begins_with(sql, &["DELETE", "DROP"])
+}
+
+/// Whether a statement begins with one of these keywords.
+pub fn begins_with(sql: &str, keywords: &[&str]) -> bool {
     let first = tokens(sql).find(|token| !matches!(token.kind, TokenKind::Space | TokenKind::Semicolon));
-    first.is_some_and(|first| first.is("DELETE") || first.is("DROP"))
+    first.is_some_and(|first| keywords.iter().any(|keyword| first.is(keyword)))
 }
 
 /// Whether a text calls a function that tells what earlier statements of its connection have inserted or changed.
-#[must_use]
 pub fn asks_for_counters(sql: &str) -> bool {
     let functions = ["last_insert_rowid", "changes", "total_changes"];
     let mut tokens = tokens(sql).filter(|token| token.kind != TokenKind::Space).peekable();
@@ -173,14 +174,12 @@ pub fn statements(sql: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Whether a text has only white space and complete comments.
-#[must_use]
 pub fn is_blank(sql: &str) -> bool {
     let is_open = |text: &str| text.starts_with("/*") && (text.len() < "/**/".len() || !text.ends_with("*/"));
     tokens(sql).all(|token| token.kind == TokenKind::Space && !is_open(token.text))
 }
 
 /// The length of the first statement with its semicolon. `None` if the text ends before it.
-#[must_use]
 pub fn first_complete(sql: &str) -> Option<usize> {
     let (length, _) = statement(sql);
     sql[length..].starts_with(';').then_some(length + 1)
@@ -237,7 +236,6 @@ impl StatementHead {
 
 /// The names of a statement's parameters, in the order of their numbers from 1; `None` for a parameter without a name
 /// and for a number that is not used.
-#[must_use]
 pub fn parameters(sql: &str) -> Vec<Option<&str>> {
     let mut names: Vec<Option<&str>> = Vec::new();
     let mut known = HashMap::new();
@@ -265,7 +263,6 @@ pub fn parameters(sql: &str) -> Vec<Option<&str>> {
 ///
 /// SQLite takes a name in double quotes for a text if there is no such column. So such a name stays only where no text
 /// can stand: next to a dot, and after FROM, JOIN, INTO, UPDATE or TABLE.
-#[must_use]
 pub fn without_values(sql: &str, length_max: usize) -> String {
     let mut text = String::new();
     let mut tokens = tokens(sql).peekable();

@@ -7,45 +7,32 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, RootCertStore};
 
-/// Why certificates cannot be used.
+/// Why a file with certificates or with a key cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A file cannot be read, or is not in PEM format.
-    #[error("{} cannot be read: {source}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        source: pem::Error,
-    },
-    /// A file holds no certificate or no private key.
-    #[error("{} holds no {what} in PEM format", path.display())]
-    Missing {
-        /// The file.
-        path: PathBuf,
-        /// `certificate` or `private key`.
-        what: &'static str,
-    },
-    /// The CAs in a file cannot be used to check certificates.
-    #[error("{} cannot be used: {problem}", path.display())]
-    Ca {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        problem: String,
-    },
-    /// The certificate and its key do not belong together, or rustls does not support them.
-    #[error("{} cannot be used: {}", path.display(), describe(source))]
-    Refused {
-        /// The file with the certificate.
-        path: PathBuf,
-        /// What rustls says.
-        source: rustls::Error,
-    },
+#[error("{} {problem}", path.display())]
+pub struct TlsError {
+    path: PathBuf,
+    /// Completes a sentence that begins with the path.
+    problem: String,
+}
+
+impl TlsError {
+    /// The file was read, but its content cannot be used.
+    pub fn unusable(path: &Path, cause: impl std::fmt::Display) -> TlsError {
+        TlsError { path: path.to_owned(), problem: format!("cannot be used: {cause}") }
+    }
+
+    /// `what` is `certificate` or `private key`.
+    fn unreadable(path: &Path, what: &str, error: &pem::Error) -> TlsError {
+        let problem = match error {
+            pem::Error::NoItemsFound => format!("holds no {what} in PEM format"),
+            other => format!("cannot be read: {other}"),
+        };
+        TlsError { path: path.to_owned(), problem }
+    }
 }
 
 /// The cryptography that all parts of d3b use.
-#[must_use]
 #[expect(deprecated, reason = "the other provider, aws-lc-rs, makes the first build a minute longer")]
 pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
@@ -56,10 +43,10 @@ pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 /// # Errors
 /// The file cannot be read, or holds no certificate.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let failed = |source| TlsError::Read { path: path.to_owned(), source };
+    let failed = |error| TlsError::unreadable(path, "certificate", &error);
     let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match certificates.map_err(failed)? {
-        none if none.is_empty() => Err(TlsError::Missing { path: path.to_owned(), what: "certificate" }),
+        none if none.is_empty() => Err(failed(pem::Error::NoItemsFound)),
         certificates => Ok(certificates),
     }
 }
@@ -71,7 +58,7 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
 pub fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in read_certificates(path)? {
-        roots.add(certificate).map_err(|source| TlsError::Refused { path: path.to_owned(), source })?;
+        roots.add(certificate).map_err(|source| TlsError::unusable(path, describe(&source)))?;
     }
     Ok(roots)
 }
@@ -94,16 +81,14 @@ impl Identity {
     /// A file cannot be read, or does not hold what it should.
     pub fn read(certificate: &Path, key: &Path) -> Result<Identity, TlsError> {
         let chain = read_certificates(certificate)?;
-        let key = PrivateKeyDer::from_pem_file(key).map_err(|source| match source {
-            pem::Error::NoItemsFound => TlsError::Missing { path: key.to_owned(), what: "private key" },
-            source => TlsError::Read { path: key.to_owned(), source },
-        })?;
+        let key =
+            PrivateKeyDer::from_pem_file(key).map_err(|error| TlsError::unreadable(key, "private key", &error))?;
         Ok(Identity { path: certificate.to_owned(), chain, key })
     }
 
     /// Names the file of the certificate in an error of rustls.
     pub fn refused(&self, source: rustls::Error) -> TlsError {
-        TlsError::Refused { path: self.path.clone(), source }
+        TlsError::unusable(&self.path, describe(&source))
     }
 }
 
@@ -124,6 +109,15 @@ pub fn client_config(roots: RootCertStore, identity: Option<&Identity>) -> Resul
     }
 }
 
+/// The files of the certificate that a client shows.
+#[derive(Debug, Clone, Copy)]
+pub struct IdentityFiles<'a> {
+    /// The certificate, followed by those of intermediate CAs.
+    pub certificate: &'a Path,
+    /// Its private key. This may be the same file.
+    pub key: &'a Path,
+}
+
 /// How a client uses TLS. The default trusts the public CAs and shows no certificate.
 #[derive(Debug, Clone, Default)]
 pub struct ClientTls {
@@ -138,20 +132,20 @@ impl ClientTls {
     ///
     /// # Errors
     /// A file cannot be read, or does not hold what it should.
-    pub fn read(ca: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<ClientTls, TlsError> {
+    pub fn read(ca: Option<&Path>, identity: Option<IdentityFiles<'_>>) -> Result<ClientTls, TlsError> {
         let mut ureq = ureq::tls::TlsConfig::builder();
         let mut roots = public_roots();
         if let Some(ca) = ca {
             roots = read_roots(ca)?;
             ureq = ureq.root_certs(read_certificates(ca)?.iter().map(for_ureq).collect::<Vec<_>>().into());
         }
-        let Some((certificate, key)) = identity else {
+        let Some(IdentityFiles { certificate, key }) = identity else {
             return Ok(ClientTls { ureq: ureq.build(), config: Some(Arc::new(client_config(roots, None)?)) });
         };
         let identity = Identity::read(certificate, key)?;
         // This checks that certificate and key belong together. ureq does not, and would panic.
         let config = client_config(roots, Some(&identity))?;
-        let missing = || TlsError::Missing { path: key.to_owned(), what: "private key" };
+        let missing = || TlsError::unreadable(key, "private key", &pem::Error::NoItemsFound);
         let pem = std::fs::read(key).map_err(|_| missing())?;
         let key = ureq::tls::PrivateKey::from_pem(&pem).map_err(|_| missing())?;
         let chain: Vec<_> = identity.chain.iter().map(for_ureq).collect();
@@ -181,13 +175,11 @@ fn for_ureq(certificate: &CertificateDer<'static>) -> ureq::tls::Certificate<'st
 }
 
 /// The error of rustls in an I/O error, if a connection failed because of TLS.
-#[must_use]
 pub fn error_in(error: &std::io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
 /// Says in a few words why the other side of a connection, or a certificate of our own, is refused.
-#[must_use]
 pub fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(error) => describe_certificate(error),

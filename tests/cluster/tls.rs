@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use d3b::Digest;
-use d3b::tls::{ClientTls, Identity};
+use d3b::tls::{ClientTls, Identity, IdentityFiles};
 use d3b_tests::cluster::{d3bctl, d3bd};
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rcgen::{CertificateParams, Issuer, KeyPair};
@@ -77,7 +77,7 @@ impl Authority {
     /// Opens a connection with the certificate `name`, or without one.
     fn connect(&self, address: SocketAddr, name: Option<&str>) -> StreamOwned<ClientConnection, TcpStream> {
         let files = name.map(|name| (self.path(&format!("{name}.crt")), self.path(&format!("{name}.key"))));
-        let identity = files.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
+        let identity = files.as_ref().map(|(certificate, key)| IdentityFiles { certificate, key });
         let tls = ClientTls::read(Some(&self.path("ca.crt")), identity).expect("certificates");
         let name = ServerName::from(address.ip());
         let session = ClientConnection::new(tls.config().expect("certificates"), name).expect("a session");

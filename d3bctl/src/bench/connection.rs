@@ -12,7 +12,7 @@ use rustls::{ClientConfig, ClientConnection};
 
 use super::answer::Incoming;
 
-/// A connection that was idle for this long is replaced. It must be less than the ten seconds after which d3bd closes it.
+/// A connection that was idle for this long is replaced. It must be less than the time after which d3bd closes it.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A server to load.
@@ -33,7 +33,7 @@ pub struct Tls {
     pub name: ServerName<'static>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Connection {
     /// `None` while there is no connection.
     stream: Option<TcpStream>,
@@ -46,25 +46,13 @@ pub(super) struct Connection {
     pub(super) sent: usize,
     pub(super) incoming: Incoming,
     /// When the last bytes were received.
-    used: Instant,
+    used: Option<Instant>,
 }
 
 impl Connection {
-    pub(super) fn new(now: Instant) -> Connection {
-        Connection {
-            stream: None,
-            tls: None,
-            connected: false,
-            out: Vec::new(),
-            sent: 0,
-            incoming: Incoming::default(),
-            used: now,
-        }
-    }
-
     /// Whether the next request can use this connection.
     pub(super) fn is_usable(&self, now: Instant) -> bool {
-        self.stream.is_some() && now.saturating_duration_since(self.used) < IDLE_MAX
+        self.stream.is_some() && self.used.is_some_and(|used| now.saturating_duration_since(used) < IDLE_MAX)
     }
 
     /// Closes the old connection and begins to connect.
@@ -135,10 +123,7 @@ impl Connection {
     /// Reads what the socket has, and returns whether the answer is complete. It is an error if the server has closed the
     /// connection before.
     pub(super) fn receive(&mut self, now: Instant) -> io::Result<bool> {
-        let Some(stream) = &mut self.stream else { return Ok(false) };
-        if !self.connected {
-            return Ok(false);
-        }
+        let Some(stream) = self.stream.as_mut().filter(|_| self.connected) else { return Ok(false) };
         loop {
             let room = self.incoming.room();
             let size = room.len();
@@ -151,7 +136,7 @@ impl Connection {
                 Ok(0) if self.incoming.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(0) => return self.incoming.parse(true).map_err(malformed),
                 Ok(count) => {
-                    self.used = now;
+                    self.used = Some(now);
                     self.incoming.filled(count);
                     if self.incoming.parse(false).map_err(malformed)? {
                         return Ok(true);

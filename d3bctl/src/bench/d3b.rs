@@ -8,6 +8,7 @@ use d3b::splitmix64;
 
 use super::answer::Answer;
 use super::ledger::Ledger;
+use super::mix::OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Update};
 use super::mix::{Mix, OperationKind};
 use super::work::{Kind, Lost, Verdict, Work};
 
@@ -109,7 +110,7 @@ pub struct D3b {
 impl D3b {
     /// `base` is the number of the first client of this thread, and `clients` how many there are.
     pub fn new(spec: &Arc<Spec>, base: u64, clients: usize) -> D3b {
-        let idle = SentOperation { kind: OperationKind::Insert, database: 0, numbers: 0..0 };
+        let idle = SentOperation { kind: Insert, database: 0, numbers: 0..0 };
         D3b {
             kinds: spec.mix.kinds(),
             base,
@@ -138,13 +139,13 @@ impl D3b {
         let SentOperation { kind, database, numbers } = &self.clients[client].operation;
         let ledger = &mut self.ledgers[*database];
         match kind {
-            OperationKind::Insert | OperationKind::KeyedInsert | OperationKind::Batch => {
+            Insert | KeyedInsert | Batch => {
                 let tally = ledger.inserted.entry(number).or_default();
                 numbers.clone().for_each(|number| tally.add(number));
             }
-            OperationKind::Update => ledger.updated.add(numbers.start),
-            OperationKind::MediaPut => ledger.media.acknowledged.push((number, numbers.start)),
-            OperationKind::Read | OperationKind::StaleRead | OperationKind::MediaGet => {}
+            Update => ledger.updated.add(numbers.start),
+            MediaPut => ledger.media.acknowledged.push((number, numbers.start)),
+            Read | StaleRead | MediaGet => {}
         }
         numbers.end - numbers.start
     }
@@ -155,12 +156,10 @@ impl D3b {
         let SentOperation { kind, database, numbers } = &self.clients[client].operation;
         let ledger = &mut self.ledgers[*database];
         match kind {
-            OperationKind::Insert | OperationKind::KeyedInsert | OperationKind::Batch => {
-                ledger.inserted_unknown.push((number, numbers.clone()))
-            }
-            OperationKind::Update => ledger.updated_unknown += 1,
-            OperationKind::MediaPut => ledger.media.unknown.push((number, numbers.start)),
-            OperationKind::Read | OperationKind::StaleRead | OperationKind::MediaGet => {}
+            Insert | KeyedInsert | Batch => ledger.inserted_unknown.push((number, numbers.clone())),
+            Update => ledger.updated_unknown += 1,
+            MediaPut => ledger.media.unknown.push((number, numbers.start)),
+            Read | StaleRead | MediaGet => {}
         }
     }
 
@@ -175,8 +174,8 @@ impl D3b {
             write!(body, r#"{{"sql":"INSERT INTO entries VALUES(?,?,?)","args":[{number},{row},"{text}"]}}"#)
         };
         let written = match kind {
-            OperationKind::Insert | OperationKind::KeyedInsert => insert(body, first),
-            OperationKind::Batch => {
+            Insert | KeyedInsert => insert(body, first),
+            Batch => {
                 body.extend_from_slice(br#"{"statements":["#);
                 let rows = numbers.clone().try_for_each(|row| {
                     body.extend_from_slice(if row > first { b"," } else { b"" });
@@ -185,18 +184,18 @@ impl D3b {
                 body.extend_from_slice(b"]}");
                 rows
             }
-            OperationKind::Update => write!(
+            Update => write!(
                 body,
                 r#"{{"sql":"UPDATE things SET changes=changes+1,text=?1 WHERE id=?2","args":["{first}:{text}",{first}]}}"#
             ),
-            OperationKind::Read | OperationKind::StaleRead => {
+            Read | StaleRead => {
                 write!(body, r#"{{"sql":"SELECT id,text FROM things WHERE id=?","args":[{first}]}}"#)
             }
-            OperationKind::MediaPut => {
+            MediaPut => {
                 write_content(&stored_id(number, first), self.spec.media_size, body);
                 Ok(())
             }
-            OperationKind::MediaGet => Ok(()),
+            MediaGet => Ok(()),
         };
         written.expect("writing to memory does not fail");
     }
@@ -206,18 +205,14 @@ impl D3b {
         let SentOperation { kind, numbers, .. } = &self.clients[client].operation;
         let first = numbers.start;
         match kind {
-            OperationKind::Insert | OperationKind::KeyedInsert | OperationKind::Update => {
-                contains(body, br#""rows_affected":1,"#)
-            }
-            OperationKind::Batch => {
+            Insert | KeyedInsert | Update => contains(body, br#""rows_affected":1,"#),
+            Batch => {
                 let word = br#""rows_affected":1,"#;
                 body.windows(word.len()).filter(|window| window == word).count() as u64 == numbers.end - first
             }
-            OperationKind::Read | OperationKind::StaleRead => {
-                contains(body, format!(r#""rows":[[{first},"{first}:"#).as_bytes())
-            }
-            OperationKind::MediaPut => true,
-            OperationKind::MediaGet => {
+            Read | StaleRead => contains(body, format!(r#""rows":[[{first},"{first}:"#).as_bytes()),
+            MediaPut => true,
+            MediaGet => {
                 let id = given_id(first);
                 body.len() == self.spec.media_size.max(id.len() + 1) && body.starts_with(id.as_bytes())
             }
@@ -242,18 +237,15 @@ impl Work for D3b {
         };
         let it = &mut self.clients[client];
         let numbers = match kind {
-            OperationKind::Insert | OperationKind::KeyedInsert | OperationKind::MediaPut => it.next..it.next + 1,
-            OperationKind::Batch => it.next..it.next + self.spec.batch,
-            OperationKind::Update | OperationKind::Read | OperationKind::StaleRead => {
+            Insert | KeyedInsert | MediaPut => it.next..it.next + 1,
+            Batch => it.next..it.next + self.spec.batch,
+            Update | Read | StaleRead => {
                 let at = pick(self.spec.rows);
                 at.start + 1..at.end + 1
             }
-            OperationKind::MediaGet => pick(self.spec.files),
+            MediaGet => pick(self.spec.files),
         };
-        if matches!(
-            kind,
-            OperationKind::Insert | OperationKind::KeyedInsert | OperationKind::MediaPut | OperationKind::Batch
-        ) {
+        if matches!(kind, Insert | KeyedInsert | MediaPut | Batch) {
             it.next = numbers.end;
         }
         let databases = self.spec.databases.len() as u64;
@@ -271,26 +263,26 @@ impl Work for D3b {
         let (db, first, length) = (&databases[*database], numbers.start, self.body.len());
         let json = "content-type: application/json\r\n";
         let written = match kind {
-            OperationKind::Insert | OperationKind::Update | OperationKind::Read => {
+            Insert | Update | Read => {
                 write!(out, "POST /v1/db/{db}/query{parameters} HTTP/1.1\r\n{json}")
             }
-            OperationKind::KeyedInsert => write!(
+            KeyedInsert => write!(
                 out,
                 "POST /v1/db/{db}/query{parameters} HTTP/1.1\r\n{json}idempotency-key: {run}-{number}-{first}\r\n"
             ),
-            OperationKind::Batch => write!(out, "POST /v1/db/{db}/batch{parameters} HTTP/1.1\r\n{json}"),
-            OperationKind::StaleRead => {
+            Batch => write!(out, "POST /v1/db/{db}/batch{parameters} HTTP/1.1\r\n{json}"),
+            StaleRead => {
                 let sign = if parameters.is_empty() { '?' } else { '&' };
                 write!(out, "POST /v1/db/{db}/query{parameters}{sign}level=stale HTTP/1.1\r\n{json}")
             }
-            OperationKind::MediaPut => {
+            MediaPut => {
                 let id = stored_id(number, first);
                 write!(out, "PUT /v1/db/{db}/media/{id}{parameters} HTTP/1.1\r\n")
             }
-            OperationKind::MediaGet => write!(out, "GET /v1/db/{db}/media/{} HTTP/1.1\r\n", given_id(first)),
+            MediaGet => write!(out, "GET /v1/db/{db}/media/{} HTTP/1.1\r\n", given_id(first)),
         };
         let written = written.and_then(|()| match kind {
-            OperationKind::MediaGet => write!(out, "{headers}host: {host}\r\n\r\n"),
+            MediaGet => write!(out, "{headers}host: {host}\r\n\r\n"),
             _ => write!(out, "{headers}host: {host}\r\ncontent-length: {length}\r\n\r\n"),
         });
         written.expect("writing to memory does not fail");
@@ -316,12 +308,8 @@ impl Work for D3b {
 
     fn lost(&mut self, client: usize, finally: bool) -> Lost {
         let again = match self.clients[client].operation.kind {
-            OperationKind::Insert | OperationKind::Update | OperationKind::Batch => false,
-            OperationKind::KeyedInsert
-            | OperationKind::Read
-            | OperationKind::StaleRead
-            | OperationKind::MediaPut
-            | OperationKind::MediaGet => true,
+            Insert | Update | Batch => false,
+            KeyedInsert | Read | StaleRead | MediaPut | MediaGet => true,
         };
         if again && !finally {
             return Lost::Repeat;

@@ -88,19 +88,16 @@ pub fn run<W: Work>(
     let results: Vec<io::Result<ThreadResult<W>>> = std::thread::scope(|scope| {
         let (sender, receiver) = channel::<()>();
         let mut first = 0;
-        let threads: Vec<_> = works
-            .into_iter()
-            .zip(shares(plan.clients, plan.threads))
-            .map(|(work, clients)| {
-                let (shared, sender, base) = (&shared, sender.clone(), first);
-                first += clients;
-                scope.spawn(move || {
-                    // When all threads have dropped their senders, the receiver below gets an error.
-                    let _sender = sender;
-                    Worker::new(shared, work, base, clients)?.run()
-                })
-            })
-            .collect();
+        let mut threads = Vec::new();
+        for (work, clients) in works.into_iter().zip(shares(plan.clients, plan.threads)) {
+            let (shared, sender) = (&shared, sender.clone());
+            threads.push(scope.spawn(move || {
+                // When all threads have dropped their senders, the receiver below gets an error.
+                let _sender = sender;
+                Worker::new(shared, work, first, clients)?.run()
+            }));
+            first += clients;
+        }
         drop(sender);
         while receiver.recv_timeout(REPORT) == Err(RecvTimeoutError::Timeout) {
             report(Progress { elapsed: start.elapsed(), done: shared.done.load(Ordering::Relaxed) });
@@ -169,7 +166,7 @@ impl<'a, W: Work> Worker<'a, W> {
         let timer = Timer::new(&poll, Token(clients))?;
         let targets = shared.targets.len();
         let client = |client: usize| ConnectedClient {
-            connection: Connection::new(shared.start),
+            connection: Connection::default(),
             target: if shared.plan.spread { (base + client) % targets } else { 0 },
             operation: None,
             deadline: shared.start,
@@ -180,18 +177,8 @@ impl<'a, W: Work> Worker<'a, W> {
         let schedule = shared.plan.rate.map(|rate| Schedule::new(shared.start, rate * share));
         let measure = Measure::new(shared.window, work.kinds().iter().map(|kind| kind.name));
         let clients = (0..clients).map(client).collect();
-        Ok(Worker {
-            shared,
-            work,
-            poll,
-            timer,
-            clients,
-            free: VecDeque::new(),
-            armed: None,
-            schedule,
-            measure,
-            ending: false,
-        })
+        let free = VecDeque::new();
+        Ok(Worker { shared, work, poll, timer, clients, free, armed: None, schedule, measure, ending: false })
     }
 
     fn run(mut self) -> io::Result<ThreadResult<W>> {
@@ -211,7 +198,7 @@ impl<'a, W: Work> Worker<'a, W> {
                 self.ending = true;
                 end = end.min(now);
                 let cpu = thread_cpu();
-                self.measure.cpu = cpu.saturating_sub(cpu_before.unwrap_or(cpu));
+                self.measure.outcome.cpu = cpu.saturating_sub(cpu_before.unwrap_or(cpu));
                 self.measure.end_at(end);
                 self.leave_unsent(end);
             }
@@ -233,9 +220,6 @@ impl<'a, W: Work> Worker<'a, W> {
                     self.on_event(event.token().0);
                 }
             }
-        }
-        if let Some(schedule) = &self.schedule {
-            self.measure.backlog_max = schedule.backlog_max();
         }
         Ok(ThreadResult { work: self.work, measure: self.measure, end })
     }
@@ -270,35 +254,24 @@ impl<'a, W: Work> Worker<'a, W> {
 
     /// In an open loop, sends the requests that are due, while there are free clients.
     fn send_due(&mut self, now: Instant) {
-        let Some(schedule) = self.schedule.as_mut().filter(|_| !self.ending) else { return };
-        let mut due = Vec::new();
-        while let Some(client) = self.free.pop_front() {
-            match schedule.take(now) {
-                Some(at) => due.push((client, at)),
-                None => {
-                    self.free.push_front(client);
-                    break;
-                }
-            }
-        }
-        if self.free.is_empty() {
-            schedule.note_backlog(now);
-        }
-        for (client, at) in due {
-            self.begin(client, at, now);
+        while let Some(schedule) = self.schedule.as_mut().filter(|_| !self.ending) {
+            let Some(&client) = self.free.front() else { return schedule.note_backlog(now) };
+            let Some(due) = schedule.take(now) else { return };
+            self.free.pop_front();
+            self.begin(client, due, now);
         }
     }
 
     /// At the end of an open loop, records the requests that were due but not sent.
     fn leave_unsent(&mut self, end: Instant) {
-        let Some(mut schedule) = self.schedule.take() else { return };
+        let Some(schedule) = &mut self.schedule else { return };
         schedule.note_backlog(end);
         // A request that is due exactly at the end does not count.
         while let Some(due) = schedule.take(end - Duration::from_nanos(1)) {
             // Its kind was never chosen, so it counts for the first one.
             self.measure.unsent(0, due, end);
         }
-        self.schedule = Some(schedule);
+        self.measure.outcome.backlog_max = schedule.backlog_max();
     }
 
     fn begin(&mut self, client: usize, began: Instant, now: Instant) {
@@ -359,18 +332,18 @@ impl<'a, W: Work> Worker<'a, W> {
                 self.next(client, now);
             }
             Verdict::Refused => {
-                self.measure.refused += 1;
+                self.measure.outcome.refused += 1;
                 self.retreat(client, now);
             }
             Verdict::Repeat => self.retreat(client, now),
             Verdict::Unknown => {
-                self.measure.unknown += 1;
+                self.measure.outcome.unknown += 1;
                 it.operation = None;
                 self.retreat(client, now);
             }
             Verdict::Wrong(message) => {
-                self.measure.errors += 1;
-                self.measure.example(|| message);
+                self.measure.outcome.errors += 1;
+                self.measure.outcome.example(message);
                 it.operation = None;
                 self.retreat(client, now);
             }
@@ -380,14 +353,14 @@ impl<'a, W: Work> Worker<'a, W> {
     /// Handles a connection that was lost or refused.
     fn broken(&mut self, client: usize, error: &io::Error, now: Instant) {
         let it = &mut self.clients[client];
-        self.measure.reconnects += 1;
+        self.measure.outcome.reconnects += 1;
         let target = self.shared.targets[it.target].address;
-        self.measure.example(|| format!("{target}: {error}"));
+        self.measure.outcome.example(format!("{target}: {error}"));
         let sent = it.connection.sent > 0;
         it.connection.close();
         // After the end of the load, `retreat` ends the operation.
         if sent && !self.ending && it.operation.is_some() && self.work.lost(client, false) == Lost::Unknown {
-            self.measure.unknown += 1;
+            self.measure.outcome.unknown += 1;
             it.operation = None;
         }
         self.retreat(client, now);
@@ -400,7 +373,7 @@ impl<'a, W: Work> Worker<'a, W> {
         if self.ending && it.operation.take().is_some() {
             // The load has ended, so the operation is not sent again, and its outcome is unknown.
             self.work.lost(client, true);
-            self.measure.unknown += 1;
+            self.measure.outcome.unknown += 1;
         }
         it.connection.close();
         it.target = (it.target + 1) % targets;

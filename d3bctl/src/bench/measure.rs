@@ -20,10 +20,6 @@ impl Latency {
         Latency(Histogram::new_with_bounds(1, LATENCY_MAX, digits).expect("the bounds are in order"))
     }
 
-    pub fn new() -> Latency {
-        Latency::with_digits(3)
-    }
-
     pub fn record(&mut self, latency: Duration) {
         self.0.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(LATENCY_MAX).max(1));
     }
@@ -53,56 +49,19 @@ impl Latency {
     }
 }
 
-impl Default for Latency {
-    fn default() -> Latency {
-        Latency::new()
-    }
-}
+/// The latencies of one second in microseconds, and how often each occurred. It needs much less memory than a histogram.
+type Second = Vec<(u64, u64)>;
 
-/// The latencies of one second. A list of counts needs much less memory than a histogram.
-#[derive(Debug, Clone, Default)]
-struct Second {
-    /// Latencies in microseconds, and how often each occurred.
-    counts: Vec<(u64, u64)>,
-}
-
-/// One second of the timeline. Latencies are in microseconds, exact to two digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// One second of the timeline. Latencies are exact to two digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 pub struct Moment {
+    /// From 0.
+    pub second: usize,
     /// The number of operations done.
     pub done: u64,
-    pub p50: u64,
-    pub p99: u64,
-    pub max: u64,
-}
-
-/// The latencies of a thread by second.
-#[derive(Debug)]
-struct Timeline {
-    past: Vec<Second>,
-    current: Latency,
-}
-
-impl Timeline {
-    fn new() -> Timeline {
-        Timeline { past: Vec::new(), current: Latency::with_digits(2) }
-    }
-
-    /// Adds an operation that was done at this time after the beginning.
-    fn record(&mut self, at: Duration, latency: Duration) {
-        let second = usize::try_from(at.as_secs()).unwrap_or(usize::MAX);
-        while self.past.len() < second {
-            self.close();
-        }
-        self.current.record(latency);
-    }
-
-    fn close(&mut self) {
-        let counts = self.current.0.iter_recorded();
-        let counts = counts.map(|value| (value.value_iterated_to(), value.count_at_value())).collect();
-        self.past.push(Second { counts });
-        self.current.0.reset();
-    }
+    pub p50_us: u64,
+    pub p99_us: u64,
+    pub max_us: u64,
 }
 
 /// The measurements of one kind of operation.
@@ -118,7 +77,7 @@ pub struct KindOutcome {
 }
 
 /// The measurements of a load. `errors`, `examples`, `refused`, `unknown` and `reconnects` include the warm-up.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Outcome {
     /// How long the load was measured.
     pub measured: Duration,
@@ -148,6 +107,13 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    /// Keeps an error message, if it is one of the first.
+    pub(super) fn example(&mut self, message: String) {
+        if self.examples.len() < EXAMPLES_MAX && !self.examples.contains(&message) {
+            self.examples.push(message);
+        }
+    }
+
     /// The number of operations that ended within the measured time.
     pub fn done(&self) -> u64 {
         self.kinds.iter().map(|kind| kind.done).sum()
@@ -160,7 +126,7 @@ impl Outcome {
 
     /// The latencies of all kinds together.
     pub fn latency(&self) -> Latency {
-        let mut all = Latency::new();
+        let mut all = Latency::with_digits(3);
         self.kinds.iter().for_each(|kind| all.add(&kind.latency));
         all
     }
@@ -218,34 +184,24 @@ impl LongestGap {
 #[derive(Debug)]
 pub(super) struct Measure {
     window: Window,
-    kinds: Vec<KindOutcome>,
-    timeline: Timeline,
-    pub(super) errors: u64,
-    examples: Vec<String>,
-    pub(super) refused: u64,
-    pub(super) unknown: u64,
-    pub(super) reconnects: u64,
-    pub(super) backlog_max: u64,
-    pub(super) unsent: u64,
-    pub(super) cpu: Duration,
+    /// Its counters are those of this thread. [`collect`] adds the timeline.
+    pub(super) outcome: Outcome,
+    past_seconds: Vec<Second>,
+    this_second: Latency,
 }
 
 impl Measure {
     pub(super) fn new(window: Window, kinds: impl Iterator<Item = &'static str>) -> Measure {
-        let kinds = kinds.map(|name| KindOutcome { name, done: 0, rows: 0, latency: Latency::new() }).collect();
-        Measure {
-            window,
-            kinds,
-            timeline: Timeline::new(),
-            errors: 0,
-            examples: Vec::new(),
-            refused: 0,
-            unknown: 0,
-            reconnects: 0,
-            backlog_max: 0,
-            unsent: 0,
-            cpu: Duration::ZERO,
-        }
+        let kinds =
+            kinds.map(|name| KindOutcome { name, done: 0, rows: 0, latency: Latency::with_digits(3) }).collect();
+        let outcome = Outcome { kinds, ..Outcome::default() };
+        Measure { window, outcome, past_seconds: Vec::new(), this_second: Latency::with_digits(2) }
+    }
+
+    fn end_second(&mut self) {
+        let counts = self.this_second.0.iter_recorded();
+        self.past_seconds.push(counts.map(|value| (value.value_iterated_to(), value.count_at_value())).collect());
+        self.this_second.0.reset();
     }
 
     /// Ends the measured time early.
@@ -256,91 +212,67 @@ impl Measure {
     /// Records an operation that is done now. It was due, or began, at `began`.
     pub(super) fn done(&mut self, kind: usize, began: Instant, now: Instant, rows: u64) {
         let latency = now.saturating_duration_since(began);
-        let kind = &mut self.kinds[kind];
+        let kind = &mut self.outcome.kinds[kind];
         if self.window.contains(began) {
             kind.latency.record(latency);
         }
         if self.window.contains(now) {
             kind.done += 1;
             kind.rows += rows;
-            self.timeline.record(now - self.window.begin, latency);
+            while (self.past_seconds.len() as u64) < (now - self.window.begin).as_secs() {
+                self.end_second();
+            }
+            self.this_second.record(latency);
         }
     }
 
     /// Records a request that was due but never sent. Its age is the least latency that it would have had.
     pub(super) fn unsent(&mut self, kind: usize, due: Instant, now: Instant) {
-        self.unsent += 1;
+        self.outcome.unsent += 1;
         if self.window.contains(due) {
-            self.kinds[kind].latency.record(now.saturating_duration_since(due));
-        }
-    }
-
-    /// Keeps an error message, if it is one of the first.
-    pub(super) fn example(&mut self, message: impl FnOnce() -> String) {
-        if self.examples.len() < EXAMPLES_MAX {
-            let message = message();
-            if !self.examples.contains(&message) {
-                self.examples.push(message);
-            }
+            self.outcome.kinds[kind].latency.record(now.saturating_duration_since(due));
         }
     }
 }
 
 /// Adds up the measurements of all threads.
-pub(super) fn collect(parts: Vec<Measure>, measured: Duration, gap: Option<Duration>, interrupted: bool) -> Outcome {
-    let mut parts = parts.into_iter();
-    let mut first = parts.next().expect("there is at least one thread");
-    first.timeline.close();
-    let mut seconds = std::mem::take(&mut first.timeline.past);
-    for mut part in parts {
-        for (kind, other) in first.kinds.iter_mut().zip(&part.kinds) {
+pub(super) fn collect(
+    mut parts: Vec<Measure>,
+    measured: Duration,
+    gap: Option<Duration>,
+    interrupted: bool,
+) -> Outcome {
+    parts.iter_mut().for_each(Measure::end_second);
+    // The timeline includes seconds without any operation.
+    let seconds = usize::try_from(measured.as_millis().div_ceil(1000)).unwrap_or(usize::MAX);
+    let timeline = (0..seconds).map(|second| moment(&parts, second)).collect();
+    let mut parts = parts.into_iter().map(|part| part.outcome);
+    let mut all = parts.next().expect("there is at least one thread");
+    for part in parts {
+        for (kind, other) in all.kinds.iter_mut().zip(&part.kinds) {
             kind.done += other.done;
             kind.rows += other.rows;
             kind.latency.add(&other.latency);
         }
-        part.timeline.close();
-        for (at, second) in part.timeline.past.into_iter().enumerate() {
-            if seconds.len() <= at {
-                seconds.resize_with(at + 1, Second::default);
-            }
-            seconds[at].counts.extend(second.counts);
-        }
-        first.errors += part.errors;
-        first.refused += part.refused;
-        first.unknown += part.unknown;
-        first.reconnects += part.reconnects;
-        first.backlog_max += part.backlog_max;
-        first.unsent += part.unsent;
-        first.cpu += part.cpu;
-        part.examples.into_iter().for_each(|message| first.example(|| message));
+        all.errors += part.errors;
+        all.refused += part.refused;
+        all.unknown += part.unknown;
+        all.reconnects += part.reconnects;
+        all.backlog_max += part.backlog_max;
+        all.unsent += part.unsent;
+        all.cpu += part.cpu;
+        part.examples.into_iter().for_each(|message| all.example(message));
     }
-    // The timeline includes seconds without any operation.
-    let length = usize::try_from(measured.as_millis().div_ceil(1000)).unwrap_or(usize::MAX);
-    seconds.resize_with(length, Second::default);
-    Outcome {
-        measured,
-        kinds: first.kinds,
-        timeline: seconds.iter().map(moment).collect(),
-        gap,
-        errors: first.errors,
-        examples: first.examples,
-        refused: first.refused,
-        unknown: first.unknown,
-        reconnects: first.reconnects,
-        backlog_max: first.backlog_max,
-        unsent: first.unsent,
-        cpu: first.cpu,
-        interrupted,
-    }
+    Outcome { measured, timeline, gap, interrupted, ..all }
 }
 
-fn moment(second: &Second) -> Moment {
+fn moment(parts: &[Measure], second: usize) -> Moment {
     let mut latency = Latency::with_digits(2);
-    for (value, count) in &second.counts {
+    for (value, count) in parts.iter().filter_map(|part| part.past_seconds.get(second)).flatten() {
         latency.0.saturating_record_n(*value, *count);
     }
-    let (p50, p99) = (latency.quantile(0.5), latency.quantile(0.99));
-    Moment { done: latency.count(), p50, p99, max: latency.max() }
+    let (p50_us, p99_us) = (latency.quantile(0.5), latency.quantile(0.99));
+    Moment { second, done: latency.count(), p50_us, p99_us, max_us: latency.max() }
 }
 
 /// The processor time that the calling thread has used so far.
@@ -359,13 +291,13 @@ mod tests {
 
     #[test]
     fn quantiles_are_exact_to_three_digits() {
-        let mut latency = Latency::new();
+        let mut latency = Latency::with_digits(3);
         (1..=10_000).for_each(|micros| latency.record(Duration::from_micros(micros)));
         for (part, expected) in [(0.5, 5_000), (0.9, 9_000), (0.99, 9_900), (0.999, 9_990), (1.0, 10_000)] {
             let found = latency.quantile(part);
             assert!(found.abs_diff(expected) * 500 <= expected, "{part}: {found}");
         }
-        assert_eq!((latency.count(), Latency::new().quantile(0.5)), (10_000, 0));
+        assert_eq!((latency.count(), Latency::with_digits(3).quantile(0.5)), (10_000, 0));
     }
 
     #[test]
@@ -400,7 +332,7 @@ mod tests {
             measure
         };
         let outcome = collect(vec![part(500, 10), part(2_500, 30), part(600, 20)], Duration::from_secs(3), None, false);
-        let told: Vec<(u64, u64)> = outcome.timeline.iter().map(|moment| (moment.done, moment.max / 1000)).collect();
+        let told: Vec<(u64, u64)> = outcome.timeline.iter().map(|moment| (moment.done, moment.max_us / 1000)).collect();
         assert_eq!(told, [(2, 20), (0, 0), (1, 30)]);
     }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::work::Kind;
+use OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Update};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationKind {
@@ -24,38 +25,25 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    pub const ALL: [OperationKind; 8] = [
-        OperationKind::Insert,
-        OperationKind::KeyedInsert,
-        OperationKind::Batch,
-        OperationKind::Update,
-        OperationKind::Read,
-        OperationKind::StaleRead,
-        OperationKind::MediaPut,
-        OperationKind::MediaGet,
-    ];
+    pub const ALL: [OperationKind; 8] = [Insert, KeyedInsert, Batch, Update, Read, StaleRead, MediaPut, MediaGet];
 
     pub fn name(self) -> &'static str {
         match self {
-            OperationKind::Insert => "insert",
-            OperationKind::KeyedInsert => "keyed-insert",
-            OperationKind::Batch => "batch",
-            OperationKind::Update => "update",
-            OperationKind::Read => "read",
-            OperationKind::StaleRead => "stale-read",
-            OperationKind::MediaPut => "media-put",
-            OperationKind::MediaGet => "media-get",
+            Insert => "insert",
+            KeyedInsert => "keyed-insert",
+            Batch => "batch",
+            Update => "update",
+            Read => "read",
+            StaleRead => "stale-read",
+            MediaPut => "media-put",
+            MediaGet => "media-get",
         }
     }
 
     pub fn writes(self) -> bool {
         match self {
-            OperationKind::Insert
-            | OperationKind::KeyedInsert
-            | OperationKind::Batch
-            | OperationKind::Update
-            | OperationKind::MediaPut => true,
-            OperationKind::Read | OperationKind::StaleRead | OperationKind::MediaGet => false,
+            Insert | KeyedInsert | Batch | Update | MediaPut => true,
+            Read | StaleRead | MediaGet => false,
         }
     }
 }
@@ -91,14 +79,8 @@ impl Mix {
 
 impl fmt::Display for Mix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, (kind, weight)) in self.parts.iter().enumerate() {
-            f.write_str(if index > 0 { "," } else { "" })?;
-            f.write_str(kind.name())?;
-            if self.parts.len() > 1 {
-                write!(f, "={weight}")?;
-            }
-        }
-        Ok(())
+        let parts: Vec<String> = self.parts.iter().map(|(kind, weight)| format!("{}={weight}", kind.name())).collect();
+        if let [(only, _)] = self.parts[..] { f.write_str(only.name()) } else { f.write_str(&parts.join(",")) }
     }
 }
 
@@ -143,8 +125,8 @@ mod tests {
     #[test]
     fn kinds_are_chosen_by_their_weights() {
         let mix: Mix = "insert=1,read=9".parse().unwrap();
-        let inserts = (0..1_000).filter(|random| mix.choose(*random) == (0, OperationKind::Insert)).count();
+        let inserts = (0..1_000).filter(|random| mix.choose(*random) == (0, Insert)).count();
         assert_eq!(inserts, 100);
-        assert!(mix.has(OperationKind::Read) && !mix.has(OperationKind::Update));
+        assert!(mix.has(Read) && !mix.has(Update));
     }
 }

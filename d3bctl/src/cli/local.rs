@@ -5,10 +5,13 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Subcommand)]
 pub enum LocalCommand {
     /// Save how to reach a cluster under a name, and choose which cluster commands use
-    #[command(subcommand, subcommand_required = true, arg_required_else_help = true)]
+    #[command(subcommand)]
     Context(ContextCommand),
     /// Print a script that completes commands and names in a shell
-    Completion(Completion),
+    Completion {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -30,11 +33,4 @@ pub struct ContextName {
     /// The name of the context
     #[arg(value_name = "CONTEXT")]
     pub name: String,
-}
-
-#[derive(Debug, Args)]
-pub struct Completion {
-    /// The shell
-    #[arg(value_name = "SHELL")]
-    pub shell: clap_complete::Shell,
 }

@@ -7,7 +7,6 @@ use clap::{Args, ValueEnum, ValueHint};
 #[derive(Debug, Args)]
 pub struct Query {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The statement, or @FILE, or - for standard input; several statements take effect together, or none of them does
     #[arg(value_name = "SQL", required_unless_present = "batch", conflicts_with = "batch")]
@@ -33,17 +32,14 @@ pub struct Query {
 #[derive(Debug, Args)]
 pub struct Shell {
     /// The database to begin with; .open chooses another one
-    #[arg(value_name = "DB")]
     pub db: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct Import {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The table
-    #[arg(value_name = "TABLE")]
     pub table: String,
     /// The file; - is standard input
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -72,7 +68,6 @@ pub enum ImportFormat {
 #[derive(Debug, Args)]
 pub struct Migrate {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// The directory; the name of each file begins with its number and ends with .sql
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
@@ -82,10 +77,8 @@ pub struct Migrate {
 #[derive(Debug, Args)]
 pub struct Watch {
     /// The database
-    #[arg(value_name = "DB")]
     pub db: String,
     /// Only the rows of this table
-    #[arg(value_name = "TABLE")]
     pub table: Option<String>,
     /// The first slot; the default is to show new changes
     #[arg(long, value_name = "SLOT")]

@@ -6,31 +6,21 @@ use d3b::api::access::{
     AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, NewAccount, NewToken, Session as Login,
     TokenInfo, TokenList,
 };
-use d3b::client::{Body, ClientError, Method, Request, Response};
+use d3b::client::{Method, Request, Response};
 use d3b::{AccountName, Code, DatabaseName, Role};
 use serde::Serialize;
 
 use super::confirm;
 use crate::cli::{AccountCreate, AccountPassword, AccountRights, Format, RoleName, TokenCreate};
-use crate::error::{CliError, UsageError};
-use crate::output::{Column, Output, json, number, optional, text, yes_or_no};
+use crate::credentials::prompt;
+use crate::error::{CliError, Exit, usage};
+use crate::output::{Column, Output, columns, fields, text};
 use crate::session::{CATALOGUE, Session};
 
-const ACCOUNTS: &[Column<AccountInfo>] = &[
-    ("account", |it| text(&it.account)),
-    ("role", |it| text(it.rights.role.to_string())),
-    ("databases", |it| text(databases(it))),
-    ("created", |it| text(&it.created)),
-];
+const ACCOUNTS: &[Column<AccountInfo>] =
+    columns![account, "role" = |it| text(it.rights.role.to_string()), "databases" = |it| text(databases(it)), created,];
 
-const TOKENS: &[Column<TokenInfo>] = &[
-    ("id", |it| text(&it.id)),
-    ("account", |it| text(&it.account)),
-    ("note", |it| text(&it.note)),
-    ("created", |it| text(&it.created)),
-    ("expires", |it| optional(it.expires.as_deref(), text)),
-    ("browser", |it| yes_or_no(it.browser)),
-];
+const TOKENS: &[Column<TokenInfo>] = columns![id, account, note, created, expires, browser,];
 
 fn databases(account: &AccountInfo) -> String {
     let names: Vec<&str> = account.rights.databases.iter().map(DatabaseName::as_str).collect();
@@ -44,20 +34,19 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
 
 pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let AccountCreate { name, role, databases } = arguments;
-    let account = AccountName::new(name.as_str()).map_err(UsageError::Name)?;
+    let account = AccountName::new(name.as_str()).map_err(usage)?;
     let databases = names(databases)?;
     let role = match role {
         Some(role) => role_of(*role),
-        None => {
-            let list: AccountList = session.get(&["v1", "accounts"])?;
-            if list.accounts.is_empty() { Role::Admin } else { Role::Writer }
-        }
+        None if session.get::<AccountList>(&["v1", "accounts"])?.accounts.is_empty() => Role::Admin,
+        None => Role::Writer,
     };
     let body = NewAccount { account, password: new_password(name, session)?, role, databases };
-    let request = Request::new(Method::POST, &["v1", "accounts"]);
+    let request = Request::post(&["v1", "accounts"]);
     match send(request, &body, session) {
-        Err(CliError::Client(ClientError::Problem { problem, .. })) if problem.code == Code::Exists => {
-            Err(CliError::AccountExists(name.clone()))
+        Err(error) if error.is(Code::Exists) => {
+            let hint = "d3bctl account password and account rights change it";
+            Err(Exit::Conflict.with_hint(format!("the account {name} exists already"), hint))
         }
         sent => report(sent?, &format!("the account {name} was created"), output),
     }
@@ -80,7 +69,7 @@ pub(super) fn set_password(
         Some(name) => name.clone(),
         None => {
             let login: Login = session.get(&["v1", "session"])?;
-            login.account.ok_or(UsageError::NoAccount)?
+            login.account.ok_or(usage("name the account: this command is not sent by one"))?
         }
     };
     let (password, keep_tokens) = (Some(new_password(&name, session)?), arguments.keep_tokens.clone());
@@ -102,9 +91,9 @@ pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<(), 
 
 pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let TokenCreate { note, days, account } = arguments;
-    let account = account.as_deref().map(AccountName::new).transpose().map_err(UsageError::Name)?;
+    let account = account.as_deref().map(AccountName::new).transpose().map_err(usage)?;
     let body = NewToken { account, note: note.clone().unwrap_or_default(), days: *days };
-    let request = Request::new(Method::POST, &["v1", "tokens"]).body("application/json", Body::bytes(json(&body)));
+    let request = Request::post(&["v1", "tokens"]).json(&body);
     // A repeated request would make another token.
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true).once())? else { return Ok(()) };
     let (created, body): (CreatedToken, _) = response.json_and_bytes()?;
@@ -120,7 +109,7 @@ pub(super) fn delete_token(id: &str, session: &Session, output: &mut Output) -> 
 }
 
 fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Option<Response>, CliError> {
-    let request = request.body("application/json", Body::bytes(json(body)));
+    let request = request.json(body);
     // The command for curl would show the password.
     session.write_with(&session.client, &session.change(request, CATALOGUE), &["-d".to_owned(), "@-".to_owned()])
 }
@@ -133,8 +122,7 @@ fn report(response: Option<Response>, sentence: &str, output: &mut Output) -> Re
         1 => "; that ended 1 token or login".to_owned(),
         count => format!("; that ended {count} tokens and logins"),
     };
-    let fields = vec![("slot", number(changed.slot)), ("tokens_ended", number(changed.tokens_ended))];
-    output.change(&body, &format!("{sentence}{ended}"), fields)
+    output.change(&body, &format!("{sentence}{ended}"), fields(&changed, columns![slot, tokens_ended]))
 }
 
 fn role_of(role: RoleName) -> Role {
@@ -145,8 +133,8 @@ fn role_of(role: RoleName) -> Role {
     }
 }
 
-fn names(databases: &[String]) -> Result<Vec<DatabaseName>, UsageError> {
-    databases.iter().map(|name| DatabaseName::new(name.as_str()).map_err(UsageError::Name)).collect()
+fn names(databases: &[String]) -> Result<Vec<DatabaseName>, CliError> {
+    databases.iter().map(|name| DatabaseName::new(name.as_str()).map_err(usage)).collect()
 }
 
 /// Asks twice for a new password, or reads a line from standard input.
@@ -156,13 +144,12 @@ fn new_password(name: &str, session: &Session) -> Result<String, CliError> {
         std::io::stdin().lock().read_line(&mut line).map_err(CliError::Input)?;
         return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
     }
-    if session.settings.dry_run {
+    if session.settings.flags.dry_run {
         return Ok(String::new());
     }
-    let ask = |prompt: String| rpassword::prompt_password(prompt).map_err(CliError::Password);
-    let password = ask(format!("New password of {name}: "))?;
-    if ask("The same again: ".to_owned())? != password {
-        return Err(UsageError::PasswordsDiffer.into());
+    let password = prompt(&format!("New password of {name}: "))?;
+    if prompt("The same again: ")? != password {
+        return Err(usage("the two passwords differ"));
     }
     Ok(password)
 }

@@ -4,17 +4,16 @@ use std::io::{self, BufReader, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use d3b::Code;
 use d3b::api::{self, LeftOut};
 use d3b::archive::{self, ArchiveError, Header};
-use d3b::client::{ClientError, Method, Request, Response};
-use d3b::{Code, Hasher};
+use d3b::client::{Request, Response};
 
 use crate::cli::{Backup, Restore, TIMEOUT_MAX};
-use crate::error::{CliError, UsageError, at};
-use crate::output::{Output, number, text};
+use crate::error::{CliError, Exit, at};
+use crate::output::{Output, columns, fields};
 use crate::progress::Progress;
 use crate::session::{CATALOGUE, Session, print_error};
-use crate::settings::Settings;
 use crate::transfer::{BUFFER_BYTES, Expected, Source, Target, default_target, is_standard_stream};
 
 /// How long the cluster may take to restore a backup, plus a second for each MiB.
@@ -26,7 +25,9 @@ pub(super) fn backup(arguments: &Backup, session: &Session) -> Result<(), CliErr
         return verify(file, session);
     }
     if arguments.file.as_deref().is_some_and(is_standard_stream) && io::stdout().is_terminal() {
-        return Err(UsageError::BackupToTerminal.into());
+        return Err(
+            Exit::Usage.with_hint("a backup cannot be written to a terminal", "name a file, or write to a pipe")
+        );
     }
     let progress = Progress::waiting(&session.settings, "waiting for copies of all databases");
     let wait = session.settings.timeout.unwrap_or(TIMEOUT_MAX);
@@ -34,9 +35,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session) -> Result<(), CliErr
         || Request::get(&["v1", "backup"]).waiting(wait, session.settings.timeout.is_some()).probing("readyz");
     // A database that is damaged on one replica may be whole on the next one.
     let mut response = match session.send(&request().parameter("whole", "true")) {
-        Err(CliError::Client(ClientError::Problem { problem, .. })) if problem.code == Code::DatabaseFenced => {
-            session.send(&request())?
-        }
+        Err(error) if error.is(Code::DatabaseFenced) => session.send(&request())?,
         response => response?,
     };
     drop(progress);
@@ -48,18 +47,9 @@ pub(super) fn backup(arguments: &Backup, session: &Session) -> Result<(), CliErr
         }
     };
     let mut target = Target::create(&path)?;
-    let mut bar = ArchiveProgress::new(&session.settings, "backing up");
-    let tee = Tee { response: &mut response, target: &mut target, hasher: Hasher::new(), error: None };
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, tee);
-    let verified = archive::verify(&mut reader, &mut |header, bytes| bar.show(header, bytes));
-    let Tee { hasher, error, .. } = reader.into_inner();
-    drop(bar);
-    if let Some(error) = error {
-        return Err(error);
-    }
-    let header = verified.map_err(CliError::Archive)?;
-    let length = hasher.length();
-    target.finish(hasher, &Expected::default())?;
+    let mut tee = Tee { response: &mut response, target: &mut target };
+    let header = read_archive(&mut tee, "backing up", &path, session)?;
+    let length = target.finish(&Expected::default())?;
     session.note(&format!("{} in {} bytes: {}", summary(&header), length, path.display()));
     report_damage(&header)
 }
@@ -78,7 +68,9 @@ fn report_left_out(databases: &[LeftOut]) -> Result<(), CliError> {
     for LeftOut { name, problem, .. } in databases {
         print_error(&format!("database {name} is left out: {problem}"));
     }
-    if databases.is_empty() { Ok(()) } else { Err(CliError::LeftOut(databases.len())) }
+    let cause = format!("damaged databases are left out: {}; everything else is there", databases.len());
+    let hint = "see A DATABASE IS DAMAGED in d3b-recovery(7)";
+    if databases.is_empty() { Ok(()) } else { Err(Exit::Integrity.with_hint(cause, hint)) }
 }
 
 fn summary(header: &Header) -> String {
@@ -87,123 +79,68 @@ fn summary(header: &Header) -> String {
 }
 
 fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
-    let mut bar = ArchiveProgress::new(&session.settings, "verifying");
-    let mut show = |header: &Header, bytes| bar.show(header, bytes);
-    let verified = if is_standard_stream(file) {
-        archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, io::stdin().lock()), &mut show)
-    } else {
-        let opened = std::fs::File::open(file).map_err(at(file))?;
-        archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, opened), &mut show)
-    };
-    drop(bar);
-    let header = verified.map_err(|error| match error {
-        ArchiveError::Source(error) => at(file)(error),
-        other => CliError::Archive(other),
-    })?;
-    let first = header.slot_min();
-    session.note(&format!(
-        "{}: no damage; {}; can be restored to slot {first} and later",
-        file.display(),
-        summary(&header)
-    ));
+    let from: &mut dyn Read =
+        if is_standard_stream(file) { &mut io::stdin() } else { &mut std::fs::File::open(file).map_err(at(file))? };
+    let header = read_archive(from, "verifying", file, session)?;
+    let (summary, first) = (summary(&header), header.slot_min());
+    session.note(&format!("{}: no damage; {summary}; can be restored to slot {first} and later", file.display()));
     report_damage(&header)
 }
 
-/// The progress of reading an archive. Its length is known after the header.
-struct ArchiveProgress<'a> {
-    settings: &'a Settings,
-    message: &'static str,
-    progress: Option<Progress>,
-}
-
-impl<'a> ArchiveProgress<'a> {
-    fn new(settings: &'a Settings, message: &'static str) -> ArchiveProgress<'a> {
-        ArchiveProgress { settings, message, progress: None }
-    }
-
-    fn show(&mut self, header: &Header, bytes: u64) {
-        let new = || Progress::bytes(self.settings, self.message, Some(header.bytes()));
+/// Verifies an archive, and shows the progress. Its length is known after the header.
+fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header, CliError> {
+    let mut progress = None;
+    let mut show = |header: &Header, bytes: u64| {
+        let new = || Progress::bytes(&session.settings, message, Some(header.bytes()));
         // The header does not have the length of the log, which comes last.
-        self.progress.get_or_insert_with(new).set(bytes.min(header.bytes()));
-    }
+        progress.get_or_insert_with(new).set(bytes.min(header.bytes()));
+    };
+    let damaged = "take another backup, or use an older one; d3b restores no part of a damaged one";
+    archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show).map_err(|error| match error {
+        ArchiveError::Source(error) => error.downcast().unwrap_or_else(at(path)),
+        ArchiveError::Cut(_) | ArchiveError::Damaged(_) => Exit::Integrity.with_hint(error, damaged),
+        _ => Exit::Rejected.with_hint(error, "use a file that d3bctl backup has written"),
+    })
 }
 
-/// Reads a response, and writes what was read to the target.
+/// Reads a response, and writes what was read to the target. Its errors contain a [`CliError`].
 struct Tee<'a> {
     response: &'a mut Response,
     target: &'a mut Target,
-    hasher: Hasher,
-    error: Option<CliError>,
 }
 
 impl Read for Tee<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let error = match self.response.read(buffer) {
-            Ok(read) => {
-                self.hasher.update(&buffer[..read]);
-                match self.target.write(&buffer[..read]) {
-                    Ok(()) => return Ok(read),
-                    Err(error) => error,
-                }
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => return Err(error),
-            Err(error) => self.response.broken_off(&error).into(),
-        };
-        self.error = Some(error);
-        Err(io::Error::other("see Tee::error"))
+        self.target.receive_piece(self.response, buffer).map_err(io::Error::other)
     }
 }
 
 pub(super) fn restore(arguments: &Restore, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let source = Source::open(&arguments.file)?;
-    let mut curl = vec!["--data-binary".to_owned(), format!("@{}", arguments.file.display())];
-    let mut length = source.length;
-    let mut body = source.into_body();
-    let mut request = Request::new(Method::POST, &["v1", "restore"]);
-    if let Some(slot) = arguments.to_slot {
-        request = request.parameter("slot", slot.to_string());
+    let Restore { file, to_slot, to_time, log } = arguments;
+    let mut body = Source::open(file)?.into_body();
+    for later in log {
+        body = body.then(Source::open(later)?.into_body());
     }
-    if let Some(time) = &arguments.to_time {
-        request = request.parameter("time", time);
-    }
-    for log in &arguments.log {
-        let later = Source::open(log)?;
-        length += later.length;
-        body = body.then(later.into_body());
-    }
-    let message = format!("restoring {}", arguments.file.display());
-    let progress = Progress::bytes(&session.settings, message, Some(length));
-    let wait = (RESTORE_WAIT + Duration::from_secs(length / RESTORE_BYTES_PER_SECOND)).min(TIMEOUT_MAX);
-    if !arguments.log.is_empty() {
+    let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
+    let mut curl = ["--data-binary".to_owned(), format!("@{}", file.display())];
+    if !log.is_empty() {
         request = request.parameter("log", "true");
-        curl = vec!["-T".to_owned(), "-".to_owned()];
+        curl = ["-T".to_owned(), "-".to_owned()];
     }
-    let request = session
-        .change(request.body(archive::MEDIA_TYPE, body), CATALOGUE)
-        .waiting(session.settings.timeout.unwrap_or(wait), true)
-        .probing("readyz")
-        .reporting(progress.setter());
-    let sent = session.write_with(&session.client, &request, &curl).map_err(|error| match error {
-        CliError::Client(ClientError::Problem { problem, .. }) if problem.code == Code::Exists => {
-            CliError::ClusterNotEmpty(problem.detail)
+    let wait = RESTORE_WAIT + Duration::from_secs(body.length() / RESTORE_BYTES_PER_SECOND);
+    let request = session.change(request.body(archive::MEDIA_TYPE, body), CATALOGUE);
+    let response = match session.upload(request, format!("restoring {}", file.display()), wait, &curl) {
+        Err(error) if error.is(Code::Exists) => {
+            Err(Exit::Conflict.with_hint(error, "nothing was changed; restore into a new cluster"))
         }
-        other => other,
-    });
-    let Some(response) = sent? else { return Ok(()) };
-    drop(progress);
+        sent => sent,
+    };
+    let Some(response) = response? else { return Ok(()) };
     let (restored, body): (api::Restore, _) = response.json_and_bytes()?;
-    let api::Restore { slot, cluster, restored_slot, restored_time, databases, media, left_out } = restored;
-    let sentence =
-        format!("restored {databases} databases and {media} media files as of slot {restored_slot} ({restored_time})");
-    let fields = vec![
-        ("slot", number(slot)),
-        ("cluster", text(&cluster)),
-        ("restored_slot", number(restored_slot)),
-        ("restored_time", text(&restored_time)),
-        ("databases", number(databases)),
-        ("media", number(media)),
-    ];
+    let api::Restore { restored_slot: slot, restored_time: time, databases, media, .. } = &restored;
+    let sentence = format!("restored {databases} databases and {media} media files as of slot {slot} ({time})");
+    let fields = fields(&restored, columns![slot, cluster, restored_slot, restored_time, databases, media]);
     output.change(&body, &sentence, fields)?;
     output.flush()?;
-    report_left_out(&left_out)
+    report_left_out(&restored.left_out)
 }

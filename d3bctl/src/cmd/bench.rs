@@ -14,12 +14,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 
+use super::all_serve;
+use super::database::put_file;
 use crate::bench::d3b::{D3b, FILL, Spec, TABLES, content, given_id};
 use crate::bench::load::{Plan, run as load, shares};
 use crate::bench::mix::{Mix, OperationKind};
 use crate::bench::{Ledger, Outcome, Target, Tls};
 use crate::cli::{Bench, BenchTarget};
-use crate::error::{CliError, Health, UsageError};
+use crate::error::{CliError, Exit, rejected, usage};
 use crate::output::Output;
 use crate::progress::Progress;
 use crate::session::{CATALOGUE, Session, print_error};
@@ -42,7 +44,7 @@ const STEP_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let (spec, run) = spec(arguments, session);
-    if session.settings.dry_run {
+    if session.settings.flags.dry_run {
         let databases = spec.databases.len();
         let line = format!("would create {databases} databases named {run}..., and load them with {}\n", spec.mix);
         return output.raw(line.as_bytes());
@@ -72,15 +74,18 @@ pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> 
 
 fn check(outcome: &Outcome, verification: &Verification) -> Result<(), CliError> {
     if !verification.problems.is_empty() {
-        Err(CliError::LoadMismatch)
-    } else if outcome.errors > 0 {
-        Err(CliError::LoadErrors(outcome.errors))
-    } else {
-        match verification.unasked() {
-            0 => Ok(()),
-            unasked => Err(CliError::Unhealthy(Health::Some(unasked))),
-        }
+        let hint = "this is a bug of d3b or a faulty disk: keep the data and the logs of the replicas";
+        return Err(Exit::Integrity.with_hint("the replicas do not have exactly the acknowledged writes", hint));
     }
+    if outcome.errors > 0 {
+        let cause = format!("{} operations were answered with an error", outcome.errors);
+        return Err(Exit::Rejected.with_hint(cause, "the report shows the first few errors"));
+    }
+    all_serve(verification.unasked())
+}
+
+fn cannot_run(error: std::io::Error) -> CliError {
+    rejected(format!("the benchmark cannot run: {error}"))
 }
 
 /// The load, and the name of this run, with which the names of its databases begin.
@@ -94,10 +99,7 @@ fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
     };
     let needs_rows = [OperationKind::Read, OperationKind::StaleRead, OperationKind::Update];
     let needs_rows = needs_rows.into_iter().any(|kind| mix.has(kind));
-    let parameters = match session.settings.timeout {
-        Some(timeout) => format!("?timeout={}ms", timeout.as_millis()),
-        None => String::new(),
-    };
+    let parameters = session.settings.timeout.map_or_else(String::new, |it| format!("?timeout={}ms", it.as_millis()));
     let credentials = session.settings.credentials.as_ref();
     let headers = credentials.map(|credentials| format!("authorization: {}\r\n", credentials.header()));
     let headers = headers.unwrap_or_default();
@@ -123,7 +125,7 @@ fn targets(target: BenchTarget, session: &Session) -> Result<Vec<Target>, CliErr
         let cluster = session.cluster()?;
         let leader = cluster.replicas.iter().find(|replica| Some(replica.id) == cluster.leader);
         let leader = leader.and_then(|replica| replica.http.as_deref()?.parse::<Endpoint>().ok());
-        let leader = leader.ok_or_else(|| CliError::NoAddress("the address of the leader is not known".to_owned()))?;
+        let leader = leader.ok_or_else(|| Exit::Timeout.error("the address of the leader is not known"))?;
         endpoints.retain(|endpoint| *endpoint != leader);
         endpoints.insert(0, leader);
     }
@@ -133,17 +135,17 @@ fn targets(target: BenchTarget, session: &Session) -> Result<Vec<Target>, CliErr
 /// The first address of an endpoint that accepts a connection, or else its first address.
 fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<Target, CliError> {
     let host = endpoint.authority();
-    let addresses: Vec<SocketAddr> = host.to_socket_addrs().map_err(CliError::Load)?.collect();
+    let addresses: Vec<SocketAddr> = host.to_socket_addrs().map_err(cannot_run)?.collect();
     let listening = |address: &&SocketAddr| TcpStream::connect_timeout(address, CONNECT_MAX).is_ok();
     let address = match addresses.as_slice() {
         [only] => Some(only),
         several => several.iter().find(listening).or(several.first()),
     };
-    let no_address = || CliError::NoAddress(format!("{endpoint} has no address"));
+    let no_address = || Exit::Timeout.error(format!("{endpoint} has no address"));
     let address = *address.ok_or_else(no_address)?;
     let tls = if endpoint.is_https() {
         let name = ServerName::try_from(endpoint.host().to_owned()).map_err(|_| no_address())?;
-        Some(Tls { config: tls.config().map_err(UsageError::Tls)?, name })
+        Some(Tls { config: tls.config().map_err(usage)?, name })
     } else {
         None
     };
@@ -159,25 +161,19 @@ fn change(request: Request, db: &str, session: &Session) -> Result<(), CliError>
 /// Creates the databases, and fills them with what the load reads and updates. `created` counts them.
 fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), CliError> {
     let progress = Progress::items(&session.settings, "creating databases", spec.databases.len() as u64);
-    let json_body = |value: &serde_json::Value| Body::bytes(value.to_string());
     let text = "x".repeat(spec.size);
     for db in &spec.databases {
-        let file = Request::new(Method::PUT, &["v1", "db", db, "file"]).header("if-none-match", "*");
-        change(
-            file.parameter("owner", "d3bctl bench").body("application/vnd.sqlite3", Body::default()),
-            CATALOGUE,
-            session,
-        )?;
+        change(put_file(db, Body::default(), false).parameter("owner", "d3bctl bench"), CATALOGUE, session)?;
         *created += 1;
         let statements: Vec<_> = TABLES.iter().map(|sql| json!({ "sql": sql })).collect();
-        let batch = Request::new(Method::POST, &["v1", "db", db, "batch"]);
-        change(batch.body("application/json", json_body(&json!({ "statements": statements }))), db, session)?;
+        let batch = Request::post(&["v1", "db", db, "batch"]);
+        change(batch.json(&json!({ "statements": statements })), db, session)?;
         let step = (FILL_BYTES_MAX / (spec.size as u64 + 16)).clamp(1, FILL_ROWS_MAX);
         for first in (1..=spec.rows).step_by(usize::try_from(step).expect("a small number")) {
             let last = spec.rows.min(first + step - 1);
-            let query = Request::new(Method::POST, &["v1", "db", db, "query"]);
+            let query = Request::post(&["v1", "db", db, "query"]);
             let fill = json!({ "sql": FILL, "args": [first, last, text] });
-            change(query.body("application/json", json_body(&fill)), db, session)?;
+            change(query.json(&fill), db, session)?;
         }
         for file in 0..spec.files {
             let id = given_id(file);
@@ -246,7 +242,7 @@ fn measure(
         }
         progress.set(u64::try_from(now.elapsed.min(whole).as_millis()).unwrap_or(u64::MAX));
     })
-    .map_err(CliError::Load)?;
+    .map_err(cannot_run)?;
     drop(progress);
     if stop.load(Ordering::Acquire) {
         session.note("stopped early; verifying what was written");

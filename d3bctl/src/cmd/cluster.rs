@@ -1,14 +1,14 @@
 //! `cluster status`, `cluster verify`, `cluster rebuild`: the state of the cluster, and its repair.
 
-use d3b::api::{Certificate, ClusterInfo, Complaint, Rebuild, ReplicaInfo, Verified};
-use d3b::client::{Endpoint, Method, Request};
+use d3b::api::{Certificate, ClusterInfo, Complaint, Divergence, Rebuild, ReplicaInfo, Verified};
+use d3b::client::{Endpoint, Request};
 use serde::Serialize;
 
-use super::in_parallel;
 use super::status::{EndpointStatus, endpoint_status};
+use super::{all_agree, all_serve, in_parallel};
 use crate::cli::Format;
-use crate::error::{CliError, Health};
-use crate::output::{Column, Output, json, number, optional, text, yes_or_no};
+use crate::error::CliError;
+use crate::output::{Column, Output, cell, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -17,7 +17,8 @@ pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliEr
     match output.format() {
         Format::Json => output.line(&body)?,
         Format::Table => {
-            head(&cluster, output)?;
+            output.object(&[], fields(&cluster, HEAD))?;
+            output.raw(b"\n")?;
             members(&cluster, output)?;
             for line in remarks(session, &cluster) {
                 output.line(line.as_bytes())?;
@@ -27,33 +28,28 @@ pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliEr
     }
     output.flush()?;
     report_problems(&cluster);
-    if cluster.divergent.is_empty() { Ok(()) } else { Err(CliError::Unhealthy(Health::Divergent)) }
+    all_agree(!cluster.divergent.is_empty())
 }
 
-fn head(cluster: &ClusterInfo, output: &mut Output) -> Result<(), CliError> {
-    let leader = cluster.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
-    let fields = vec![
-        ("cluster", text(&cluster.cluster)),
-        ("leader", text(leader)),
-        ("ballot", text(&cluster.ballot)),
-        ("commit", number(cluster.commit)),
-        ("epoch", number(cluster.epoch)),
-        ("seen by", text(format!("replica {}, {}", cluster.replica, cluster.state))),
-    ];
-    output.object(&[], fields)?;
-    output.raw(b"\n")
-}
+const HEAD: &[Column<ClusterInfo>] = columns![
+    cluster,
+    "leader" = |it| it.leader.map_or(text("none"), cell),
+    ballot,
+    commit,
+    epoch,
+    "seen by" = |it| text(format!("replica {}, {}", it.replica, it.state))
+];
 
 /// The columns of a member. The flag tells whether it is the leader.
-const MEMBER_COLUMNS: &[Column<(ReplicaInfo, bool)>] = &[
-    ("id", |(replica, _)| number(replica.id.into())),
-    ("role", |(replica, leads)| text(if *leads { "leader" } else { &replica.role })),
-    ("reachable", |(replica, _)| yes_or_no(replica.reachable)),
-    ("applied", |(replica, _)| optional(replica.applied, number)),
-    ("lag", |(replica, _)| optional(replica.lag, number)),
-    ("files missing", |(replica, _)| optional(replica.files_missing.filter(|files| *files > 0), number)),
-    ("http", |(replica, _)| optional(replica.http.as_deref(), text)),
-    ("peer", |(replica, _)| text(&replica.peer)),
+const MEMBER_COLUMNS: &[Column<(ReplicaInfo, bool)>] = columns![
+    "id" = |(replica, _)| cell(replica.id),
+    "role" = |(replica, leads)| text(if *leads { "leader" } else { &replica.role }),
+    "reachable" = |(replica, _)| cell(replica.reachable),
+    "applied" = |(replica, _)| cell(&replica.applied),
+    "lag" = |(replica, _)| cell(&replica.lag),
+    "files missing" = |(replica, _)| cell(replica.files_missing.filter(|files| *files > 0)),
+    "http" = |(replica, _)| cell(&replica.http),
+    "peer" = |(replica, _)| text(&replica.peer),
 ];
 
 fn members(cluster: &ClusterInfo, output: &mut Output) -> Result<(), CliError> {
@@ -71,7 +67,7 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
         if replica.id == cluster.replica {
             return Some(cluster.clone());
         }
-        let client = session.client_of(replica.http.as_deref()).ok()?;
+        let client = session.client_of(replica).ok()?;
         let seen: ClusterInfo = client.send(&session.quick(Request::get(&["v1", "cluster"]))).ok()?.json().ok()?;
         Some(seen).filter(|seen| seen.replica == replica.id)
     };
@@ -97,11 +93,8 @@ fn expiry(certificates: &[Certificate]) -> Option<String> {
 }
 
 fn report_problems(cluster: &ClusterInfo) {
-    for divergence in &cluster.divergent {
-        print_error(&format!(
-            "database {} differs from that of replica {} after slot {}",
-            divergence.id, divergence.replica, divergence.slot
-        ));
+    for Divergence { id, replica, slot, .. } in &cluster.divergent {
+        print_error(&format!("database {id} differs from that of replica {replica} after slot {slot}"));
     }
     for damaged in &cluster.damaged {
         print_error(&format!("database {} is damaged on replica {}: {}", damaged.id, cluster.replica, damaged.problem));
@@ -124,7 +117,7 @@ fn report_problems(cluster: &ClusterInfo) {
 }
 
 /// How a member compares with the others, by its own account.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Comparison {
     id: u32,
     state: Option<String>,
@@ -137,36 +130,19 @@ struct Comparison {
     problem: Option<String>,
 }
 
-const COMPARISON_COLUMNS: &[Column<Comparison>] = &[
-    ("id", |it| number(it.id.into())),
-    ("state", |it| optional(it.state.as_deref(), text)),
-    ("applied", |it| optional(it.applied, number)),
-    ("databases", |it| optional(it.databases, number)),
-    ("compared", |it| optional(it.compared, number)),
-    ("divergent", |it| text(it.divergent.join(" "))),
-    ("problem", |it| text(it.problem.as_deref().unwrap_or_default())),
-];
+const COMPARISON_COLUMNS: &[Column<Comparison>] =
+    columns![id, state, applied, databases, compared, "divergent" = |it| text(it.divergent.join(" ")), problem,];
 
 pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let comparisons = in_parallel(&session.cluster()?.replicas, |replica| compare(replica, session));
     output.list(&json(&comparisons), COMPARISON_COLUMNS, &comparisons)?;
     output.flush()?;
-    if comparisons.iter().any(|it| !it.divergent.is_empty()) {
-        return Err(CliError::Unhealthy(Health::Divergent));
-    }
-    match comparisons.iter().filter(|it| it.problem.is_some()).count() {
-        0 => Ok(()),
-        failing => Err(CliError::Unhealthy(Health::Some(failing))),
-    }
+    all_agree(comparisons.iter().any(|it| !it.divergent.is_empty()))?;
+    all_serve(comparisons.iter().filter(|it| it.problem.is_some()).count())
 }
 
 fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
-    let ask = || -> Result<Verified, CliError> {
-        let client = session.client_of(replica.http.as_deref())?;
-        let request = Request::new(Method::POST, &["v1", "admin", "verify"]);
-        Ok(session.send_with(&client, &session.quick(request))?.json()?)
-    };
-    match ask() {
+    match session.ask::<Verified>(replica, Request::post(&["v1", "admin", "verify"])) {
         Ok(verified) => Comparison {
             id: replica.id,
             applied: Some(verified.applied),
@@ -177,15 +153,7 @@ fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
                 .then(|| format!("it is {}", verified.state)),
             state: Some(verified.state),
         },
-        Err(error) => Comparison {
-            id: replica.id,
-            state: None,
-            applied: None,
-            databases: None,
-            compared: None,
-            divergent: Vec::new(),
-            problem: Some(error.to_string()),
-        },
+        Err(error) => Comparison { id: replica.id, problem: Some(error.to_string()), ..Comparison::default() },
     }
 }
 
@@ -201,7 +169,7 @@ pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<(), CliE
         chosen.push(&endpoints[0]);
     }
     for endpoint in chosen {
-        let request = Request::new(Method::POST, &["v1", "admin", "rebuild"]);
+        let request = Request::post(&["v1", "admin", "rebuild"]);
         let request = request.waiting(session.settings.wait(), false).once();
         let Some(response) = session.write_with(&session.client.only(endpoint), &request, &[])? else { continue };
         let (rebuild, body): (Rebuild, _) = response.json_and_bytes()?;

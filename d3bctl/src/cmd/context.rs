@@ -2,13 +2,12 @@
 
 use std::path::PathBuf;
 
-use d3b::Value;
 use serde::Serialize;
 
 use crate::cli::{ContextCommand, Globals, given};
 use crate::contexts::{Context, Contexts};
 use crate::error::{CliError, at};
-use crate::output::{Column, Output, json, optional, text, yes_or_no};
+use crate::output::{Column, Output, cell, columns, json, text};
 use crate::settings::Settings;
 
 /// A context in a list.
@@ -20,18 +19,14 @@ struct ContextItem {
     context: Context,
 }
 
-const COLUMNS: &[Column<ContextItem>] = &[
-    ("name", |it| text(&it.name)),
-    ("current", |it| yes_or_no(it.current)),
-    ("endpoints", |it| text(it.context.endpoints.join(","))),
-    ("ca", |it| path(it.context.ca.as_ref())),
-    ("token_file", |it| path(it.context.token_file.as_ref())),
-    ("account", |it| optional(it.context.account.as_deref(), text)),
+const COLUMNS: &[Column<ContextItem>] = columns![
+    name,
+    current,
+    "endpoints" = |it| text(it.context.endpoints.join(",")),
+    "ca" = |it| cell(&it.context.ca),
+    "token_file" = |it| cell(&it.context.token_file),
+    "account" = |it| cell(&it.context.account),
 ];
-
-fn path(path: Option<&PathBuf>) -> Value {
-    optional(path, |path| text(path.display().to_string()))
-}
 
 pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<(), CliError> {
     // A password is not needed, and never saved.
@@ -71,11 +66,8 @@ pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<(), Cli
         }
     };
     contexts.save()?;
-    output.change(
-        &json(&serde_json::json!({ "current": contexts.current })),
-        &sentence,
-        vec![("current", optional(contexts.current, text))],
-    )?;
+    let document = &json(&serde_json::json!({ "current": contexts.current }));
+    output.change(document, &sentence, vec![("current", cell(&contexts.current))])?;
     output.flush()
 }
 

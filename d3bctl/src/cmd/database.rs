@@ -3,17 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use d3b::Code;
 use d3b::api::{Complaint, DatabaseChange, DatabaseInfo, DatabaseList, Schema, SchemaObject};
-use d3b::client::{Body, Client, ClientError, Method, Request};
-use d3b::{Code, Hasher, Value};
+use d3b::client::{Body, Client, ClientError, Method, Request, Response};
 
 use super::{ask, can_ask, confirm};
-use crate::cli::{self, Download, Format, TIMEOUT_MAX, Upload};
-use crate::error::{CliError, at};
-use crate::output::{Column, Output, json, number, optional, printable, text};
+use crate::cli::{self, Download, Format, Upload};
+use crate::error::{CliError, Exit, REPLACE, at};
+use crate::output::{Column, Output, cell, columns, escaped, fields, json, text};
 use crate::progress::Progress;
 use crate::session::Session;
-use crate::transfer::{Expected, Source, Target, default_target};
+use crate::transfer::{Expected, Source, Target, default_target, with_suffix};
 
 /// The first bytes of every SQLite 3 database.
 const HEADER: &[u8] = b"SQLite format 3\0";
@@ -23,69 +23,56 @@ const UPLOAD_BYTES_PER_SECOND: u64 = 4 << 20;
 /// How long a replica may take to copy a database. d3bd has the same default.
 const EXPORT_WAIT: Duration = Duration::from_secs(1800);
 
-/// How long to wait for the answer to an upload of this length, after its last byte.
-pub(super) fn upload_wait(session: &Session, length: u64) -> Duration {
-    let default = UPLOAD_WAIT + Duration::from_secs(length / UPLOAD_BYTES_PER_SECOND);
-    session.settings.timeout.unwrap_or(default.min(TIMEOUT_MAX))
+/// Reads a file before its upload. Returns the value of `Repr-Digest`, and how long to wait after the last byte.
+pub(super) fn prepare_upload(source: &Source, file: &Path, session: &Session) -> Result<(String, Duration), CliError> {
+    let progress = Progress::bytes(&session.settings, format!("reading {}", file.display()), Some(source.length));
+    let digest = source.digest(&progress).map_err(at(file))?;
+    Ok((digest.to_repr_digest(), UPLOAD_WAIT + Duration::from_secs(source.length / UPLOAD_BYTES_PER_SECOND)))
 }
 
 pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let Upload { db, file, replace, owner } = arguments;
     if let Some(journal) = journal_beside(file) {
-        return Err(CliError::JournalBeside(journal));
+        let cause = format!("{} has changes that are not in the database file yet", journal.display());
+        let command = format!("sqlite3 '{}' 'PRAGMA wal_checkpoint(TRUNCATE)'", file.display());
+        return Err(Exit::Rejected.with_hint(cause, &format!("close the programs that use it, then: {command}")));
     }
     let source = Source::open(file)?;
     let beginning = source.beginning(HEADER.len()).map_err(at(file))?;
     if !beginning.is_empty() && beginning != HEADER {
-        return Err(CliError::NotADatabase(file.clone()));
+        let cause = format!("{} is not an SQLite 3 database", file.display());
+        return Err(Exit::Rejected.with_hint(cause, "use an empty file to create an empty database"));
     }
     // With --idempotency-key, this may be a repetition. The server then gives the answer of the first upload.
-    if session.settings.key.is_none() && !session.settings.dry_run {
+    if session.settings.key.is_none() && !session.settings.flags.dry_run {
         match describe(session, db)? {
             None => {}
-            Some(_) if !replace => return Err(CliError::DatabaseExists(db.clone())),
+            Some(_) if !replace => {
+                return Err(Exit::Conflict.with_hint(format!("the database {db} exists already"), REPLACE));
+            }
             Some(what) => confirm_replacement(session, &what)?,
         }
     }
-    let length = source.length;
-    let progress = Progress::bytes(&session.settings, format!("reading {}", file.display()), Some(length));
-    let digest = source.digest(&progress).map_err(at(file))?;
-    drop(progress);
-    let progress = Progress::bytes(&session.settings, format!("uploading {}", file.display()), Some(length));
-    let mut request = Request::new(Method::PUT, &["v1", "db", db, "file"])
-        .header("repr-digest", digest.to_repr_digest())
-        .body("application/vnd.sqlite3", source.into_body());
-    if let Some(owner) = owner {
-        request = request.parameter("owner", owner);
-    }
-    if !replace {
-        request = request.header("if-none-match", "*");
-    }
-    let request = session
-        .change(request, db)
-        .waiting(upload_wait(session, length), true)
-        .probing("readyz")
-        .reporting(progress.setter());
+    let (digest, wait) = prepare_upload(&source, file, session)?;
+    let request = put_file(db, source.into_body(), *replace).header("repr-digest", digest);
+    let request = session.change(request.optional("owner", owner.as_ref()), db);
     let curl = ["-T".to_owned(), file.display().to_string()];
-    let Some(response) = session.write_with(&session.client, &request, &curl)? else { return Ok(()) };
-    drop(progress);
-    let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
-    let what = if change.replaced { "replaced" } else { "created" };
-    report(&change, &body, what, output)
+    report(session.upload(request, format!("uploading {}", file.display()), wait, &curl)?, "replaced", output)
 }
 
 pub(super) fn create(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let request = Request::new(Method::PUT, &["v1", "db", db, "file"])
-        .header("if-none-match", "*")
-        .body("application/vnd.sqlite3", Body::default());
-    let Some(response) = session.write(&session.change(request, db))? else { return Ok(()) };
-    let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
-    report(&change, &body, "created", output)
+    report(session.write(&session.change(put_file(db, Body::default(), false), db))?, "replaced", output)
+}
+
+/// The request that creates a database from a file.
+pub(super) fn put_file(db: &str, file: Body, replace: bool) -> Request {
+    let request = Request::new(Method::PUT, &["v1", "db", db, "file"]).body("application/vnd.sqlite3", file);
+    if replace { request } else { request.header("if-none-match", "*") }
 }
 
 /// Asks before a database is replaced. Without a terminal, `--replace` is enough, and there is only a note.
 fn confirm_replacement(session: &Session, what: &str) -> Result<(), CliError> {
-    if session.settings.yes || !can_ask(session) {
+    if session.settings.flags.yes || !can_ask(session) {
         session.note(&format!("replacing {what}"));
         return Ok(());
     }
@@ -94,42 +81,33 @@ fn confirm_replacement(session: &Session, what: &str) -> Result<(), CliError> {
 
 /// The journal of a database, if there is one with changes that are not in the database yet.
 fn journal_beside(file: &Path) -> Option<PathBuf> {
-    ["-wal", "-journal"].into_iter().find_map(|suffix| {
-        let mut name = file.as_os_str().to_owned();
-        name.push(suffix);
-        let path = PathBuf::from(name);
-        let has_changes = std::fs::metadata(&path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
-        has_changes.then_some(path)
-    })
+    let has_changes = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
+    ["-wal", "-journal"].into_iter().map(|suffix| with_suffix(file, suffix)).find(has_changes)
 }
 
 /// Describes a database before it is replaced or deleted: its size, and the number of its media files. `None` if it does not
 /// exist.
 fn describe(session: &Session, db: &str) -> Result<Option<String>, CliError> {
     let request = Request::get(&["v1", "db", db]).waiting(session.settings.wait(), true);
-    match session.client.send(&request) {
+    match session.client.send(&request).map_err(CliError::from) {
         Ok(response) => {
             let DatabaseInfo { size, media, .. } = response.json()?;
             let files = if media == 1 { "file" } else { "files" };
             Ok(Some(format!("the database {db} ({size} bytes, {media} media {files})")))
         }
-        Err(ClientError::Problem { problem, .. }) if problem.code == Code::DatabaseNotFound => Ok(None),
-        Err(ClientError::Problem { problem, .. }) if problem.code == Code::DatabaseFenced => {
-            Ok(Some(format!("the database {db}, which is damaged")))
-        }
-        Err(error) => Err(error.into()),
+        Err(error) if error.is(Code::DatabaseNotFound) => Ok(None),
+        Err(error) if error.is(Code::DatabaseFenced) => Ok(Some(format!("the database {db}, which is damaged"))),
+        Err(error) => Err(error),
     }
 }
 
-fn report(change: &DatabaseChange, body: &[u8], what: &str, output: &mut Output) -> Result<(), CliError> {
-    let sentence = format!("{} {what} at slot {}", change.name, change.slot);
-    let fields = vec![
-        ("name", text(&change.name)),
-        ("id", text(&change.id)),
-        ("replaced", Value::Integer(change.replaced.into())),
-        ("slot", number(change.slot)),
-    ];
-    output.change(body, &sentence, fields)
+/// Shows a change. `removal` is the word for what has happened to an older database, if there was one.
+fn report(response: Option<Response>, removal: &str, output: &mut Output) -> Result<(), CliError> {
+    let Some(response) = response else { return Ok(()) };
+    let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
+    let what = if change.replaced { removal } else { "created" };
+    let fields = fields(&change, columns![name, id, "replaced" = |it| cell(u8::from(it.replaced)), slot]);
+    output.change(&body, &format!("{} {what} at slot {}", change.name, change.slot), fields)
 }
 
 pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), CliError> {
@@ -139,23 +117,25 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
         None => default_target(PathBuf::from(format!("{}.sqlite3", crate::names::file_name(db))))?,
     };
     if let Some(journal) = journal_beside(&path) {
-        return Err(CliError::JournalBesideTarget(journal));
+        let cause = format!("{} exists, and SQLite would apply it to the new file", journal.display());
+        let hint = "download to another file, or remove the old database with its journal";
+        return Err(Exit::Rejected.with_hint(cause, hint));
     }
     let mut client = session.client.clone();
     let mut others = client.endpoints().len() - 1;
     let mut target = Target::create(&path)?;
     loop {
         match fetch(db, &client, session, &mut target) {
-            Ok(received) => {
-                let length = received.hasher.length();
-                target.finish(received.hasher, &received.expected)?;
-                let slot = received.slot.map(|slot| format!(" as of slot {slot}")).unwrap_or_default();
+            Ok(response) => {
+                let length = target.finish(&Expected::of(&response))?;
+                let slot = response.number("d3b-slot").map(|slot| format!(" as of slot {slot}")).unwrap_or_default();
                 session.note(&format!("{db}: {length} bytes{slot} in {}", path.display()));
                 return Ok(());
             }
             // Copies of two replicas may differ in their bytes, so the download starts again at another one.
             Err(CliError::Client(ClientError::BrokenOff { endpoint, .. })) if others > 0 && target.can_restart() => {
                 others -= 1;
+                target.restart()?;
                 client = client.avoiding(&endpoint);
             }
             Err(error) => return Err(error),
@@ -163,45 +143,28 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
     }
 }
 
-struct ReceivedFile {
-    hasher: Hasher,
-    expected: Expected,
-    slot: Option<u64>,
-}
-
-fn fetch(db: &str, client: &Client, session: &Session, target: &mut Target) -> Result<ReceivedFile, CliError> {
+fn fetch(db: &str, client: &Client, session: &Session, target: &mut Target) -> Result<Response, CliError> {
     let progress = Progress::waiting(&session.settings, format!("waiting for a copy of {db}"));
     let request = session.long_read(Request::get(&["v1", "db", db, "file"]), EXPORT_WAIT);
     let mut response = session.send_with(client, &request)?;
     drop(progress);
-    let expected = Expected { size: response.number("content-length"), digest: response.digest() };
-    let mut hasher = target.restart()?;
-    let progress = Progress::bytes(&session.settings, format!("downloading {db}"), expected.size);
-    target.receive(&mut response, &mut hasher, &progress)?;
-    Ok(ReceivedFile { hasher, expected, slot: response.number("d3b-slot") })
+    let progress = Progress::bytes(&session.settings, format!("downloading {db}"), Expected::of(&response).size);
+    target.receive(&mut response, &progress)?;
+    Ok(response)
 }
 
 pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    if !session.settings.dry_run
+    if !session.settings.flags.dry_run
         && let Some(what) = describe(session, db)?
     {
         confirm(session, &format!("delete {what}"))?;
         session.note(&format!("deleting {what}"));
     }
     let request = session.change(Request::new(Method::DELETE, &["v1", "db", db]), db);
-    let Some(response) = session.write(&request)? else { return Ok(()) };
-    let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
-    report(&change, &body, "deleted", output)
+    report(session.write(&request)?, "deleted", output)
 }
 
-const COLUMNS: &[Column<DatabaseInfo>] = &[
-    ("name", |info| text(&info.name)),
-    ("size", |info| number(info.size)),
-    ("media", |info| number(info.media)),
-    ("slot", |info| number(info.slot)),
-    ("created", |info| text(&info.created)),
-    ("owner", |info| text(&info.owner)),
-];
+const COLUMNS: &[Column<DatabaseInfo>] = columns![name, size, media, slot, created, owner,];
 
 pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let (list, body): (DatabaseList, _) = session.send(&session.read(&["v1", "db"]))?.json_and_bytes()?;
@@ -210,21 +173,14 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
 
 pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let (info, body): (DatabaseInfo, _) = session.send(&session.read(&["v1", "db", db]))?.json_and_bytes()?;
-    let mut fields: Vec<_> = COLUMNS.iter().map(|(name, value)| (*name, value(&info))).collect();
-    fields.push(("id", text(&info.id)));
-    fields.push(("fingerprint", text(&info.fingerprint)));
+    let mut fields = [fields(&info, COLUMNS), fields(&info, columns![id, fingerprint])].concat();
     if let Some(Complaint { problem, hint }) = &info.complaint {
         fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
     }
     output.object(&body, fields)
 }
 
-const SCHEMA_COLUMNS: &[Column<SchemaObject>] = &[
-    ("type", |object| text(&object.r#type)),
-    ("name", |object| text(&object.name)),
-    ("table", |object| text(&object.table)),
-    ("sql", |object| optional(object.sql.as_deref(), text)),
-];
+const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(&object.r#type), name, table, sql,];
 
 /// Shows a schema. As a table, it is the SQL that creates it.
 pub(super) fn schema(arguments: &cli::Schema, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -234,14 +190,14 @@ pub(super) fn schema(arguments: &cli::Schema, session: &Session, output: &mut Ou
         // SQLite ignores the case of ASCII letters in names.
         schema.objects.retain(|object| object.table.eq_ignore_ascii_case(table));
         if schema.objects.is_empty() {
-            return Err(CliError::NoSuchTable { db: db.clone(), table: table.clone() });
+            return Err(CliError::no_such_table(arguments));
         }
     }
     if output.format() != Format::Table {
         return output.list(&json(&schema), SCHEMA_COLUMNS, &schema.objects);
     }
     for sql in schema.objects.iter().filter_map(|object| object.sql.as_deref()) {
-        output.line(format!("{};", printable(sql)).as_bytes())?;
+        output.line(format!("{};", escaped(sql, true)).as_bytes())?;
     }
     Ok(())
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use d3b::Hasher;
 use d3b::api::{DebugInfo, LogPage};
 use d3b::client::{Client, Request};
 
@@ -18,34 +17,28 @@ const ENTRIES: &str = "200";
 /// The longest statement in them, in bytes.
 const STATEMENT_BYTES_MAX: usize = 4_000;
 
-/// What a replica has answered: names and contents of files, and what could not be fetched.
-#[derive(Default)]
-struct DebugFiles {
-    files: Vec<(String, Vec<u8>)>,
-    problems: Vec<String>,
-}
-
 pub(super) fn bundle(file: &Path, session: &Session) -> Result<(), CliError> {
     let mut target = Target::create(file)?;
     let (sources, problem) = sources(session);
-    let collected = in_parallel(sources, |(name, client)| collect(&name, client, session));
+    let collected = in_parallel(sources, |(name, client)| match client {
+        Ok(client) => collect(&name, &client, session),
+        Err(error) => vec![(name, Err(error))],
+    });
     let mut problems: Vec<String> = problem.into_iter().collect();
     let mut tar = tar::Builder::new(zstd::Encoder::new(Vec::new(), 0).map_err(at(file))?);
-    for DebugFiles { files, problems: missing } in collected {
-        for (name, content) in files {
-            append(&mut tar, &name, &content).map_err(at(file))?;
+    for (name, content) in collected.into_iter().flatten() {
+        match content {
+            Ok(content) => append(&mut tar, &name, &content).map_err(at(file))?,
+            Err(error) => problems.push(format!("{name}: {error}")),
         }
-        problems.extend(missing);
     }
     let versions = format!("d3bctl {}\n", env!("CARGO_PKG_VERSION"));
-    append(&mut tar, "d3b-debug/d3bctl.txt", versions.as_bytes()).map_err(at(file))?;
+    append(&mut tar, "d3bctl.txt", versions.as_bytes()).map_err(at(file))?;
     let lines: String = problems.iter().map(|problem| format!("{problem}\n")).collect();
-    append(&mut tar, "d3b-debug/missing.txt", lines.as_bytes()).map_err(at(file))?;
+    append(&mut tar, "missing.txt", lines.as_bytes()).map_err(at(file))?;
     let bytes = tar.into_inner().and_then(zstd::Encoder::finish).map_err(at(file))?;
     target.write(&bytes)?;
-    let mut hasher = Hasher::new();
-    hasher.update(&bytes);
-    target.finish(hasher, &Expected::default())?;
+    target.finish(&Expected::default())?;
     problems.iter().for_each(|problem| session.note(&format!("missing: {problem}")));
     session.note(&format!("{} bytes: {}; look into it before you pass it on", bytes.len(), file.display()));
     Ok(())
@@ -55,10 +48,8 @@ pub(super) fn bundle(file: &Path, session: &Session) -> Result<(), CliError> {
 fn sources(session: &Session) -> (Vec<(String, Result<Client, CliError>)>, Option<String>) {
     match session.cluster() {
         Ok(cluster) => {
-            let replicas = cluster.replicas.iter();
-            let sources =
-                replicas.map(|it| (format!("replica-{}", it.id), session.client_of(it.http.as_deref()))).collect();
-            (sources, None)
+            let sources = cluster.replicas.iter().map(|it| (format!("replica-{}", it.id), session.client_of(it)));
+            (sources.collect(), None)
         }
         Err(error) => {
             let endpoints = session.client.endpoints().iter().enumerate();
@@ -68,28 +59,16 @@ fn sources(session: &Session) -> (Vec<(String, Result<Client, CliError>)>, Optio
     }
 }
 
-fn collect(name: &str, client: Result<Client, CliError>, session: &Session) -> DebugFiles {
-    let mut collected = DebugFiles::default();
-    let client = match client {
-        Ok(client) => client,
-        Err(error) => {
-            collected.problems.push(format!("{name}: {error}"));
-            return collected;
-        }
-    };
-    let get = |request: Request| session.send_with(&client, &session.quick(request));
-    let mut add = |file: &str, content: Result<Vec<u8>, CliError>| match content {
-        Ok(content) => collected.files.push((format!("d3b-debug/{name}/{file}"), content)),
-        Err(error) => collected.problems.push(format!("{name}/{file}: {error}")),
-    };
-    for (file, path) in [
-        ("cluster.json", &["v1", "cluster"][..]),
-        ("version.json", &["version"]),
-        ("readyz.txt", &["readyz"]),
-        ("metrics.txt", &["metrics"]),
-    ] {
-        add(file, get(Request::get(path)).and_then(|response| Ok(response.bytes()?)));
-    }
+/// The names of the files of a replica, each with its content or with the reason why it is missing.
+fn collect(name: &str, client: &Client, session: &Session) -> Vec<(String, Result<Vec<u8>, CliError>)> {
+    let mut collected = Vec::new();
+    let mut add = |file: &str, content| collected.push((format!("{name}/{file}"), content));
+    let get = |request: Request| session.send_with(client, &session.quick(request));
+    let bytes = |path: &[&str]| Ok(get(Request::get(path))?.read_all()?);
+    add("cluster.json", bytes(&["v1", "cluster"]));
+    add("version.json", bytes(&["version"]));
+    add("readyz.txt", bytes(&["readyz"]));
+    add("metrics.txt", bytes(&["metrics"]));
     match get(Request::get(&["v1", "admin", "debug"])).and_then(|response| Ok(response.json::<DebugInfo>()?)) {
         Ok(info) => {
             add("settings.txt", Ok(info.settings.into_bytes()));
@@ -118,5 +97,5 @@ fn append(tar: &mut tar::Builder<zstd::Encoder<'static, Vec<u8>>>, name: &str, c
     header.set_size(content.len() as u64);
     header.set_mode(0o600);
     header.set_mtime(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-    tar.append_data(&mut header, name, content)
+    tar.append_data(&mut header, format!("d3b-debug/{name}"), content)
 }

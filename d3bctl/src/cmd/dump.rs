@@ -5,15 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use d3b::client::ClientError;
 use d3b::{Value, ValueRef};
 
-use crate::arguments::from_hex;
 use crate::cli::Schema;
 use crate::error::CliError;
 use crate::keywords::quoted_name;
 use crate::output::Output;
-use crate::results::{Line, Lines, request, select, values};
+use crate::results::{ResultReader, select};
 use crate::session::Session;
 
 /// How often a dump begins again because the schema has changed.
@@ -51,29 +49,32 @@ struct DumpPlan {
 pub(super) fn run(arguments: &Schema, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let Schema { db, table } = arguments;
     for _ in 0..ATTEMPTS_MAX {
-        let plan = DumpPlan::make(session, db, table.as_deref())?;
+        let plan = DumpPlan::make(session, arguments)?;
         if plan.write(session, db, table.as_deref(), output)? {
             return Ok(());
         }
     }
-    Err(CliError::NotYet("the schema keeps changing".to_owned()))
+    Err(CliError::timed_out("the schema keeps changing"))
 }
 
 fn text(value: &Value) -> &str {
     if let Value::Text(text) = value { text } else { "" }
 }
 
+fn schema_query(table: Option<&str>) -> String {
+    SCHEMA.replace("?1", &literal(&table.map_or(ValueRef::Null, |table| ValueRef::Text(table.into()))))
+}
+
 impl DumpPlan {
-    fn make(session: &Session, db: &str, table: Option<&str>) -> Result<DumpPlan, CliError> {
+    fn make(session: &Session, arguments: &Schema) -> Result<DumpPlan, CliError> {
         const COLUMNS: &str = "SELECT s.name, c.name, c.hidden FROM sqlite_schema s, pragma_table_xinfo(s.name) c \
             WHERE s.type = 'table' AND s.sql NOT LIKE 'CREATE VIRTUAL%' ORDER BY s.name, c.cid";
-        let sql =
-            SCHEMA.replace("?1", &table.map_or("NULL".to_owned(), |table| literal(&ValueRef::Text(table.into()))));
-        let schema = select(session, db, &sql)?;
+        let Schema { db, table } = arguments;
+        let schema = select(session, db, &schema_query(table.as_deref()))?;
         if let Some(table) = table
             && !schema.iter().any(|object| text(&object[2]).eq_ignore_ascii_case(table))
         {
-            return Err(CliError::NoSuchTable { db: db.to_owned(), table: table.to_owned() });
+            return Err(CliError::no_such_table(arguments));
         }
         let mut columns: BTreeMap<String, (Vec<String>, bool)> = BTreeMap::new();
         for row in select(session, db, COLUMNS)? {
@@ -95,13 +96,17 @@ impl DumpPlan {
         Ok(DumpPlan { tables, schema })
     }
 
+    /// The objects of the schema that have one of these types.
+    fn objects(&self, types: &[&str]) -> impl Iterator<Item = &Vec<Value>> {
+        self.schema.iter().filter(move |object| types.contains(&text(&object[0])))
+    }
+
     /// The query for the schema and the rows of all tables. Its first column is 0 for the schema, and then the number
     /// of the table.
     fn sql(&self, table: Option<&str>) -> String {
         let width = self.tables.iter().map(|table| table.columns.len()).max().unwrap_or_default().max(SCHEMA_COLUMNS);
-        let table = table.map_or("NULL".to_owned(), |table| literal(&ValueRef::Text(table.into())));
         let padding = |columns: usize| ", NULL".repeat(width - columns);
-        let schema = SCHEMA.replace("?1", &table);
+        let schema = schema_query(table);
         let mut queries = vec![format!("SELECT 0, *{} FROM ({schema})", padding(SCHEMA_COLUMNS))];
         for (index, table) in self.tables.iter().enumerate() {
             let plain = table.columns.iter().map(|column| quoted_name(column));
@@ -124,17 +129,12 @@ impl DumpPlan {
 
     /// Writes the dump. Returns false, before it has written anything, if the schema has changed.
     fn write(&self, session: &Session, db: &str, only: Option<&str>, output: &mut Output) -> Result<bool, CliError> {
-        let request = request(db, &self.sql(only), b"[]", session).header("accept", "application/x-ndjson");
-        let response = session.send(&request)?;
-        let endpoint = response.endpoint().clone();
-        let malformed = |detail: String| CliError::from(ClientError::Malformed { endpoint: endpoint.clone(), detail });
-        let mut lines = Lines::new(response);
+        let mut result = ResultReader::select(session, db, &self.sql(only))?;
         let mut schema = self.schema.iter();
         let mut writer = DumpWriter { plan: self, output, only, begun: 0, insert: String::new(), rows: 0 };
-        while let Some(line) = lines.next()? {
-            let Line::Row(row) = line else { continue };
-            let row = values(row).map_err(malformed)?;
-            let (number, row) = row.split_first().ok_or_else(|| malformed("an empty row".to_owned()))?;
+        while let Some(row) = result.next()? {
+            let malformed = |detail| CliError::from(result.response().malformed(detail));
+            let (number, row) = row.split_first().ok_or_else(|| malformed("an empty row"))?;
             let number = if let Value::Integer(number) = number { usize::try_from(*number).ok() } else { None };
             match number {
                 Some(0) if schema.next().is_some_and(|object| row.starts_with(object)) => {}
@@ -144,7 +144,7 @@ impl DumpPlan {
                     writer.begin_tables(number)?;
                     writer.row(&self.tables[number - 1], row)?;
                 }
-                _ => return Err(malformed("the rows are not in order".to_owned())),
+                _ => return Err(malformed("the rows are not in order")),
             }
         }
         if schema.len() > 0 {
@@ -186,10 +186,8 @@ impl DumpWriter<'_> {
                 // Without such a table, there is no `sqlite_sequence`.
                 ("sqlite_sequence", Some(only)) if !self.has_autoincrement(only) => continue,
                 ("sqlite_sequence", Some(only)) => {
-                    format!(
-                        "DELETE FROM sqlite_sequence WHERE name = {} COLLATE NOCASE",
-                        literal(&ValueRef::Text(only.into()))
-                    )
+                    let name = literal(&ValueRef::Text(only.into()));
+                    format!("DELETE FROM sqlite_sequence WHERE name = {name} COLLATE NOCASE")
                 }
                 // ANALYZE creates the tables with statistics.
                 (name, _) if name.starts_with("sqlite_stat") => format!("ANALYZE sqlite_schema;\nDELETE FROM {name}"),
@@ -205,11 +203,7 @@ impl DumpWriter<'_> {
     }
 
     fn sql_of(&self, table: &str) -> &str {
-        let object = self
-            .plan
-            .schema
-            .iter()
-            .find(|object| text(&object[0]) == "table" && text(&object[1]).eq_ignore_ascii_case(table));
+        let object = self.plan.objects(&["table"]).find(|object| text(&object[1]).eq_ignore_ascii_case(table));
         object.map(|object| text(&object[3])).unwrap_or_default()
     }
 
@@ -266,13 +260,7 @@ impl DumpWriter<'_> {
     /// Writes indexes and views, then triggers, which must not run for the rows.
     fn end(&mut self) -> Result<(), CliError> {
         self.end_insert()?;
-        let (triggers, others): (Vec<_>, Vec<_>) = self
-            .plan
-            .schema
-            .iter()
-            .filter(|object| text(&object[0]) != "table")
-            .partition(|object| text(&object[0]) == "trigger");
-        for object in others.into_iter().chain(triggers) {
+        for object in self.plan.objects(&["index", "view"]).chain(self.plan.objects(&["trigger"])) {
             self.output.line(format!("{};", text(&object[3])).as_bytes())?;
         }
         self.output.line(b"COMMIT;")
@@ -295,7 +283,7 @@ fn exact_text(column: &str) -> String {
 /// A value that was read by [`exact_text`] as SQL.
 fn stored_literal(value: &Value) -> String {
     let Some(digits) = text(value).strip_prefix(ENCODED) else { return literal(&value.as_ref()) };
-    match from_hex(digits).and_then(|bytes| String::from_utf8(bytes).ok()) {
+    match data_encoding::HEXUPPER.decode(digits.as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
         Some(text) => literal(&ValueRef::Text(text.into())),
         None => format!("CAST(x'{digits}' AS TEXT)"),
     }
@@ -303,7 +291,7 @@ fn stored_literal(value: &Value) -> String {
 
 /// A value as SQL that reads back as the same value.
 fn literal(value: &ValueRef<'_>) -> String {
-    let hexadecimal = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hexadecimal = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
     match value {
         ValueRef::Null => "NULL".to_owned(),
         ValueRef::Integer(integer) => integer.to_string(),

@@ -2,68 +2,89 @@
 
 use std::io::{BufRead as _, BufReader};
 
-use d3b::client::{ClientError, Request, Response};
-use serde_json::Value;
+use d3b::client::{Request, Response};
+use serde::Deserialize;
 
-use crate::error::CliError;
-use crate::output::json;
+use crate::error::{CliError, Exit};
+use crate::results::parse_line;
 use crate::session::Session;
 
-/// Lines that a command follows.
-pub(super) trait Follow {
-    /// Asks for the lines from [`Follow::next`] on.
-    fn request(&self, session: &Session) -> Request;
+const UNKNOWN_LINE: &str = "this version of d3bctl does not understand a line";
 
-    /// The slot from which on nothing was shown yet.
-    fn next(&self) -> u64;
-
-    /// Shows a line. Returns false if it has none of what is followed.
-    fn show(&mut self, line: &[u8]) -> Result<bool, CliError>;
-
-    /// Nothing came up to this slot.
-    fn skip_to(&mut self, next: u64);
-
-    /// Writes the lines that are still buffered.
-    fn flush(&mut self) -> Result<(), CliError>;
+/// Follows lines that have a slot. Each line comes once, also if a replica goes away.
+pub(super) struct LineFollower<'a> {
+    session: &'a Session,
+    /// The request, without the parameter `from`.
+    request: Request,
+    /// Whether the request names a last slot.
+    has_end: bool,
+    reader: Option<BufReader<Response>>,
+    /// The slot of the last line, or the one after everything that was sent.
+    slot: u64,
+    /// How many lines of `slot` were returned, and how many of them the current replica has sent.
+    returned: usize,
+    received: usize,
 }
 
-/// Shows the lines of one replica until it stops or the connection breaks. Returns true if everything was sent that was
-/// asked for.
-pub(super) fn follow(lines: &mut impl Follow, session: &Session) -> Result<bool, CliError> {
-    let response = session.send(&lines.request(session).endless())?;
-    let endpoint = response.endpoint().clone();
-    let mut reader = BufReader::new(response);
-    let mut line = Vec::new();
-    loop {
-        line.clear();
-        match reader.read_until(b'\n', &mut line) {
-            Ok(read) if read > 0 && line.ends_with(b"\n") => {}
-            Ok(_) | Err(_) => {
-                session.note(&format!("{endpoint} went away; going on from slot {}", lines.next()));
-                return Ok(false);
+/// What a line says about its place. A line without a slot is about the response itself.
+#[derive(Deserialize)]
+struct LinePlace {
+    slot: Option<u64>,
+    next: Option<u64>,
+    end: Option<bool>,
+}
+
+impl<'a> LineFollower<'a> {
+    pub fn new(session: &'a Session, request: Request, from: u64, to: Option<u64>) -> LineFollower<'a> {
+        let request = request.optional("to", to).endless();
+        LineFollower { session, request, has_end: to.is_some(), reader: None, slot: from, returned: 0, received: 0 }
+    }
+
+    /// Notes that no more lines come before this slot.
+    pub fn skip_to(&mut self, slot: u64) {
+        if slot != self.slot {
+            (self.slot, self.returned, self.received) = (slot, 0, 0);
+        }
+    }
+
+    /// The next line; `None` after the last slot. Calls `flush` before it waits, so that lines which were received together
+    /// are written together.
+    pub fn next(&mut self, mut flush: impl FnMut() -> Result<(), CliError>) -> Result<Option<String>, CliError> {
+        loop {
+            if self.reader.as_ref().is_none_or(|reader| !reader.buffer().contains(&b'\n')) {
+                flush()?;
+            }
+            let Some(reader) = &mut self.reader else {
+                let response = self.session.send(&self.request.clone().parameter("from", self.slot))?;
+                (self.reader, self.received) = (Some(BufReader::new(response)), 0);
+                continue;
+            };
+            let mut line = String::new();
+            if reader.read_line(&mut line).is_err() || !line.ends_with('\n') {
+                let endpoint = reader.get_ref().endpoint();
+                self.session.note(&format!("{endpoint} went away; going on from slot {}", self.slot));
+                self.reader = None;
+                continue;
+            }
+            let LinePlace { slot, next, end } = parse_line(&line, reader.get_ref())?;
+            let reached = slot.or(next).ok_or_else(|| reader.get_ref().malformed(UNKNOWN_LINE))?;
+            self.skip_to(reached);
+            self.received += usize::from(slot.is_some());
+            match end {
+                Some(_) if self.has_end => return Ok(None),
+                Some(_) => self.reader = None,
+                None if self.received > self.returned => {
+                    self.returned += 1;
+                    return Ok(Some(line));
+                }
+                None => {}
             }
         }
-        if !lines.show(&line)? && is_last(&line, reader.get_ref(), lines)? {
-            lines.flush()?;
-            return Ok(true);
-        }
-        // Lines that were received together are written together.
-        if reader.buffer().is_empty() {
-            lines.flush()?;
-        }
     }
 }
 
-/// Reads a line about the response itself. Returns whether it is the last one.
-fn is_last(line: &[u8], response: &Response, lines: &mut impl Follow) -> Result<bool, CliError> {
-    let line: Value = serde_json::from_slice(line).map_err(|error| response.malformed(error.to_string()))?;
-    if let Some(problem) = line.get("error").and_then(|error| d3b::Problem::from_json(&json(error))) {
-        let endpoint = response.endpoint().clone();
-        return Err(ClientError::Problem { endpoint, problem: Box::new(problem) }.into());
-    }
-    match line.get("next").and_then(Value::as_u64) {
-        Some(next) => lines.skip_to(next),
-        None => return Err(response.malformed("a line is none that this version of d3bctl knows").into()),
-    }
-    Ok(line.get("end").is_some())
+/// Parses a line that [`LineFollower::next`] has returned.
+pub(super) fn parse<'l, T: Deserialize<'l>>(line: &'l str) -> Result<T, CliError> {
+    let hint = "compare the versions with d3bctl version";
+    serde_json::from_str(line).map_err(|error| Exit::Rejected.with_hint(format!("{UNKNOWN_LINE}: {error}"), hint))
 }

@@ -1,15 +1,14 @@
 //! `log`: shows the Paxos log, and voids entries of it.
 
-use d3b::Value;
 use d3b::api::{ClusterInfo, EntrySteps, LogEntryInfo, LogPage, MembersChanged};
-use d3b::client::{Client, Method, Request};
+use d3b::client::Request;
 
-use super::follow::{self, Follow};
-use super::watch::{self, Change};
+use super::follow::{self, LineFollower};
+use super::watch;
 use super::{confirm, in_parallel};
 use crate::cli::{Format, LogFilter, LogList, LogTail};
 use crate::error::CliError;
-use crate::output::{Column, Listing, Output, json, number, optional, text};
+use crate::output::{Column, Listing, Output, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
 /// The number of characters of an entry's SQL that a table shows.
@@ -19,36 +18,13 @@ const ALIKE_MAX: usize = 3;
 /// How many changed rows people see.
 const CHANGES_MAX: usize = 20;
 
-const COLUMNS: &[Column<LogEntryInfo>] = &[
-    ("slot", |entry| number(entry.slot)),
-    ("ballot", |entry| text(&entry.ballot)),
-    ("state", |entry| text(&entry.state)),
-    ("time", |entry| text(&entry.time)),
-    ("kind", |entry| text(&entry.kind)),
-    ("db", |entry| text(entry.db.as_deref().unwrap_or_default())),
-    ("account", |entry| text(entry.account.as_deref().unwrap_or_default())),
-    ("outcome", |entry| text(entry.outcome.as_deref().unwrap_or_default())),
-    ("what", |entry| text(what(entry, usize::MAX))),
-];
+const COLUMNS: &[Column<LogEntryInfo>] = columns![slot, ballot, state, time, kind, db, account, outcome,];
 
-/// The same columns, with SQL on one line.
-const TABLE_COLUMNS: &[Column<LogEntryInfo>] = &[
-    COLUMNS[0],
-    COLUMNS[1],
-    COLUMNS[2],
-    COLUMNS[3],
-    COLUMNS[4],
-    COLUMNS[5],
-    COLUMNS[6],
-    COLUMNS[7],
-    ("what", |entry| text(shortened(&what(entry, ALIKE_MAX)))),
-];
-
-fn columns(output: &Output) -> &'static [Column<LogEntryInfo>] {
-    match output.format() {
-        Format::Table => TABLE_COLUMNS,
-        Format::Json | Format::Ndjson | Format::Csv | Format::Line => COLUMNS,
-    }
+/// The columns of a list. A table has the SQL on one line.
+fn list_columns(output: &Output) -> Vec<Column<LogEntryInfo>> {
+    let short: &[Column<LogEntryInfo>] = columns!["what" = |entry| text(shortened(&what(entry, ALIKE_MAX)))];
+    let whole: &[Column<LogEntryInfo>] = columns!["what" = |entry| text(what(entry, usize::MAX))];
+    [COLUMNS, if output.format() == Format::Table { short } else { whole }].concat()
 }
 
 /// The SQL of an entry with its arguments, and what else it does. Of statements in a row with the same text, at most
@@ -74,67 +50,32 @@ fn what(entry: &LogEntryInfo, alike_max: usize) -> String {
 }
 
 fn shortened(text: &str) -> String {
-    let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    match line.char_indices().nth(WHAT_MAX) {
-        Some((end, _)) => format!("{}...", &line[..end]),
-        None => line,
-    }
+    d3b::shortened(&text.split_whitespace().collect::<Vec<_>>().join(" "), WHAT_MAX)
 }
 
 pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let LogList { from, limit, since, filter } = arguments;
-    let mut request = select(session.local(&["v1", "log"]), filter);
-    if let Some(since) = since {
-        request = request.parameter("since", since);
-    }
-    let mut bound = from.map(|from| ("from", from));
-    let mut found: Option<LogPage> = None;
+    let request = select(session.local(&["v1", "log"]), filter).optional("since", since.as_ref());
+    let direction = if from.is_some() { "from" } else { "before" };
+    let (mut bound, mut found) = (*from, Vec::new());
     loop {
-        let missing = limit - found.as_ref().map_or(0, |found| found.entries.len() as u64);
-        let mut request = request.clone().parameter("limit", missing.to_string());
-        if let Some((name, slot)) = bound {
-            request = request.parameter(name, slot.to_string());
+        let request = request.clone().parameter("limit", limit - found.len() as u64).optional(direction, bound);
+        let mut page: LogPage = session.send(&request)?.json()?;
+        page.entries = if from.is_some() { [found, page.entries] } else { [page.entries, found] }.concat();
+        // With a filter, a replica searches only a part of the log at once.
+        if page.next.is_none() || page.entries.len() as u64 >= *limit {
+            return output.list(&json(&page), &list_columns(output), &page.entries);
         }
-        let page: LogPage = session.send(&request)?.json()?;
-        let next = page.next;
-        let page = match found.take() {
-            None => page,
-            Some(before) if from.is_some() => LogPage { entries: [before.entries, page.entries].concat(), ..page },
-            Some(after) => LogPage { entries: [page.entries, after.entries].concat(), ..page },
-        };
-        let is_full = page.entries.len() as u64 >= *limit;
-        match next {
-            // With a filter, a replica searches only a part of the log at once.
-            Some(next) if !is_full => bound = Some((if from.is_some() { "from" } else { "before" }, next)),
-            Some(_) | None => return output.list(&json(&page), columns(output), &page.entries),
-        }
-        found = Some(page);
+        (bound, found) = (page.next, page.entries);
     }
 }
 
 fn select(mut request: Request, filter: &LogFilter) -> Request {
     let LogFilter { db, account, grep, args } = filter;
     for (name, value) in [("db", db), ("account", account), ("text", grep)] {
-        if let Some(value) = value {
-            request = request.parameter(name, value);
-        }
+        request = request.optional(name, value.as_ref());
     }
     if *args { request.parameter("args", "true") } else { request }
-}
-
-/// Fetches entries, and returns them also as they were received.
-pub(super) fn page(
-    client: &Client,
-    from: Option<u64>,
-    limit: u64,
-    filter: &LogFilter,
-    session: &Session,
-) -> Result<(LogPage, Vec<u8>), CliError> {
-    let mut request = select(session.local(&["v1", "log"]), filter).parameter("limit", limit.to_string());
-    if let Some(from) = from {
-        request = request.parameter("from", from.to_string());
-    }
-    Ok(session.send_with(client, &request)?.json_and_bytes()?)
 }
 
 pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -142,11 +83,7 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
     let entry: LogEntryInfo = session.send(&session.local(&path))?.json()?;
     // How far each replica is with the entry. Those that do not answer are left out.
     let members = session.cluster()?.replicas;
-    let states = in_parallel(&members, |member| -> Result<LogEntryInfo, CliError> {
-        Ok(session
-            .send_with(&session.client_of(member.http.as_deref())?, &session.quick(Request::get(&path)))?
-            .json()?)
-    });
+    let states = in_parallel(&members, |member| session.ask::<LogEntryInfo>(member, Request::get(&path)));
     let states = members.iter().zip(states).filter_map(|(member, state)| Some((member.id, state.ok()?)));
     let replicas: Vec<String> = states
         .map(|(id, state)| format!("{id} {} at ballot {}{}", state.state, state.ballot, steps(state.steps.as_ref())))
@@ -159,16 +96,13 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
         session.note(&format!("the changed rows are not known: {error}"));
         Vec::new()
     });
-    let changes: Vec<String> = changes.iter().map(Change::sentence).collect();
     let for_people = output.format() == Format::Table;
     let (alike_max, changes_max) = if for_people { (ALIKE_MAX, CHANGES_MAX) } else { (usize::MAX, usize::MAX) };
 
-    let columns = COLUMNS.iter().filter(|(name, _)| *name != "what");
-    let mut fields: Vec<(&str, Value)> = columns.map(|(name, value)| (*name, value(&entry))).collect();
+    let details = fields(&entry, columns![address, key, fingerprint]);
+    let mut fields = fields(&entry, COLUMNS);
     fields.push(("what", text(what(&entry, alike_max))));
-    fields.push(("address", optional(entry.address.as_deref(), text)));
-    fields.push(("key", optional(entry.key.as_deref(), text)));
-    fields.push(("fingerprint", optional(entry.fingerprint.as_deref(), text)));
+    fields.extend(details);
     fields.extend(replicas.iter().map(|replica| ("replica", text(replica))));
     fields.extend(changes.iter().take(changes_max).map(|change| ("changed", text(change))));
     if changes.len() > changes_max {
@@ -194,56 +128,27 @@ fn steps(steps: Option<&EntrySteps>) -> String {
 pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let LogTail { follow, limit, filter } = arguments;
     // Asks for one entry at least, because the page also has the end of the log, where following begins.
-    let (mut page, body) = page(&session.client, None, (*limit).max(1), filter, session)?;
+    let request = select(session.local(&["v1", "log"]), filter).parameter("limit", limit.max(&1));
+    let (mut page, body) = session.send(&request)?.json_and_bytes::<LogPage>()?;
     let skip = page.entries.len().saturating_sub(usize::try_from(*limit).unwrap_or(usize::MAX));
     page.entries.drain(..skip);
-    let columns = columns(output);
+    let columns = &list_columns(output);
     if !follow {
         return output.list(&body, columns, &page.entries);
     }
-    let listing = Listing::new(output, "entries", columns).endless();
-    let mut entries = TailedEntries { next: page.commit + 1, filter, listing };
+    let mut listing = Listing::new(output, None, columns);
+    let request = select(session.local(&["v1", "log", "follow"]), filter);
+    let mut follower = LineFollower::new(session, request, page.commit + 1, None);
     for entry in page.entries.iter().filter(|entry| entry.state == "applied") {
-        entries.listing.add(entry)?;
-        entries.next = entry.slot + 1;
+        listing.add(entry)?;
+        follower.skip_to(entry.slot + 1);
     }
-    entries.listing.flush()?;
-    loop {
-        follow::follow(&mut entries, session)?;
+    while let Some(line) = follower.next(|| listing.flush())? {
+        let entry = follow::parse(&line)?;
+        listing.add(&entry)?;
+        follower.skip_to(entry.slot + 1);
     }
-}
-
-/// The entries that `tail` follows.
-struct TailedEntries<'a> {
-    /// The slot of the next entry to show.
-    next: u64,
-    filter: &'a LogFilter,
-    listing: Listing<'a, LogEntryInfo>,
-}
-
-impl Follow for TailedEntries<'_> {
-    fn request(&self, session: &Session) -> Request {
-        select(session.local(&["v1", "log", "follow"]), self.filter).parameter("from", self.next.to_string())
-    }
-
-    fn next(&self) -> u64 {
-        self.next
-    }
-
-    fn show(&mut self, line: &[u8]) -> Result<bool, CliError> {
-        let Ok(entry) = serde_json::from_slice::<LogEntryInfo>(line) else { return Ok(false) };
-        self.next = entry.slot + 1;
-        self.listing.add(&entry)?;
-        Ok(true)
-    }
-
-    fn skip_to(&mut self, next: u64) {
-        self.next = next;
-    }
-
-    fn flush(&mut self) -> Result<(), CliError> {
-        self.listing.flush()
-    }
+    Ok(())
 }
 
 /// Voids an entry, after the user has confirmed what that may cost.
@@ -264,7 +169,7 @@ pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<
         ));
     }
     confirm(session, &format!("void slot {slot}, so that it never takes effect"))?;
-    let request = Request::new(Method::POST, &["v1", "admin", "void"]).parameter("slot", slot.to_string());
+    let request = Request::post(&["v1", "admin", "void"]).parameter("slot", slot);
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true))? else { return Ok(()) };
     let (_, body): (MembersChanged, _) = response.json_and_bytes()?;
     if output.format() == Format::Json {
@@ -274,6 +179,16 @@ pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<
     Ok(())
 }
 
+#[derive(serde::Serialize)]
+struct LogStatus {
+    replica: u32,
+    base: u64,
+    applied: u64,
+    commit: u64,
+    ballot: String,
+    leader: Option<u32>,
+}
+
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let request = session.local(&["v1", "log"]).parameter("limit", "1");
     let response = session.send(&request)?;
@@ -281,23 +196,9 @@ pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliEr
     let client = session.client.only(response.endpoint());
     let page: LogPage = response.json()?;
     let cluster: ClusterInfo = session.send_with(&client, &session.local(&["v1", "cluster"]))?.json()?;
-    let status = serde_json::json!({
-        "replica": cluster.replica,
-        "base": page.base,
-        "applied": cluster.applied,
-        "commit": cluster.commit.max(page.commit),
-        "ballot": cluster.ballot,
-        "leader": cluster.leader,
-    });
-    let fields = vec![
-        ("replica", number(cluster.replica.into())),
-        ("base", number(page.base)),
-        ("applied", number(cluster.applied)),
-        ("commit", number(cluster.commit.max(page.commit))),
-        ("ballot", text(&cluster.ballot)),
-        ("leader", optional(cluster.leader, |leader| number(leader.into()))),
-    ];
-    output.object(&json(&status), fields)
+    let ClusterInfo { replica, applied, commit, ballot, leader, .. } = cluster;
+    let status = LogStatus { replica, base: page.base, applied, commit: commit.max(page.commit), ballot, leader };
+    output.object(&json(&status), fields(&status, columns![replica, base, applied, commit, ballot, leader]))
 }
 
 #[cfg(test)]

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use d3b::Code;
 use d3b::api::{LogEntryInfo, LogPage, ReplicaInfo, Verified};
-use d3b::client::{Client, ClientError, Method, Request};
+use d3b::client::{Client, Request};
 use serde::Serialize;
 
-use super::in_parallel;
-use super::log::page;
-use crate::cli::LogFilter;
-use crate::error::{CliError, Health};
-use crate::output::{Column, Output, json, number, optional, text};
+use super::{all_serve, in_parallel};
+use crate::error::{CliError, Exit};
+use crate::output::{Column, Output, columns, json};
 use crate::progress::Progress;
 use crate::session::Session;
 
@@ -22,7 +20,7 @@ const PAGE: u64 = 1_000;
 const READ_MAX: Duration = Duration::from_secs(3_600);
 
 /// The log of one replica.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct ReplicaLog {
     id: u32,
     /// The first slot in the log.
@@ -42,14 +40,7 @@ struct ReplicaLog {
     applied: u64,
 }
 
-const COLUMNS: &[Column<ReplicaLog>] = &[
-    ("id", |log| number(log.id.into())),
-    ("base", |log| optional(log.base, number)),
-    ("last", |log| optional(log.last, number)),
-    ("compared", |log| number(log.compared)),
-    ("damage", |log| text(log.damage.as_deref().unwrap_or_default())),
-    ("problem", |log| text(log.problem.as_deref().unwrap_or_default())),
-];
+const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage, problem,];
 
 pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let cluster = session.cluster()?;
@@ -61,31 +52,22 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliEr
     output.flush()?;
     let damaged = logs.iter().filter(|log| log.damage.is_some()).count();
     if damaged > 0 {
-        return Err(CliError::LogsDamaged(damaged));
+        let cause = format!("the logs of {damaged} replicas are damaged or differ from the others");
+        return Err(Exit::Integrity.with_hint(cause, "see d3b-recovery(7) for what to do about a damaged log"));
     }
-    let unread = logs.iter().filter(|log| log.problem.is_some()).count();
-    if unread > 0 { Err(CliError::Unhealthy(Health::Some(unread))) } else { Ok(()) }
+    all_serve(logs.iter().filter(|log| log.problem.is_some()).count())
 }
 
 /// Lets a replica check each record of its log against its checksum.
 fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
     let ask = || -> Result<(Client, Verified), CliError> {
-        let client = session.client_of(replica.http.as_deref())?;
-        let request = Request::new(Method::POST, &["v1", "admin", "verify"]).parameter("log", "true");
+        let client = session.client_of(replica)?;
+        let request = Request::post(&["v1", "admin", "verify"]).parameter("log", "true");
         let wait = session.settings.timeout.unwrap_or(READ_MAX);
         let verified = session.send_with(&client, &request.waiting(wait, false).once())?.json()?;
         Ok((client, verified))
     };
-    let mut log = ReplicaLog {
-        id: replica.id,
-        base: None,
-        last: None,
-        compared: 0,
-        damage: None,
-        problem: None,
-        client: None,
-        applied: 0,
-    };
+    let mut log = ReplicaLog { id: replica.id, ..ReplicaLog::default() };
     match ask() {
         Ok((client, Verified { applied, log: Some(read), .. })) => {
             log.base = Some(read.base);
@@ -146,55 +128,31 @@ fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Progress) -> R
 
 /// Fetches entries from one replica. If its log was cut above `from` meanwhile, the page has no entries but the new base.
 fn entries(client: &Client, from: u64, session: &Session) -> Result<LogPage, CliError> {
-    let filter = LogFilter::default();
-    match page(client, Some(from), PAGE, &filter, session) {
-        Err(CliError::Client(ClientError::Problem { problem, .. })) if problem.code == Code::SlotCompacted => {
-            let (page, _) = page(client, None, 1, &filter, session)?;
-            Ok(LogPage { entries: Vec::new(), ..page })
+    let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
+    match session.send_with(client, &page(PAGE).parameter("from", from)) {
+        Err(error) if error.is(Code::SlotCompacted) => {
+            Ok(LogPage { entries: Vec::new(), ..session.send_with(client, &page(1))?.json()? })
         }
-        page => Ok(page?.0),
+        response => Ok(response?.json()?),
     }
-}
-
-/// The parts of an entry that must be equal on all replicas.
-#[derive(Debug, Clone, PartialEq)]
-struct ComparedEntry<'a> {
-    kind: &'a str,
-    db: Option<&'a str>,
-    sql: &'a [String],
-    change: Option<&'a str>,
-    time: &'a str,
-    key: Option<&'a str>,
-    /// Outcome and fingerprint; `None` unless all replicas know them.
-    effect: Option<(&'a str, &'a str)>,
 }
 
 /// Returns for each replica what is wrong with its entry. An entry is wrong if it differs from that of the majority. Without a
 /// majority, all entries are wrong.
 fn differences(slot: u64, entries: &[&LogEntryInfo]) -> Vec<Option<String>> {
-    let effect = |entry: &LogEntryInfo| entry.outcome.is_some() && entry.fingerprint.is_some();
-    let known = entries.iter().all(|entry| effect(entry));
-    let contents: Vec<ComparedEntry<'_>> = entries
-        .iter()
-        .map(|entry| ComparedEntry {
-            kind: &entry.kind,
-            db: entry.db.as_deref(),
-            sql: &entry.sql,
-            change: entry.change.as_deref(),
-            time: &entry.time,
-            key: entry.key.as_deref(),
-            effect: entry.outcome.as_deref().zip(entry.fingerprint.as_deref()).filter(|_| known),
-        })
-        .collect();
-    let equal = |one: &ComparedEntry<'_>| contents.iter().filter(|other| *other == one).count();
-    let most = contents.iter().map(equal).max().unwrap_or(0);
-    let has_majority = most > entries.len() / 2;
-    let check = |(entry, content): (&&LogEntryInfo, &ComparedEntry<'_>)| {
+    // Outcomes and fingerprints count only if all replicas know them.
+    let known = entries.iter().all(|entry| entry.outcome.is_some() && entry.fingerprint.is_some());
+    let contents =
+        entries.iter().map(|LogEntryInfo { kind, db, sql, change, time, key, outcome, fingerprint, .. }| {
+            (kind, db, sql, change, time, key, known.then_some((outcome, fingerprint)))
+        });
+    let contents: Vec<_> = contents.collect();
+    let check = |(entry, content): (&&LogEntryInfo, _)| {
         if entry.slot != slot {
             return Some(format!("slot {slot}: it is missing"));
         }
-        let wrong = if has_majority { equal(content) < most } else { most < entries.len() };
-        wrong.then(|| format!("slot {slot}: it differs from other replicas"))
+        let equal = contents.iter().filter(|other| *other == content).count();
+        (equal <= entries.len() / 2).then(|| format!("slot {slot}: it differs from other replicas"))
     };
     entries.iter().zip(&contents).map(check).collect()
 }

@@ -3,47 +3,31 @@
 pub(super) mod get;
 pub(super) mod put;
 
-use d3b::Value;
-use d3b::api::{MediaInfo, MediaList};
+use d3b::api::{Changed, MediaInfo, MediaList};
 use d3b::client::{Method, Request, Response};
-use serde::Deserialize;
 
 use super::confirm;
 use crate::cli;
-use crate::error::{CliError, UsageError};
-use crate::output::{Column, Listing, Output, json, number, text};
+use crate::error::CliError;
+use crate::output::{Column, Listing, Output, cell, columns, fields, json, text};
 use crate::session::Session;
 use crate::settings::ReadLevel;
 
 /// The number of files in one request.
 const PAGE: &str = "1000";
 
-const COLUMNS: &[Column<MediaInfo>] = &[
-    ("file_id", |info| text(&info.file_id)),
-    ("size", |info| number(info.size)),
-    ("type", |info| text(&info.r#type)),
-    ("slot", |info| number(info.slot)),
-    ("sha256", |info| text(&info.sha256)),
-];
-
-fn fields(info: &MediaInfo) -> Vec<(&'static str, Value)> {
-    COLUMNS.iter().map(|(name, value)| (*name, value(info))).collect()
-}
+const COLUMNS: &[Column<MediaInfo>] = columns![file_id, size, "type" = |info| text(&info.r#type), slot, sha256,];
 
 pub(super) fn list(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let mut listing = Listing::new(output, "media", COLUMNS);
+    let mut listing = Listing::new(output, Some("media"), COLUMNS);
     let mut after: Option<String> = None;
     loop {
-        let mut request = session.read(&["v1", "db", db, "media"]).parameter("limit", PAGE);
-        if let Some(after) = &after {
-            request = request.parameter("after", after);
-        }
+        let request =
+            session.read(&["v1", "db", db, "media"]).parameter("limit", PAGE).optional("after", after.as_ref());
         let page: MediaList = session.send(&request)?.json()?;
         page.media.iter().try_for_each(|info| listing.add(info))?;
-        match page.next {
-            Some(next) => after = Some(next),
-            None => return listing.end(),
-        }
+        let Some(next) = page.next else { return listing.end() };
+        after = Some(next);
     }
 }
 
@@ -72,20 +56,14 @@ fn from_headers(file_id: &str, response: &Response) -> Result<MediaInfo, CliErro
 pub(super) fn info(arguments: &cli::MediaInfo, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let response = session.send(&head(&arguments.db, &arguments.id, session))?;
     let info = from_headers(&arguments.id, &response)?;
-    output.object(&json(&info), fields(&info))
-}
-
-/// The answer to a deletion.
-#[derive(Deserialize)]
-struct Deleted {
-    slot: u64,
+    output.object(&json(&info), fields(&info, COLUMNS))
 }
 
 /// Deletes files one by one, until the first failure.
 pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let cli::MediaDelete { db, ids } = arguments;
-    if session.settings.key.is_some() && ids.len() > 1 {
-        return Err(UsageError::OneKeyForSeveral.into());
+    if ids.len() > 1 {
+        session.refuse_key()?;
     }
     let what = match ids.as_slice() {
         [id] => format!("the file {id} of {db}"),
@@ -95,12 +73,9 @@ pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &m
     for id in ids {
         let request = session.change(Request::new(Method::DELETE, &["v1", "db", db, "media", id]), db);
         let Some(response) = session.write(&request)? else { continue };
-        let (Deleted { slot }, body) = response.json_and_bytes()?;
-        output.change(
-            &body,
-            &format!("{id} deleted at slot {slot}"),
-            vec![("file_id", text(id)), ("slot", number(slot))],
-        )?;
+        let (Changed { slot }, body) = response.json_and_bytes()?;
+        let sentence = format!("{id} deleted at slot {slot}");
+        output.change(&body, &sentence, vec![("file_id", text(id)), ("slot", cell(slot))])?;
     }
     Ok(())
 }

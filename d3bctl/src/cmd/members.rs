@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use d3b::api::{AddReplica, ClusterInfo, MembersChanged, TransferRequest};
-use d3b::client::{Body, Endpoint, Method, Request};
+use d3b::client::{Endpoint, Method, Request};
 
 use super::{confirm, wait_until};
 use crate::cli::Format;
-use crate::error::{CliError, UsageError};
+use crate::error::{CliError, Exit};
 use crate::output::{Output, json};
 use crate::progress::Progress;
 use crate::session::{Session, print_error};
@@ -23,7 +23,8 @@ pub(super) fn add(
     session: &Session,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let invalid = |problem: String| CliError::Usage(UsageError::Replica(problem));
+    let hint = "start the new replica first: d3bd --id ID --join URL, with the URL of any member";
+    let invalid = |cause: String| Exit::Usage.with_hint(cause, hint);
     let endpoint: Endpoint = url.parse().map_err(|error: d3b::InvalidId| invalid(error.to_string()))?;
     let ask = session.quick(Request::get(&["v1", "cluster"]));
     let fresh: ClusterInfo = session.client.only(&endpoint).send(&ask)?.json()?;
@@ -35,10 +36,8 @@ pub(super) fn add(
         return Err(invalid(format!("{endpoint} has no disk id or no address for other replicas yet")));
     };
     let new = AddReplica { id, disk: fresh.disk, peer, replaces };
-    let request = Request::new(Method::POST, &["v1", "cluster", "replicas"]);
-    let Some(cluster) = send_change(request.body("application/json", Body::bytes(json(&new))), session)? else {
-        return Ok(());
-    };
+    let request = Request::post(&["v1", "cluster", "replicas"]);
+    let Some(cluster) = send_change(request.json(&new), session)? else { return Ok(()) };
     // If the replica was a member already, the cluster did not note which member it replaces.
     let noted = |old: &u32| cluster.replicas.iter().any(|it| it.id == id && it.replaces == Some(*old));
     let (removed_by_leader, removed_here) = (replaces.filter(noted), replaces.filter(|old| !noted(old)));
@@ -72,7 +71,7 @@ fn wait_until_it_votes(
         progress.set_message(state.clone());
         Err(format!("{state}; it goes on catching up, see d3bctl cluster status"))
     })?;
-    joined.ok_or_else(|| CliError::NotYet(format!("replica {id} is no longer a member")))
+    joined.ok_or_else(|| CliError::timed_out(&format!("replica {id} is no longer a member")))
 }
 
 pub(super) fn remove(id: u32, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -85,8 +84,8 @@ fn removal(id: u32) -> Request {
 }
 
 pub(super) fn transfer(to: Option<u32>, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let request = Request::new(Method::POST, &["v1", "cluster", "transfer"]);
-    let request = request.body("application/json", Body::bytes(json(&TransferRequest { to })));
+    let request = Request::post(&["v1", "cluster", "transfer"]);
+    let request = request.json(&TransferRequest { to });
     change(request, "the leader has changed", session, output)
 }
 

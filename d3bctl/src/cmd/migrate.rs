@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use d3b::client::ClientError;
+use d3b::api::Changed;
 use d3b::{Code, Digest, Value, sql};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::query::{locate_in_batch, send_batch, without_transaction};
 use crate::cli::Migrate;
-use crate::error::{CliError, UsageError, at};
-use crate::output::{Column, Output, json, number, optional, text};
+use crate::error::{CliError, at, rejected};
+use crate::output::{Column, Output, columns, json};
 use crate::place::Text;
 use crate::results::select;
 use crate::session::Session;
@@ -40,16 +40,10 @@ struct Done {
     slot: Option<u64>,
 }
 
-const COLUMNS: &[Column<Done>] = &[
-    ("file", |done| text(&done.file)),
-    ("state", |done| text(done.state)),
-    ("slot", |done| optional(done.slot, number)),
-];
+const COLUMNS: &[Column<Done>] = columns![file, state, slot,];
 
 pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    if session.settings.key.is_some() {
-        return Err(UsageError::OneKeyForSeveral.into());
-    }
+    session.refuse_key()?;
     let Migrate { db, directory } = arguments;
     let migrations = read(directory)?;
     let mut present = applied(session, db)?;
@@ -62,7 +56,7 @@ pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -
         let mut slot = None;
         if !present.contains_key(number) {
             slot = migration.apply(*number, session, db)?;
-            if slot.is_none() && !session.settings.dry_run {
+            if slot.is_none() && !session.settings.flags.dry_run {
                 // Another run has applied it meanwhile.
                 present = applied(session, db)?;
                 present.get(number).map_or(Ok(()), |sha256| migration.check(sha256))?;
@@ -73,7 +67,7 @@ pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -
         Ok(())
     });
     // After an error, too, the user sees which files were applied.
-    if !session.settings.dry_run {
+    if !session.settings.flags.dry_run {
         output.list(&json(&done), COLUMNS, &done)?;
     }
     result
@@ -90,15 +84,15 @@ fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let digits = name.len() - name.trim_start_matches(|c: char| c.is_ascii_digit()).len();
         let number = name[..digits].parse();
-        let number = number.map_err(|_| CliError::Migration(format!("the name of {name} begins with no number")))?;
+        let number = number.map_err(|_| rejected(format!("the name of {name} begins with no number")))?;
         let text = std::fs::read_to_string(&path).map_err(at(&path))?;
         let sha256 = Digest::of(text.as_bytes()).to_string();
         if let Some(other) = migrations.insert(number, Migration { name: name.clone(), text, sha256 }) {
-            return Err(CliError::Migration(format!("{} and {name} have the same number", other.name)));
+            return Err(rejected(format!("{} and {name} have the same number", other.name)));
         }
     }
     if migrations.is_empty() {
-        return Err(CliError::Migration(format!("{} has no .sql files", directory.display())));
+        return Err(rejected(format!("{} has no .sql files", directory.display())));
     }
     Ok(migrations)
 }
@@ -106,13 +100,8 @@ fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
 /// The numbers and digests of the files that the database has seen.
 fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliError> {
     let rows = match select(session, db, "SELECT number, sha256 FROM d3b_migrations") {
-        Ok(rows) => rows,
-        Err(CliError::Client(ClientError::Problem { problem, .. }))
-            if problem.detail == "no such table: d3b_migrations" =>
-        {
-            Vec::new()
-        }
-        Err(error) => return Err(error),
+        Err(error) if error.to_string() == "no such table: d3b_migrations" => Vec::new(),
+        rows => rows?,
     };
     let pairs = rows.into_iter().filter_map(|row| match <[Value; 2]>::try_from(row) {
         Ok([Value::Integer(number), Value::Text(sha256)]) => Some((number, sha256)),
@@ -127,15 +116,11 @@ impl Migration {
             return Ok(());
         }
         let name = &self.name;
-        Err(CliError::Migration(format!("{name} has changed since it was applied; write a new file for the change")))
+        Err(rejected(format!("{name} has changed since it was applied; write a new file for the change")))
     }
 
     /// Runs the file. Returns its slot, or `None` if another run has applied it.
     fn apply(&self, number: i64, session: &Session, db: &str) -> Result<Option<u64>, CliError> {
-        #[derive(Deserialize)]
-        struct Answer {
-            slot: u64,
-        }
         const OWN: usize = 2;
         let mut statements: Vec<&str> = sql::statements(&self.text).collect();
         without_transaction(&mut statements);
@@ -147,12 +132,8 @@ impl Migration {
         let body = serde_json::Value::from_iter(own.into_iter().chain(rest)).to_string();
         match send_batch(db, &body, &session.key(), session) {
             Ok(None) => Ok(None),
-            Ok(Some(response)) => Ok(Some(response.json::<Answer>()?.slot)),
-            Err(CliError::Client(ClientError::Problem { problem, .. }))
-                if problem.code == Code::Constraint && problem.statement == Some(1) =>
-            {
-                Ok(None)
-            }
+            Ok(Some(response)) => Ok(Some(response.json::<Changed>()?.slot)),
+            Err(error) if error.is(Code::Constraint) && error.statement() == Some(1) => Ok(None),
             Err(error) => Err(locate_in_batch(error, session, db, |index| {
                 let statement = index.checked_sub(OWN).and_then(|index| statements.get(index)).copied();
                 let (text, statement) = (Text::new(&self.text), statement.unwrap_or_default());

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use crate::cli::{Account, Cluster, Command, DebugCommand, Globals, LocalCommand, Log, Media, Requests, Token};
 use crate::completion;
-use crate::error::{CliError, UsageError};
+use crate::error::{CliError, Exit, rejected};
 use crate::output::Output;
 use crate::place::suggest_database;
 use crate::session::{Session, print_error};
@@ -35,8 +35,8 @@ use crate::session::{Session, print_error};
 pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliError> {
     match command {
         LocalCommand::Context(command) => context::run(command, globals),
-        LocalCommand::Completion(arguments) => {
-            std::io::stdout().write_all(&completion::script(arguments.shell)?).map_err(CliError::Output)
+        LocalCommand::Completion { shell } => {
+            std::io::stdout().write_all(&completion::script(*shell)?).map_err(CliError::Output)
         }
     }
 }
@@ -76,25 +76,23 @@ fn dispatch(command: &Command, session: &Session, output: &mut Output) -> Result
         Command::Cluster(Cluster::Status | Cluster::Members) => cluster::status(session, output),
         Command::Cluster(Cluster::Verify) => cluster::verify(session, output),
         Command::Cluster(Cluster::Rebuild) => cluster::rebuild(session, output),
-        Command::Cluster(Cluster::Add(arguments)) => members::add(arguments.id, &arguments.url, None, session, output),
-        Command::Cluster(Cluster::Replace(arguments)) => {
-            members::add(arguments.new, &arguments.url, Some(arguments.old), session, output)
-        }
-        Command::Cluster(Cluster::Remove(arguments)) => members::remove(arguments.id, session, output),
-        Command::Cluster(Cluster::Transfer(arguments)) => members::transfer(arguments.id, session, output),
+        Command::Cluster(Cluster::Add { id, url }) => members::add(*id, url, None, session, output),
+        Command::Cluster(Cluster::Replace { old, new, url }) => members::add(*new, url, Some(*old), session, output),
+        Command::Cluster(Cluster::Remove { id }) => members::remove(*id, session, output),
+        Command::Cluster(Cluster::Transfer { id }) => members::transfer(*id, session, output),
         Command::Account(Account::Create(arguments)) => accounts::create(arguments, session, output),
         Command::Account(Account::List) => accounts::list(session, output),
         Command::Account(Account::Rights(arguments)) => accounts::set_rights(arguments, session, output),
         Command::Account(Account::Password(arguments)) => accounts::set_password(arguments, session, output),
-        Command::Account(Account::Delete(arguments)) => accounts::delete(&arguments.name, session, output),
+        Command::Account(Account::Delete { name }) => accounts::delete(name, session, output),
         Command::Token(Token::Create(arguments)) => accounts::create_token(arguments, session, output),
         Command::Token(Token::List) => accounts::list_tokens(session, output),
-        Command::Token(Token::Delete(arguments)) => accounts::delete_token(&arguments.id, session, output),
+        Command::Token(Token::Delete { id }) => accounts::delete_token(id, session, output),
         Command::Requests(Requests::List) => requests::list(session, output),
-        Command::Requests(Requests::Cancel(arguments)) => requests::cancel(&arguments.id, session, output),
-        Command::Debug(DebugCommand::Bundle(arguments)) => debug::bundle(&arguments.file, session),
+        Command::Requests(Requests::Cancel { id }) => requests::cancel(id, session, output),
+        Command::Debug(DebugCommand::Bundle { file }) => debug::bundle(file, session),
         Command::Status => status::status(session, output),
-        Command::Wait(arguments) => status::wait(arguments.condition, session),
+        Command::Wait { condition } => status::wait(*condition, session),
         Command::Version => status::version(session, output),
         Command::Bench(arguments) => bench::run(arguments, session, output),
     }
@@ -103,13 +101,14 @@ fn dispatch(command: &Command, session: &Session, output: &mut Output) -> Result
 /// Asks the user to confirm an action that cannot be undone, such as "delete the database shop". Without a terminal the action
 /// needs `--yes`.
 fn confirm(session: &Session, action: &str) -> Result<(), CliError> {
-    if session.settings.yes || session.settings.dry_run {
+    if session.settings.flags.yes || session.settings.flags.dry_run {
         return Ok(());
     }
     if !can_ask(session) {
-        return Err(UsageError::NeedsYes(action.to_owned()).into());
+        let cause = format!("cannot ask whether to {action}: this is not a terminal");
+        return Err(Exit::Usage.with_hint(cause, "use --yes to go on without a question"));
     }
-    let place = session.settings.context.as_ref().map(|name| format!(" in the context {name}"));
+    let place = session.settings.flags.context.as_ref().map(|name| format!(" in the context {name}"));
     ask(&format!("Really {action}{}?", place.unwrap_or_default()))
 }
 
@@ -117,7 +116,7 @@ fn can_ask(session: &Session) -> bool {
     std::io::stdin().is_terminal() && session.settings.interactive
 }
 
-/// Asks a question. Any answer but yes is [`CliError::Declined`].
+/// Asks a question. Any answer but yes is an error.
 fn ask(question: &str) -> Result<(), CliError> {
     // If the question cannot be written, the answer will not be yes.
     let _ = write!(std::io::stderr(), "{question} [y/N] ");
@@ -128,7 +127,8 @@ fn ask(question: &str) -> Result<(), CliError> {
         // At the end of input, the cursor is still after the question.
         print_error("");
     }
-    if matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") { Ok(()) } else { Err(CliError::Declined) }
+    let is_yes = matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes");
+    if is_yes { Ok(()) } else { Err(rejected("nothing was changed")) }
 }
 
 /// Calls `ask` for all items at the same time, and returns the results in their order.
@@ -140,15 +140,30 @@ fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, ask: impl F
     })
 }
 
-/// Calls `check` several times a second until it succeeds. After `timeout`, its last error is [`CliError::NotYet`].
+/// Calls `check` several times a second until it succeeds. After `timeout`, its last error is returned.
 fn wait_until<T>(timeout: Duration, mut check: impl FnMut() -> Result<T, String>) -> Result<T, CliError> {
     const PAUSE: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + timeout;
     loop {
         match check() {
             Ok(result) => return Ok(result),
-            Err(missing) if Instant::now() + PAUSE >= deadline => return Err(CliError::NotYet(missing)),
+            Err(missing) if Instant::now() + PAUSE >= deadline => return Err(CliError::timed_out(&missing)),
             Err(_) => std::thread::sleep(PAUSE),
         }
     }
+}
+
+/// The error for a cluster in which something is wrong.
+fn unhealthy(exit: Exit, cause: &str) -> Result<(), CliError> {
+    Err(exit.with_hint(cause, "d3bctl cluster status shows how the replicas see each other"))
+}
+
+/// Fails unless the number of replicas that cannot serve is zero.
+fn all_serve(failing: usize) -> Result<(), CliError> {
+    if failing == 0 { Ok(()) } else { unhealthy(Exit::Unhealthy, &format!("{failing} of the replicas cannot serve")) }
+}
+
+/// Fails if databases differ between replicas.
+fn all_agree(is_divergent: bool) -> Result<(), CliError> {
+    if is_divergent { unhealthy(Exit::Unhealthy, "databases differ between replicas") } else { Ok(()) }
 }

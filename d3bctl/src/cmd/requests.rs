@@ -1,25 +1,19 @@
 //! `requests`: what runs on the replicas now.
 
-use d3b::api::{Cancelled, ReplicaInfo, RequestList, RunningRequest};
+use d3b::api::{Cancelled, RequestList, RunningRequest};
 use d3b::client::{Method, Request};
 
-use super::in_parallel;
-use crate::error::{CliError, Health};
-use crate::output::{Column, Output, json, optional, text};
+use super::{all_serve, in_parallel};
+use crate::error::CliError;
+use crate::output::{Column, Output, columns, json, text};
 use crate::session::{Session, print_error};
 
-const COLUMNS: &[Column<RunningRequest>] = &[
-    ("id", |it| text(&it.id)),
-    ("account", |it| optional(it.account.as_deref(), text)),
-    ("db", |it| text(&it.db)),
-    ("since", |it| text(&it.since)),
-    ("kind", |it| text(&it.kind)),
-    ("statement", |it| text(&it.statement)),
-];
+const COLUMNS: &[Column<RunningRequest>] = columns![id, account, db, since, kind, statement,];
 
 pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let replicas = session.cluster()?.replicas;
-    let lists = in_parallel(&replicas, |replica| running(replica, session));
+    let lists =
+        in_parallel(&replicas, |replica| session.ask::<RequestList>(replica, Request::get(&["v1", "requests"])));
     let mut requests = Vec::new();
     let mut silent = 0;
     for (replica, list) in replicas.iter().zip(lists) {
@@ -35,12 +29,7 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
     let list = RequestList { requests };
     output.list(&json(&list), COLUMNS, &list.requests)?;
     output.flush()?;
-    if silent > 0 { Err(CliError::Unhealthy(Health::Some(silent))) } else { Ok(()) }
-}
-
-fn running(replica: &ReplicaInfo, session: &Session) -> Result<RequestList, CliError> {
-    let client = session.client_of(replica.http.as_deref())?;
-    Ok(session.send_with(&client, &session.quick(Request::get(&["v1", "requests"])))?.json()?)
+    all_serve(silent)
 }
 
 pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -48,7 +37,7 @@ pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result
     let replica = id.split('-').next().and_then(|replica| replica.parse::<u32>().ok());
     let replicas = session.cluster()?.replicas;
     let client = match replicas.iter().find(|known| Some(known.id) == replica) {
-        Some(replica) => session.client_of(replica.http.as_deref())?,
+        Some(replica) => session.client_of(replica)?,
         None => session.client.clone(),
     };
     let request = session.quick(Request::new(Method::DELETE, &["v1", "requests", id]));

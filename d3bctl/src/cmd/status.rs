@@ -6,17 +6,17 @@ use d3b::api::{ClusterInfo, Version};
 use d3b::client::{ClientError, Endpoint, Request};
 use serde::Serialize;
 
-use super::{in_parallel, wait_until};
+use super::{all_agree, all_serve, in_parallel, unhealthy, wait_until};
 use crate::cli::Condition;
-use crate::error::{CliError, Health};
-use crate::output::{Column, Output, json, number, optional, text, yes_or_no};
+use crate::error::{CliError, Exit};
+use crate::output::{Column, Output, cell, columns, json, text};
 use crate::progress::Progress;
 use crate::session::Session;
 
 /// How long `wait` waits without `--timeout`.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct EndpointStatus {
     endpoint: String,
     reachable: bool,
@@ -42,58 +42,25 @@ pub(super) struct EndpointStatus {
     refusal: Option<CliError>,
 }
 
-const COLUMNS: &[Column<EndpointStatus>] = &[
-    ("endpoint", |status| text(&status.endpoint)),
-    ("replica", |status| optional(status.replica, |replica| number(replica.into()))),
-    ("state", |status| optional(status.state.as_deref(), text)),
-    ("leader", |status| optional(status.leader, |leader| number(leader.into()))),
-    ("commit", |status| optional(status.commit, number)),
-    ("applied", |status| optional(status.applied, number)),
-    ("ready", |status| yes_or_no(status.ready)),
-    ("problem", |status| text(status.problem.as_deref().unwrap_or_default())),
-];
-
-#[derive(Serialize)]
-struct StatusReport<'a> {
-    healthy: bool,
-    endpoints: &'a [EndpointStatus],
-}
+const COLUMNS: &[Column<EndpointStatus>] = columns![endpoint, replica, state, leader, commit, applied, ready, problem,];
 
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let statuses = in_parallel(session.client.endpoints(), |endpoint| endpoint_status(session, endpoint));
     let health = health(&statuses);
-    let document = json(&StatusReport { healthy: health.is_none(), endpoints: &statuses });
+    let document = json(&serde_json::json!({ "healthy": health.is_ok(), "endpoints": statuses }));
     output.list(&document, COLUMNS, &statuses)?;
     output.flush()?;
-    if let Some(refusal) = statuses.into_iter().find_map(|status| status.refusal) {
-        return Err(refusal);
-    }
-    health.map_or(Ok(()), |health| Err(CliError::Unhealthy(health)))
+    statuses.into_iter().find_map(|status| status.refusal).map_or(health, Err)
 }
 
 pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> EndpointStatus {
     let client = session.client.only(endpoint);
     let ask = |segments: &[&str]| session.send_with(&client, &session.quick(Request::get(segments)));
-    let mut status = EndpointStatus {
-        endpoint: endpoint.as_str().to_owned(),
-        reachable: false,
-        ready: false,
-        replica: None,
-        state: None,
-        leader: None,
-        commit: None,
-        applied: None,
-        divergent: false,
-        damaged: 0,
-        disk_full: false,
-        problem: None,
-        cluster: None,
-        refusal: None,
-    };
+    let mut status = EndpointStatus { endpoint: endpoint.to_string(), ..EndpointStatus::default() };
     let cluster: ClusterInfo = match ask(&["v1", "cluster"]).and_then(|response| Ok(response.json()?)) {
         Ok(cluster) => cluster,
         Err(error) => {
-            let is_refusal = matches!(error, CliError::Client(ClientError::Problem { .. }));
+            let is_refusal = error.problem().is_some();
             let (problem, refusal) = (Some(cause(&error)), is_refusal.then_some(error));
             return EndpointStatus { reachable: is_refusal, problem, refusal, ..status };
         }
@@ -108,20 +75,15 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.divergent = !cluster.divergent.is_empty();
     status.damaged = cluster.damaged.len();
     status.disk_full = cluster.replicas.iter().any(|replica| replica.id == cluster.replica && replica.disk_full);
-    match ask(&["readyz"]) {
-        Ok(_) => {
-            status.ready = true;
-            status.problem = match status.damaged {
-                _ if status.disk_full => {
-                    Some("the disk is full, and writes are refused: see d3b-recovery(7)".to_owned())
-                }
-                0 => None,
-                1 => Some("a database is damaged: see d3bctl cluster status".to_owned()),
-                several => Some(format!("{several} databases are damaged: see d3bctl cluster status")),
-            };
-        }
-        Err(error) => status.problem = Some(cause(&error)),
-    }
+    let ready = ask(&["readyz"]);
+    status.ready = ready.is_ok();
+    status.problem = match (ready, status.damaged) {
+        (Err(error), _) => Some(cause(&error)),
+        _ if status.disk_full => Some("the disk is full, and writes are refused: see d3b-recovery(7)".to_owned()),
+        (_, 0) => None,
+        (_, 1) => Some("a database is damaged: see d3bctl cluster status".to_owned()),
+        (_, several) => Some(format!("{several} databases are damaged: see d3bctl cluster status")),
+    };
     status
 }
 
@@ -135,25 +97,23 @@ fn cause(error: &CliError) -> String {
     }
 }
 
-fn health(statuses: &[EndpointStatus]) -> Option<Health> {
+fn health(statuses: &[EndpointStatus]) -> Result<(), CliError> {
     let failing = statuses.iter().filter(|status| !status.ready).count();
     let mut clusters = statuses.iter().filter_map(|status| status.cluster.as_deref());
     let first = clusters.next();
     if statuses.iter().all(|status| !status.reachable) {
-        Some(Health::Unreachable)
-    } else if failing == statuses.len() {
-        Some(Health::NoQuorum)
-    } else if clusters.any(|other| Some(other) != first) {
-        Some(Health::Separate)
-    } else if statuses.iter().any(|status| status.divergent) {
-        Some(Health::Divergent)
-    } else if failing > 0 {
-        Some(Health::Some(failing))
-    } else if statuses.iter().any(|status| status.disk_full) {
-        Some(Health::DiskFull)
-    } else {
-        None
+        let hint = "check that d3bd runs there, or name other endpoints with -e, D3B_ENDPOINTS or d3bctl context";
+        return Err(Exit::Unreachable.with_hint("no endpoint can be reached", hint));
     }
+    if failing == statuses.len() {
+        return unhealthy(Exit::NoQuorum, "no endpoint can serve: there is no majority");
+    }
+    if clusters.any(|other| Some(other) != first) {
+        return unhealthy(Exit::Unhealthy, "these replicas belong to different clusters");
+    }
+    all_agree(statuses.iter().any(|status| status.divergent))?;
+    all_serve(failing)?;
+    if statuses.iter().any(|status| status.disk_full) { unhealthy(Exit::Unhealthy, "a disk is full") } else { Ok(()) }
 }
 
 pub(super) fn wait(condition: Condition, session: &Session) -> Result<(), CliError> {
@@ -164,26 +124,13 @@ pub(super) fn wait(condition: Condition, session: &Session) -> Result<(), CliErr
     let _progress = Progress::waiting(&session.settings, message);
     let timeout = session.settings.timeout.unwrap_or(WAIT_DEFAULT);
     wait_until(timeout, || {
-        let holds = match condition {
-            Condition::Leader => session.send(&session.quick(Request::get(&["readyz"]))).map(|_| Ok(())),
-            Condition::Slot(slot) => has_applied(slot, session),
-        };
-        holds.unwrap_or_else(|error| Err(error.to_string()))
+        let ask = |path| session.send(&session.quick(Request::get(path))).map_err(|error| error.to_string());
+        let Condition::Slot(slot) = condition else { return ask(&["readyz"]).map(drop) };
+        let response = ask(&["v1", "cluster"])?;
+        let endpoint = response.endpoint().clone();
+        let applied = response.json::<ClusterInfo>().map_err(|error| error.to_string())?.applied;
+        if applied >= slot { Ok(()) } else { Err(format!("{endpoint} is at slot {applied}")) }
     })
-}
-
-/// Whether the replica that answers first has applied a slot. If not, the inner error says how far it is.
-fn has_applied(slot: u64, session: &Session) -> Result<Result<(), String>, CliError> {
-    let response = session.send(&session.quick(Request::get(&["v1", "cluster"])))?;
-    let endpoint = response.endpoint().clone();
-    let applied = response.json::<ClusterInfo>()?.applied;
-    Ok(if applied >= slot { Ok(()) } else { Err(format!("{endpoint} is at slot {applied}")) })
-}
-
-#[derive(Serialize)]
-struct Versions<'a> {
-    d3bctl: &'static str,
-    server: Option<&'a Version>,
 }
 
 /// Prints the versions of d3bctl and of the server, or only the first if no server answers.
@@ -194,8 +141,8 @@ pub(super) fn version(session: &Session, output: &mut Output) -> Result<(), CliE
     if let Ok(version) = &server {
         fields.push(("d3bd", text(&version.version)));
         fields.push(("sqlite", text(&version.sqlite)));
-        fields.push(("execution", number(version.execution.into())));
+        fields.push(("execution", cell(version.execution)));
     }
-    output.object(&json(&Versions { d3bctl: OWN, server: server.as_ref().ok() }), fields)?;
+    output.object(&json(&serde_json::json!({ "d3bctl": OWN, "server": server.as_ref().ok() })), fields)?;
     server.map(|_| ())
 }

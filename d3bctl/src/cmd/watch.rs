@@ -1,21 +1,19 @@
 //! `watch`: shows the rows that writes change in a database.
 
-use std::fmt;
-
+use d3b::api::Changed;
 use d3b::client::{Method, Request};
-use serde::de::{MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use d3b::json::ObjectMembers;
+use serde::Deserialize;
 
-use super::follow::{self, Follow};
+use super::follow::{self, LineFollower};
 use crate::cli::{Format, Watch};
 use crate::error::CliError;
-use crate::output::{Output, Sheet, number, text};
+use crate::output::{Output, cell, text};
 use crate::session::Session;
 
 /// A changed row, or another change of the database.
 #[derive(Debug, Deserialize)]
-pub(super) struct Change {
+pub(super) struct WatchedChange<'a> {
     slot: u64,
     #[serde(default)]
     time: String,
@@ -23,65 +21,38 @@ pub(super) struct Change {
     #[serde(default)]
     table: String,
     op: String,
-    old: Option<WatchedRow>,
-    new: Option<WatchedRow>,
+    #[serde(borrow)]
+    old: Option<ObjectMembers<'a>>,
+    #[serde(borrow)]
+    new: Option<ObjectMembers<'a>>,
 }
 
-/// The columns of a row, in their order.
-#[derive(Debug, Default)]
-struct WatchedRow(Vec<(String, Value)>);
-
-impl<'de> Deserialize<'de> for WatchedRow {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<WatchedRow, D::Error> {
-        struct Columns;
-        impl<'de> Visitor<'de> for Columns {
-            type Value = WatchedRow;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("the columns of a row")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<WatchedRow, A::Error> {
-                let mut columns = Vec::new();
-                while let Some(column) = map.next_entry()? {
-                    columns.push(column);
-                }
-                Ok(WatchedRow(columns))
-            }
-        }
-        deserializer.deserialize_map(Columns)
-    }
-}
-
-impl Change {
+impl WatchedChange<'_> {
     /// The change in a few words: `id=7 name="Ann" -> "Anna"`.
     pub fn words(&self) -> String {
         let (old, new) = match (&self.old, &self.new) {
             (Some(old), Some(new)) => (old, new),
-            (Some(row), None) | (None, Some(row)) => {
-                return columns(row.0.iter().map(|(name, value)| (name, value, None)));
-            }
+            (Some(row), None) | (None, Some(row)) => (row, row),
             (None, None) if self.op == "schema" => return "the schema has changed".to_owned(),
             (None, None) => return "too many rows for their changes to be kept".to_owned(),
         };
         // The first column shows which row it is.
-        let pairs = old.0.iter().zip(&new.0).enumerate();
-        let shown = pairs.filter(|(index, ((_, before), (_, after)))| *index == 0 || before != after);
-        columns(shown.map(|(_, ((name, before), (_, after)))| (name, before, (before != after).then_some(after))))
+        let is_shown = |index| index == 0 || self.old.is_none() || self.new.is_none();
+        let mut words = Vec::new();
+        for (index, ((name, before), (_, after))) in old.0.iter().zip(&new.0).enumerate() {
+            if before.get() != after.get() {
+                words.push(format!("{name}={before} -> {after}"));
+            } else if is_shown(index) {
+                words.push(format!("{name}={before}"));
+            }
+        }
+        words.join(" ")
     }
 
     /// The same, with the table and what happened to the row.
     pub fn sentence(&self) -> String {
         if self.table.is_empty() { self.words() } else { format!("{} {} {}", self.op, self.table, self.words()) }
     }
-}
-
-fn columns<'v>(columns: impl Iterator<Item = (&'v String, &'v Value, Option<&'v Value>)>) -> String {
-    let words = columns.map(|(name, before, after)| match after {
-        None => format!("{name}={before}"),
-        Some(after) => format!("{name}={before} -> {after}"),
-    });
-    words.collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -91,7 +62,7 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
         let method = if *keep { Method::PUT } else { Method::DELETE };
         let request = session.change(Request::new(method, &["v1", "db", db, "changes"]), db);
         let Some(response) = session.write(&request)? else { return Ok(()) };
-        let slot = response.json::<ChangesKept>()?.slot;
+        let slot = response.json::<Changed>()?.slot;
         if *drop {
             session.note(&format!("the database {db} keeps no changes any more"));
             return Ok(());
@@ -104,98 +75,27 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
         None => session.cluster()?.commit + 1,
     };
     let columns = ["slot", "time", "account", "table", "op", "row"].map(str::to_owned);
-    let sheet = output.sheet(columns.into()).blank();
-    let mut changes = ChangeFollower { db, table: table.as_deref(), next, seen: 0, skip: 0, to: *to, sheet, output };
-    while !follow::follow(&mut changes, session)? || to.is_none() {
-        // The next replica sends the changes of the last slot again.
-        changes.skip = changes.seen;
-        changes.seen = 0;
+    let mut sheet = output.sheet(columns.into()).blank();
+    let request = session.local(&["v1", "db", db, "changes"]).optional("table", table.as_ref());
+    let mut follower = LineFollower::new(session, request, next, *to);
+    while let Some(line) = follower.next(|| output.flush_sheet(&mut sheet))? {
+        let change: WatchedChange<'_> = follow::parse(&line)?;
+        if matches!(output.format(), Format::Json | Format::Ndjson) {
+            output.line(line.as_bytes())?;
+        } else {
+            let (words, WatchedChange { slot, time, account, table, op, .. }) = (change.words(), change);
+            output.row(&mut sheet, vec![cell(slot), text(time), cell(account), text(table), text(op), text(words)])?;
+        }
     }
-    let ChangeFollower { mut sheet, .. } = changes;
-    if output.format() == Format::Json { Ok(()) } else { output.end(&mut sheet) }
+    output.end(&mut sheet)
 }
 
-/// The answer when a database begins or ends to keep its changes.
-#[derive(Deserialize)]
-struct ChangesKept {
-    slot: u64,
-}
-
-/// The changes that a database made at one slot.
-pub(super) fn at_slot(db: &str, slot: u64, session: &Session) -> Result<Vec<Change>, CliError> {
-    let slot = slot.to_string();
-    let request = session.local(&["v1", "db", db, "changes"]).parameter("from", &slot).parameter("to", &slot);
-    let lines = session.send(&request)?.bytes()?;
-    Ok(lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect())
-}
-
-struct ChangeFollower<'a> {
-    db: &'a str,
-    table: Option<&'a str>,
-    /// The slot of the last change, or the one after everything that was sent.
-    next: u64,
-    /// How many changes of the slot `next` were shown.
-    seen: usize,
-    /// How many changes of the slot `next` another replica has sent before.
-    skip: usize,
-    to: Option<u64>,
-    sheet: Sheet,
-    output: &'a mut Output,
-}
-
-impl Follow for ChangeFollower<'_> {
-    fn request(&self, session: &Session) -> Request {
-        let mut request = session.local(&["v1", "db", self.db, "changes"]).parameter("from", self.next.to_string());
-        if let Some(to) = self.to {
-            request = request.parameter("to", to.to_string());
-        }
-        match self.table {
-            Some(table) => request.parameter("table", table),
-            None => request,
-        }
-    }
-
-    fn next(&self) -> u64 {
-        self.next
-    }
-
-    fn show(&mut self, line: &[u8]) -> Result<bool, CliError> {
-        let Ok(change) = serde_json::from_slice::<Change>(line) else { return Ok(false) };
-        if change.slot != self.next {
-            (self.next, self.seen, self.skip) = (change.slot, 0, 0);
-        }
-        self.seen += 1;
-        if self.seen <= self.skip {
-            return Ok(true);
-        }
-        match self.output.format() {
-            Format::Json | Format::Ndjson => self.output.line(line)?,
-            Format::Table | Format::Csv | Format::Line => {
-                let words = change.words();
-                let account = text(change.account.unwrap_or_default());
-                let row = vec![
-                    number(change.slot),
-                    text(change.time),
-                    account,
-                    text(change.table),
-                    text(change.op),
-                    text(words),
-                ];
-                self.output.row(&mut self.sheet, row)?;
-            }
-        }
-        Ok(true)
-    }
-
-    fn skip_to(&mut self, next: u64) {
-        if next != self.next {
-            (self.next, self.seen, self.skip) = (next, 0, 0);
-        }
-    }
-
-    fn flush(&mut self) -> Result<(), CliError> {
-        self.output.flush_sheet(&mut self.sheet)
-    }
+/// The changes that a database made at one slot, as sentences.
+pub(super) fn at_slot(db: &str, slot: u64, session: &Session) -> Result<Vec<String>, CliError> {
+    let request = session.local(&["v1", "db", db, "changes"]).parameter("from", slot).parameter("to", slot);
+    let lines = session.send(&request)?.read_all()?;
+    let changes = lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());
+    Ok(changes.map(|change: WatchedChange<'_>| change.sentence()).collect())
 }
 
 #[cfg(test)]
@@ -204,7 +104,7 @@ mod tests {
 
     #[track_caller]
     fn check(line: &str, expected: &str) {
-        let change: Change = serde_json::from_str(line).unwrap();
+        let change: WatchedChange<'_> = serde_json::from_str(line).unwrap();
         assert_eq!(change.sentence(), expected);
     }
 

@@ -172,13 +172,7 @@ impl Sheet {
             let space = " ".repeat(self.widths[index].saturating_sub(cell.width()));
             let grey = self.style.color && is_null(index);
             let cell = if grey { format!("\x1b[2m{cell}\x1b[0m") } else { cell.to_string() };
-            if self.numeric[index] {
-                line.push_str(&space);
-                line.push_str(&cell);
-            } else {
-                line.push_str(&cell);
-                line.push_str(&space);
-            }
+            line.extend(if self.numeric[index] { [space, cell] } else { [cell, space] });
         }
         writeln!(out, "{}", line.trim_end_matches(' '))
     }
@@ -197,11 +191,8 @@ impl Sheet {
                 Value::Blob(bytes) => hexadecimal(bytes),
                 Value::Null | Value::Integer(_) | Value::Real(_) | Value::Text(_) => self.cell(value),
             };
-            if self.style.headers {
-                writeln!(out, "{space}{name} = {text}")?;
-            } else {
-                writeln!(out, "{text}")?;
-            }
+            let label = if self.style.headers { format!("{space}{name} = ") } else { String::new() };
+            writeln!(out, "{label}{text}")?;
         }
         Ok(())
     }
@@ -229,10 +220,7 @@ fn references(values: &[Value]) -> Vec<ValueRef<'_>> {
 }
 
 fn is_number(value: &Value) -> bool {
-    match value {
-        Value::Integer(_) | Value::Real(_) => true,
-        Value::Null | Value::Text(_) | Value::Blob(_) => false,
-    }
+    matches!(value, Value::Integer(_) | Value::Real(_))
 }
 
 /// A value on one line. The text `NULL` has quotes, so that it differs from NULL.
@@ -249,22 +237,18 @@ pub(super) fn cell(value: &Value) -> String {
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {
-    let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("x'{digits}'")
+    format!("x'{}'", data_encoding::HEXLOWER.encode(bytes))
 }
 
 /// Escapes control characters, because a terminal would obey them. With `keep_lines`, line feeds and tabs stay.
-pub(super) fn escaped(text: &str, keep_lines: bool) -> String {
+pub fn escaped(text: &str, keep_lines: bool) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
             '\n' | '\t' if keep_lines => out.push(c),
-            '\n' => out.push_str("\\n"),
-            '\t' => out.push_str("\\t"),
-            '\r' => out.push_str("\\r"),
             // The last two ranges change the direction of text, which can hide what follows.
             c if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') => {
-                out.push_str(&format!("\\u{{{:x}}}", u32::from(c)));
+                out.extend(c.escape_default());
             }
             c => out.push(c),
         }

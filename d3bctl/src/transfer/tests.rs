@@ -15,9 +15,8 @@ fn expected() -> Expected {
 
 fn download(path: &Path, bytes: Vec<u8>, expected: Expected) -> Result<(), CliError> {
     let mut target = Target::create(path)?;
-    let mut hasher = Hasher::new();
-    target.receive(&mut response(bytes), &mut hasher, &progress())?;
-    target.finish(hasher, &expected)
+    target.receive(&mut response(bytes), &progress())?;
+    target.finish(&expected).map(drop)
 }
 
 fn names(directory: &Path) -> Vec<String> {
@@ -92,19 +91,18 @@ fn a_target_in_a_missing_directory_is_an_error_of_the_file() {
 fn a_broken_download_is_continued() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("target");
-    let (mut target, mut hasher) = Target::resume(&path, &progress()).unwrap();
+    let mut target = Target::resume(&path, &progress()).unwrap();
     // The client would try again after a small body that broke off.
-    let error =
-        target.receive(&mut response(answer("", 10 << 20, &CONTENT[..5])), &mut hasher, &progress()).unwrap_err();
+    let error = target.receive(&mut response(answer("", 10 << 20, &CONTENT[..5])), &progress()).unwrap_err();
     assert_eq!(error.exit_code(), 8);
     drop(target);
     assert_eq!(names(directory.path()), ["target.part"]);
 
-    let (mut target, mut hasher) = Target::resume(&path, &progress()).unwrap();
-    assert_eq!(hasher.length(), 5);
+    let mut target = Target::resume(&path, &progress()).unwrap();
+    assert_eq!(target.length(), 5);
     let rest = &CONTENT[5..];
-    target.receive(&mut response(answer("", rest.len(), rest)), &mut hasher, &progress()).unwrap();
-    target.finish(hasher, &expected()).unwrap();
+    target.receive(&mut response(answer("", rest.len(), rest)), &progress()).unwrap();
+    target.finish(&expected()).unwrap();
     assert_eq!(std::fs::read(&path).unwrap(), CONTENT);
     assert_eq!(names(directory.path()), ["target"]);
 }
@@ -114,10 +112,10 @@ fn a_damaged_part_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("target");
     std::fs::write(directory.path().join("target.part"), b"WHAT").unwrap();
-    let (mut target, mut hasher) = Target::resume(&path, &progress()).unwrap();
+    let mut target = Target::resume(&path, &progress()).unwrap();
     let rest = &CONTENT[4..];
-    target.receive(&mut response(answer("", rest.len(), rest)), &mut hasher, &progress()).unwrap();
-    assert_eq!(target.finish(hasher, &expected()).unwrap_err().exit_code(), 9);
+    target.receive(&mut response(answer("", rest.len(), rest)), &progress()).unwrap();
+    assert_eq!(target.finish(&expected()).unwrap_err().exit_code(), 9);
     assert!(names(directory.path()).is_empty());
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::api::{AddReplica, ClusterInfo, MembersChanged};
-use d3b::client::{Body, Client, ClientError, Endpoint, Method, Request, Unobserved};
+use d3b::client::{Body, Client, ClientError, Endpoint, Method, Request};
 use d3b::tls::ClientTls;
 use d3b::{Code, DiskId, ReplicaId};
 
@@ -116,7 +116,7 @@ fn client(url: &str, settings: &ReplicaSettings) -> Result<Client, ReplicaError>
     let tls = settings.peer_tls.as_ref().map_or_else(|| Ok(ClientTls::default()), |tls| tls.for_client());
     let agent = concat!("d3bd/", env!("CARGO_PKG_VERSION"));
     let tls = tls.map_err(|error| failed(error.to_string()))?;
-    let client = Client::new(vec![endpoint], &tls, agent, Arc::new(Unobserved));
+    let client = Client::new(vec![endpoint], &tls, agent);
     match &settings.join_token {
         None => Ok(client),
         Some(token) => client.with_authorization(&format!("Bearer {token}")).map_err(|error| failed(error.to_string())),

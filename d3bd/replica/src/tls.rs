@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use d3b::api::Certificate;
-use d3b::tls::{ClientTls, Identity, TlsError, client_config, provider, read_roots};
+use d3b::tls::{ClientTls, Identity, IdentityFiles, TlsError, client_config, provider, read_roots};
 use jiff::Timestamp;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -112,7 +112,7 @@ impl Certificates {
     /// As [`Certificates::read`].
     pub(crate) fn for_client(&self) -> Result<ClientTls, TlsError> {
         let CertificateFiles { certificate, key, ca } = &self.files;
-        ClientTls::read(ca.as_deref(), Some((certificate, key)))
+        ClientTls::read(ca.as_deref(), Some(IdentityFiles { certificate, key }))
     }
 
     /// Runs the TLS handshake on a connection that a client has opened.
@@ -151,7 +151,7 @@ impl Loaded {
             None => WebPkiClientVerifier::no_client_auth(),
             Some(ca) => WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
                 .build()
-                .map_err(|error| TlsError::Ca { path: ca.clone(), problem: error.to_string() })?,
+                .map_err(|error| TlsError::unusable(ca, error))?,
         };
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(rustls::ALL_VERSIONS)

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use d3b::ReplicaId;
 use d3b_replica::is_address;
-use tracing_subscriber::filter::{ParseError, Targets};
 
 /// The longest duration that a setting takes: beyond it there is only overflow.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -108,12 +107,9 @@ pub(super) fn parse_size(text: &str) -> Result<u64, String> {
         "TiB" | "T" => Some(40),
         _ => None,
     };
-    let number = digits.parse::<u64>().ok();
-    match (number, shift) {
-        (Some(number), Some(shift)) if number > 0 => number.checked_mul(1 << shift),
-        _ => None,
-    }
-    .ok_or_else(|| "must be a number of bytes above zero, such as 500MiB or 64GiB".to_owned())
+    let number = digits.parse::<u64>().ok().filter(|number| *number > 0);
+    let bytes = number.and_then(|number| number.checked_mul(1 << shift?));
+    bytes.ok_or_else(|| "must be a number of bytes above zero, such as 500MiB or 64GiB".to_owned())
 }
 
 /// A size for each second, or none at all.
@@ -121,14 +117,10 @@ pub(super) fn parse_rate(text: &str) -> Result<u64, String> {
     if text == "0" { Ok(0) } else { parse_size(text) }
 }
 
-/// The same for snapshots: who fetches one gives up on a peer that is too slow.
+/// The same for snapshots: a replica that fetches one gives up on a peer that is too slow.
 pub(super) fn parse_snapshot_rate(text: &str) -> Result<u64, String> {
     match parse_rate(text)? {
         rate if rate > 0 && rate < SNAPSHOT_RATE_MIN => Err("must be 0, or at least 1MiB".to_owned()),
         rate => Ok(rate),
     }
-}
-
-pub(super) fn parse_filter(text: &str) -> Result<Targets, String> {
-    text.parse().map_err(|error: ParseError| error.to_string())
 }

@@ -1,7 +1,6 @@
 //! Who may do what. Every request passes [`Guard::admit`] before its handler runs: it finds out who sends the request, and
 //! whether the operation lets them in. Where the database is named in the body, the handler asks the [`Caller`].
 
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -26,31 +25,23 @@ use super::proxies::{self, Proxies};
 pub(crate) const COOKIE_NAME: &str = "d3b_session";
 
 /// What the account of a caller needs for an operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Need {
-    /// Nothing.
+    #[display("nothing")]
     Nothing,
     /// Any account. The handler shows and does only what the account may.
+    #[display("an account")]
     Account,
     /// A role for the database in the path.
+    #[display("{_0} of the database")]
     Database(Role),
     /// To own the database in the path, or the role admin for it. That is checked when the change is applied, and the role
     /// writer before.
+    #[display("owner or admin of the database")]
     Owner,
     /// The role admin for all databases.
+    #[display("admin of all databases")]
     Admin,
-}
-
-impl fmt::Display for Need {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Need::Nothing => f.write_str("nothing"),
-            Need::Account => f.write_str("an account"),
-            Need::Database(role) => write!(f, "{role} of the database"),
-            Need::Owner => f.write_str("owner or admin of the database"),
-            Need::Admin => f.write_str("admin of all databases"),
-        }
-    }
 }
 
 /// Where a request comes from.
@@ -129,15 +120,6 @@ impl Caller {
     /// Whether the caller sees and cancels the requests of an identity: its own, and as an admin all.
     pub(crate) fn may_see_requests_of(&self, identity: &Identity) -> bool {
         self.is_admin() || self.author.identity == *identity
-    }
-
-    /// Whether the cluster has accounts. Only a request that needs an account can tell.
-    pub(crate) fn has_accounts(&self) -> bool {
-        self.author.identity != Identity::Anyone
-    }
-
-    pub(crate) fn is_encrypted(&self) -> bool {
-        self.sender.is_encrypted
     }
 
     pub(crate) fn sender(&self) -> Sender {
@@ -269,11 +251,9 @@ impl Guard {
             if sender.is_local || self.insecure {
                 return Ok((Identity::Anyone, Proof::None, Rights::ADMIN));
             }
-            return Err(Problem::new(
-                Code::Forbidden,
-                "this cluster has no accounts yet, so it serves only clients on its own machines",
-            )
-            .with_hint("create the first account on one of them: d3bctl account create NAME"));
+            let detail = "this cluster has no accounts yet, so it serves only clients on its own machines";
+            return Err(Problem::new(Code::Forbidden, detail)
+                .with_hint("create the first account on one of them: d3bctl account create NAME"));
         }
         let (name, proof) = match SentCredentials::read(headers)? {
             Some(SentCredentials::Password(name, password)) => {

@@ -7,7 +7,7 @@ use d3b::api::access::{
     AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, Login, NewAccount, NewToken as TokenBody,
     Session, TokenInfo, TokenList,
 };
-use d3b::{AccessChange, AccountName, Author, Code, Digest, Identity, Problem, Rights, Slot};
+use d3b::{AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Problem, Rights, Slot};
 use d3b_replica::WriteOptions;
 use d3b_replica::time::{now_ms, rfc3339};
 use hyper::StatusCode;
@@ -15,7 +15,6 @@ use warp::reply::{Reply, Response};
 
 use super::access::{COOKIE_NAME, session_of};
 use super::call::{Call, json, request_digest, set_header, with_slot};
-use super::parameters::{self, Timeout};
 use super::problem::bad_request;
 
 /// How long a browser stays logged in.
@@ -27,7 +26,6 @@ const DAYS_MAX: u32 = 3_650;
 
 /// `GET /v1/accounts`.
 pub(crate) async fn list_accounts(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
     let known = call.handle().accounts().await?;
     let is_shown = |name: &AccountName| call.caller.is_admin() || call.caller.account() == Some(name);
     let shown = known.by_name.iter().filter(|(name, _)| is_shown(name));
@@ -43,19 +41,16 @@ pub(crate) async fn list_accounts(call: &Call) -> Result<Response, Problem> {
 
 /// `POST /v1/accounts`.
 pub(crate) async fn create_account(call: &mut Call) -> Result<Response, Problem> {
-    let timeout = take_timeout(call)?;
     let NewAccount { account: name, password, role, databases } = call.read_json().await?;
     let rights = Rights { role, databases };
     let password = call.shared.guard.passwords.hash(&call.caller.client(), password).await?;
-    let options = options(call, &["create", name.as_str(), &rights.to_string()], timeout)?;
+    let options = options(call, &["create", name.as_str(), &rights.to_string()])?;
     let change = AccessChange::CreateAccount { name, password, rights };
     Ok(changed(StatusCode::CREATED, call.handle().change_access(change, options).await?))
 }
 
 /// `PATCH /v1/accounts/{account}`.
-pub(crate) async fn change_account(name: &str, call: &mut Call) -> Result<Response, Problem> {
-    let name = AccountName::new(parameters::text(name)?)?;
-    let timeout = take_timeout(call)?;
+pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result<Response, Problem> {
     let AccountChanges { password, role, databases, keep_tokens: kept } = call.read_json().await?;
     let rights = if role.is_some() || databases.is_some() {
         let known = call.handle().accounts().await?;
@@ -72,22 +67,19 @@ pub(crate) async fn change_account(name: &str, call: &mut Call) -> Result<Respon
         Some(password) => Some(call.shared.guard.passwords.hash(&call.caller.client(), password).await?),
         None => None,
     };
-    let options = options(call, &["change", name.as_str(), &words, &kept.join(",")], timeout)?;
+    let options = options(call, &["change", name.as_str(), &words, &kept.join(",")])?;
     let change = AccessChange::ChangeAccount { name, password, kept, rights };
     Ok(changed(StatusCode::OK, call.handle().change_access(change, options).await?))
 }
 
 /// `DELETE /v1/accounts/{account}`.
-pub(crate) async fn delete_account(name: &str, call: &Call) -> Result<Response, Problem> {
-    let name = AccountName::new(parameters::text(name)?)?;
-    let timeout = take_timeout(call)?;
-    let options = options(call, &["delete", name.as_str()], timeout)?;
+pub(crate) async fn delete_account(name: AccountName, call: &Call) -> Result<Response, Problem> {
+    let options = options(call, &["delete", name.as_str()])?;
     Ok(changed(StatusCode::OK, call.handle().change_access(AccessChange::DeleteAccount { name }, options).await?))
 }
 
 /// `GET /v1/tokens`.
 pub(crate) async fn list_tokens(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
     let known = call.handle().accounts().await?;
     let mut shown: Vec<&Token> = known.tokens.values().filter(|token| may_manage(call, token)).collect();
     shown.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
@@ -108,7 +100,6 @@ fn may_manage(call: &Call, token: &Token) -> bool {
 
 /// `POST /v1/tokens`.
 pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
-    let timeout = take_timeout(call)?;
     let TokenBody { account, note, days } = call.read_json().await?;
     if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
         return Err(bad_request(format!("a note is a line of at most {NOTE_MAX} characters")));
@@ -120,7 +111,7 @@ pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
         return Err(bad_request("name the account that the token acts for"));
     };
     let expires_ms = days.map(|days| now_ms() + u64::from(days) * 86_400_000);
-    let (created, slot) = create_token(call, account, note, expires_ms, None, timeout).await?;
+    let (created, slot) = create_token(call, account, note, expires_ms, None).await?;
     Ok(with_slot(json(StatusCode::CREATED, &created), slot))
 }
 
@@ -131,7 +122,6 @@ async fn create_token(
     note: String,
     expires_ms: Option<u64>,
     login: Option<Author>,
-    timeout: Timeout,
 ) -> Result<(CreatedToken, Slot), Problem> {
     if call.idempotency_key()?.is_some() {
         return Err(bad_request("a request for a token takes no idempotency key")
@@ -140,45 +130,36 @@ async fn create_token(
     let mut bytes = [0; 38];
     getrandom::fill(&mut bytes).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
     let (id, secret) = bytes.split_at(6);
-    let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = data_encoding::HEXLOWER.encode(id);
     let token = format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret));
     let secret = Digest::of(token.as_bytes());
     let is_session = login.is_some();
     let author = login.unwrap_or_else(|| call.caller.author());
-    let request = request_digest(&[b"token", id.as_bytes()]);
-    let options = WriteOptions {
-        key: None,
-        request,
-        author: Ok(author),
-        deadline: timeout.deadline(),
-        counters: d3b::Counters::default(),
-    };
+    let options = WriteOptions { author: Ok(author), ..options(call, &["token", &id])? };
     let new = NewToken { id: id.clone(), account, secret, note, expires_ms, is_session };
     let (slot, _) = call.handle().change_access(AccessChange::CreateToken(new), options).await?;
     Ok((CreatedToken { id, token }, slot))
 }
 
 /// `DELETE /v1/tokens/{id}`.
-pub(crate) async fn delete_token(id: &str, call: &Call) -> Result<Response, Problem> {
-    let id = parameters::text(id)?;
-    let timeout = take_timeout(call)?;
+pub(crate) async fn delete_token(id: String, call: &Call) -> Result<Response, Problem> {
     let known = call.handle().accounts().await?;
     let token = known.tokens.values().find(|token| token.new.id == id && may_manage(call, token));
     let token = token.ok_or_else(|| Problem::new(Code::NotFound, format!("there is no token {id}")))?;
-    Ok(changed(StatusCode::OK, remove(call, &known, token, timeout).await?))
+    Ok(changed(StatusCode::OK, remove(call, &known, token).await?))
 }
 
-async fn remove(call: &Call, known: &Accounts, token: &Token, timeout: Timeout) -> Result<(Slot, u64), Problem> {
+async fn remove(call: &Call, known: &Accounts, token: &Token) -> Result<(Slot, u64), Problem> {
     let NewToken { id, account, .. } = token.new.clone();
-    let mut options = options(call, &["delete token", &id], timeout)?;
-    // A user who logs out is no caller with an account. The cookie proves whose session it is.
+    let mut options = options(call, &["delete token", &id])?;
+    // A user who logs out is not a caller with an account. The cookie proves whose session it is.
     if session_of(&call.headers).is_some_and(|secret| Digest::of(secret.as_bytes()) == token.new.secret) {
         options.author = Ok(author(call, known, &account, token.new.proof()));
     }
     call.handle().change_access(AccessChange::DeleteToken { id, account }, options).await
 }
 
-/// The author of a change by a user who is no caller with an account, but has proved to own one.
+/// The author of a change by a user who is not a caller with an account, but has proved to own one.
 fn author(call: &Call, known: &Accounts, account: &AccountName, proof: Proof) -> Author {
     let (identity, address) = (Identity::Account(account.clone()), call.caller.author().address);
     Author { identity, address, proof, checked_at: known.changed }
@@ -186,15 +167,13 @@ fn author(call: &Call, known: &Accounts, account: &AccountName, proof: Proof) ->
 
 /// `GET /v1/session`: tells which account the caller has, and what it may do.
 pub(crate) async fn session(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
     let account = call.caller.account().map(ToString::to_string);
-    let session = Session { access: call.caller.has_accounts(), account, rights: call.caller.rights().clone() };
-    Ok(json(StatusCode::OK, &session))
+    let access = call.caller.author().identity != Identity::Anyone;
+    Ok(json(StatusCode::OK, &Session { access, account, rights: call.caller.rights().clone() }))
 }
 
 /// `POST /v1/session`: logs a browser in.
 pub(crate) async fn log_in(call: &mut Call) -> Result<Response, Problem> {
-    let timeout = take_timeout(call)?;
     let Login { account, password } = call.read_json().await?;
     let known = call.handle().accounts().await?;
     if known.by_name.is_empty() {
@@ -203,7 +182,7 @@ pub(crate) async fn log_in(call: &mut Call) -> Result<Response, Problem> {
     let proof = call.shared.guard.passwords.check(&known, &account, &password, call.caller.author().address).await?;
     let login = Some(author(call, &known, &account, proof));
     let expires_ms = now_ms() + SESSION_SECONDS * 1_000;
-    let (created, _) = create_token(call, account.clone(), String::new(), Some(expires_ms), login, timeout).await?;
+    let (created, _) = create_token(call, account.clone(), String::new(), Some(expires_ms), login).await?;
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| Problem::new(Code::Internal, "the account has vanished"))?;
     let session = Session { access: true, account: Some(account.to_string()), rights };
@@ -214,45 +193,28 @@ pub(crate) async fn log_in(call: &mut Call) -> Result<Response, Problem> {
 
 /// `DELETE /v1/session`: logs a browser out.
 pub(crate) async fn log_out(call: &Call) -> Result<Response, Problem> {
-    let timeout = take_timeout(call)?;
     let known = call.handle().accounts().await?;
-    if let Some(token) = session_token(call, &known) {
-        remove(call, &known, token, timeout).await?;
+    if let Some(token) = session_of(&call.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes()))) {
+        remove(call, &known, token).await?;
     }
     let mut response = StatusCode::NO_CONTENT.into_response();
     set_cookie(&mut response, call, "", 0);
     Ok(response)
 }
 
-fn session_token<'a>(call: &Call, known: &'a Accounts) -> Option<&'a Token> {
-    known.tokens.get(&Digest::of(session_of(&call.headers)?.as_bytes()))
-}
-
 fn set_cookie(response: &mut Response, call: &Call, secret: &str, seconds: u64) {
     // Over plain HTTP, a browser would not store a cookie that is `Secure`.
-    let secure = if call.caller.is_encrypted() { "; Secure" } else { "" };
+    let secure = if call.caller.sender().is_encrypted { "; Secure" } else { "" };
     let cookie = format!("{COOKIE_NAME}={secret}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
     set_header(response, "set-cookie", &cookie);
 }
 
-fn take_timeout(call: &Call) -> Result<Timeout, Problem> {
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
-    Ok(timeout)
-}
-
 /// The options of a change. `request` has no password: the digest is stored, and would help to guess it.
-fn options(call: &Call, request: &[&str], timeout: Timeout) -> Result<WriteOptions, Problem> {
+fn options(call: &Call, request: &[&str]) -> Result<WriteOptions, Problem> {
     let parts: Vec<&[u8]> = std::iter::once(&b"access"[..]).chain(request.iter().map(|part| part.as_bytes())).collect();
-    let (key, author) = (call.idempotency_key()?, Ok(call.caller.author()));
-    Ok(WriteOptions {
-        key,
-        request: request_digest(&parts),
-        author,
-        deadline: timeout.deadline(),
-        counters: d3b::Counters::default(),
-    })
+    let options = call.write_options(&DatabaseName::catalogue(), request_digest(&parts))?;
+    // The rights are checked when the change is applied.
+    Ok(WriteOptions { author: Ok(call.caller.author()), ..options })
 }
 
 fn changed(status: StatusCode, (slot, tokens_ended): (Slot, u64)) -> Response {

@@ -10,7 +10,7 @@ use warp::reply::Response;
 use super::body::check_encoding;
 use super::call::{Call, json, request_digest, set_header, with_slot};
 use super::problem::bad_request;
-use super::results::with_key;
+use super::results::of_write;
 use super::streams;
 use d3b_replica::RestorePoint;
 
@@ -19,11 +19,8 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// `GET /v1/backup`.
 pub(crate) async fn backup(call: &Call) -> Result<Response, Problem> {
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    let whole = parameters.take_flag("whole")?;
-    parameters.finish()?;
-    let backup = call.handle().backups().take(whole, timeout.deadline()).await?;
+    let whole = call.parameters.flag("whole")?;
+    let backup = call.handle().backups().take(whole, call.timeout.deadline()).await?;
     let slot = d3b::Slot(backup.header().slot);
     let name = format!("d3b-{slot}.d3b");
     let mut response = streams::response(backup.into_stream());
@@ -34,11 +31,8 @@ pub(crate) async fn backup(call: &Call) -> Result<Response, Problem> {
 
 /// `POST /v1/restore`.
 pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    let (slot, time) = (parameters.take_number("slot")?, parameters.take("time"));
-    let more = parameters.take_flag("log")?;
-    parameters.finish()?;
+    let (slot, time) = (call.parameters.number("slot")?, call.parameters.text("time"));
+    let more = call.parameters.flag("log")?;
     call.refuse_preconditions()?;
     check_encoding(&call.headers)?;
     let wanted = match (slot, &time) {
@@ -50,7 +44,7 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
         }
     };
     let key = call.idempotency_key()?;
-    let mut intake = call.handle().backups().begin_restore(more, key.as_ref(), timeout.deadline()).await?;
+    let mut intake = call.handle().backups().begin_restore(more, key.as_ref(), call.timeout.deadline()).await?;
     let mut body = call.take_body();
     while let Some(piece) = body.next().await? {
         // Writing stops at the first error; `finish_restore` reports it.
@@ -60,9 +54,8 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
     }
     let handle = call.handle().clone();
     let options = |manifest: &d3b::Digest| {
-        let mut options =
-            call.write_options(&DatabaseName::catalogue(), request_digest(&[b"restore", &manifest.0]), timeout)?;
-        options.deadline = timeout.deadline_or(RESTORE_TIMEOUT);
+        let mut options = call.write_options(&DatabaseName::catalogue(), request_digest(&[b"restore", &manifest.0]))?;
+        options.deadline = call.timeout.deadline_or(RESTORE_TIMEOUT);
         Ok(options)
     };
     let restored = handle.backups().finish_restore(intake, wanted, options).await?;
@@ -75,7 +68,7 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
         media: restored.media as u64,
         left_out: restored.left_out,
     };
-    Ok(with_key(with_slot(json(StatusCode::OK, &body), restored.write.slot), &restored.write))
+    Ok(of_write(json(StatusCode::OK, &body), &restored.write))
 }
 
 fn milliseconds(time: &str) -> Result<u64, Problem> {

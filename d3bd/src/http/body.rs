@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use d3b::{BlobReference, Code, Digest, Problem};
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt as _};
 use hyper::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderName};
@@ -81,10 +81,7 @@ impl Body for Patient {
                 let now = Instant::now();
                 let (_, sleep) =
                     self.waiting.get_or_insert_with(|| (now, Box::pin(tokio::time::sleep_until(now + patience))));
-                match sleep.as_mut().poll(cx) {
-                    Poll::Ready(()) => Poll::Ready(Some(Err(BodyError::TooSlow))),
-                    Poll::Pending => Poll::Pending,
-                }
+                sleep.as_mut().poll(cx).map(|()| Some(Err(BodyError::TooSlow)))
             }
         }
     }
@@ -120,7 +117,11 @@ impl RequestBody {
     /// # Errors
     /// `request-timeout`, or `bad-request` for a body that was cut short.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
-        self.stream.next().await.transpose().map_err(|error| arrival_problem(&error))
+        self.pieces().try_next().await
+    }
+
+    fn pieces(&mut self) -> impl Pieces {
+        self.stream.as_mut().map_err(|error| arrival_problem(&error))
     }
 
     /// Reads the whole body, of at most `bytes_max` bytes.
@@ -132,28 +133,11 @@ impl RequestBody {
     ) -> Result<Bytes, Problem> {
         check_encoding(headers)?;
         let announced = check_length(headers, bytes_max)?;
-        let whole = self.gather(announced, bytes_max, memory).await?;
+        let whole = gather(self.pieces(), announced, bytes_max, memory).await?;
         if let Some(digest) = announced_digest(headers)? {
             check_digest(Some(digest), Digest::of(&whole))?;
         }
         Ok(whole)
-    }
-
-    async fn gather(&mut self, announced: Option<u64>, bytes_max: u64, memory: &mut Memory) -> Result<Bytes, Problem> {
-        let Some(first) = self.next().await? else { return Ok(Bytes::new()) };
-        memory.grow(first.len())?;
-        if announced == Some(first.len() as u64) {
-            return Ok(first);
-        }
-        let mut whole = BytesMut::from(first);
-        while let Some(piece) = self.next().await? {
-            if (whole.len() + piece.len()) as u64 > bytes_max {
-                return Err(too_large(bytes_max));
-            }
-            memory.grow(whole.len() + piece.len())?;
-            whole.extend_from_slice(&piece);
-        }
-        Ok(whole.freeze())
     }
 
     /// Streams the body into the blob store, and checks its digest if the request announces one. Returns `None` for an
@@ -172,26 +156,11 @@ impl RequestBody {
         }
         check_length(headers, bytes_max)?;
         let announced = announced_digest(headers)?;
-        let mut upload: Option<BlobUpload> = None;
-        let mut length = 0;
-        while let Some(piece) = self.next().await? {
-            length += piece.len() as u64;
-            if length > bytes_max {
-                return Err(too_large(bytes_max));
-            }
-            let writer = match &mut upload {
-                Some(writer) => writer,
-                None => upload.insert(handle.begin_blob(bytes_max).await?),
-            };
-            writer.write(piece).await?;
+        let mut pieces = self.pieces().peekable();
+        let mut blob = None;
+        if Pin::new(&mut pieces).peek().await.is_some() || keep_empty {
+            blob = Some(upload(pieces, handle, bytes_max).await?.finish().await?);
         }
-        if upload.is_none() && keep_empty {
-            upload = Some(handle.begin_blob(bytes_max).await?);
-        }
-        let blob = match upload {
-            Some(upload) => Some(upload.finish().await?),
-            None => None,
-        };
         let digest = blob.map_or_else(|| Digest::of(b""), |blob| blob.digest);
         check_digest(announced, digest)?;
         Ok(blob)
@@ -201,6 +170,46 @@ impl RequestBody {
     pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, warp::Error>> + Send {
         self.stream
     }
+}
+
+/// The bytes of a body, or of a part of a form.
+pub(super) trait Pieces: Stream<Item = Result<Bytes, Problem>> + Unpin {}
+
+impl<S: Stream<Item = Result<Bytes, Problem>> + Unpin> Pieces for S {}
+
+/// Collects at most `bytes_max` bytes. `announced` is their number, if it is known.
+pub(super) async fn gather(
+    mut pieces: impl Pieces,
+    announced: Option<u64>,
+    bytes_max: u64,
+    memory: &mut Memory,
+) -> Result<Bytes, Problem> {
+    let mut whole = BytesMut::new();
+    while let Some(piece) = pieces.try_next().await? {
+        if (whole.len() + piece.len()) as u64 > bytes_max {
+            return Err(too_large(bytes_max));
+        }
+        memory.grow(whole.len() + piece.len())?;
+        if whole.is_empty() && announced == Some(piece.len() as u64) {
+            return Ok(piece);
+        }
+        whole.extend_from_slice(&piece);
+    }
+    Ok(whole.freeze())
+}
+
+/// Streams at most `bytes_max` bytes into the blob store. They are not durable yet.
+pub(super) async fn upload(mut pieces: impl Pieces, handle: &Handle, bytes_max: u64) -> Result<BlobUpload, Problem> {
+    let mut upload = handle.begin_blob(bytes_max).await?;
+    let mut length = 0;
+    while let Some(piece) = pieces.try_next().await? {
+        length += piece.len() as u64;
+        if length > bytes_max {
+            return Err(too_large(bytes_max));
+        }
+        upload.write(piece).await?;
+    }
+    Ok(upload)
 }
 
 /// The problem for a body that did not arrive.

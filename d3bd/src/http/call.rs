@@ -4,7 +4,6 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use d3b::json::Integers;
 use d3b::{Code, DatabaseName, Digest, Hasher, IdempotencyKey, Problem, Slot};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
@@ -14,13 +13,13 @@ use warp::reply::{Reply, Response};
 
 use super::access::{Caller, Guard, Need};
 use super::body::{JSON_BYTES_MAX, RequestBody, STRANGERS_BYTES_MAX, utf8};
-use super::encode::{Form, Rows};
+use super::encode::Form;
 use super::memory::Memory;
 use super::metrics::RequestCounters;
 use super::parameters::{Parameters, Timeout};
 use super::problem::bad_request;
 use super::statement;
-use d3b_replica::{Handle, Level, Shares, WriteOptions};
+use d3b_replica::{Handle, Level, ReadOptions, Shares, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -44,6 +43,12 @@ pub(crate) struct Shared {
     pub(super) requests: RequestCounters,
 }
 
+/// Waits until the daemon stops.
+pub(super) async fn draining(mut drain: watch::Receiver<bool>) {
+    // A dropped sender means the same as the signal.
+    let _ = drain.wait_for(|draining| *draining).await;
+}
+
 /// A request without its body.
 pub(crate) struct Head {
     pub(crate) method: Method,
@@ -58,7 +63,7 @@ pub(crate) struct Head {
 impl Head {
     /// Whether the client accepts old data.
     pub(super) fn is_stale(&self) -> bool {
-        let level = Parameters::parse(self.uri.query().unwrap_or_default()).and_then(|mut query| query.take_level());
+        let level = Parameters::parse(self.uri.query().unwrap_or_default()).and_then(|query| query.level());
         matches!(level, Ok(Some(Level::Stale { .. })))
     }
 }
@@ -66,8 +71,11 @@ impl Head {
 /// A request that may be carried out.
 pub(crate) struct Call {
     pub(crate) shared: Arc<Shared>,
-    head: Arc<Head>,
+    pub(super) head: Arc<Head>,
     pub(crate) caller: Arc<Caller>,
+    /// Those of the query string. They are set before the handler runs, and the operation has all of them.
+    pub(crate) parameters: Parameters,
+    pub(crate) timeout: Timeout,
     body: Option<RequestBody>,
     /// The largest JSON body.
     json_bytes_max: u64,
@@ -93,7 +101,8 @@ impl Call {
     ) -> Call {
         let body_memory = Memory::new(&shared.body_memory, caller.client());
         let json_bytes_max = if need == Need::Nothing { STRANGERS_BYTES_MAX } else { JSON_BYTES_MAX };
-        Call { shared, head, caller, body: Some(body), json_bytes_max, body_memory }
+        let (parameters, timeout) = Default::default();
+        Call { shared, head, caller, parameters, timeout, body: Some(body), json_bytes_max, body_memory }
     }
 
     /// Memory for a result.
@@ -130,18 +139,10 @@ impl Call {
         self.handle().visible()
     }
 
-    pub(crate) fn parameters(&self) -> Result<Parameters, Problem> {
-        Parameters::parse(self.uri.query().unwrap_or_default())
-    }
-
     /// The text of a header.
     pub(crate) fn header(&self, name: &HeaderName) -> Result<Option<&str>, Problem> {
-        match self.headers.get(name) {
-            None => Ok(None),
-            Some(value) => {
-                value.to_str().map(Some).map_err(|_| bad_request(format!("the header {name} is not plain text")))
-            }
-        }
+        let text = self.headers.get(name).map(HeaderValue::to_str).transpose();
+        text.map_err(|_| bad_request(format!("the header {name} is not plain text")))
     }
 
     pub(crate) fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, Problem> {
@@ -149,59 +150,51 @@ impl Call {
     }
 
     /// The options of a write to a database. The timeout runs from now, so the body must have been read.
-    pub(crate) fn write_options(
-        &self,
-        db: &DatabaseName,
-        request: Digest,
-        timeout: Timeout,
-    ) -> Result<WriteOptions, Problem> {
-        Ok(self.make_write_options(db, timeout, move || request)?())
+    pub(crate) fn write_options(&self, db: &DatabaseName, request: Digest) -> Result<WriteOptions, Problem> {
+        Ok(self.make_write_options(db, move || request)?())
     }
 
     /// The same for a statement that may write. `request` computes the digest if it does.
     pub(crate) fn make_write_options<F: FnOnce() -> Digest + Send + 'static>(
         &self,
         db: &DatabaseName,
-        timeout: Timeout,
         request: F,
     ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>, Problem> {
-        let (key, author, deadline) = (self.idempotency_key()?, self.caller.author_for(db), timeout.deadline());
+        let (key, author, deadline) = (self.idempotency_key()?, self.caller.author_for(db), self.timeout.deadline());
         Ok(move || WriteOptions { key, request: request(), author, deadline, counters: d3b::Counters::default() })
     }
 
-    /// The media type of the body, in lower case and without its parameters.
-    pub(crate) fn media_type(&self) -> String {
-        let value = self.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
-    }
-
     /// The form of the result, chosen by the `Accept` header.
-    pub(crate) fn form(&self, rows: Rows, integers: Integers) -> Form {
-        let accept = self.headers.get_all(ACCEPT);
-        let asked = accept.iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
-        for range in asked {
-            match range.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
-                "text/csv" => return Form::Csv,
-                "application/x-ndjson" | "application/jsonl" => return Form::Lines(rows, integers),
+    pub(crate) fn form(&self) -> Result<Form, Problem> {
+        let (rows, integers) = self.parameters.form()?;
+        for media_type in self.accepted() {
+            match media_type.as_str() {
+                "text/csv" => return Ok(Form::Csv),
+                "application/x-ndjson" | "application/jsonl" => return Ok(Form::Lines(rows, integers)),
                 "application/json" | "*/*" | "application/*" => break,
                 _ => {}
             }
         }
-        Form::Json(rows, integers)
+        Ok(Form::Json(rows, integers))
+    }
+
+    /// The media types in the `Accept` header, see [`essence`].
+    pub(crate) fn accepted(&self) -> impl Iterator<Item = String> {
+        let values = self.headers.get_all(ACCEPT).into_iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).map(essence)
+    }
+
+    /// The options of a read whose result is collected in memory. The timeout runs from now.
+    pub(crate) fn read_options(&self) -> Result<ReadOptions, Problem> {
+        Ok(self.parameters.read()?.options())
     }
 
     /// Refuses preconditions where they are not supported: a client that sends one relies on it.
     pub(crate) fn refuse_preconditions(&self) -> Result<(), Problem> {
-        for name in [IF_MATCH, IF_NONE_MATCH] {
-            if self.headers.contains_key(&name) {
-                return Err(Problem::new(
-                    Code::Precondition,
-                    format!("{} {} takes no {name}", self.method, self.uri.path()),
-                )
-                .with_hint("a batch with \"expect\" makes a change depend on what is there"));
-            }
-        }
-        Ok(())
+        let sent = [IF_MATCH, IF_NONE_MATCH].into_iter().find(|name| self.headers.contains_key(name));
+        let Some(name) = sent else { return Ok(()) };
+        let problem = Problem::new(Code::Precondition, format!("{} {} takes no {name}", self.method, self.uri.path()));
+        Err(problem.with_hint("a batch with \"expect\" makes a change depend on what is there"))
     }
 }
 
@@ -225,9 +218,13 @@ pub(crate) fn respond(status: StatusCode, content_type: &'static str, body: impl
 }
 
 pub(crate) fn json(status: StatusCode, body: &impl serde::Serialize) -> Response {
-    let mut bytes = serde_json::to_vec(body).expect("our own types are JSON");
-    bytes.push(b'\n');
-    respond(status, "application/json", bytes)
+    respond(status, "application/json", json_line(body))
+}
+
+pub(crate) fn json_line(value: &impl serde::Serialize) -> Vec<u8> {
+    let mut line = serde_json::to_vec(value).expect("our own types are JSON");
+    line.push(b'\n');
+    line
 }
 
 /// Adds the slot to which an answer belongs.
@@ -238,7 +235,7 @@ pub(crate) fn with_slot(mut response: Response, slot: Slot) -> Response {
 
 /// Sets a header. The value was made here, or was checked.
 pub(crate) fn set_header(response: &mut Response, name: &'static str, value: &str) {
-    // A value that is no valid header text, such as an old stored media type, is omitted, so that the answer does not
+    // A value that is not valid header text, such as an old stored media type, is omitted, so that the answer does not
     // fail.
     if let Ok(value) = HeaderValue::from_str(value) {
         response.headers_mut().insert(name, value);
@@ -250,6 +247,11 @@ pub(crate) fn set_header(response: &mut Response, name: &'static str, value: &st
 pub(crate) fn set_untrusted(response: &mut Response) {
     set_header(response, "x-content-type-options", "nosniff");
     set_header(response, "content-security-policy", "sandbox; default-src 'none'");
+}
+
+/// A media type in lower case and without its parameters.
+pub(crate) fn essence(media_type: &str) -> String {
+    media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
 #[cfg(test)]

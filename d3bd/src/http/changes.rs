@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use d3b::api::Changed;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::{DatabaseName, Problem, Role, Slot, Value};
 use d3b_replica::{ChangedEntry, Handle, Shares};
-use hyper::StatusCode;
-use hyper::header::{ACCEPT, HeaderName};
+use hyper::header::HeaderName;
+use hyper::{Method, StatusCode};
 use serde_json::json;
 use warp::reply::Response;
 
@@ -15,7 +16,6 @@ use super::access::{Caller, Need};
 use super::call::{Call, json as json_response, request_digest, set_header, with_slot};
 use super::follow::{self, Lines};
 use super::memory::{self, Memory};
-use super::parameters;
 use super::problem::bad_request;
 
 /// How long this replica may take to read a page of changes.
@@ -23,38 +23,22 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const EVENTS: &str = "text/event-stream";
 
-/// `PUT /v1/db/{db}/changes`.
-pub(crate) async fn keep(db: &str, call: &Call) -> Result<Response, Problem> {
-    set_kept(db, true, call).await
-}
-
-/// `DELETE /v1/db/{db}/changes`.
-pub(crate) async fn drop(db: &str, call: &Call) -> Result<Response, Problem> {
-    set_kept(db, false, call).await
-}
-
-async fn set_kept(db: &str, keep: bool, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
+/// `PUT /v1/db/{db}/changes` and `DELETE /v1/db/{db}/changes`.
+pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+    let keep = call.method == Method::PUT;
     let request = request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]);
-    let options = call.write_options(&db, request, timeout)?;
+    let options = call.write_options(&db, request)?;
     let slot = call.handle().databases().keep_changes(db, keep, options).await?;
-    Ok(with_slot(json_response(StatusCode::OK, &json!({ "slot": slot.0 })), slot))
+    Ok(with_slot(json_response(StatusCode::OK, &Changed { slot: slot.0 }), slot))
 }
 
 /// `GET /v1/db/{db}/changes`.
-pub(crate) async fn follow(db: &str, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let from = parameters.take_number("from")?;
-    let to = parameters.take_number("to")?.map(Slot);
-    let table = parameters.take("table");
-    let integers = parameters.take_integers()?;
-    parameters.finish()?;
-    let accepts = call.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    let as_events = accepts.flat_map(|value| value.split(',')).any(|range| range.trim().starts_with(EVENTS));
+pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+    let from = call.parameters.number("from")?;
+    let to = call.parameters.number("to")?.map(Slot);
+    let table = call.parameters.text("table");
+    let integers = call.parameters.integers()?;
+    let as_events = call.accepted().any(|media_type| media_type == EVENTS);
     // A browser that lost the connection says which event it has seen last.
     let from = match call.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
         None => from,
@@ -142,14 +126,11 @@ impl Feed {
                 self.write_line(out, entry.slot, |out| out.extend_from_slice(members.as_bytes()));
             }
         }
-        let tables: Vec<(String, ObjectKeys)> = changes
-            .tables
-            .iter()
-            .map(|table| {
-                let names: Vec<String> = table.columns.iter().flatten().cloned().collect();
-                (json!(table.name).to_string(), ObjectKeys::new(&names))
-            })
-            .collect();
+        let tables = changes.tables.iter().map(|table| {
+            let names: Vec<String> = table.columns.iter().flatten().cloned().collect();
+            (json!(table.name).to_string(), ObjectKeys::new(&names))
+        });
+        let tables: Vec<(String, ObjectKeys)> = tables.collect();
         for row in &changes.rows {
             let table = &changes.tables[row.table];
             if self.table.as_ref().is_some_and(|wanted| !wanted.eq_ignore_ascii_case(&table.name)) {

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use d3b::{Code, Digest, Problem};
 use hyper::StatusCode;
-use hyper::header::{ACCEPT, IF_NONE_MATCH};
+use hyper::header::IF_NONE_MATCH;
 use warp::reply::{Reply, Response};
 
 use super::call::{Call, respond, set_header};
@@ -52,19 +52,17 @@ impl ConsoleFile {
 
 /// `GET /`: the page, if a browser asks. Other clients of this path want the original API, which has no GET.
 pub(crate) async fn page(call: &Call) -> Result<Response, Problem> {
-    let accept = call.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    let mut types = accept.flat_map(|value| value.split(',')).map(|range| range.split(';').next().unwrap_or_default());
-    if !types.any(|media_type| media_type.trim().eq_ignore_ascii_case("text/html")) {
+    if !call.accepted().any(|media_type| media_type == "text/html") {
         return Err(Problem::new(Code::MethodNotAllowed, "this path has a page for browsers only")
             .with_hint("the original API takes POST, and the others are below /v1"));
     }
-    let mut response = file(PAGE, call).await?;
+    let mut response = file(PAGE.to_owned(), call).await?;
     set_header(&mut response, "vary", "accept");
     Ok(response)
 }
 
 /// `GET /console/{file}`.
-pub(crate) async fn file(name: &str, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn file(name: String, call: &Call) -> Result<Response, Problem> {
     let file = FILES.iter().find(|file| file.name == name);
     let file = file.ok_or_else(|| Problem::new(Code::NotFound, "the console has no such file"))?;
     let known = call.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));

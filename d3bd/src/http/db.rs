@@ -10,8 +10,8 @@ use warp::reply::{Reply, Response};
 
 use super::call::{Call, json, request_digest, respond, set_header, set_untrusted, with_slot};
 use super::problem::bad_request;
-use super::results::with_key;
-use super::{encode, multipart, parameters, streams};
+use super::results::of_write;
+use super::{encode, multipart, streams};
 use d3b_replica::{DatabasePage, Level, ReadOptions, Recorded, WriteAnswer};
 
 /// The default timeout for making a copy of a database.
@@ -23,71 +23,44 @@ const OWNER_MAX: usize = 255;
 
 /// `GET /v1/db`.
 pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
-    let mut parameters = call.parameters()?;
-    let after = parameters.take("after").unwrap_or_default();
-    let find = parameters.take("find").unwrap_or_default();
-    let limit = parameters.take_number("limit")?;
-    let read = parameters.take_read()?;
-    parameters.finish()?;
-    let limit = match limit.map(u32::try_from).transpose() {
-        Ok(limit) if limit.is_none_or(|limit| (1..=PAGE_MAX).contains(&limit)) => limit,
-        Ok(_) | Err(_) => return Err(bad_request(format!("limit must be between 1 and {PAGE_MAX}"))),
-    };
+    let after = call.parameters.text("after").unwrap_or_default();
+    let find = call.parameters.text("find").unwrap_or_default();
+    let limit = call.parameters.limit(PAGE_MAX)?;
     let page = DatabasePage { after, find, limit, only: call.caller.rights().databases.clone() };
-    let list = call.handle().databases().list(page, read.options()).await?;
+    let list = call.handle().databases().list(page, call.read_options()?).await?;
     Ok(with_slot(json(StatusCode::OK, &list), call.applied()))
 }
 
 /// `GET /v1/db/{db}`.
-pub(crate) async fn info(db: &str, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let read = parameters.take_read()?;
-    parameters.finish()?;
-    let info = call.handle().databases().info(db, read.options()).await?;
+pub(crate) async fn info(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+    let info = call.handle().databases().info(db, call.read_options()?).await?;
     Ok(with_slot(json(StatusCode::OK, &info), call.applied()))
 }
 
 /// `DELETE /v1/db/{db}`.
-pub(crate) async fn delete(db: &str, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
+pub(crate) async fn delete(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
     call.refuse_preconditions()?;
-    let options = call.write_options(&db, request_digest(&[b"drop", db.as_str().as_bytes()]), timeout)?;
+    let options = call.write_options(&db, request_digest(&[b"drop", db.as_str().as_bytes()]))?;
     let answer = call.handle().databases().delete(db, options).await?;
     Ok(changed(StatusCode::OK, &answer))
 }
 
 fn changed(status: StatusCode, answer: &WriteAnswer) -> Response {
-    let mut body = Vec::new();
-    encode::write_answer(&mut body, &answer.answer, answer.slot);
-    body.push(b'\n');
-    with_key(with_slot(respond(status, "application/json", body), answer.slot), answer)
+    of_write(respond(status, "application/json", encode::answer(&answer.answer, answer.slot)), answer)
 }
 
 /// `GET /v1/db/{db}/schema`.
-pub(crate) async fn schema(db: &str, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let read = parameters.take_read()?;
-    parameters.finish()?;
-    let schema = call.handle().databases().schema(db, read.options()).await?;
+pub(crate) async fn schema(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+    let schema = call.handle().databases().schema(db, call.read_options()?).await?;
     Ok(with_slot(json(StatusCode::OK, &schema), call.applied()))
 }
 
 /// `GET /v1/db/{db}/requests/{key}`.
-pub(crate) async fn outcome(db: &str, key: &str, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let key = IdempotencyKey::new(parameters::text(key)?)?;
-    let mut parameters = call.parameters()?;
-    let read = parameters.take_read()?;
-    parameters.finish()?;
+pub(crate) async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &Call) -> Result<Response, Problem> {
     let Recorded { key, slot, time, outcome } =
-        call.handle().databases().request_outcome(db, key, read.options()).await?;
+        call.handle().databases().request_outcome(db, key, call.read_options()?).await?;
     let (outcome, answer) = match outcome {
-        Ok(answer) => ("ok".to_owned(), encode::answer(&answer, slot)),
+        Ok(answer) => ("ok".to_owned(), serde_json::from_slice(&encode::answer(&answer, slot)).expect("it is JSON")),
         Err(rejection) => (rejection.code.to_string(), Problem::from(rejection).to_json()),
     };
     let found = RequestOutcome { key: key.as_str().to_owned(), slot: slot.0, time, outcome, answer };
@@ -95,27 +68,16 @@ pub(crate) async fn outcome(db: &str, key: &str, call: &Call) -> Result<Response
 }
 
 /// `GET /v1/db/{db}/file`.
-pub(crate) async fn download(db: &str, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let read = parameters.take_read()?;
-    parameters.finish()?;
+pub(crate) async fn download(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
     // Waits for the consistency level with the usual timeout. The copy itself may take longer, and needs no leader.
-    call.handle().databases().info(db.clone(), read.options()).await?;
-    send_copy(call, db, read.timeout).await
+    call.handle().databases().info(db.clone(), call.read_options()?).await?;
+    send_copy(call, db).await
 }
 
 /// Answers with a copy of a database in this replica's current state.
-pub(crate) async fn send_copy(
-    call: &Call,
-    db: DatabaseName,
-    timeout: parameters::Timeout,
-) -> Result<Response, Problem> {
-    let options = ReadOptions {
-        level: Level::AtLeast(call.applied()),
-        deadline: timeout.deadline_or(EXPORT_TIMEOUT),
-        result_bytes_max: None,
-    };
+pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response, Problem> {
+    let deadline = call.timeout.deadline_or(EXPORT_TIMEOUT);
+    let options = ReadOptions { level: Level::AtLeast(call.applied()), deadline, result_bytes_max: None };
     let exported = call.handle().databases().export(db.clone(), options).await?;
     let (size, slot) = (exported.size, exported.slot);
     let mut response = if call.method == Method::HEAD {
@@ -138,12 +100,8 @@ pub(crate) async fn send_copy(
 }
 
 /// `PUT /v1/db/{db}/file`.
-pub(crate) async fn upload(db: &str, call: &mut Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    let owner = parameters.take("owner").unwrap_or_default();
-    parameters.finish()?;
+pub(crate) async fn upload(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+    let owner = call.parameters.text("owner").unwrap_or_default();
     if owner.chars().count() > OWNER_MAX || owner.contains('\0') {
         return Err(bad_request(format!("owner is text of at most {OWNER_MAX} characters")));
     }
@@ -162,7 +120,7 @@ pub(crate) async fn upload(db: &str, call: &mut Call) -> Result<Response, Proble
         InsertMode::CreateOnly => b"create",
     };
     let parts = [&b"upload"[..], db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest];
-    let options = call.write_options(&db, request_digest(&parts), timeout)?;
+    let options = call.write_options(&db, request_digest(&parts))?;
     let answer = call.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
     let replaced = matches!(answer.answer, Answer::Catalogue { replaced: true, .. });
     let mut response = changed(if replaced { StatusCode::OK } else { StatusCode::CREATED }, &answer);
@@ -187,22 +145,19 @@ async fn refuse_existing(call: &Call, db: &DatabaseName, mode: InsertMode) -> Re
     if mode == InsertMode::Replace || call.idempotency_key()?.is_some() {
         return Ok(());
     }
-    let options = ReadOptions {
-        level: Level::Stale { max_staleness: None },
-        deadline: Instant::now() + Duration::from_secs(1),
-        result_bytes_max: None,
-    };
-    match call.handle().databases().info(db.clone(), options).await {
-        Ok(_) => {
-            // This replica's state may be out of date, so a linearizable read must confirm it.
-            let options = ReadOptions { level: Level::Linearizable, ..options };
-            match call.handle().databases().info(db.clone(), options).await {
-                Ok(_) => Err(Problem::new(Code::Exists, format!("the database {db} exists"))
-                    .with_db(db.as_str())
-                    .with_hint("without If-None-Match it would be replaced")),
-                Err(_) => Ok(()),
-            }
+    let deadline = Instant::now() + Duration::from_secs(1);
+    // This replica's state may be out of date, so a linearizable read must confirm it.
+    for level in [Level::Stale { max_staleness: None }, Level::Linearizable] {
+        if call
+            .handle()
+            .databases()
+            .info(db.clone(), ReadOptions { level, deadline, result_bytes_max: None })
+            .await
+            .is_err()
+        {
+            return Ok(());
         }
-        Err(_) => Ok(()),
     }
+    let problem = Problem::new(Code::Exists, format!("the database {db} exists")).with_db(db.as_str());
+    Err(problem.with_hint("without If-None-Match it would be replaced"))
 }

@@ -10,15 +10,14 @@ use hyper::StatusCode;
 use warp::reply::Response;
 
 use super::access::{Caller, Need};
-use super::call::{Call, Shared, json, set_header};
+use super::call::{Call, Shared, json, json_line, set_header};
 use super::follow::{self, Lines};
-use super::parameters::{self, Parameters};
 use super::problem::bad_request;
 
 /// The default number of entries in a page.
-const LIMIT_DEFAULT: u64 = 100;
+const LIMIT_DEFAULT: u32 = 100;
 /// The largest number of entries in a page.
-const LIMIT_MAX: u64 = 1_000;
+const LIMIT_MAX: u32 = 1_000;
 
 /// Which entries a client asks for.
 #[derive(Debug, Clone)]
@@ -31,12 +30,12 @@ struct Filter {
 }
 
 impl Filter {
-    fn take(parameters: &mut Parameters) -> Result<Filter, Problem> {
+    fn of(call: &Call) -> Result<Filter, Problem> {
         Ok(Filter {
-            db: parameters.take_database("db")?,
-            account: parameters.take("account"),
-            text: parameters.take("text").map(|text| text.to_lowercase()),
-            with_arguments: parameters.take_flag("args")?,
+            db: call.parameters.text("db").map(DatabaseName::new).transpose()?,
+            account: call.parameters.text("account"),
+            text: call.parameters.text("text").map(|text| text.to_lowercase()),
+            with_arguments: call.parameters.flag("args")?,
         })
     }
 
@@ -60,16 +59,11 @@ impl Filter {
 
 /// `GET /v1/log`.
 pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
-    let mut parameters = call.parameters()?;
-    let from = parameters.take_number("from")?;
-    let before = parameters.take_number("before")?;
-    let limit = parameters.take_number("limit")?.unwrap_or(LIMIT_DEFAULT);
-    let since_ms = parameters.take_moment("since")?.unwrap_or(0);
-    let filter = Filter::take(&mut parameters)?;
-    parameters.finish()?;
-    if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(bad_request(format!("limit must be between 1 and {LIMIT_MAX}")));
-    }
+    let from = call.parameters.number("from")?;
+    let before = call.parameters.number("before")?;
+    let limit = call.parameters.limit(LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT).into();
+    let since_ms = call.parameters.moment("since")?.unwrap_or(0);
+    let filter = Filter::of(call)?;
     let range = match (from, before) {
         (None, None) => PageAnchor::Newest,
         (Some(from), None) => PageAnchor::From(Slot(from)),
@@ -82,9 +76,7 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `GET /v1/log/{slot}`.
-pub(crate) async fn entry(slot: &str, call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
-    let slot = parameters::text(slot)?;
+pub(crate) async fn entry(slot: String, call: &Call) -> Result<Response, Problem> {
     let slot = slot.parse().map_err(|_| bad_request(format!("a slot is a whole number, not {slot:?}")))?;
     let mut entry = call.handle().log().entry(slot).await?;
     call.caller.redact(&mut entry);
@@ -93,10 +85,8 @@ pub(crate) async fn entry(slot: &str, call: &Call) -> Result<Response, Problem> 
 
 /// `GET /v1/log/follow`.
 pub(crate) async fn follow(call: &Call) -> Result<Response, Problem> {
-    let mut parameters = call.parameters()?;
-    let from = parameters.take_number("from")?;
-    let filter = Filter::take(&mut parameters)?;
-    parameters.finish()?;
+    let from = call.parameters.number("from")?;
+    let filter = Filter::of(call)?;
     let next = from.unwrap_or_else(|| call.applied().0 + 1);
     // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
     call.handle().log().page(PageAnchor::From(Slot(next)), 1, 0, |_| true).await?;
@@ -118,12 +108,12 @@ impl Lines for FollowedEntries {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
             let range = PageAnchor::From(Slot(self.next));
-            let page = self.shared.handle.log().page(range, LIMIT_DEFAULT, 0, |_| true).await?;
+            let page = self.shared.handle.log().page(range, LIMIT_DEFAULT.into(), 0, |_| true).await?;
             let before = self.next;
             for mut entry in page.entries.into_iter().take_while(|entry| entry.slot <= applied.0) {
                 self.next = entry.slot + 1;
                 if self.filter.admits(caller, &mut entry) {
-                    lines.extend_from_slice(&line(&entry));
+                    lines.extend_from_slice(&json_line(&entry));
                 }
             }
             if self.next == before {
@@ -134,20 +124,14 @@ impl Lines for FollowedEntries {
     }
 
     fn quiet(&self) -> Bytes {
-        line(&serde_json::json!({ "next": self.next })).into()
+        json_line(&serde_json::json!({ "next": self.next })).into()
     }
 
     fn last(&self, problem: Option<&Problem>) -> Bytes {
-        line(&match problem {
+        json_line(&match problem {
             Some(problem) => serde_json::json!({ "error": problem.to_json() }),
             None => serde_json::json!({ "end": true, "next": self.next }),
         })
         .into()
     }
-}
-
-fn line(value: &impl serde::Serialize) -> Vec<u8> {
-    let mut line = serde_json::to_vec(value).expect("our own types are JSON");
-    line.push(b'\n');
-    line
 }

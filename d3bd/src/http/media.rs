@@ -1,66 +1,43 @@
 //! `/v1/db/{db}/media`: files that belong to a database.
 
 use d3b::api::MediaInfo;
-use d3b::operation::StatementResult;
-use d3b::{
-    Answer, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Problem, Slot, Statement,
-};
+use d3b::{BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Problem, Slot, Statement};
 use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use warp::reply::{Reply, Response};
 
 use super::body::media_type;
-use super::call::{Call, json, request_digest, respond, set_header, set_untrusted, with_slot};
-use super::encode::{self, Form, Rows};
+use super::call::{Call, essence, json, request_digest, respond, set_header, set_untrusted, with_slot};
+use super::encode::{self, Form};
 use super::multipart;
-use super::parameters::{self, ReadParameters};
+use super::openapi::Binary;
 use super::problem::{self, bad_request};
 use super::range::{self, Selected};
-use super::results::with_key;
+use super::results::of_write;
+use super::statement::SqlValue;
 use super::{statement, streams};
-use d3b::json::Integers;
-use d3b_replica::{Handle, MediaFile, ReadOptions, WriteAnswer};
+use d3b_replica::{MediaFile, WriteAnswer};
 
 /// The default number of files in a page of the list.
-const PAGE_DEFAULT: u64 = 1_000;
+const PAGE_DEFAULT: u32 = 1_000;
 /// The largest number of files in a page of the list.
-const PAGE_MAX: u64 = 10_000;
-/// The characters of a file id that are escaped in a path.
-const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PAGE_MAX: u32 = 10_000;
 
 /// `GET /v1/db/{db}/media`.
-pub(crate) async fn list(db: &str, call: &Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let after = parameters.take("after");
-    let limit = parameters.take_number("limit")?.unwrap_or(PAGE_DEFAULT);
-    let read = parameters.take_read()?;
-    parameters.finish()?;
-    let limit = match u32::try_from(limit) {
-        Ok(limit) if (1..=PAGE_MAX).contains(&u64::from(limit)) => limit,
-        Ok(_) | Err(_) => return Err(bad_request(format!("limit must be between 1 and {PAGE_MAX}"))),
-    };
-    let list = call.handle().media().list(db, after, limit, read.options()).await?;
+pub(crate) async fn list(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+    let after = call.parameters.text("after");
+    let limit = call.parameters.limit(PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
+    let list = call.handle().media().list(db, after, limit, call.read_options()?).await?;
     Ok(with_slot(json(StatusCode::OK, &list), call.applied()))
 }
 
-/// Without `level`, a GET is answered from this replica's own state. With `level`, the replica first catches up as that
-/// level demands.
-/// `GET /v1/db/{db}/media/{file_id}`.
-pub(crate) async fn get(db: &str, file_id: &str, call: &Call) -> Result<Response, Problem> {
-    let (db, file_id) = (parameters::database(db)?, parameters::file_id(file_id)?);
-    let mut parameters = call.parameters()?;
-    let level = parameters.take_level()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
-    let media = match level {
-        Some(level) => {
-            let options: ReadOptions = ReadParameters { level, timeout }.options();
-            call.handle().media().info(db, file_id, options).await?
-        }
+/// `GET /v1/db/{db}/media/{file_id}`. Without `level`, this replica answers from its own state.
+pub(crate) async fn get(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, Problem> {
+    let media = match call.parameters.level()? {
+        Some(_) => call.handle().media().info(db, file_id, call.read_options()?).await?,
         None => call.handle().media().open(db, file_id).await?,
     };
     serve(call, &media).await
@@ -94,10 +71,9 @@ pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Pr
     let mut response = if call.method == Method::HEAD || length == 0 {
         status.into_response()
     } else {
-        let mut response = streams::response(call.handle().media().bytes(media, offset, length).await?);
-        *response.status_mut() = status;
-        response
+        streams::response(call.handle().media().bytes(media, offset, length).await?)
     };
+    *response.status_mut() = status;
     if status == StatusCode::PARTIAL_CONTENT {
         set_header(&mut response, "content-range", &format!("bytes {offset}-{}/{size}", offset + length - 1));
     }
@@ -115,8 +91,7 @@ pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Pr
 
 /// Whether a browser may show a file of this type. Every other type could be a page with scripts, so the browser saves it.
 fn is_shown(media_type: &str) -> bool {
-    let media_type = media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    match media_type.split_once('/') {
+    match essence(media_type).split_once('/') {
         Some(("image", kind)) => !kind.contains("svg") && !kind.contains("xml"),
         Some(("audio" | "video", kind)) => !kind.contains("xml"),
         Some(("text", "plain") | ("application", "json")) => true,
@@ -125,24 +100,20 @@ fn is_shown(media_type: &str) -> bool {
 }
 
 /// `PUT /v1/db/{db}/media/{file_id}`.
-pub(crate) async fn put(db: &str, file_id: &str, call: &mut Call) -> Result<Response, Problem> {
-    let (db, file_id) = (parameters::database(db)?, parameters::file_id(file_id)?);
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
+pub(crate) async fn put(db: DatabaseName, file_id: FileId, call: &mut Call) -> Result<Response, Problem> {
     call.refuse_preconditions()?;
     if multipart::is_form(call) {
         return Err(Problem::new(Code::UnsupportedMediaType, "PUT takes the file's bytes as its body, not a form")
             .with_hint(format!("send the form to POST /v1/db/{}/media", db.in_path())));
     }
     let media_type = media_type(&call.headers)?;
-    let existed = existed(call.handle(), &db, &file_id, timeout).await?;
+    let existed = existed(call, &db, &file_id).await?;
     let body = call.take_body();
     let blob = body.store(&call.headers, call.handle(), call.shared.upload_max, true).await?;
     let blob = blob.expect("an empty body is kept");
     let parts =
         [&b"media"[..], db.as_str().as_bytes(), file_id.as_str().as_bytes(), media_type.as_bytes(), &blob.digest.0];
-    let options = call.write_options(&db, request_digest(&parts), timeout)?;
+    let options = call.write_options(&db, request_digest(&parts))?;
     let stored = StoredFile { db, file_id, blob, media_type };
     let answer = call.handle().write(stored.operation(Vec::new()), options).await?;
     let status = if existed { StatusCode::OK } else { StatusCode::CREATED };
@@ -151,42 +122,41 @@ pub(crate) async fn put(db: &str, file_id: &str, call: &mut Call) -> Result<Resp
 
 /// Whether this replica knows a file with this id. If the database does not exist, the client learns it before the file
 /// is received.
-async fn existed(
-    handle: &Handle,
-    db: &DatabaseName,
-    file_id: &FileId,
-    timeout: parameters::Timeout,
-) -> Result<bool, Problem> {
-    match handle.media().open(db.clone(), file_id.clone()).await {
+async fn existed(call: &Call, db: &DatabaseName, file_id: &FileId) -> Result<bool, Problem> {
+    match call.handle().media().open(db.clone(), file_id.clone()).await {
         Ok(_) => Ok(true),
         Err(problem) if problem.code == Code::DatabaseNotFound => {
             // The database may have been created on another replica just now.
-            let read = ReadParameters { level: d3b_replica::Level::Linearizable, timeout };
-            handle.databases().info(db.clone(), read.options()).await.map(|_| false)
+            call.handle().databases().info(db.clone(), call.read_options()?).await.map(|_| false)
         }
         Err(problem) if problem.code == Code::MediaNotFound => Ok(false),
         Err(problem) => Err(problem),
     }
 }
 
-/// The part `json` of `POST /v1/db/{db}/media`.
-#[derive(Deserialize)]
+/// The id of a media file, and the statement to run with it.
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct PostBody<'a> {
+struct MediaStatement<'a> {
+    #[schemars(with = "String", length(min = 1))]
     file_id: FileId,
-    #[serde(default)]
     sql: Option<String>,
-    #[serde(default, borrow)]
+    #[serde(borrow)]
+    #[schemars(with = "Option<Vec<SqlValue>>")]
     args: Option<&'a RawValue>,
 }
 
+/// A media file to store, with a statement.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only its schema is used")]
+pub(super) struct MediaForm {
+    json: MediaStatement<'static>,
+    file: Binary,
+}
+
 /// `POST /v1/db/{db}/media`.
-pub(crate) async fn post(db: &str, call: &mut Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    let (rows, integers) = parameters.take_form()?;
-    parameters.finish()?;
+pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+    let (rows, integers) = call.parameters.form()?;
     if !multipart::is_form(call) {
         return Err(Problem::new(Code::UnsupportedMediaType, "this route takes multipart/form-data")
             .with_hint("with the parts \"json\" and \"file\"; a file without SQL goes to PUT .../media/FILE_ID"));
@@ -195,15 +165,15 @@ pub(crate) async fn post(db: &str, call: &mut Call) -> Result<Response, Problem>
     let (file_id, statements) = received.json;
     let (text, digest) = (&received.text[..], &received.blob.digest.0);
     let parts = [&b"media"[..], db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest];
-    let options = call.write_options(&db, request_digest(&parts), timeout)?;
+    let options = call.write_options(&db, request_digest(&parts))?;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
     let answer = call.handle().write(stored.operation(statements), options).await?;
-    let body = stored.info_with_results(&answer, rows, integers);
+    let body = stored.info_with_results(&answer, Form::Json(rows, integers));
     Ok(stored.respond(respond(StatusCode::CREATED, "application/json", body), &answer))
 }
 
 fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), Problem> {
-    let body: PostBody<'_> = statement::read(text)?;
+    let body: MediaStatement<'_> = statement::read(text)?;
     let statements = match body.sql {
         Some(sql) => vec![statement::statement(sql, body.args)?],
         None if body.args.is_some() => return Err(bad_request("args without sql")),
@@ -213,21 +183,16 @@ fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), Problem> {
 }
 
 /// `DELETE /v1/db/{db}/media/{file_id}`.
-pub(crate) async fn delete(db: &str, file_id: &str, call: &Call) -> Result<Response, Problem> {
-    let (db, file_id) = (parameters::database(db)?, parameters::file_id(file_id)?);
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
+pub(crate) async fn delete(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, Problem> {
     call.refuse_preconditions()?;
     let parts = [&b"media delete"[..], db.as_str().as_bytes(), file_id.as_str().as_bytes()];
-    let options = call.write_options(&db, request_digest(&parts), timeout)?;
-    let body = serde_json::json!({ "file_id": file_id.as_str() });
+    let options = call.write_options(&db, request_digest(&parts))?;
+    let mut body = serde_json::json!({ "file_id": file_id.as_str() });
     let media = Some(MediaChange::Delete { file_id });
     let operation = Operation::Sql { db, statements: Vec::new(), deferred_foreign_keys: false, media };
     let answer = call.handle().write(operation, options).await?;
-    let mut body = body;
     body["slot"] = answer.slot.0.into();
-    Ok(with_key(with_slot(json(StatusCode::OK, &body), answer.slot), &answer))
+    Ok(of_write(json(StatusCode::OK, &body), &answer))
 }
 
 /// A file that is being stored.
@@ -256,30 +221,21 @@ impl StoredFile {
     }
 
     /// The description of the file, together with the results of the SQL.
-    fn info_with_results(&self, answer: &WriteAnswer, rows: Rows, integers: Integers) -> Vec<u8> {
+    fn info_with_results(&self, answer: &WriteAnswer, form: Form) -> Vec<u8> {
         let mut body = serde_json::to_vec(&self.info(answer.slot)).expect("our own types are JSON");
-        let results: &[StatementResult] = match &answer.answer {
-            Answer::Results(results) => results,
-            Answer::Catalogue { .. } => &[],
-        };
         body.pop();
-        body.extend_from_slice(b",\"results\":[");
-        for (index, result) in results.iter().enumerate() {
-            if index > 0 {
-                body.push(b',');
-            }
-            encode::write_result(&mut body, result, Form::Json(rows, integers), None);
-        }
-        body.extend_from_slice(b"]}\n");
+        body.push(b',');
+        encode::write_results(&mut body, &answer.answer, form);
+        body.extend_from_slice(b"}\n");
         body
     }
 
     fn respond(&self, mut response: Response, answer: &WriteAnswer) -> Response {
-        let path = utf8_percent_encode(self.file_id.as_str(), PATH);
+        let path = d3b::percent_encoded(self.file_id.as_str());
         set_header(&mut response, "location", &format!("/v1/db/{}/media/{path}", self.db.in_path()));
         set_header(&mut response, "etag", &entity_tag(&self.blob.digest));
         set_digest(&mut response, &self.blob.digest);
-        with_key(with_slot(response, answer.slot), answer)
+        of_write(response, answer)
     }
 }
 

@@ -167,7 +167,7 @@ fn state(page: &mut Page, cluster: &ClusterInfo) {
         }
     };
     replicas("d3b_replica_reachable", "1 while the member is heard from.", &|replica| Some(replica.reachable.into()));
-    replicas("d3b_replica_lag_slots", "How many slots the member is behind.", &|replica| replica.lag);
+    replicas("d3b_replica_lag_slots", "Chosen slots that the member has not applied.", &|replica| replica.lag);
     let name = "d3b_certificate_expiry_timestamp_seconds";
     page.begin(name, "gauge", "When the certificate expires.");
     for certificate in &cluster.certificates {

@@ -6,17 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-use bytes::{Bytes, BytesMut};
-use d3b::{BlobReference, Code, Problem};
-use futures_util::Stream;
+use bytes::Bytes;
+use d3b::{BlobReference, Problem};
+use futures_util::{Stream, StreamExt as _};
 use hyper::header::CONTENT_TYPE;
-use multer::{Field, Multipart};
+use multer::Multipart;
 
-use super::body::{self, JSON_BYTES_MAX, announced_digest, arrival_problem, check_digest, media_type, too_large};
-use super::call::Call;
-use super::memory::Memory;
+use super::body::{self, JSON_BYTES_MAX, announced_digest, arrival_problem, check_digest, media_type};
+use super::call::{Call, essence};
 use super::problem::bad_request;
-use d3b_replica::{BlobUpload, Handle};
 
 /// How many bytes the parser may read without producing a part or a piece of one. Without this bound, a missing
 /// boundary or endless headers would fill the memory.
@@ -36,7 +34,7 @@ pub(crate) struct Received<T> {
 
 /// Whether the body of a request is a form.
 pub(crate) fn is_form(call: &Call) -> bool {
-    call.media_type() == "multipart/form-data"
+    matches!(call.header(&CONTENT_TYPE), Ok(Some(value)) if essence(value) == "multipart/form-data")
 }
 
 /// Reads a form. `read` checks the part `json` as soon as it has arrived, so that an error is reported before a file
@@ -55,18 +53,25 @@ pub(crate) async fn receive<T>(
     let boundary = boundary.ok_or_else(|| bad_request("the Content-Type has no valid boundary"))?;
     let unparsed = Arc::new(AtomicU64::new(0));
     let stream = Bounded { stream: call.take_body().into_stream(), unparsed: Arc::clone(&unparsed), pause: false };
-    let mut parser = Parser { multipart: Multipart::new(stream, boundary), unparsed };
+    let mut parser = Multipart::new(stream, boundary);
+    let produced = |piece: multer::Result<Bytes>| {
+        unparsed.store(0, Ordering::Relaxed);
+        piece.map_err(|error| form_problem(&error))
+    };
     let mut json: Option<(T, Bytes)> = None;
-    let mut file: Option<(BlobUpload, FilePart)> = None;
-    while let Some(mut field) = parser.next_field().await? {
+    let mut file = None;
+    while let Some(field) = parser.next_field().await.map_err(|error| form_problem(&error))? {
+        unparsed.store(0, Ordering::Relaxed);
         match field.name() {
             Some("json") if json.is_none() => {
-                let text = parser.collect(&mut field, &mut call.body_memory).await?;
+                let text = body::gather(field.map(produced), None, JSON_BYTES_MAX, &mut call.body_memory).await?;
                 json = Some((read(body::utf8(&text)?)?, text));
             }
             Some("file") if file.is_none() => {
-                let part = FilePart::of(&field)?;
-                file = Some((parser.store(&mut field, call.handle(), call.shared.upload_max).await?, part));
+                body::check_encoding(field.headers())?;
+                let (media_type, announced) = (media_type(field.headers())?, announced_digest(field.headers())?);
+                let upload = body::upload(field.map(produced), call.handle(), call.shared.upload_max).await?;
+                file = Some((upload, media_type, announced));
             }
             Some(name @ ("json" | "file")) => return Err(bad_request(format!("the part {name:?} is given twice"))),
             other => {
@@ -76,68 +81,10 @@ pub(crate) async fn receive<T>(
         }
     }
     let (json, text) = json.ok_or_else(|| bad_request("the part \"json\" is missing"))?;
-    let (upload, part) = file.ok_or_else(|| bad_request("the part \"file\" is missing"))?;
+    let (upload, media_type, announced) = file.ok_or_else(|| bad_request("the part \"file\" is missing"))?;
     let blob = upload.finish().await?;
-    check_digest(part.announced, blob.digest)?;
-    Ok(Received { json, text, blob, media_type: part.media_type })
-}
-
-/// The headers of the part `file`.
-struct FilePart {
-    media_type: String,
-    announced: Option<d3b::Digest>,
-}
-
-impl FilePart {
-    fn of(field: &Field<'_>) -> Result<FilePart, Problem> {
-        body::check_encoding(field.headers())?;
-        Ok(FilePart { media_type: media_type(field.headers())?, announced: announced_digest(field.headers())? })
-    }
-}
-
-/// The parser, with a bound for what it reads without producing anything.
-struct Parser {
-    multipart: Multipart<'static>,
-    unparsed: Arc<AtomicU64>,
-}
-
-impl Parser {
-    async fn next_field(&mut self) -> Result<Option<Field<'static>>, Problem> {
-        let field = self.multipart.next_field().await.map_err(|error| form_problem(&error))?;
-        self.unparsed.store(0, Ordering::Relaxed);
-        Ok(field)
-    }
-
-    async fn chunk(&self, field: &mut Field<'static>) -> Result<Option<Bytes>, Problem> {
-        let chunk = field.chunk().await.map_err(|error| form_problem(&error))?;
-        self.unparsed.store(0, Ordering::Relaxed);
-        Ok(chunk)
-    }
-
-    async fn collect(&self, field: &mut Field<'static>, memory: &mut Memory) -> Result<Bytes, Problem> {
-        let mut whole = BytesMut::new();
-        while let Some(chunk) = self.chunk(field).await? {
-            if (whole.len() + chunk.len()) as u64 > JSON_BYTES_MAX {
-                return Err(too_large(JSON_BYTES_MAX));
-            }
-            memory.grow(whole.len() + chunk.len())?;
-            whole.extend_from_slice(&chunk);
-        }
-        Ok(whole.freeze())
-    }
-
-    async fn store(&self, field: &mut Field<'static>, handle: &Handle, bytes_max: u64) -> Result<BlobUpload, Problem> {
-        let mut upload = handle.begin_blob(bytes_max).await?;
-        let mut length = 0;
-        while let Some(chunk) = self.chunk(field).await? {
-            length += chunk.len() as u64;
-            if length > bytes_max {
-                return Err(too_large(bytes_max));
-            }
-            upload.write(chunk).await?;
-        }
-        Ok(upload)
-    }
+    check_digest(announced, blob.digest)?;
+    Ok(Received { json, text, blob, media_type })
 }
 
 /// The request's body on its way into the parser. The parser reads everything that is ready before it produces
@@ -162,23 +109,18 @@ impl<S: Stream<Item = Result<Bytes, warp::Error>> + Unpin> Stream for Bounded<S>
         }
         let Poll::Ready(piece) = Pin::new(&mut self.stream).poll_next(cx) else { return Poll::Pending };
         self.pause = true;
-        Poll::Ready(match piece {
-            None => None,
-            Some(Err(error)) => Some(Err(error.into())),
-            Some(Ok(bytes)) => {
-                let held = self.unparsed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-                Some(if held > UNPARSED_MAX { Err(Unparsed.into()) } else { Ok(bytes) })
-            }
-        })
+        Poll::Ready(piece.map(|piece| {
+            let bytes = piece?;
+            let held = self.unparsed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            if held > UNPARSED_MAX { Err(Unparsed.into()) } else { Ok(bytes) }
+        }))
     }
 }
 
 /// The problem for a form that cannot be read.
 fn form_problem(error: &multer::Error) -> Problem {
     match error {
-        multer::Error::StreamReadFailed(cause) if cause.is::<Unparsed>() => {
-            Problem::new(Code::BadRequest, cause.to_string())
-        }
+        multer::Error::StreamReadFailed(cause) if cause.is::<Unparsed>() => bad_request(cause.to_string()),
         multer::Error::StreamReadFailed(cause) => arrival_problem(cause.as_ref()),
         multer::Error::IncompleteFieldData { .. }
         | multer::Error::IncompleteHeaders

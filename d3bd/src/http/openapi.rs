@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use d3b::api::MediaInfo;
 use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use super::access::Need;
@@ -25,7 +25,7 @@ pub(super) fn describe(operations: &[Operation]) -> Value {
     for operation in operations {
         paths[operation.path][operation.method.to_ascii_lowercase()] = operation.describe(&mut generator);
     }
-    let problem = generator.subschema_for::<Problem>();
+    let problem = generator.subschema_for::<d3b::ProblemBody>();
     let schemas = generator.take_definitions(true);
     json!({
         "openapi": "3.1.0",
@@ -71,9 +71,7 @@ impl Operation {
         let parameters = self.parameters.iter().copied().flatten().map(Parameter::describe);
         // PUT tells by its status whether something was created or replaced.
         let status = if self.method == "PUT" { "2XX".to_owned() } else { self.status.to_string() };
-        // The clients of Hrana expect errors in the form of that protocol.
-        let is_hrana = self.path.contains("/v2/") || self.path.contains("/v3/");
-        let error = format!("#/components/responses/{}", if is_hrana { "HranaError" } else { "Problem" });
+        let error = format!("#/components/responses/{}", if self.is_hrana() { "HranaError" } else { "Problem" });
         let mut description = json!({
             "summary": self.summary,
             "parameters": in_path.chain(parameters).collect::<Vec<_>>(),
@@ -87,7 +85,7 @@ impl Operation {
             description["requestBody"] = json!({ "content": content(self.takes, generator) });
         }
         if self.need != Need::Nothing {
-            // Nobody needs credentials while the cluster has no accounts.
+            // No client needs credentials while the cluster has no accounts.
             description["security"] = json!([{ "password": [] }, { "token": [] }, {}]);
         }
         description
@@ -121,174 +119,41 @@ fn content(content: Content, generator: &mut SchemaGenerator) -> Value {
 
 // Bodies that d3bd reads and writes without a type of their own, because their values go directly to and from SQLite.
 
-/// Any JSON value that SQLite can store.
-struct SqlValue;
-
-impl JsonSchema for SqlValue {
-    fn schema_name() -> Cow<'static, str> {
-        "Value".into()
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({
-            "description": "NULL, a number, a text, {\"$blob\": BASE64} or {\"$real\": \"inf\"}",
-            "type": ["null", "boolean", "number", "string", "object"],
-        })
-    }
-}
-
 /// Any bytes.
-pub(super) struct Bytes;
-
-impl JsonSchema for Bytes {
-    fn schema_name() -> Cow<'static, str> {
-        "Bytes".into()
-    }
-
-    fn inline_schema() -> bool {
-        true
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "type": "string", "format": "binary" })
-    }
-}
+#[derive(JsonSchema)]
+#[schemars(inline, extend("type" = "string", "format" = "binary"))]
+pub(super) struct Binary;
 
 /// An object that another document describes: the specification of Hrana, or d3b-http(7).
-pub(super) struct Stream;
-
-impl JsonSchema for Stream {
-    fn schema_name() -> Cow<'static, str> {
-        "Object".into()
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "type": "object" })
-    }
-}
-
-macro_rules! described {
-    ($($(#[doc = $about:literal])* $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {$(
-        $(#[doc = $about])*
-        #[derive(JsonSchema)]
-        #[expect(dead_code, reason = "only its schema is used")]
-        pub(super) struct $name { $($(#[$attribute])* $field: $type,)* }
-    )*};
-}
-
-described! {
-    /// A statement with its arguments, which are an array or an object of names.
-    Statement {
-        sql: String,
-        #[schemars(default)]
-        args: Option<Vec<SqlValue>>,
-    }
-    /// A statement of a batch.
-    BatchStatement {
-        sql: String,
-        #[schemars(default)]
-        args: Option<Vec<SqlValue>>,
-        #[schemars(default)]
-        expect: Option<Expectation>,
-    }
-    /// What a statement must have done. Otherwise nothing of the batch takes effect.
-    Expectation {
-        #[schemars(default)]
-        rows_affected: Option<u64>,
-        #[schemars(default)]
-        rows_returned: Option<u64>,
-    }
-    /// Statements of which all take effect, or none.
-    Batch {
-        #[schemars(length(min = 1))]
-        statements: Vec<BatchStatement>,
-        #[schemars(default)]
-        deferred_foreign_keys: bool,
-    }
-    /// The result of a statement. A row is an array, or with format=objects an object.
-    QueryResult {
-        columns: Vec<String>,
-        types: Vec<String>,
-        rows: Vec<serde_json::Value>,
-        rows_affected: u64,
-        last_insert_rowid: serde_json::Value,
-        #[schemars(default)]
-        slot: Option<u64>,
-    }
-    /// The results of a batch.
-    BatchResults {
-        results: Vec<QueryResult>,
-        slot: u64,
-    }
-    /// How to begin a transaction.
-    BeginTransaction {
-        #[schemars(default)]
-        mode: Option<Mode>,
-        #[schemars(default)]
-        foreign_keys: Option<bool>,
-        /// What last_insert_rowid() returns before the first INSERT.
-        #[schemars(default)]
-        last_insert_rowid: Option<i64>,
-        /// What changes() returns before the first statement that writes.
-        #[schemars(default)]
-        changes: Option<i64>,
-    }
-    /// An open transaction.
-    Begun {
-        transaction: String,
-        expires: String,
-    }
-    /// The slot of a change.
-    Changed {
-        slot: u64,
-    }
-    /// The id of a media file, and the statement to run with it.
-    MediaStatement {
-        #[schemars(length(min = 1))]
-        file_id: String,
-        #[schemars(default)]
-        sql: Option<String>,
-        #[schemars(default)]
-        args: Option<Vec<SqlValue>>,
-    }
-    /// A media file to store, with a statement.
-    MediaForm {
-        json: MediaStatement,
-        file: Bytes,
-    }
-    /// A stored media file, with the results of the statement.
-    MediaStored {
-        #[schemars(flatten)]
-        media: MediaInfo,
-        results: Vec<QueryResult>,
-    }
-    /// An error (RFC 9457).
-    Problem {
-        r#type: String,
-        title: String,
-        status: u16,
-        detail: String,
-        #[schemars(default)]
-        request_id: Option<String>,
-        #[schemars(default)]
-        hint: Option<String>,
-        #[schemars(default)]
-        db: Option<String>,
-        #[schemars(default)]
-        sqlite_code: Option<i32>,
-        #[schemars(default)]
-        offset: Option<u32>,
-        #[schemars(default)]
-        statement: Option<u32>,
-        #[schemars(default)]
-        idempotency_key: Option<String>,
-    }
-}
-
 #[derive(JsonSchema)]
-#[schemars(rename_all = "lowercase")]
+#[schemars(rename = "Object")]
+pub(super) struct AnyObject {}
+
+/// The result of a statement. A row is an array, or with format=objects an object.
+#[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
-enum Mode {
-    Deferred,
-    Immediate,
+pub(super) struct QueryResult {
+    columns: Vec<String>,
+    types: Vec<String>,
+    rows: Vec<Value>,
+    rows_affected: u64,
+    last_insert_rowid: Value,
+    slot: Option<u64>,
+}
+
+/// The results of a batch.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only its schema is used")]
+pub(super) struct BatchResults {
+    results: Vec<QueryResult>,
+    slot: u64,
+}
+
+/// A stored media file, with the results of the statement.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only its schema is used")]
+pub(super) struct MediaStored {
+    #[schemars(flatten)]
+    media: MediaInfo,
+    results: Vec<QueryResult>,
 }

@@ -7,7 +7,8 @@ use warp::reply::Response;
 
 use super::access::Need;
 use super::call::Call;
-use super::problem;
+use super::parameters::Parameters;
+use super::{hrana, problem};
 
 pub(super) struct Operation {
     pub(super) method: &'static str,
@@ -17,6 +18,8 @@ pub(super) struct Operation {
     pub(super) summary: &'static str,
     handler: RouteHandler,
     pub(super) parameters: &'static [&'static [Parameter]],
+    /// Whether the query string is not read at all. Browsers and other people's clients add their own.
+    ignores_query: bool,
     pub(super) takes: Content,
     /// The status if the operation succeeds.
     pub(super) status: u16,
@@ -24,7 +27,7 @@ pub(super) struct Operation {
 }
 
 /// Handles a call. It also gets the segments of the path for which the table has names in braces.
-type RouteHandler = for<'a> fn(&'a [String], &'a mut Call) -> BoxFuture<'a, Result<Response, Problem>>;
+type RouteHandler = for<'a> fn(&'a [String], &'a mut Call) -> Result<BoxFuture<'a, Result<Response, Problem>>, Problem>;
 
 /// A parameter of the query.
 pub(super) struct Parameter {
@@ -59,7 +62,8 @@ pub(super) const fn get(
     handler: RouteHandler,
     returns: Content,
 ) -> Operation {
-    Operation { method: "GET", path, need, summary, handler, parameters: &[], takes: &[], status: 200, returns }
+    let (method, status, ignores_query) = ("GET", 200, false);
+    Operation { method, path, need, summary, handler, parameters: &[], ignores_query, takes: &[], status, returns }
 }
 
 pub(super) const fn post(path: &'static str, need: Need, summary: &'static str, handler: RouteHandler) -> Operation {
@@ -80,26 +84,44 @@ pub(super) const fn delete(path: &'static str, need: Need, summary: &'static str
 
 impl Operation {
     pub(super) async fn run(&self, call: &mut Call) -> Response {
+        match self.handle(call).await {
+            Ok(response) => response,
+            Err(problem) if self.is_hrana() => hrana::problem::response(&problem),
+            Err(problem) => problem::response(problem),
+        }
+    }
+
+    async fn handle(&self, call: &mut Call) -> Result<Response, Problem> {
+        if let Some(query) = call.uri.query().filter(|_| !self.ignores_query) {
+            call.parameters = Parameters::parse(query)?;
+            call.parameters.check(self.parameters.iter().copied().flatten().map(|parameter| parameter.name))?;
+            call.timeout = call.parameters.timeout()?;
+        }
         let pairs = self.path.split('/').zip(call.uri.path().split('/'));
-        let segments: Vec<String> =
-            pairs.filter(|(name, _)| name.starts_with('{')).map(|(_, segment)| segment.to_owned()).collect();
-        (self.handler)(&segments, call).await.unwrap_or_else(problem::response)
+        let segments = pairs.filter(|(name, _)| name.starts_with('{')).map(|(_, segment)| segment.to_owned());
+        let segments: Vec<String> = segments.collect();
+        (self.handler)(&segments, call)?.await
     }
 
-    pub(super) const fn with(mut self, parameters: &'static [&'static [Parameter]]) -> Operation {
-        self.parameters = parameters;
-        self
+    /// Whether its clients expect errors in the form of the protocol Hrana.
+    pub(super) fn is_hrana(&self) -> bool {
+        self.path.contains("/v2/") || self.path.contains("/v3/")
     }
 
-    pub(super) const fn takes(mut self, content: Content) -> Operation {
-        self.takes = content;
-        self
+    pub(super) const fn ignoring_query(self) -> Operation {
+        Operation { ignores_query: true, ..self }
     }
 
-    pub(super) const fn returns(mut self, status: u16, content: Content) -> Operation {
-        self.status = status;
-        self.returns = content;
-        self
+    pub(super) const fn with(self, parameters: &'static [&'static [Parameter]]) -> Operation {
+        Operation { parameters, ..self }
+    }
+
+    pub(super) const fn takes(self, takes: Content) -> Operation {
+        Operation { takes, ..self }
+    }
+
+    pub(super) const fn returns(self, status: u16, returns: Content) -> Operation {
+        Operation { status, returns, ..self }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Routes for operators: `/v1/cluster`, `/v1/requests`, `/livez`, `/readyz`, `/metrics`, `/version`.
 
-use d3b::api::Cancelled;
+use d3b::api::{Cancelled, ClusterInfo};
 use d3b::{DatabaseName, Problem, Role};
 use hyper::StatusCode;
 use warp::reply::Response;
@@ -13,7 +13,6 @@ const COMPLAINTS_MAX: usize = 100;
 
 /// `GET /v1/cluster`.
 pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
     let mut cluster = call.handle().cluster();
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| call.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
@@ -23,42 +22,35 @@ pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
 
 /// `GET /v1/requests`.
 pub(crate) async fn requests(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
     let requests = call.handle().admin().requests(|identity| call.caller.may_see_requests_of(identity));
     Ok(json(StatusCode::OK, &requests))
 }
 
 /// `DELETE /v1/requests/{id}`.
-pub(crate) async fn cancel(id: &str, call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
-    call.handle().admin().cancel_request(id, |identity| call.caller.may_see_requests_of(identity))?;
-    Ok(json(StatusCode::OK, &Cancelled { cancelled: id.to_owned() }))
+pub(crate) async fn cancel(id: String, call: &Call) -> Result<Response, Problem> {
+    call.handle().admin().cancel_request(&id, |identity| call.caller.may_see_requests_of(identity))?;
+    Ok(json(StatusCode::OK, &Cancelled { cancelled: id }))
 }
 
 /// `GET /version`.
 pub(crate) async fn version(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
     Ok(json(StatusCode::OK, &call.handle().admin().version()))
 }
 
 /// `GET /livez`: succeeds as long as the process answers.
-pub(crate) async fn livez(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
+pub(crate) async fn livez(_call: &Call) -> Result<Response, Problem> {
     Ok(respond(StatusCode::OK, "text/plain", "ok\n"))
 }
 
 /// `GET /metrics`: measurements for Prometheus.
 pub(crate) async fn metrics(call: &Call) -> Result<Response, Problem> {
-    call.parameters()?.finish()?;
     let text = text(&call.handle().cluster(), &call.handle().admin().measurements(), &call.shared.requests);
     Ok(respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text))
 }
 
 /// `GET /readyz`: succeeds if a linearizable read would succeed now.
 pub(crate) async fn readyz(call: &Call) -> Result<Response, Problem> {
-    let mut parameters = call.parameters()?;
-    let verbose = parameters.take_flag("verbose")?;
-    parameters.finish()?;
+    let verbose = call.parameters.flag("verbose")?;
     let slot = call.handle().ready().await?;
     if !verbose {
         return Ok(with_slot(respond(StatusCode::OK, "text/plain", "ok\n"), slot));
@@ -66,15 +58,11 @@ pub(crate) async fn readyz(call: &Call) -> Result<Response, Problem> {
     let cluster = call.handle().cluster();
     let leader = cluster.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
     let reachable = cluster.replicas.iter().filter(|replica| replica.reachable).count();
+    let ClusterInfo { replica, state, ballot, commit, applied, replicas, .. } = cluster;
     let text = format!(
-        "ok\nreplica {}\nstate {}\nleader {leader}\nballot {}\ncommit {}\napplied {}\nread index {slot}\n\
-         replicas reachable {reachable} of {}\n",
-        cluster.replica,
-        cluster.state,
-        cluster.ballot,
-        cluster.commit,
-        cluster.applied,
-        cluster.replicas.len(),
+        "ok\nreplica {replica}\nstate {state}\nleader {leader}\nballot {ballot}\ncommit {commit}\napplied {applied}\n\
+         read index {slot}\nreplicas reachable {reachable} of {}\n",
+        replicas.len(),
     );
     Ok(with_slot(respond(StatusCode::OK, "text/plain", text), slot))
 }

@@ -1,9 +1,11 @@
 //! Reads the parameters in paths and query strings.
 
+use std::fmt::Display;
+use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::json::Integers;
-use d3b::{DatabaseName, FileId, Problem, Slot};
+use d3b::{DatabaseName, Problem, Slot, parse_duration};
 use percent_encoding::percent_decode_str;
 
 use super::encode::Rows;
@@ -24,27 +26,20 @@ fn decode(segment: &str) -> Result<String, Problem> {
     }
 }
 
-/// The database that a path names.
-pub(crate) fn database(segment: &str) -> Result<DatabaseName, Problem> {
-    Ok(DatabaseName::new(decode(segment)?)?)
+/// Reads a segment of a path.
+pub(crate) fn segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T, Problem> {
+    decode(segment)?.parse().map_err(|error: T::Err| bad_request(error.to_string()))
 }
 
-/// The media file that a path names.
-pub(crate) fn file_id(segment: &str) -> Result<FileId, Problem> {
-    Ok(FileId::new(decode(segment)?)?)
+/// The database that a segment of a path names.
+pub(crate) fn database(name: &str) -> Result<DatabaseName, Problem> {
+    segment(name)
 }
 
-/// Decodes any other segment of a path.
-pub(crate) fn text(segment: &str) -> Result<String, Problem> {
-    decode(segment)
-}
-
-/// The parameters of a query string. A handler takes each parameter that it knows. [`Parameters::finish`] then refuses
-/// those that are left, so that a misspelled parameter is never ignored.
-#[derive(Debug)]
+/// The parameters of a query string. The table of the routes says which ones an operation has.
+#[derive(Debug, Default)]
 pub(crate) struct Parameters {
     pairs: Vec<(String, String)>,
-    taken: Vec<&'static str>,
 }
 
 impl Parameters {
@@ -59,63 +54,63 @@ impl Parameters {
             }
             pairs.push((name, value));
         }
-        Ok(Parameters { pairs, taken: Vec::new() })
+        Ok(Parameters { pairs })
     }
 
-    pub(crate) fn take(&mut self, name: &'static str) -> Option<String> {
-        self.taken.push(name);
-        let index = self.pairs.iter().position(|(known, _)| known == name)?;
-        Some(self.pairs.swap_remove(index).1)
+    pub(crate) fn text(&self, name: &str) -> Option<String> {
+        self.pairs.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
-    /// Takes a boolean parameter. Without a value it is true.
-    pub(crate) fn take_flag(&mut self, name: &'static str) -> Result<bool, Problem> {
-        match self.take(name).as_deref() {
+    /// Reads `limit`, the size of a page.
+    pub(crate) fn limit(&self, limit_max: u32) -> Result<Option<u32>, Problem> {
+        let Some(limit) = self.number("limit")? else { return Ok(None) };
+        let limit = u32::try_from(limit).ok().filter(|limit| (1..=limit_max).contains(limit));
+        limit.map(Some).ok_or_else(|| bad_request(format!("limit must be between 1 and {limit_max}")))
+    }
+
+    /// Reads a boolean parameter. Without a value it is true.
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
+        match self.text(name).as_deref() {
             None | Some("false" | "0") => Ok(false),
             Some("" | "true" | "1") => Ok(true),
             Some(other) => Err(bad_request(format!("{name} must be true or false, not {other:?}"))),
         }
     }
 
-    pub(crate) fn take_number(&mut self, name: &'static str) -> Result<Option<u64>, Problem> {
-        let Some(text) = self.take(name) else { return Ok(None) };
+    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
+        let Some(text) = self.text(name) else { return Ok(None) };
         let number = text.parse().map_err(|_| bad_request(format!("{name} must be a whole number, not {text:?}")))?;
         Ok(Some(number))
     }
 
-    /// Takes the name of a database.
-    pub(crate) fn take_database(&mut self, name: &'static str) -> Result<Option<DatabaseName>, Problem> {
-        Ok(self.take(name).map(DatabaseName::new).transpose()?)
-    }
-
-    fn take_duration(&mut self, name: &'static str) -> Result<Option<Duration>, Problem> {
-        let Some(text) = self.take(name) else { return Ok(None) };
+    fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
+        let Some(text) = self.text(name) else { return Ok(None) };
         let problem = || bad_request(format!("{name} must be a duration such as 500ms, 5s or 2m, not {text:?}"));
         parse_duration(&text).map(Some).ok_or_else(problem)
     }
 
-    /// Takes a moment: a time in RFC 3339, or how long ago it was. Returns milliseconds since 1970.
-    pub(crate) fn take_moment(&mut self, name: &'static str) -> Result<Option<u64>, Problem> {
-        let Some(text) = self.take(name) else { return Ok(None) };
+    /// Reads a moment: a time in RFC 3339, or how long ago it was. Returns milliseconds since 1970.
+    pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Problem> {
+        let Some(text) = self.text(name) else { return Ok(None) };
         let ago = parse_duration(&text).and_then(|ago| SystemTime::now().checked_sub(ago)).map(time::milliseconds);
         ago.or_else(|| time::parse(&text)).map(Some).ok_or_else(|| {
             bad_request(format!("{name} must be a time such as 2026-11-24T08:15:00Z or 12h, not {text:?}"))
         })
     }
 
-    pub(crate) fn take_timeout(&mut self) -> Result<Timeout, Problem> {
-        let told = self.take_duration("timeout")?;
+    pub(crate) fn timeout(&self) -> Result<Timeout, Problem> {
+        let told = self.duration("timeout")?;
         if told.is_some_and(|told| told.is_zero() || told > TIMEOUT_MAX) {
             return Err(bad_request(format!("timeout must be above zero, and at most {} s", TIMEOUT_MAX.as_secs())));
         }
         Ok(Timeout(told))
     }
 
-    /// Takes `level`, `slot` and `max_staleness`. `None` if none of them is given.
-    pub(crate) fn take_level(&mut self) -> Result<Option<Level>, Problem> {
-        let slot = self.take_number("slot")?;
-        let max_staleness = self.take_duration("max_staleness")?;
-        let level = self.take("level");
+    /// Reads `level`, `slot` and `max_staleness`. `None` if none of them is given.
+    pub(crate) fn level(&self) -> Result<Option<Level>, Problem> {
+        let slot = self.number("slot")?;
+        let max_staleness = self.duration("max_staleness")?;
+        let level = self.text("level");
         match (level.as_deref(), slot, max_staleness) {
             (None, None, None) => Ok(None),
             (Some("linearizable"), None, None) => Ok(Some(Level::Linearizable)),
@@ -133,13 +128,13 @@ impl Parameters {
         }
     }
 
-    /// Takes the parameters that every read has.
-    pub(crate) fn take_read(&mut self) -> Result<ReadParameters, Problem> {
-        Ok(ReadParameters { level: self.take_level()?.unwrap_or(Level::Linearizable), timeout: self.take_timeout()? })
+    /// Reads the parameters that every read has.
+    pub(crate) fn read(&self) -> Result<ReadParameters, Problem> {
+        Ok(ReadParameters { level: self.level()?.unwrap_or(Level::Linearizable), timeout: self.timeout()? })
     }
 
-    pub(crate) fn take_form(&mut self) -> Result<(Rows, Integers), Problem> {
-        let rows = match self.take("format").as_deref() {
+    pub(crate) fn form(&self) -> Result<(Rows, Integers), Problem> {
+        let rows = match self.text("format").as_deref() {
             None | Some("arrays") => Rows::Arrays,
             Some("objects") => Rows::Objects,
             Some(other) => {
@@ -147,47 +142,30 @@ impl Parameters {
                     .with_hint("CSV and NDJSON are asked for with Accept: text/csv and Accept: application/x-ndjson"));
             }
         };
-        Ok((rows, self.take_integers()?))
+        Ok((rows, self.integers()?))
     }
 
-    /// Takes how integers are written.
-    pub(crate) fn take_integers(&mut self) -> Result<Integers, Problem> {
-        match self.take("ints").as_deref() {
+    /// Reads how integers are written.
+    pub(crate) fn integers(&self) -> Result<Integers, Problem> {
+        match self.text("ints").as_deref() {
             None | Some("number") => Ok(Integers::Numbers),
             Some("string") => Ok(Integers::Strings),
             Some(other) => Err(bad_request(format!("ints must be number or string, not {other:?}"))),
         }
     }
 
-    /// Refuses parameters that the handler has not taken.
-    pub(crate) fn finish(self) -> Result<(), Problem> {
-        let Some((unknown, _)) = self.pairs.first() else { return Ok(()) };
-        let problem = bad_request(format!("this route has no parameter {unknown:?}"));
-        Err(if self.taken.is_empty() {
-            problem.with_hint("it has no parameters")
-        } else {
-            problem.with_hint(format!("it has {}", self.taken.join(", ")))
-        })
+    /// Refuses parameters with other names, so that a misspelled parameter is never ignored.
+    pub(crate) fn check(&self, known: impl Iterator<Item = &'static str> + Clone) -> Result<(), Problem> {
+        let unknown = self.pairs.iter().find(|(name, _)| !known.clone().any(|known| known == name));
+        let Some((unknown, _)) = unknown else { return Ok(()) };
+        let known = known.collect::<Vec<_>>().join(", ");
+        let hint = format!("it has {}", if known.is_empty() { "no parameters" } else { &known });
+        Err(bad_request(format!("this route has no parameter {unknown:?}")).with_hint(hint))
     }
 }
 
-fn parse_duration(text: &str) -> Option<Duration> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().ok()?;
-    let milliseconds = match unit {
-        "ms" => 1,
-        "s" | "" => 1_000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return None,
-    };
-    number.checked_mul(milliseconds).map(Duration::from_millis)
-}
-
 /// The timeout of a request. It starts when the body has been read.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Timeout(Option<Duration>);
 
 impl Timeout {
@@ -226,7 +204,7 @@ mod tests {
 
     #[track_caller]
     fn check_level(query: &str, expected: Result<Option<Level>, &str>) {
-        match (parse(query).take_level(), expected) {
+        match (parse(query).level(), expected) {
             (Ok(level), Ok(expected)) => assert_eq!(level, expected, "{query}"),
             (Err(problem), Err(expected)) => assert!(problem.detail.contains(expected), "{query}: {problem}"),
             (found, expected) => panic!("{query}: {found:?} instead of {expected:?}"),
@@ -251,19 +229,17 @@ mod tests {
 
     #[test]
     fn forms_and_percent_encoding() {
-        let mut parameters = parse("sql=SELECT+1%2B1&format=objects&ints=string");
-        assert_eq!(parameters.take("sql").as_deref(), Some("SELECT 1+1"));
-        assert_eq!(parameters.take_form().unwrap(), (Rows::Objects, Integers::Strings));
-        parameters.finish().unwrap();
+        let parameters = parse("sql=SELECT+1%2B1&format=objects&ints=string");
+        assert_eq!(parameters.text("sql").as_deref(), Some("SELECT 1+1"));
+        assert_eq!(parameters.form().unwrap(), (Rows::Objects, Integers::Strings));
+        parameters.check(["sql", "format", "ints"].into_iter()).unwrap();
         assert!(Parameters::parse("sql=%ff").is_err());
         assert!(Parameters::parse("a=1&a=2").unwrap_err().detail.contains("given twice"));
     }
 
     #[test]
     fn unknown_parameters_are_refused() {
-        let mut parameters = parse("tiemout=5s");
-        parameters.take_timeout().unwrap();
-        let problem = parameters.finish().unwrap_err();
+        let problem = parse("tiemout=5s").check(["timeout"].into_iter()).unwrap_err();
         assert!(problem.detail.contains("tiemout") && problem.hint.unwrap().contains("timeout"));
     }
 
@@ -276,15 +252,15 @@ mod tests {
         for bad in ["", "s", "-1s", "1.5s", "1w", "99999999999999999999s"] {
             assert_eq!(parse_duration(bad), None, "{bad:?}");
         }
-        assert!(parse("timeout=2h").take_timeout().unwrap_err().detail.contains("at most"));
+        assert!(parse("timeout=2h").timeout().unwrap_err().detail.contains("at most"));
     }
 
     #[test]
     fn names_in_paths() {
         assert_eq!(database("shop").unwrap().as_str(), "shop");
-        assert_eq!(file_id("a%2Fb%20c").unwrap().as_str(), "a/b c");
+        assert_eq!(segment::<d3b::FileId>("a%2Fb%20c").unwrap().as_str(), "a/b c");
         assert!(database("%2e%2e").is_err());
-        assert!(file_id("%ff").is_err());
-        assert!(file_id("a%0ab").is_err());
+        assert!(segment::<d3b::FileId>("%ff").is_err());
+        assert!(segment::<d3b::FileId>("a%0ab").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Hashes and checks passwords, and slows down those who guess them.
+//! Hashes and checks passwords, and slows down clients that guess them.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -51,7 +51,7 @@ impl Passwords {
     /// Checks the password of an account.
     ///
     /// # Errors
-    /// `unauthorized` if the account or its password is wrong, `overloaded` for those who guess.
+    /// `unauthorized` if the account or its password is wrong, `overloaded` for clients that guess.
     pub(crate) async fn check(
         &self,
         accounts: &Accounts,
@@ -68,7 +68,7 @@ impl Passwords {
         let network = address.map_or(Ipv4Addr::UNSPECIFIED.into(), network);
         let client = Client::of(&Identity::Anyone, address);
         let _place = self.places.wait(&client, 1, Instant::now() + PATIENCE).await?;
-        // It counts as wrong until it is checked, so that nobody guesses faster with many requests at once.
+        // It counts as wrong until it is checked, so that a client cannot guess faster with many requests at once.
         count_wrong(&mut lock(&self.attempts), network, Instant::now())?;
         let password = password.to_owned();
         let is_right = blocking(move || is_right(hash.as_ref(), &password)).await?;
@@ -109,7 +109,7 @@ fn hash(password: &str, salt: &[u8]) -> password_hash::Result<PasswordHash> {
     Ok(PasswordHash(Argon2::default().hash_password(password.as_bytes(), &salt)?.to_string()))
 }
 
-/// Whether a password is right. The check takes as long if there is no such account, so that nobody learns the names.
+/// Whether a password is right. The check takes as long if there is no such account, so that a client cannot learn the names.
 fn is_right(hash: Option<&PasswordHash>, password: &str) -> bool {
     let Some(hash) = hash else {
         let _ =

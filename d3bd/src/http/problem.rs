@@ -9,43 +9,37 @@ use warp::reply::{Reply, Response};
 /// A response that carries a problem until [`write_out`].
 pub(crate) fn response(problem: Problem) -> Response {
     let mut response = StatusCode::INTERNAL_SERVER_ERROR.into_response();
-    response.extensions_mut().insert(Attached(problem));
+    response.extensions_mut().insert(problem);
     response
 }
 
-#[derive(Debug, Clone)]
-struct Attached(Problem);
-
 /// The code of an attached problem.
 pub(super) fn code(response: &Response) -> Option<Code> {
-    response.extensions().get::<Attached>().map(|Attached(problem)| problem.code)
+    response.extensions().get::<Problem>().map(|problem| problem.code)
 }
 
 /// Writes an attached problem into the status, headers and body of its response.
 pub(crate) fn write_out(mut response: Response, request_id: &str) -> Response {
-    let Some(Attached(mut problem)) = response.extensions_mut().remove() else {
-        return response;
-    };
+    let Some(mut problem) = response.extensions_mut().remove::<Problem>() else { return response };
     problem.request_id = Some(request_id.to_owned());
     if problem.code == Code::Internal {
         tracing::error!(request_id, detail = problem.detail, "internal error");
     }
     let (mut parts, _) = response.into_parts();
-    parts.status = StatusCode::from_u16(problem.code.status()).expect("the table of codes has valid statuses");
+    parts.status = status(&problem);
     parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     if let Some(seconds) = problem.retry_after {
         parts.headers.insert(RETRY_AFTER, seconds.into());
     }
-    let mut body = problem.to_json().to_string();
-    body.push('\n');
-    let mut response = body.into_response();
-    *response.status_mut() = parts.status;
-    *response.headers_mut() = parts.headers;
-    response
+    Response::from_parts(parts, format!("{}\n", problem.to_json()).into_response().into_body())
 }
 
 pub(crate) fn bad_request(detail: impl Into<String>) -> Problem {
     Problem::new(Code::BadRequest, detail)
+}
+
+pub(super) fn status(problem: &Problem) -> StatusCode {
+    StatusCode::from_u16(problem.code.status()).expect("the table of codes has valid statuses")
 }
 
 #[cfg(test)]

@@ -4,39 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, Version};
+use ipnet::IpNet;
 
 /// The proxies whose `Forwarded` and `X-Forwarded-For` count.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Proxies {
-    networks: Vec<Network>,
+    networks: Vec<IpNet>,
     /// Whether every client of the Unix socket is one.
     unix: bool,
-}
-
-/// All addresses that begin with the same bits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Network {
-    first: IpAddr,
-    bits: u32,
-}
-
-impl Network {
-    fn parse(text: &str) -> Option<Network> {
-        let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
-        let first = address.parse().ok()?;
-        let bits_max = if matches!(first, IpAddr::V4(_)) { 32 } else { 128 };
-        let bits = bits.map_or(Some(bits_max), |bits| bits.parse().ok().filter(|bits| *bits <= bits_max))?;
-        Some(Network { first, bits })
-    }
-
-    fn contains(&self, address: IpAddr) -> bool {
-        let differences = match (self.first, address) {
-            (IpAddr::V4(first), IpAddr::V4(address)) => (first.to_bits() ^ address.to_bits()).leading_zeros(),
-            (IpAddr::V6(first), IpAddr::V6(address)) => (first.to_bits() ^ address.to_bits()).leading_zeros(),
-            (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
-        };
-        differences >= self.bits
-    }
 }
 
 impl Proxies {
@@ -47,7 +22,7 @@ impl Proxies {
     pub fn parse(list: &[String]) -> Result<Proxies, String> {
         let mut proxies = Proxies::default();
         for part in list {
-            match Network::parse(part) {
+            match part.parse().ok().or_else(|| part.parse::<IpAddr>().ok().map(IpNet::from)) {
                 Some(network) => proxies.networks.push(network),
                 None if part == "unix" => proxies.unix = true,
                 None => return Err(format!("{part:?} must be an address, a network such as 10.0.0.0/8, or unix")),
@@ -58,7 +33,7 @@ impl Proxies {
 
     /// Whether a proxy has this address; `None` is the Unix socket.
     fn include(&self, address: Option<IpAddr>) -> bool {
-        address.map_or(self.unix, |address| self.networks.iter().any(|network| network.contains(address)))
+        address.map_or(self.unix, |address| self.networks.iter().any(|network| network.contains(&address)))
     }
 
     /// The client for whom `sender` has forwarded a request. A header counts only as far as trusted proxies have written

@@ -12,11 +12,10 @@ use warp::reply::Response;
 use super::body::utf8;
 use super::call::{Call, request_digest};
 use super::encode::Form;
-use super::parameters::{RESULT_BYTES_MAX, Timeout};
 use super::problem::bad_request;
 use super::results::{MakeWriteOptions, Run, written};
 use super::{media, multipart, statement};
-use d3b_replica::{Level, ReadOptions, WriteOptions};
+use d3b_replica::{Level, ReadOptions};
 
 /// The JSON of a request. Unknown members are ignored, as they always were.
 #[derive(Deserialize)]
@@ -47,11 +46,9 @@ enum MediaRequest {
 
 /// `POST /`.
 pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
-    let mut parameters = call.parameters()?;
-    let read = parameters.take_read()?;
-    parameters.finish()?;
+    let read = call.parameters.read()?;
     if multipart::is_form(call) {
-        return upload(call, read.timeout).await;
+        return upload(call).await;
     }
     let body = call.json_body().await?;
     let RawRequest { table, statement, media } = read_request(utf8(&body)?)?;
@@ -60,28 +57,34 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
     match media {
         None => {
             let statement = statement.ok_or_else(|| bad_request("\"query\" is empty"))?;
-            let write: MakeWriteOptions = Box::new(call.make_write_options(&table, read.timeout, request)?);
+            let write: MakeWriteOptions = Box::new(call.make_write_options(&table, request)?);
             Run { db: table, statement, read, write: Some(write), form: Form::Legacy }.run(call).await
         }
         Some(MediaRequest::Get(file_id)) if table.is_catalogue() => {
-            let db = database_of(call, &file_id, read.timeout).await?;
+            let db = database_of(call, &file_id).await?;
             call.caller.check(Role::Reader, &db)?;
-            super::db::send_copy(call, db, read.timeout).await
+            super::db::send_copy(call, db).await
         }
         Some(MediaRequest::Get(file_id)) => {
             let media = call.handle().media().open(table, file_id).await?;
             media::serve(call, &media).await
         }
         Some(MediaRequest::Delete(file_id)) => {
-            let options = call.write_options(&table, request(), read.timeout)?;
-            delete(call, table, statement, file_id, options).await
+            let options = call.write_options(&table, request())?;
+            let answer = if table.is_catalogue() {
+                let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
+                call.handle().databases().raw_delete(statement, file_id, options).await?
+            } else {
+                call.handle().write(operation(table, statement, MediaChange::Delete { file_id }), options).await?
+            };
+            Ok(written(Form::Legacy, &answer))
         }
         Some(MediaRequest::Upload(_)) => Err(bad_request("\"media_op\":\"upload\" needs the file")
             .with_hint("send multipart/form-data with the parts \"json\" and \"file\"")),
     }
 }
 
-async fn upload(call: &mut Call, timeout: Timeout) -> Result<Response, Problem> {
+async fn upload(call: &mut Call) -> Result<Response, Problem> {
     let caller = call.caller.clone();
     let received = multipart::receive(call, |text| {
         let request = read_request(text)?;
@@ -96,7 +99,7 @@ async fn upload(call: &mut Call, timeout: Timeout) -> Result<Response, Problem> 
     .await?;
     let (table, statement, file_id) = received.json;
     let parts = [&b"raw"[..], &received.text, received.media_type.as_bytes(), &received.blob.digest.0];
-    let options = call.write_options(&table, request_digest(&parts), timeout)?;
+    let options = call.write_options(&table, request_digest(&parts))?;
     let (handle, blob) = (call.handle(), received.blob);
     let answer = if table.is_catalogue() {
         let statement =
@@ -111,17 +114,13 @@ async fn upload(call: &mut Call, timeout: Timeout) -> Result<Response, Problem> 
 
 /// The database that was uploaded under this file id, as far as this replica knows. In the original wire form,
 /// databases are the media of the catalogue.
-async fn database_of(call: &Call, file_id: &FileId, timeout: Timeout) -> Result<DatabaseName, Problem> {
+async fn database_of(call: &Call, file_id: &FileId) -> Result<DatabaseName, Problem> {
     let statement = Statement {
         sql: "SELECT name FROM tables WHERE fileid = ?".to_owned(),
         arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
         expect: None,
     };
-    let options = ReadOptions {
-        level: Level::Stale { max_staleness: None },
-        deadline: timeout.deadline(),
-        result_bytes_max: Some(RESULT_BYTES_MAX),
-    };
+    let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..call.read_options()? };
     let (FirstText(name), _) =
         call.handle().read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
     let missing = || Problem::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));
@@ -149,22 +148,6 @@ impl RowSink for FirstText {
     }
 }
 
-async fn delete(
-    call: &Call,
-    table: DatabaseName,
-    statement: Option<Statement>,
-    file_id: FileId,
-    options: WriteOptions,
-) -> Result<Response, Problem> {
-    let answer = if table.is_catalogue() {
-        let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
-        call.handle().databases().raw_delete(statement, file_id, options).await?
-    } else {
-        call.handle().write(operation(table, statement, MediaChange::Delete { file_id }), options).await?
-    };
-    Ok(written(Form::Legacy, &answer))
-}
-
 fn catalogue_query(example: &str) -> Problem {
     bad_request("on \"schemas\", \"query\" must not be empty").with_hint(format!("it is {example}"))
 }
@@ -182,19 +165,13 @@ fn read_request(text: &str) -> Result<RawRequest, Problem> {
     let args = body.args.ok_or_else(|| missing("args"))?;
     let table = DatabaseName::new(table)?;
     let statement = if query.is_empty() { None } else { Some(statement::statement(query, Some(args))?) };
+    let file_id = || Ok::<_, Problem>(FileId::new(body.file_id.ok_or_else(|| missing("file_id"))?)?);
     let media = match body.media_op.as_deref() {
         None => None,
-        Some(op @ ("upload" | "delete" | "get")) => {
-            let file_id = FileId::new(body.file_id.ok_or_else(|| missing("file_id"))?)?;
-            Some(match op {
-                "upload" => MediaRequest::Upload(file_id),
-                "delete" => MediaRequest::Delete(file_id),
-                _ => MediaRequest::Get(file_id),
-            })
-        }
-        Some(other) => {
-            return Err(bad_request(format!("\"media_op\" must be upload, delete or get, not {other:?}")));
-        }
+        Some("upload") => Some(MediaRequest::Upload(file_id()?)),
+        Some("delete") => Some(MediaRequest::Delete(file_id()?)),
+        Some("get") => Some(MediaRequest::Get(file_id()?)),
+        Some(other) => return Err(bad_request(format!("\"media_op\" must be upload, delete or get, not {other:?}"))),
     };
     Ok(RawRequest { table, statement, media })
 }

@@ -8,9 +8,9 @@ use d3b::api::access::{
     AccessChanged, AccountChanges, AccountList, CreatedToken, Login, NewAccount, NewToken, Session, TokenList,
 };
 use d3b::api::{
-    AddReplica, Cancelled, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList, DebugInfo, LogEntryInfo,
-    LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome, Restore, Schema, Snapshotted,
-    TransferRequest, Verified, Version,
+    AddReplica, Begun, Cancelled, Changed, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList,
+    DebugInfo, LogEntryInfo, LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome,
+    Restore, Schema, Snapshotted, TransferRequest, Verified, Version,
 };
 use d3b::{Code, Problem, Role};
 use hyper::header::{ALLOW, HeaderValue};
@@ -19,14 +19,12 @@ use warp::reply::{Reply as _, Response};
 
 use super::access::Need;
 use super::call::{Call, respond};
-use super::openapi::{
-    Batch, BatchResults, BeginTransaction, Begun, Bytes, Changed, MediaForm, MediaStored, QueryResult, Statement,
-    Stream, schema_of,
-};
+use super::openapi::{AnyObject, BatchResults, Binary, MediaStored, QueryResult, schema_of};
 use super::operation::{Content, Kind, Operation, Parameter, delete, get, parameter, patch, post, put, required};
+use super::parameters::segment;
 use super::{
     accounts, admin, backup, changes, cluster, console, db, hrana, log, media, openapi, operations, problem, query,
-    raw, transactions,
+    raw, statement, transactions,
 };
 
 use Need::{Account, Admin, Nothing, Owner};
@@ -36,11 +34,8 @@ const WRITE: Need = Need::Database(Role::Writer);
 
 /// Makes the handler of an operation from a function. The numbers tell which segments it takes.
 macro_rules! handler {
-    ($function:path) => {
-        |_, call| Box::pin($function(call))
-    };
-    ($function:path, $($segment:literal),+) => {
-        |segments, call| Box::pin($function($(&segments[$segment],)+ call))
+    ($function:path $(, $index:literal)*) => {
+        |_segments, call| Ok(Box::pin($function($(segment(&_segments[$index])?,)* call)))
     };
 }
 
@@ -80,34 +75,34 @@ pub(super) const OPERATIONS: &[Operation] = &[
     // A reader may send a statement by POST, too. If it writes, the options of the write refuse it.
     post("/v1/db/{db}/query", READ, "Run a statement", handler!(query::post, 0))
         .with(&[&[parameter("transaction", Kind::Text, "The id of an open transaction")], LEVEL, TIMEOUT, FORM])
-        .takes(json!(Statement)).returns(200, RESULT),
+        .takes(json!(statement::QueryBody<'_>)).returns(200, RESULT),
     get("/v1/db/{db}/query", READ, "Run a statement that reads", handler!(query::get, 0), RESULT)
         .with(&[&[required("sql", Kind::Text, "The statement"), parameter("args", Kind::Text, "Its arguments, in JSON")], LEVEL, TIMEOUT, FORM]),
     post("/v1/db/{db}/batch", WRITE, "Run statements of which all take effect, or none", handler!(query::batch, 0))
-        .with(&[TIMEOUT, FORM]).takes(json!(Batch)).returns(200, json!(BatchResults)),
-    post("/v1/db/{db}/v3/pipeline", READ, "Run requests of the protocol Hrana 3", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(Stream)).returns(200, json!(Stream)),
-    post("/v1/db/{db}/v2/pipeline", READ, "Run requests of the protocol Hrana 2", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(Stream)).returns(200, json!(Stream)),
+        .with(&[TIMEOUT, FORM]).takes(json!(statement::BatchBody<'_>)).returns(200, json!(BatchResults)),
+    post("/v1/db/{db}/v3/pipeline", READ, "Run requests of the protocol Hrana 3", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
+    post("/v1/db/{db}/v2/pipeline", READ, "Run requests of the protocol Hrana 2", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
     post("/v1/db/{db}/v3/cursor", READ, "Run a batch of the protocol Hrana 3, and stream its rows", handler!(hrana::cursor, 0))
-        .with(&[TIMEOUT]).takes(json!(Stream)).returns(200, &[(LINES, schema_of::<String>)]),
-    get("/v1/db/{db}/v3", READ, "Succeeds: Hrana 3 is supported", handler!(hrana::version, 0), &[]),
-    get("/v1/db/{db}/v2", READ, "Succeeds: Hrana 2 is supported", handler!(hrana::version, 0), &[]),
+        .with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, &[(LINES, schema_of::<String>)]),
+    get("/v1/db/{db}/v3", READ, "Succeeds: Hrana 3 is supported", handler!(hrana::version), &[]).ignoring_query(),
+    get("/v1/db/{db}/v2", READ, "Succeeds: Hrana 2 is supported", handler!(hrana::version), &[]).ignoring_query(),
     // The database is named in the body.
-    post("/", Account, "The original API", handler!(raw::post)).takes(&[(JSON, schema_of::<Stream>), ("multipart/form-data", schema_of::<Stream>)])
-        .with(&[LEVEL, TIMEOUT]).returns(200, &[(JSON, schema_of::<Vec<Stream>>), (ANY, schema_of::<Bytes>)]),
-    get("/", Nothing, "The web console, for browsers", handler!(console::page), &[("text/html", schema_of::<String>)]),
-    get("/console/{file}", Nothing, "A file of the web console", handler!(console::file, 0), &[(ANY, schema_of::<Bytes>)]),
+    post("/", Account, "The original API", handler!(raw::post)).takes(&[(JSON, schema_of::<AnyObject>), ("multipart/form-data", schema_of::<AnyObject>)])
+        .with(&[LEVEL, TIMEOUT]).returns(200, &[(JSON, schema_of::<Vec<AnyObject>>), (ANY, schema_of::<Binary>)]),
+    get("/", Nothing, "The web console, for browsers", handler!(console::page), &[("text/html", schema_of::<String>)]).ignoring_query(),
+    get("/console/{file}", Nothing, "A file of the web console", handler!(console::file, 0), &[(ANY, schema_of::<Binary>)]).ignoring_query(),
 
-    post("/v1/db/{db}/transactions", READ, "Begin a transaction", handler!(transactions::begin, 0)).with(&[TIMEOUT]).takes(json!(BeginTransaction)).returns(201, json!(Begun)),
+    post("/v1/db/{db}/transactions", READ, "Begin a transaction", handler!(transactions::begin, 0)).with(&[TIMEOUT]).takes(json!(transactions::BeginTransaction)).returns(201, json!(Begun)),
     delete("/v1/db/{db}/transactions/{id}", READ, "Roll a transaction back", handler!(transactions::roll_back, 0, 1)).with(&[TIMEOUT]).returns(204, &[]),
     post("/v1/db/{db}/transactions/{id}/commit", READ, "Commit a transaction", handler!(transactions::commit, 0, 1)).with(&[TIMEOUT]).returns(200, json!(Changed)),
 
-    get("/v1/db/{db}/media/{file_id}", READ, "Get a media file", handler!(media::get, 0, 1), &[(ANY, schema_of::<Bytes>)]).with(&[LEVEL, TIMEOUT]),
-    put("/v1/db/{db}/media/{file_id}", WRITE, "Store a media file", handler!(media::put, 0, 1)).with(&[TIMEOUT]).takes(&[(ANY, schema_of::<Bytes>)]).returns(201, json!(MediaInfo)),
+    get("/v1/db/{db}/media/{file_id}", READ, "Get a media file", handler!(media::get, 0, 1), &[(ANY, schema_of::<Binary>)]).with(&[LEVEL, TIMEOUT]),
+    put("/v1/db/{db}/media/{file_id}", WRITE, "Store a media file", handler!(media::put, 0, 1)).with(&[TIMEOUT]).takes(&[(ANY, schema_of::<Binary>)]).returns(201, json!(MediaInfo)),
     delete("/v1/db/{db}/media/{file_id}", WRITE, "Delete a media file", handler!(media::delete, 0, 1)).with(&[TIMEOUT]).returns(200, json!(Changed)),
     get("/v1/db/{db}/media", READ, "List the media files", handler!(media::list, 0), json!(MediaList))
         .with(&[&[parameter("after", Kind::Text, "The list begins after this id"), parameter("limit", Kind::Number, "The most files of the page")], LEVEL, TIMEOUT]),
     post("/v1/db/{db}/media", WRITE, "Store a media file and run a statement in one step", handler!(media::post, 0))
-        .with(&[TIMEOUT, FORM]).takes(&[("multipart/form-data", schema_of::<MediaForm>)]).returns(201, json!(MediaStored)),
+        .with(&[TIMEOUT, FORM]).takes(&[("multipart/form-data", schema_of::<media::MediaForm>)]).returns(201, json!(MediaStored)),
 
     get("/v1/db", Account, "List the databases", handler!(db::list), json!(DatabaseList))
         .with(&[&[
@@ -118,10 +113,10 @@ pub(super) const OPERATIONS: &[Operation] = &[
     get("/v1/db/{db}", READ, "Describe a database", handler!(db::info, 0), json!(DatabaseInfo)).with(&[LEVEL, TIMEOUT]),
     delete("/v1/db/{db}", Owner, "Drop a database", handler!(db::delete, 0)).with(&[TIMEOUT]).returns(200, json!(DatabaseChange)),
     get("/v1/db/{db}/schema", READ, "List tables, indexes, views and triggers", handler!(db::schema, 0), json!(Schema)).with(&[LEVEL, TIMEOUT]),
-    get("/v1/db/{db}/file", READ, "Download a copy of a database", handler!(db::download, 0), &[("application/vnd.sqlite3", schema_of::<Bytes>)]).with(&[LEVEL, TIMEOUT]),
+    get("/v1/db/{db}/file", READ, "Download a copy of a database", handler!(db::download, 0), &[("application/vnd.sqlite3", schema_of::<Binary>)]).with(&[LEVEL, TIMEOUT]),
     put("/v1/db/{db}/file", Owner, "Upload a database, or create an empty one", handler!(db::upload, 0))
         .with(&[&[parameter("owner", Kind::Text, "The owner of a new database")], TIMEOUT])
-        .takes(&[(ANY, schema_of::<Bytes>)]).returns(201, json!(DatabaseChange)),
+        .takes(&[(ANY, schema_of::<Binary>)]).returns(201, json!(DatabaseChange)),
     get("/v1/db/{db}/changes", READ, "Follow the changes of rows", handler!(changes::follow, 0), &[(LINES, schema_of::<String>), ("text/event-stream", schema_of::<String>)])
         .with(&[&[
             parameter("from", Kind::Number, "The first slot; the default is the next one"),
@@ -129,8 +124,8 @@ pub(super) const OPERATIONS: &[Operation] = &[
             parameter("table", Kind::Text, "Only changes of this table"),
             parameter("ints", Kind::OneOf(&["number", "string"]), "Whether an integer is a number or a string"),
         ]]),
-    put("/v1/db/{db}/changes", WRITE, "Keep the changes of rows from now on", handler!(changes::keep, 0)).with(&[TIMEOUT]).returns(200, json!(Changed)),
-    delete("/v1/db/{db}/changes", WRITE, "Drop the changes of rows, and keep none", handler!(changes::drop, 0)).with(&[TIMEOUT]).returns(200, json!(Changed)),
+    put("/v1/db/{db}/changes", WRITE, "Keep the changes of rows from now on", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(Changed)),
+    delete("/v1/db/{db}/changes", WRITE, "Drop the changes of rows, and keep none", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(Changed)),
     get("/v1/db/{db}/requests/{key}", READ, "Find the outcome of a write by its idempotency key", handler!(db::outcome, 0, 1), json!(RequestOutcome)).with(&[LEVEL, TIMEOUT]),
 
     get("/v1/log", Account, "List entries of the log", handler!(log::list), json!(LogPage))
@@ -172,7 +167,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     post("/v1/admin/void", Admin, "Make all replicas refuse an entry that ends their processes", handler!(admin::void))
         .with(&[&[required("slot", Kind::Number, "The slot of the entry")], TIMEOUT]).returns(200, json!(ClusterInfo)),
     get("/v1/admin/debug", Admin, "Get settings and recent log lines for a bug report", handler!(admin::debug), json!(DebugInfo)),
-    get("/v1/backup", Admin, "Back the cluster up", handler!(backup::backup), &[("application/vnd.d3b.backup", schema_of::<Bytes>)])
+    get("/v1/backup", Admin, "Back the cluster up", handler!(backup::backup), &[("application/vnd.d3b.backup", schema_of::<Binary>)])
         .with(&[&[parameter("whole", Kind::Flag, "Fail if a database is damaged on this replica")], TIMEOUT]),
     post("/v1/restore", Admin, "Restore a backup into an empty cluster", handler!(backup::restore))
         .with(&[&[
@@ -180,20 +175,19 @@ pub(super) const OPERATIONS: &[Operation] = &[
             parameter("time", Kind::Text, "Restore the last state at this time"),
             parameter("log", Kind::Flag, "A second, later backup follows the first one"),
         ], TIMEOUT])
-        .takes(&[(ANY, schema_of::<Bytes>)]).returns(200, json!(Restore)),
+        .takes(&[(ANY, schema_of::<Binary>)]).returns(200, json!(Restore)),
 
     get("/metrics", Account, "Measurements for Prometheus", handler!(operations::metrics), &[("text/plain", schema_of::<String>)]),
     get("/livez", Nothing, "Succeeds if the process runs", handler!(operations::livez), &[("text/plain", schema_of::<String>)]),
     get("/readyz", Nothing, "Succeeds if a linearizable read would succeed", handler!(operations::readyz), &[("text/plain", schema_of::<String>)])
         .with(&[&[parameter("verbose", Kind::Flag, "With details")]]),
     get("/version", Nothing, "The versions of d3bd and SQLite", handler!(operations::version), json!(Version)),
-    get("/openapi.json", Nothing, "This description of the API", handler!(document), json!(Stream)),
+    get("/openapi.json", Nothing, "This description of the API", handler!(document), json!(AnyObject)),
 ];
 
 /// `GET /openapi.json`.
-async fn document(call: &Call) -> Result<Response, Problem> {
+async fn document(_call: &Call) -> Result<Response, Problem> {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(OPERATIONS).to_string());
-    call.parameters()?.finish()?;
     Ok(respond(StatusCode::OK, "application/json", DOCUMENT.as_str()))
 }
 

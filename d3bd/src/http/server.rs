@@ -8,20 +8,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::{Client, Code, Identity, Problem};
+use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
 use super::access::{Guard, Sender};
-use super::call::Shared;
+use super::call::{Shared, draining};
 use super::idle::{Connection, Connections};
 use super::io::Impatient;
 use super::metrics::RequestCounters;
@@ -50,7 +49,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A connection: plain TCP, the Unix socket, or TLS. One type for all, so that the code that serves them is compiled once.
-type ClientStream = Either<TcpStream, Either<UnixStream, Box<TlsStream<TcpStream>>>>;
+type ClientStream = Either<PeerStream, UnixStream>;
 
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -75,7 +74,7 @@ pub async fn serve(
     unix: Option<UnixListener>,
     handle: Handle,
     options: Options,
-    mut drain: watch::Receiver<bool>,
+    drain: watch::Receiver<bool>,
 ) {
     let mut relayed = handle.take_relayed();
     let shared = Shared {
@@ -86,7 +85,7 @@ pub async fn serve(
         drain: drain.clone(),
         body_memory: Shares::new("KiB of memory for bodies", 256 << 10),
         result_memory: Shares::new("KiB of memory for results", 1 << 20),
-        followers: Shares::new("places for those who follow changes or the log", 1_024),
+        followers: Shares::new("places for clients that follow changes or the log", 1_024),
         requests: RequestCounters::new(OPERATIONS.iter().map(|operation| (operation.method, operation.path))),
     };
     let connections_max = connections_max();
@@ -100,12 +99,8 @@ pub async fn serve(
         keep_alive: options.keep_alive,
         tasks: JoinSet::new(),
     };
-    let draining = async move {
-        // A dropped sender means the same as the signal.
-        let _ = drain.wait_for(|draining| *draining).await;
-    };
-    let mut draining = pin!(draining);
-    let mut complaints = AcceptComplaints { last: None };
+    let mut draining = pin!(draining(drain));
+    let mut logged = None;
     let mut securing = Securing::new();
     loop {
         tokio::select! {
@@ -114,25 +109,25 @@ pub async fn serve(
                 Ok((stream, address)) => {
                     prepare(&stream);
                     match &options.tls {
-                        None => server.connect_tcp(stream),
+                        None => server.connect_tcp(Either::Left(stream), false),
                         Some(certificates) => securing.begin(stream, address, certificates),
                     }
                 }
-                Err(error) => complaints.pause_after(&error).await,
+                Err(error) => pause_after(&error, &mut logged).await,
             },
             accepted = accept_unix(unix.as_ref()) => match accepted {
                 Ok(stream) => server.connect_unix(stream),
-                Err(error) => complaints.pause_after(&error).await,
+                Err(error) => pause_after(&error, &mut logged).await,
             },
             client = securing.next() => match client {
-                Spoken::Tls(stream) => server.connect_tls(*stream),
+                Spoken::Tls(stream) => server.connect_tcp(Either::Right(stream), false),
                 Spoken::Plain(stream) => server.refuse(
-                    Either::Left(stream),
+                    Either::Left(Either::Left(stream)),
                     Problem::new(Code::BadRequest, "this port serves HTTPS, and the request came without TLS")
                         .with_hint("use https:// instead of http://"),
                 ),
             },
-            Some(stream) = relayed.recv() => server.connect_replica(stream),
+            Some(stream) = relayed.recv() => server.connect_tcp(stream, true),
             // Removes finished tasks.
             Some(_) = server.tasks.join_next() => {}
         }
@@ -154,23 +149,17 @@ async fn accept_unix(listener: Option<&UnixListener>) -> std::io::Result<tokio::
     }
 }
 
-/// When an error of `accept` was last logged.
-struct AcceptComplaints {
-    last: Option<Instant>,
-}
-
-impl AcceptComplaints {
-    async fn pause_after(&mut self, error: &std::io::Error) {
-        use std::io::ErrorKind;
-        if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::Interrupted) {
-            return;
-        }
-        if self.last.is_none_or(|last| last.elapsed() >= COMPLAINT_INTERVAL) {
-            self.last = Some(Instant::now());
-            tracing::warn!(%error, "cannot accept connections");
-        }
-        tokio::time::sleep(ACCEPT_PAUSE).await;
+/// Pauses after an error of `accept`. `logged` is when such an error was last logged.
+async fn pause_after(error: &std::io::Error, logged: &mut Option<Instant>) {
+    use std::io::ErrorKind;
+    if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::Interrupted) {
+        return;
     }
+    if logged.is_none_or(|last| last.elapsed() >= COMPLAINT_INTERVAL) {
+        *logged = Some(Instant::now());
+        tracing::warn!(%error, "cannot accept connections");
+    }
+    tokio::time::sleep(ACCEPT_PAUSE).await;
 }
 
 /// Disables delays of small packets, and enables keep-alive, which finds clients that have vanished.
@@ -202,38 +191,21 @@ struct HttpServer {
 }
 
 impl HttpServer {
-    fn connect_tcp(&mut self, stream: TcpStream) {
+    /// Serves a client, or another replica, which passes requests of its clients on.
+    fn connect_tcp(&mut self, stream: PeerStream, is_replica: bool) {
+        let (socket, is_encrypted) = match &stream {
+            Either::Left(stream) => (stream, false),
+            Either::Right(stream) => (stream.get_ref().0, true),
+        };
         // Without an address, the client has gone.
-        if let Ok(sender) = Sender::of_tcp(&stream, false) {
-            self.connect(stream.as_raw_fd(), Either::Left(stream), sender, false);
-        }
-    }
-
-    fn connect_tls(&mut self, stream: TlsStream<TcpStream>) {
-        if let Ok(sender) = Sender::of_tcp(stream.get_ref().0, true) {
-            self.connect(stream.as_raw_fd(), Either::Right(Either::Right(Box::new(stream))), sender, false);
-        }
-    }
-
-    /// Serves another replica, which passes requests of its clients on.
-    fn connect_replica(&mut self, stream: PeerStream) {
-        let socket = match &stream {
-            Either::Left(stream) => stream,
-            Either::Right(stream) => stream.get_ref().0,
-        };
-        let (socket, sender) = (socket.as_raw_fd(), Sender::of_tcp(socket, true));
-        let stream = match stream {
-            Either::Left(stream) => Either::Left(stream),
-            Either::Right(stream) => Either::Right(Either::Right(stream)),
-        };
-        if let Ok(sender) = sender {
-            self.connect(socket, stream, sender, true);
+        if let Ok(sender) = Sender::of_tcp(socket, is_encrypted) {
+            self.connect(socket.as_raw_fd(), Either::Left(stream), sender, is_replica);
         }
     }
 
     fn connect_unix(&mut self, stream: UnixStream) {
         let sender = Sender::of_unix_socket(&stream);
-        self.connect(stream.as_raw_fd(), Either::Right(Either::Left(stream)), sender, false);
+        self.connect(stream.as_raw_fd(), Either::Right(stream), sender, false);
     }
 
     fn connect(&mut self, socket: RawFd, stream: ClientStream, sender: Sender, is_replica: bool) {
@@ -266,7 +238,7 @@ async fn serve_connection(
     (sender, is_replica): (Sender, bool),
     state: Arc<Connection>,
     keep_alive: Duration,
-    mut drain: watch::Receiver<bool>,
+    drain: watch::Receiver<bool>,
 ) {
     let stream = Impatient::new(stream, Arc::clone(&state));
     let served = Arc::clone(&state);
@@ -291,9 +263,7 @@ async fn serve_connection(
         .max_header_size(HEADER_BYTES_MAX)
         .half_close(true)
         .serve_connection(TokioIo::new(stream), service);
-    let mut draining = pin!(async move {
-        let _ = drain.wait_for(|draining| *draining).await;
-    });
+    let mut draining = pin!(draining(drain));
     let (served, patience) = tokio::select! {
         served = poll_fn(|cx| connection.poll_without_shutdown(cx)) => (served, LINGER),
         () = state.evicted() => return,
@@ -323,7 +293,7 @@ async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin, patience: Durat
 
 /// Answers a connection with a problem and closes it.
 async fn refuse(mut stream: ClientStream, problem: Problem, permit: OwnedSemaphorePermit) {
-    let status = StatusCode::from_u16(problem.code.status()).expect("the table of codes has valid statuses");
+    let status = super::problem::status(&problem);
     let retry_after = problem.retry_after.map(|seconds| format!("Retry-After: {seconds}\r\n")).unwrap_or_default();
     let body = problem.to_json().to_string();
     let response = format!(

@@ -1,7 +1,8 @@
 //! Reads SQL statements from JSON bodies.
 
-use d3b::json::{JsonError, parse_arguments};
+use d3b::json::parse_arguments;
 use d3b::{Code, Expectation, Problem, Statement};
+use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -14,37 +15,40 @@ const STATEMENT_BYTES_MAX: usize = 1 << 20;
 /// The most statements in a batch.
 const STATEMENTS_MAX: usize = 10_000;
 
-/// The body of `POST /v1/db/{db}/query`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+/// The body of `POST /v1/db/{db}/query`: a statement with its arguments, which are an array or an object of names.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename = "Statement")]
 pub(crate) struct QueryBody<'a> {
     sql: String,
-    #[serde(default, borrow)]
+    #[serde(borrow)]
+    #[schemars(with = "Option<Vec<SqlValue>>")]
     args: Option<&'a RawValue>,
 }
 
-/// The body of `POST /v1/db/{db}/batch`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BatchBody<'a> {
+/// The body of `POST /v1/db/{db}/batch`: statements of which all take effect, or none.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename = "Batch")]
+pub(crate) struct BatchBody<'a> {
+    #[schemars(length(min = 1))]
     #[serde(borrow)]
     statements: Vec<Object<BatchStatement<'a>>>,
     #[serde(default)]
     deferred_foreign_keys: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct BatchStatement<'a> {
     sql: String,
-    #[serde(default, borrow)]
+    #[serde(borrow)]
+    #[schemars(with = "Option<Vec<SqlValue>>")]
     args: Option<&'a RawValue>,
-    #[serde(default)]
+    /// What the statement must have done. Otherwise nothing of the batch takes effect.
     expect: Option<Object<ExpectBody>>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename = "Expectation")]
 struct ExpectBody {
     rows_affected: Option<u64>,
     rows_returned: Option<u64>,
@@ -58,6 +62,8 @@ pub(crate) struct Batch {
 
 /// A struct that is read from a JSON object only. By default serde also accepts an array, whose elements are the
 /// members in their order. A client that sends an array has made a mistake.
+#[derive(JsonSchema)]
+#[schemars(inline, description = "")]
 struct Object<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
@@ -86,13 +92,14 @@ pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Problem> 
     }
 }
 
-fn json_problem(error: &JsonError) -> Problem {
-    bad_request(error.to_string())
-}
+/// NULL, a number, a text, {"$blob": BASE64} or {"$real": "inf"}.
+#[derive(JsonSchema)]
+#[schemars(rename = "Value", extend("type" = ["null", "boolean", "number", "string", "object"]))]
+pub(super) struct SqlValue;
 
 /// Makes a statement from its text and its JSON arguments.
 pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statement, Problem> {
-    let arguments = parse_arguments(args).map_err(|error| json_problem(&error))?;
+    let arguments = parse_arguments(args).map_err(|error| bad_request(error.to_string()))?;
     let statement = Statement { sql, arguments, expect: None };
     check_size(&statement)?;
     Ok(statement)
@@ -117,14 +124,8 @@ pub(crate) fn read_query(text: &str) -> Result<Statement, Problem> {
 
 /// Reads a statement from the parameters `sql` and `args` of a query string.
 pub(crate) fn read_query_string(sql: String, args: Option<&str>) -> Result<Statement, Problem> {
-    let args: Option<&RawValue> = match args {
-        Some(text) => Some(
-            serde_json::from_str(text)
-                .map_err(|error| bad_request(format!("args must be a JSON array or object: {error}")))?,
-        ),
-        None => None,
-    };
-    statement(sql, args)
+    let args = args.map(serde_json::from_str).transpose();
+    statement(sql, args.map_err(|error| bad_request(format!("args must be a JSON array or object: {error}")))?)
 }
 
 pub(crate) fn read_batch(text: &str) -> Result<Batch, Problem> {
@@ -137,10 +138,7 @@ pub(crate) fn read_batch(text: &str) -> Result<Batch, Problem> {
         return Err(Problem::new(Code::TooLarge, detail).with_hint("send it as several batches"));
     }
     let statements = body.statements.into_iter().enumerate().map(|(index, Object(statement))| {
-        batch_statement(statement).map_err(|mut problem| {
-            problem.statement = u32::try_from(index).ok();
-            problem
-        })
+        batch_statement(statement).map_err(|problem| Problem { statement: u32::try_from(index).ok(), ..problem })
     });
     Ok(Batch { statements: statements.collect::<Result<_, _>>()?, deferred_foreign_keys: body.deferred_foreign_keys })
 }
@@ -150,9 +148,7 @@ fn batch_statement(body: BatchStatement<'_>) -> Result<Statement, Problem> {
         None => None,
         Some(ExpectBody { rows_affected: Some(rows), rows_returned: None }) => Some(Expectation::RowsAffected(rows)),
         Some(ExpectBody { rows_affected: None, rows_returned: Some(rows) }) => Some(Expectation::RowsReturned(rows)),
-        Some(ExpectBody { .. }) => {
-            return Err(bad_request("expect takes either rows_affected or rows_returned"));
-        }
+        Some(ExpectBody { .. }) => return Err(bad_request("expect takes either rows_affected or rows_returned")),
     };
     Ok(Statement { expect, ..statement(body.sql, body.args)? })
 }

@@ -9,7 +9,10 @@ use d3b_replica::Share;
 use d3b_replica::client::Answering;
 use futures_util::{Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use warp::reply::{Reply, Response};
+
+use super::memory::{Memory, held};
 
 /// A response whose body is produced while it is sent. An error cuts the connection. After a status of 200, that is the
 /// only way to tell the client that the body is incomplete.
@@ -19,10 +22,11 @@ pub(crate) fn response(stream: impl Stream<Item = std::io::Result<Bytes>> + Send
 }
 
 /// A response whose body is complete, and is freed as soon as it was sent.
-pub(crate) fn whole(bytes: Bytes) -> Response {
+pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, memory: Memory) -> Response {
     let length = bytes.len();
-    let mut response = self::response(futures_util::stream::once(std::future::ready(Ok(bytes))));
-    response.headers_mut().insert(hyper::header::CONTENT_LENGTH, length.into());
+    let mut response = self::response(futures_util::stream::once(std::future::ready(Ok(held(bytes, memory)))));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response.headers_mut().insert(CONTENT_LENGTH, length.into());
     response
 }
 
@@ -33,7 +37,7 @@ pub(crate) fn holding(share: Share, length: u64, response: Response) -> Response
         let _ = &share;
         piece.map_err(std::io::Error::other)
     });
-    parts.headers.insert(hyper::header::CONTENT_LENGTH, length.into());
+    parts.headers.insert(CONTENT_LENGTH, length.into());
     let mut response = self::response(pieces);
     (*response.status_mut(), *response.headers_mut()) = (parts.status, parts.headers);
     response

@@ -2,86 +2,67 @@
 
 use std::time::SystemTime;
 
+use d3b::api::{Begun, Changed};
 use d3b::{Counters, DatabaseName, Problem, Statement};
 use d3b_replica::time::{milliseconds, rfc3339};
-use d3b_replica::{Answered, BeginOptions, TRANSACTION_IDLE_MAX, TransactionId};
+use d3b_replica::{Answered, BeginOptions, TRANSACTION_IDLE_MAX};
 use hyper::StatusCode;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
 use super::call::{Call, json, respond, set_header, with_slot};
 use super::encode::{self, Form};
-use super::parameters::{self, Timeout};
 use super::problem::bad_request;
 use super::results::end_line;
 
-/// The body of `POST /v1/db/{db}/transactions`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BeginBody {
-    #[serde(default)]
-    mode: Mode,
-    #[serde(default = "yes")]
-    foreign_keys: bool,
+/// How to begin a transaction.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct BeginTransaction {
+    mode: BeginMode,
+    /// Whether foreign keys are enforced. By default they are.
+    foreign_keys: Option<bool>,
     /// What `last_insert_rowid()` returns before the first INSERT.
-    #[serde(default)]
     last_insert_rowid: i64,
     /// What `changes()` returns before the first statement that writes.
-    #[serde(default)]
     changes: i64,
 }
 
-fn yes() -> bool {
-    true
-}
-
-#[derive(Deserialize, Default, PartialEq)]
+#[derive(Deserialize, Default, PartialEq, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-enum Mode {
+enum BeginMode {
     #[default]
     Deferred,
     Immediate,
 }
 
 /// `POST /v1/db/{db}/transactions`.
-pub(crate) async fn begin(db: &str, call: &mut Call) -> Result<Response, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
-    let BeginBody { mode, foreign_keys, last_insert_rowid, changes } = call.read_json().await?;
+pub(crate) async fn begin(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+    let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = call.read_json().await?;
     let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
     let (client, may_write) = (call.caller.client(), call.caller.author_for(&db).is_ok());
-    let (immediate, deadline) = (mode == Mode::Immediate, timeout.deadline());
+    let (immediate, deadline) = (mode == BeginMode::Immediate, call.timeout.deadline());
+    let foreign_keys = foreign_keys.unwrap_or(true);
     let options = BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline };
     let id = call.handle().transactions().begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
-    let body = serde_json::json!({ "transaction": id.to_string(), "expires": expires });
-    let mut response = json(StatusCode::CREATED, &body);
+    let mut response = json(StatusCode::CREATED, &Begun { transaction: id.to_string(), expires });
     set_header(&mut response, "location", &format!("/v1/db/{}/transactions/{id}", db.in_path()));
     Ok(response)
 }
 
 /// `DELETE /v1/db/{db}/transactions/{id}`.
-pub(crate) async fn roll_back(db: &str, id: &str, call: &Call) -> Result<Response, Problem> {
-    let (db, id, timeout) = named(db, id, call)?;
-    call.handle().transactions().roll_back(db, &id, timeout.deadline()).await?;
+pub(crate) async fn roll_back(db: DatabaseName, id: String, call: &Call) -> Result<Response, Problem> {
+    call.handle().transactions().roll_back(db, &id.parse()?, call.timeout.deadline()).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `POST /v1/db/{db}/transactions/{id}/commit`.
-pub(crate) async fn commit(db: &str, id: &str, call: &Call) -> Result<Response, Problem> {
-    let (db, id, timeout) = named(db, id, call)?;
+pub(crate) async fn commit(db: DatabaseName, id: String, call: &Call) -> Result<Response, Problem> {
     let author = call.caller.author_for(&db);
-    let slot = call.handle().transactions().commit(db, &id, author, timeout.deadline()).await?;
-    Ok(with_slot(json(StatusCode::OK, &serde_json::json!({ "slot": slot.0 })), slot))
-}
-
-fn named(db: &str, id: &str, call: &Call) -> Result<(DatabaseName, TransactionId, Timeout), Problem> {
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
-    Ok((parameters::database(db)?, parameters::text(id)?.parse()?, timeout))
+    let slot = call.handle().transactions().commit(db, &id.parse()?, author, call.timeout.deadline()).await?;
+    Ok(with_slot(json(StatusCode::OK, &Changed { slot: slot.0 }), slot))
 }
 
 /// Runs a statement of `/v1/db/{db}/query?transaction={id}`.
@@ -89,14 +70,14 @@ pub(crate) async fn query(
     db: DatabaseName,
     id: &str,
     statement: Statement,
-    (form, timeout): (Form, Timeout),
+    form: Form,
     call: &Call,
 ) -> Result<Response, Problem> {
     if call.idempotency_key()?.is_some() {
         return Err(bad_request("a statement in a transaction takes no idempotency key")
             .with_hint("the commit of a transaction happens once, however often it is asked for"));
     }
-    let deadline = timeout.deadline();
+    let deadline = call.timeout.deadline();
     let Answered { result, open } =
         call.handle().transactions().run(db.clone(), &id.parse()?, (statement, form.shown()), None, deadline).await?;
     let result = result.map_err(|rejection| {

@@ -101,7 +101,7 @@ pub struct TokenInfo {
     pub browser: bool,
 }
 
-/// The answer of `POST /v1/tokens`. Nobody can read the secret later.
+/// The answer of `POST /v1/tokens`. The secret cannot be read later.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CreatedToken {
     /// Names it in lists.

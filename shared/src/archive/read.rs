@@ -166,22 +166,9 @@ struct ArchiveSource<'a> {
     failed: Option<io::Error>,
 }
 
-impl ArchiveSource<'_> {
-    fn note(&mut self, error: io::Error) -> io::Error {
-        let copy = io::Error::new(error.kind(), error.to_string());
-        if error.kind() != io::ErrorKind::Interrupted {
-            self.failed = Some(error);
-        }
-        copy
-    }
-}
-
 impl Read for ArchiveSource<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.from.read(buffer) {
-            Ok(read) => Ok(read),
-            Err(error) => Err(self.note(error)),
-        }
+        self.fill_buf()?.read(buffer).inspect(|read| self.consume(*read))
     }
 }
 
@@ -190,7 +177,11 @@ impl BufRead for ArchiveSource<'_> {
         // Called twice: the borrow checker does not let us note an error while the bytes are borrowed. The second call
         // returns the same bytes.
         if let Err(error) = self.from.fill_buf() {
-            return Err(self.note(error));
+            let copy = io::Error::new(error.kind(), error.to_string());
+            if error.kind() != io::ErrorKind::Interrupted {
+                self.failed = Some(error);
+            }
+            return Err(copy);
         }
         self.from.fill_buf()
     }
@@ -206,8 +197,6 @@ struct ArchiveReader<'a> {
     buffer: Vec<u8>,
 }
 
-type TarEntry<'a, R> = tar::Entry<'a, R>;
-
 impl ArchiveReader<'_> {
     fn read<R: Read>(mut self, archive: &mut tar::Archive<R>) -> Result<Header, ArchiveError> {
         let entries = archive.entries().map_err(|error| decoding_error(&error))?;
@@ -220,16 +209,12 @@ impl ArchiveReader<'_> {
             None => return Err(ArchiveError::Foreign("it is empty".to_owned())),
         };
         self.visitor.header(&header).map_err(ArchiveError::Visitor)?;
-        let mut next = || match entries.next() {
-            Some(entry) => entry,
-            None => Err(ArchiveError::Cut("its end is missing".to_owned())),
-        };
+        let mut next = || entries.next().unwrap_or_else(|| Err(ArchiveError::Cut("its end is missing".to_owned())));
         for database in &header.databases {
-            let part = Part::Database(database.clone());
-            self.read_part(next()?, &database_name(&database.id), &part, Some(database.file))?;
+            self.read_part(next()?, &database_name(&database.id), &Part::Database(database.clone()))?;
         }
         for file in &header.blobs {
-            self.read_part(next()?, &blob_name(file), &Part::Blob(*file), Some(*file))?;
+            self.read_part(next()?, &blob_name(file), &Part::Blob(*file))?;
         }
         let mut slot = header.log.first;
         while slot <= header.log.last {
@@ -242,7 +227,7 @@ impl ArchiveReader<'_> {
             if entry.size() > LOG_BYTES_MAX {
                 return Err(ArchiveError::Damaged(format!("{name} has {} bytes", entry.size())));
             }
-            self.read_part(entry, &name, &Part::Log { first: slot, last }, None)?;
+            self.read_part(entry, &name, &Part::Log { first: slot, last })?;
             slot = last + 1;
         }
         self.read_end(next()?)?;
@@ -252,14 +237,14 @@ impl ArchiveReader<'_> {
         }
     }
 
-    fn read_header<R: Read>(&mut self, mut entry: TarEntry<'_, R>) -> Result<Header, ArchiveError> {
+    fn read_header<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<Header, ArchiveError> {
         let (name, length) = (name_of(&entry)?, entry.size());
         if name != HEADER || length > HEADER_BYTES_MAX {
             return Err(ArchiveError::Foreign(format!("it begins with {name}")));
         }
         self.checksum.begin(&name, length);
         let bytes = read_all(&mut entry, length)?;
-        self.checksum.bytes(&bytes);
+        self.checksum.hasher.update(&bytes);
         #[derive(serde::Deserialize)]
         struct Version {
             format: u32,
@@ -276,11 +261,14 @@ impl ArchiveReader<'_> {
 
     fn read_part<R: Read>(
         &mut self,
-        mut entry: TarEntry<'_, R>,
+        mut entry: tar::Entry<'_, R>,
         name: &str,
         part: &Part,
-        file: Option<File>,
     ) -> Result<(), ArchiveError> {
+        let file = match part {
+            Part::Database(Database { file, .. }) | Part::Blob(file) => Some(file),
+            Part::Log { .. } => None,
+        };
         let (found, length) = (name_of(&entry)?, entry.size());
         if found != name {
             return Err(ArchiveError::Damaged(format!("it has {found} instead of {name}")));
@@ -297,7 +285,7 @@ impl ArchiveReader<'_> {
                 break;
             }
             let bytes = &self.buffer[..read];
-            self.checksum.bytes(bytes);
+            self.checksum.hasher.update(bytes);
             hasher.update(bytes);
             self.visitor.bytes(bytes).map_err(ArchiveError::Visitor)?;
         }
@@ -311,7 +299,7 @@ impl ArchiveReader<'_> {
         self.visitor.end().map_err(ArchiveError::Visitor)
     }
 
-    fn read_end<R: Read>(&mut self, mut entry: TarEntry<'_, R>) -> Result<(), ArchiveError> {
+    fn read_end<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<(), ArchiveError> {
         let (name, length) = (name_of(&entry)?, entry.size());
         if name != END || length > END_BYTES_MAX {
             return Err(ArchiveError::Damaged(format!("it has {name} instead of its end")));
@@ -328,7 +316,7 @@ impl ArchiveReader<'_> {
     }
 }
 
-fn name_of<R: Read>(entry: &TarEntry<'_, R>) -> Result<String, ArchiveError> {
+fn name_of<R: Read>(entry: &tar::Entry<'_, R>) -> Result<String, ArchiveError> {
     String::from_utf8(entry.path_bytes().into_owned())
         .map_err(|_| ArchiveError::Damaged("it has an entry whose name is not UTF-8".to_owned()))
 }

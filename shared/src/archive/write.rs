@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use super::{BUFFER_BYTES, Checksum, Database, END, File, HEADER, Header, blob_name, database_name, log_name};
+use super::{BUFFER_BYTES, Checksum, Database, END, File, HEADER, Header, blob_name, database_name};
 use crate::{Digest, Hasher};
 
 /// The zstd level: fast enough that the disk or the network is slower.
@@ -49,7 +49,7 @@ impl<W: Write> ArchiveWriter<W> {
     /// # Errors
     /// `to` cannot be written.
     pub fn log(&mut self, first: u64, last: u64, records: &[u8]) -> io::Result<()> {
-        self.entry(&log_name(first, last), records.len() as u64, &mut &*records).map(|_| ())
+        self.entry(&format!("log/{first}-{last}"), records.len() as u64, &mut &*records).map(|_| ())
     }
 
     /// Writes the end of the archive.
@@ -98,7 +98,7 @@ struct Digested<'f, 'd, 's> {
 impl Read for Digested<'_, '_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(buffer)?;
-        self.checksum.bytes(&buffer[..read]);
+        self.checksum.hasher.update(&buffer[..read]);
         self.hasher.update(&buffer[..read]);
         Ok(read)
     }

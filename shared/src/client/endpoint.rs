@@ -1,6 +1,5 @@
 //! The address of a replica.
 
-use std::fmt;
 use std::str::FromStr;
 
 use ureq::http::uri::Authority;
@@ -11,39 +10,29 @@ use crate::InvalidId;
 const PORT: u16 = 8055;
 
 /// Where a replica serves HTTP: `http://HOST:PORT` or `https://HOST:PORT`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct Endpoint(String);
 
 impl Endpoint {
     /// The URL, without a slash at its end.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// `HOST:PORT`, as in the header `Host`.
-    #[must_use]
     pub fn authority(&self) -> &str {
         self.0.split_once("://").map_or(&self.0, |(_, authority)| authority)
     }
 
     /// The host, without the brackets of an IPv6 address.
-    #[must_use]
     pub fn host(&self) -> &str {
         let host = self.authority().rsplit_once(':').map_or(self.authority(), |(host, _)| host);
         host.trim_start_matches('[').trim_end_matches(']')
     }
 
     /// Whether the connection is encrypted.
-    #[must_use]
     pub fn is_https(&self) -> bool {
         self.0.starts_with("https://")
-    }
-}
-
-impl fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 
 use super::endpoint::Endpoint;
 use super::request::WriteKey;
-use crate::{Code, Problem, tls};
+use crate::{Problem, tls};
 
 /// Why a request has no good answer.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +81,6 @@ fn listed(failures: &[Failure]) -> String {
 
 impl ClientError {
     /// The exit code of `d3bctl` after this error.
-    #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
             ClientError::Problem { problem, .. } => problem.code.exit_code(),
@@ -95,24 +94,16 @@ impl ClientError {
     }
 
     /// What the user of `d3bctl` can do about it.
-    #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
             ClientError::Problem { problem, .. } => problem.hint.clone(),
-            ClientError::Unreachable(failures) if failures.iter().any(|failure| failure.hint.is_some()) => {
-                failures.iter().find_map(|failure| failure.hint).map(str::to_owned)
-            }
-            ClientError::Unreachable(_) => {
-                Some("check that d3bd runs there, or name other endpoints with -e or D3B_ENDPOINTS".to_owned())
+            ClientError::Unreachable(failures) => {
+                let usual = "check that d3bd runs there, or name other endpoints with -e or D3B_ENDPOINTS";
+                Some(failures.iter().find_map(|failure| failure.hint).unwrap_or(usual).to_owned())
             }
             ClientError::Timeout(_) => Some("allow more time with --timeout".to_owned()),
             ClientError::OutcomeUnknown { key, failures } => {
-                let endpoint = failures.first().map(|failure| failure.endpoint.as_str()).unwrap_or("ENDPOINT");
-                let WriteKey { key, db } = key;
-                Some(format!(
-                    "ask with curl {endpoint}/v1/db/{db}/requests/{key}, or run the command again with \
-                     --idempotency-key {key}: it is not executed twice"
-                ))
+                Some(key.hint(failures.first().map_or("ENDPOINT", |failure| failure.endpoint.as_str())))
             }
             ClientError::Foreign { .. } => {
                 Some("check that this is the HTTP address of d3bd, or name another one with -e".to_owned())
@@ -153,7 +144,7 @@ pub(super) struct FailedAttempt {
 }
 
 impl FailedAttempt {
-    fn lost(cause: String) -> FailedAttempt {
+    pub(super) fn lost(cause: String) -> FailedAttempt {
         FailedAttempt { cause, sent: true, again: true, late: false, hint: None, problem: None }
     }
 }
@@ -198,42 +189,6 @@ fn is_refusal(error: &rustls::Error) -> bool {
         // With TLS 1.3 this arrives after the request was sent.
         rustls::Error::AlertReceived(alert) => tls::is_about_certificate(*alert),
         _ => false,
-    }
-}
-
-/// Whether to try again after a problem: `Some(true)` at any endpoint after a pause, `Some(false)` at other endpoints only,
-/// `None` not at all.
-pub(super) fn retry(code: Code) -> Option<bool> {
-    match code {
-        Code::NoQuorum | Code::NotReady | Code::Overloaded | Code::OutcomeUnknown => Some(true),
-        Code::Quarantined | Code::DatabaseFenced | Code::DiskFull | Code::RequestTimeout => Some(false),
-        Code::BadRequest
-        | Code::SqlError
-        | Code::Unauthorized
-        | Code::Forbidden
-        | Code::StatementDenied
-        | Code::NotFound
-        | Code::DatabaseNotFound
-        | Code::MediaNotFound
-        | Code::SlotCompacted
-        | Code::MethodNotAllowed
-        | Code::Constraint
-        | Code::Exists
-        | Code::ExpectationFailed
-        | Code::KeyExpired
-        | Code::Precondition
-        | Code::TooLarge
-        | Code::UnsupportedMediaType
-        | Code::Range
-        | Code::WrongHost
-        | Code::NotADatabase
-        | Code::KeyReused
-        | Code::DigestMismatch
-        | Code::Voided
-        | Code::Conflict
-        | Code::TransactionNotFound
-        | Code::Cancelled
-        | Code::Internal => None,
     }
 }
 

@@ -6,16 +6,14 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http;
 
 use super::endpoint::Endpoint;
 use crate::IdempotencyKey;
+use crate::text::percent_encoded;
 
 pub use ureq::http::Method;
 
-/// The characters that are percent-encoded in paths and query strings.
-const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// A body of this size or more is sent after the server has accepted the head (`Expect: 100-continue`).
 const EXPECT_BYTES_MIN: u64 = 1 << 20;
 
@@ -31,8 +29,20 @@ pub struct WriteKey {
     pub db: String,
 }
 
+impl WriteKey {
+    /// How the user of `d3bctl` finds out at an endpoint whether the write took effect.
+    pub fn hint(&self, endpoint: &str) -> String {
+        let WriteKey { key, db } = self;
+        format!(
+            "ask with curl {endpoint}/v1/db/{db}/requests/{key}, or run the command again with \
+             --idempotency-key {key}: it is not executed twice"
+        )
+    }
+}
+
 /// A request to any replica.
-#[derive(Clone)]
+#[derive(Clone, Default)]
+#[must_use]
 pub struct Request {
     /// The HTTP method.
     pub method: Method,
@@ -57,60 +67,61 @@ pub struct Request {
 
 impl Request {
     /// Creates a request. `segments` are the parts of the path, not encoded.
-    #[must_use]
     pub fn new(method: Method, segments: &[&str]) -> Request {
-        let target: String = segments.iter().map(|segment| format!("/{}", encode_segment(segment))).collect();
-        Request {
-            method,
-            target,
-            headers: Vec::new(),
-            body: Arc::default(),
-            key: None,
-            wait: Duration::from_secs(10),
-            sends_timeout: false,
-            probe: None,
-            once: false,
-            endless: false,
-            progress: None,
-        }
+        let segments = segments.iter().map(|segment| match *segment {
+            // URLs treat these as directories.
+            "." | ".." => format!("/{}", segment.replace('.', "%2E")),
+            _ => format!("/{}", percent_encoded(segment)),
+        });
+        Request { method, target: segments.collect(), wait: Duration::from_secs(10), ..Request::default() }
+    }
+
+    /// Creates a POST request.
+    pub fn post(segments: &[&str]) -> Request {
+        Request::new(Method::POST, segments)
     }
 
     /// Creates a GET request.
-    #[must_use]
     pub fn get(segments: &[&str]) -> Request {
         Request::new(Method::GET, segments)
     }
 
-    /// Makes it a HEAD request.
-    #[must_use]
-    pub fn head_only(mut self) -> Request {
-        self.method = Method::HEAD;
+    /// Adds a parameter to the query string.
+    pub fn parameter(self, name: &str, value: impl ToString) -> Request {
+        self.optional(name, Some(value))
+    }
+
+    /// Adds a parameter to the query string, if it has a value.
+    pub fn optional(mut self, name: &str, value: Option<impl ToString>) -> Request {
+        if let Some(value) = value {
+            add_parameter(&mut self.target, name, &value.to_string());
+        }
         self
     }
 
-    /// Adds a parameter to the query string.
-    #[must_use]
-    pub fn parameter(mut self, name: &str, value: impl AsRef<str>) -> Request {
-        add_parameter(&mut self.target, name, value.as_ref());
-        self
+    /// Sets the body to the JSON of a value.
+    pub fn json(self, value: &impl serde::Serialize) -> Request {
+        self.body("application/json", Body::bytes(serde_json::to_vec(value).expect("the types of d3b are JSON")))
+    }
+
+    /// Makes it a HEAD request.
+    pub fn head_only(self) -> Request {
+        Request { method: Method::HEAD, ..self }
     }
 
     /// Adds a header.
-    #[must_use]
     pub fn header(mut self, name: &'static str, value: impl Into<String>) -> Request {
         self.headers.push((name, value.into()));
         self
     }
 
     /// Sets the body and its media type.
-    #[must_use]
     pub fn body(mut self, media_type: &str, body: Body) -> Request {
         self.body = Arc::new(body);
         self.header("content-type", media_type)
     }
 
     /// Makes it a write with this idempotency key. `db` is the database that keeps the outcome, see [`WriteKey`].
-    #[must_use]
     pub fn write(mut self, key: &IdempotencyKey, db: &str) -> Request {
         self.key = Some(WriteKey { key: key.as_str().to_owned(), db: db.to_owned() });
         self.header("idempotency-key", key.as_str())
@@ -118,7 +129,6 @@ impl Request {
 
     /// Sets how long to wait for an answer, over all attempts. With `send`, each attempt sends its share of that time as the
     /// parameter `timeout`, and the replica answers when it is over.
-    #[must_use]
     pub fn waiting(mut self, wait: Duration, send: bool) -> Request {
         (self.wait, self.sends_timeout) = (wait, send);
         self
@@ -126,31 +136,23 @@ impl Request {
 
     /// Asks `route` (`readyz` or `livez`) whether a replica can serve, before it gets the request. For requests that take
     /// long: a replica that can serve gets all the time left, and not only its share.
-    #[must_use]
-    pub fn probing(mut self, route: &'static str) -> Request {
-        self.probe = Some(route);
-        self
+    pub fn probing(self, route: &'static str) -> Request {
+        Request { probe: Some(route), ..self }
     }
 
     /// Tries each endpoint only once.
-    #[must_use]
-    pub fn once(mut self) -> Request {
-        self.once = true;
-        self
+    pub fn once(self) -> Request {
+        Request { once: true, ..self }
     }
 
     /// Allows any pause within the body of the answer.
-    #[must_use]
-    pub fn endless(mut self) -> Request {
-        self.endless = true;
-        self
+    pub fn endless(self) -> Request {
+        Request { endless: true, ..self }
     }
 
     /// Reports the progress of sending the body.
-    #[must_use]
-    pub fn reporting(mut self, progress: Arc<SendProgress>) -> Request {
-        self.progress = Some(progress);
-        self
+    pub fn reporting(self, progress: Arc<SendProgress>) -> Request {
+        Request { progress: Some(progress), ..self }
     }
 
     /// Whether the replica answers by itself when the time is over.
@@ -189,17 +191,9 @@ impl Request {
     }
 }
 
-/// Encodes a segment of a path. URLs treat `.` and `..` as directories, so these need encoding too.
-fn encode_segment(segment: &str) -> String {
-    match segment {
-        "." | ".." => segment.replace('.', "%2E"),
-        _ => utf8_percent_encode(segment, ENCODED).to_string(),
-    }
-}
-
 fn add_parameter(target: &mut String, name: &str, value: &str) {
     let sign = if target.contains('?') { '&' } else { '?' };
-    target.push_str(&format!("{sign}{name}={}", utf8_percent_encode(value, ENCODED)));
+    target.push_str(&format!("{sign}{name}={}", percent_encoded(value)));
 }
 
 /// The body of a request, of known length. It can be sent again. Files are read while they are sent.
@@ -239,13 +233,11 @@ impl Piece {
 
 impl Body {
     /// A body in memory.
-    #[must_use]
     pub fn bytes(bytes: impl Into<Vec<u8>>) -> Body {
         Body { pieces: vec![Piece::Bytes(bytes.into())] }
     }
 
     /// The first `length` bytes of a file.
-    #[must_use]
     pub fn file(file: File, length: u64) -> Body {
         Body { pieces: vec![Piece::File { file, length }] }
     }
@@ -258,13 +250,11 @@ impl Body {
     }
 
     /// The length in bytes.
-    #[must_use]
     pub fn length(&self) -> u64 {
         self.pieces.iter().map(Piece::length).sum()
     }
 
     /// The bytes, unless a part of them is in a file.
-    #[must_use]
     pub fn in_memory(&self) -> Option<Vec<u8>> {
         let pieces = self.pieces.iter().map(|piece| match piece {
             Piece::Bytes(bytes) => Some(bytes.as_slice()),
@@ -290,7 +280,7 @@ pub(super) struct BodyReader<'a> {
     first: Option<Instant>,
     last: Option<Instant>,
     /// The error of a file. For ureq it looks like an error of the connection.
-    error: Option<io::Error>,
+    pub(super) error: Option<io::Error>,
     progress: Option<&'a SendProgress>,
 }
 
@@ -298,11 +288,6 @@ impl BodyReader<'_> {
     /// How long it took to send the body.
     pub(super) fn duration(&self) -> Duration {
         self.first.zip(self.last).map_or(Duration::ZERO, |(first, last)| last.duration_since(first))
-    }
-
-    /// Why a file of the body could not be read, if that happened.
-    pub(super) fn take_error(&mut self) -> Option<io::Error> {
-        self.error.take()
     }
 }
 
@@ -318,14 +303,8 @@ impl Read for BodyReader<'_> {
                 continue;
             }
             let length = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-            let read = match piece.read_at(&mut buffer[..length], self.offset) {
-                Ok(read) => read,
-                Err(error) => {
-                    let copy = io::Error::new(error.kind(), error.to_string());
-                    self.error = Some(error);
-                    return Err(copy);
-                }
-            };
+            let read =
+                piece.read_at(&mut buffer[..length], self.offset).map_err(|error| self.error.insert(error).kind())?;
             self.offset += read as u64;
             self.sent += read as u64;
             if let Some(progress) = self.progress {

@@ -11,10 +11,12 @@ use crate::{Digest, Problem};
 
 /// A body up to this size is received within the attempt, so that the client tries again if it breaks off.
 const SMALL_MAX: u64 = 1 << 20;
-/// The largest body that [`Response::bytes`] returns.
+/// The largest body that [`Response::read_all`] returns.
 const WHOLE_MAX: u64 = 256 << 20;
 
 /// An answer. Reading from it gives the body.
+#[derive(derive_more::Debug)]
+#[debug("status {status} from {endpoint}")]
 pub struct Response {
     endpoint: Endpoint,
     status: u16,
@@ -25,15 +27,6 @@ pub struct Response {
 enum ResponseBody {
     Whole(Cursor<Vec<u8>>),
     Stream(ureq::BodyReader<'static>),
-}
-
-impl std::fmt::Debug for Response {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Response")
-            .field("endpoint", &self.endpoint)
-            .field("status", &self.status)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Response {
@@ -55,31 +48,26 @@ impl Response {
     }
 
     /// The endpoint that answered.
-    #[must_use]
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
     /// The HTTP status.
-    #[must_use]
     pub fn status(&self) -> u16 {
         self.status
     }
 
     /// The value of a header, if it is there and ASCII.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
     /// The value of a header, if it is there and a whole number.
-    #[must_use]
     pub fn number(&self, name: &str) -> Option<u64> {
         self.header(name)?.parse().ok()
     }
 
     /// The SHA-256 in the header `Repr-Digest`: that of the whole resource, even if this is only a range of it.
-    #[must_use]
     pub fn digest(&self) -> Option<Digest> {
         Digest::from_repr_digest(self.header("repr-digest")?).ok().flatten()
     }
@@ -95,9 +83,9 @@ impl Response {
     ///
     /// # Errors
     /// The body broke off, or is larger than 256 MiB.
-    pub fn bytes(mut self) -> Result<Vec<u8>, ClientError> {
+    pub fn read_all(&mut self) -> Result<Vec<u8>, ClientError> {
         let mut bytes = Vec::new();
-        let read = (&mut self).take(WHOLE_MAX + 1).read_to_end(&mut bytes);
+        let read = self.take(WHOLE_MAX + 1).read_to_end(&mut bytes);
         read.map_err(|error| self.broken_off(&error))?;
         if bytes.len() as u64 > WHOLE_MAX {
             return Err(self.malformed(format!("it is larger than {} MiB", WHOLE_MAX >> 20)));
@@ -117,25 +105,19 @@ impl Response {
     ///
     /// # Errors
     /// The body broke off, or is not a `T`.
-    pub fn json_and_bytes<T: DeserializeOwned>(self) -> Result<(T, Vec<u8>), ClientError> {
-        let endpoint = self.endpoint.clone();
-        let bytes = self.bytes()?;
-        match serde_json::from_slice(&bytes) {
-            Ok(value) => Ok((value, bytes)),
-            Err(error) => Err(ClientError::Malformed { endpoint, detail: error.to_string() }),
-        }
+    pub fn json_and_bytes<T: DeserializeOwned>(mut self) -> Result<(T, Vec<u8>), ClientError> {
+        let bytes = self.read_all()?;
+        Ok((serde_json::from_slice(&bytes).map_err(|error| self.malformed(error))?, bytes))
     }
 
     /// The error to return when reading the body has failed.
-    #[must_use]
     pub fn broken_off(&self, error: &io::Error) -> ClientError {
         ClientError::BrokenOff { endpoint: self.endpoint.clone(), cause: describe_io(error) }
     }
 
     /// The error to return when the answer does not have the expected form.
-    #[must_use]
-    pub fn malformed(&self, detail: impl Into<String>) -> ClientError {
-        ClientError::Malformed { endpoint: self.endpoint.clone(), detail: detail.into() }
+    pub fn malformed(&self, detail: impl ToString) -> ClientError {
+        ClientError::Malformed { endpoint: self.endpoint.clone(), detail: detail.to_string() }
     }
 }
 

@@ -116,12 +116,7 @@ fn dead_endpoint() -> Endpoint {
 }
 
 fn client(endpoints: &[&Endpoint]) -> Client {
-    Client::new(
-        endpoints.iter().map(|endpoint| (*endpoint).clone()).collect(),
-        &ClientTls::default(),
-        "test",
-        Arc::new(Unobserved),
-    )
+    Client::new(endpoints.iter().map(|endpoint| (*endpoint).clone()).collect(), &ClientTls::default(), "test")
 }
 
 fn problem(code: Code) -> Act {
@@ -140,7 +135,7 @@ fn write(wait: u64) -> Request {
 }
 
 fn body(response: Result<Response, ClientError>) -> String {
-    String::from_utf8(response.unwrap().bytes().unwrap()).unwrap()
+    String::from_utf8(response.unwrap().read_all().unwrap()).unwrap()
 }
 
 #[test]
@@ -289,7 +284,7 @@ fn the_client_tries_again_after_a_small_answer_that_broke_off() {
 #[test]
 fn a_large_answer_that_breaks_off_is_an_error() {
     let server = TestServer::start(&[Act::Cut(10 << 20, "do".into())]);
-    let error = client(&[&server.endpoint]).send(&read(5_000)).unwrap().bytes().unwrap_err();
+    let error = client(&[&server.endpoint]).send(&read(5_000)).unwrap().read_all().unwrap_err();
     assert!(matches!(&error, ClientError::BrokenOff { endpoint, .. } if *endpoint == server.endpoint), "{error}");
 }
 

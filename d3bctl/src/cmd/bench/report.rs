@@ -7,10 +7,10 @@ use serde::Serialize;
 
 use super::verify::Verification;
 use crate::bench::d3b::Spec;
-use crate::bench::measure::{Latency, Outcome};
+use crate::bench::measure::{Latency, Moment, Outcome};
 use crate::cli::{Bench, BenchTarget, Format};
 use crate::error::CliError;
-use crate::output::{Column, Output, json, number, text};
+use crate::output::{Column, Output, columns, json, text};
 use crate::session::Session;
 
 /// If the load generator used more than this part of its cores, it may have been the bottleneck.
@@ -49,15 +49,6 @@ struct KindReport {
     latency_us: Latencies,
 }
 
-#[derive(Debug, Serialize)]
-struct SecondReport {
-    second: usize,
-    done: u64,
-    p50_us: u64,
-    p99_us: u64,
-    max_us: u64,
-}
-
 /// The cost of the load generator itself.
 #[derive(Debug, Serialize)]
 struct GeneratorReport {
@@ -74,10 +65,10 @@ struct OpenLoop {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct Report<'a> {
     work: String,
     endpoints: Vec<String>,
-    target: &'static str,
+    target: BenchTarget,
     clients: u32,
     threads: u32,
     databases: usize,
@@ -99,26 +90,22 @@ pub(super) struct Report {
     reconnects: u64,
     messages: Vec<String>,
     generator: GeneratorReport,
-    timeline: Vec<SecondReport>,
-    verification: serde_json::Value,
-    #[serde(skip)]
-    verified: String,
-    #[serde(skip)]
-    complaints: Vec<String>,
+    timeline: &'a [Moment],
+    verification: &'a Verification,
 }
 
 fn rounded(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }
 
-impl Report {
+impl<'a> Report<'a> {
     pub(super) fn new(
         arguments: &Bench,
         spec: &Spec,
-        outcome: &Outcome,
-        verification: &Verification,
+        outcome: &'a Outcome,
+        verification: &'a Verification,
         session: &Session,
-    ) -> Report {
+    ) -> Report<'a> {
         let seconds = outcome.measured.as_secs_f64().max(f64::EPSILON);
         let kinds = outcome.kinds.iter().map(|kind| KindReport {
             kind: kind.name.to_owned(),
@@ -127,24 +114,13 @@ impl Report {
             rows_per_second: rounded(kind.rows as f64 / seconds),
             latency_us: Latencies::new(&kind.latency),
         });
-        let timeline = outcome.timeline.iter().enumerate().map(|(second, moment)| SecondReport {
-            second,
-            done: moment.done,
-            p50_us: moment.p50,
-            p99_us: moment.p99,
-            max_us: moment.max,
-        });
         let threads = arguments.threads.min(arguments.clients);
         let open_loop =
             arguments.rate.map(|rate| OpenLoop { rate, backlog_max: outcome.backlog_max, unsent: outcome.unsent });
         Report {
             work: spec.mix.to_string(),
             endpoints: session.client.endpoints().iter().map(ToString::to_string).collect(),
-            target: match arguments.target {
-                BenchTarget::All => "all",
-                BenchTarget::First => "first",
-                BenchTarget::Leader => "leader",
-            },
+            target: arguments.target,
             clients: arguments.clients,
             threads,
             databases: spec.databases.len(),
@@ -169,10 +145,8 @@ impl Report {
                 cpu_us_per_request: rounded(outcome.cpu_per_operation().as_secs_f64() * 1e6),
                 busy: rounded(outcome.cpu.as_secs_f64() / seconds / f64::from(threads)),
             },
-            timeline: timeline.collect(),
-            verified: verified(verification),
-            complaints: verification.problems.clone(),
-            verification: serde_json::to_value(verification).expect("our own types are JSON"),
+            timeline: &outcome.timeline,
+            verification,
         }
     }
 
@@ -187,11 +161,11 @@ impl Report {
         output.list(&[], KIND_COLUMNS, &self.rows())?;
         output.raw(b"\n")?;
         if timeline {
-            output.list(&[], SECOND_COLUMNS, &self.timeline)?;
+            output.list(&[], SECOND_COLUMNS, self.timeline)?;
             output.raw(b"\n")?;
         }
         output.object(&[], self.tail())?;
-        for message in self.messages.iter().chain(&self.complaints) {
+        for message in self.messages.iter().chain(&self.verification.problems) {
             output.line(format!("  {message}").as_bytes())?;
         }
         Ok(())
@@ -218,9 +192,9 @@ impl Report {
             several => format!(" over {several} databases"),
         };
         let target = match self.target {
-            "all" => counted(self.endpoints.len() as u64, "endpoint"),
-            "first" => "the first endpoint".to_owned(),
-            other => format!("the {other}"),
+            BenchTarget::All => counted(self.endpoints.len() as u64, "endpoint"),
+            BenchTarget::First => "the first endpoint".to_owned(),
+            BenchTarget::Leader => "the leader".to_owned(),
         };
         let clients = counted(self.clients.into(), "client");
         let loops = match &self.open_loop {
@@ -259,7 +233,7 @@ impl Report {
         let percent = busy * 100.0;
         let cost = format!("used {cpu_us_per_request} us of CPU per request, {percent:.0} % of a core{warning}");
         fields.push(("generator", text(cost)));
-        fields.push(("verified", text(&self.verified)));
+        fields.push(("verified", text(verified(self.verification))));
         fields
     }
 }
@@ -276,45 +250,37 @@ fn verified(verification: &Verification) -> String {
     let written = if written.is_empty() { "nothing was written".to_owned() } else { written.join(", ") };
     let asked = verification.replicas.len() - verification.unasked();
     let replicas = counted(asked as u64, "replica");
-    let found = match verification.problems.len() {
+    let slot = verification.slot;
+    let found = match verification.problems.len() as u64 {
         0 if asked == 0 => "on no replica".to_owned(),
-        0 => format!("on {replicas} at slot {}, with equal fingerprints", verification.slot),
-        problems => format!(
-            "NOT as acknowledged: {} on {replicas} at slot {}",
-            counted(problems as u64, "problem"),
-            verification.slot
-        ),
+        0 => format!("on {replicas} at slot {slot}, with equal fingerprints"),
+        problems => format!("NOT as acknowledged: {} on {replicas} at slot {slot}", counted(problems, "problem")),
     };
-    let unasked: Vec<String> = verification
-        .replicas
-        .iter()
-        .filter_map(|replica| {
-            Some(format!("; replica {} could not be asked: {}", replica.id, replica.unasked.as_ref()?))
-        })
-        .collect();
-    format!("{written} {found}{}", unasked.concat())
+    let unasked = verification.replicas.iter().filter_map(|replica| Some((replica.id, replica.unasked.as_ref()?)));
+    let unasked: String = unasked.map(|(id, cause)| format!("; replica {id} could not be asked: {cause}")).collect();
+    format!("{written} {found}{unasked}")
 }
 
 fn milliseconds(micros: u64) -> Value {
     text(format!("{:.3}", Duration::from_micros(micros).as_secs_f64() * 1000.0))
 }
 
-const KIND_COLUMNS: &[Column<KindReport>] = &[
-    ("kind", |row| text(&row.kind)),
-    ("done", |row| number(row.done)),
-    ("per second", |row| text(format!("{:.1}", row.per_second))),
-    ("rows/s", |row| text(format!("{:.1}", row.rows_per_second))),
-    ("p50 ms", |row| milliseconds(row.latency_us.p50)),
-    ("p90 ms", |row| milliseconds(row.latency_us.p90)),
-    ("p99 ms", |row| milliseconds(row.latency_us.p99)),
-    ("p99.9 ms", |row| milliseconds(row.latency_us.p999)),
-    ("max ms", |row| milliseconds(row.latency_us.max)),
+const KIND_COLUMNS: &[Column<KindReport>] = columns![
+    kind,
+    done,
+    "per second" = |row| text(format!("{:.1}", row.per_second)),
+    "rows/s" = |row| text(format!("{:.1}", row.rows_per_second)),
+    "p50 ms" = |row| milliseconds(row.latency_us.p50),
+    "p90 ms" = |row| milliseconds(row.latency_us.p90),
+    "p99 ms" = |row| milliseconds(row.latency_us.p99),
+    "p99.9 ms" = |row| milliseconds(row.latency_us.p999),
+    "max ms" = |row| milliseconds(row.latency_us.max),
 ];
 
-const SECOND_COLUMNS: &[Column<SecondReport>] = &[
-    ("second", |second| number(second.second as u64)),
-    ("done", |second| number(second.done)),
-    ("p50 ms", |second| milliseconds(second.p50_us)),
-    ("p99 ms", |second| milliseconds(second.p99_us)),
-    ("max ms", |second| milliseconds(second.max_us)),
+const SECOND_COLUMNS: &[Column<Moment>] = columns![
+    second,
+    done,
+    "p50 ms" = |second| milliseconds(second.p50_us),
+    "p99 ms" = |second| milliseconds(second.p99_us),
+    "max ms" = |second| milliseconds(second.max_us),
 ];

@@ -1,10 +1,9 @@
 //! Verifies after a load that every replica has exactly the acknowledged writes, as of the same slot.
 
-use std::collections::BTreeMap;
-
 use d3b::api::{DatabaseInfo, MediaInfo, MediaList};
-use d3b::client::{Body, Client, Method, Request, Response};
-use serde::Serialize;
+use d3b::client::{Client, Request, Response};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 
 use super::STEP_WAIT;
@@ -65,7 +64,7 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
     let mut replicas = Vec::new();
     for replica in &session.cluster()?.replicas {
         progress.set_message(format!("verifying replica {}", replica.id));
-        let client = session.client_of(replica.http.as_deref());
+        let client = session.client_of(replica);
         let endpoint = client.as_ref().ok().map(|client| client.endpoints()[0].to_string());
         let mut report = ReplicaReport { id: replica.id, endpoint, unasked: None, fingerprints: Vec::new() };
         match client.and_then(|client| ReplicaAt { client, slot, session }.verify(spec, ledgers)) {
@@ -101,18 +100,14 @@ fn different(spec: &Spec, replicas: &[ReplicaReport]) -> Vec<String> {
 }
 
 fn query(db: &str, sql: &str) -> Request {
-    let body = json!({ "sql": sql }).to_string();
-    Request::new(Method::POST, &["v1", "db", db, "query"]).body("application/json", Body::bytes(body))
+    Request::post(&["v1", "db", db, "query"]).json(&json!({ "sql": sql }))
 }
 
 /// The slot of a linearizable read. It is not before the slot of any acknowledged write.
 pub(super) fn current_slot(db: &str, session: &Session) -> Result<u64, CliError> {
     let wait = session.settings.wait().max(STEP_WAIT);
     let response = session.send(&query(db, "SELECT 1").waiting(wait, true))?;
-    match response.number("d3b-slot") {
-        Some(slot) => Ok(slot),
-        None => Err(response.malformed("it has no D3b-Slot").into()),
-    }
+    Ok(response.number("d3b-slot").ok_or_else(|| response.malformed("it has no D3b-Slot"))?)
 }
 
 /// Reads from one replica, after it has applied a slot.
@@ -126,7 +121,7 @@ pub(super) struct ReplicaAt<'a> {
 impl ReplicaAt<'_> {
     fn ask(&self, request: Request) -> Result<Response, CliError> {
         let wait = self.session.settings.wait().max(STEP_WAIT);
-        let request = request.parameter("level", "at-least").parameter("slot", self.slot.to_string());
+        let request = request.parameter("level", "at-least").parameter("slot", self.slot);
         self.session.send_with(&self.client, &request.waiting(wait, true).once())
     }
 
@@ -151,21 +146,17 @@ impl ReplicaAt<'_> {
 
     fn found(&self, db: &str, ledger: &Ledger) -> Result<Found, CliError> {
         let mut found = Found::default();
-        for row in self.rows(db, ENTRIES)? {
-            let [client, count, sum, squares] = row[..] else { continue };
+        for [client, count, sum, squares] in self.rows(db, ENTRIES)? {
             found.inserted.insert(client, Tally { count, sum, squares });
         }
-        if let [[rows, count, sum, squares]] = self.rows(db, THINGS)?.iter().map(Vec::as_slice).collect::<Vec<_>>()[..]
-        {
-            found.rows = *rows;
-            found.updated = Tally { count: *count, sum: *sum, squares: *squares };
+        for [rows, count, sum, squares] in self.rows(db, THINGS)? {
+            (found.rows, found.updated) = (rows, Tally { count, sum, squares });
         }
         let unknown = ledger.inserted_unknown.iter();
         let unknown: Vec<Number> =
             unknown.flat_map(|(client, numbers)| numbers.clone().map(|number| (*client, number))).collect();
         for rows in unknown.chunks(NAMED_MAX) {
-            for row in self.rows(db, &present_query(rows))? {
-                let [client, number, times] = row[..] else { continue };
+            for [client, number, times] in self.rows(db, &present_query(rows))? {
                 found.present.insert((client, number), times);
             }
         }
@@ -174,12 +165,13 @@ impl ReplicaAt<'_> {
     }
 
     /// The rows of a query that returns only numbers.
-    fn rows(&self, db: &str, sql: &str) -> Result<Vec<Vec<u64>>, CliError> {
+    fn rows<const N: usize>(&self, db: &str, sql: &str) -> Result<Vec<[u64; N]>, CliError>
+    where
+        [u64; N]: DeserializeOwned,
+    {
         let response = self.ask(query(db, sql))?;
         let malformed = response.malformed("its rows are not numbers");
-        let answer: BTreeMap<String, Value> = response.json()?;
-        let rows = answer.get("rows").cloned().unwrap_or_default();
-        serde_json::from_value(rows).map_err(|_| malformed.into())
+        Ok(Vec::deserialize(&response.json::<Value>()?["rows"]).map_err(|_| malformed)?)
     }
 
     /// The list of all media files.
@@ -187,16 +179,11 @@ impl ReplicaAt<'_> {
         let mut files = Vec::new();
         let mut after: Option<String> = None;
         loop {
-            let mut request = Request::get(&["v1", "db", db, "media"]).parameter("limit", PAGE.to_string());
-            if let Some(after) = &after {
-                request = request.parameter("after", after);
-            }
-            let page: MediaList = self.ask(request)?.json()?;
+            let request = Request::get(&["v1", "db", db, "media"]).parameter("limit", PAGE);
+            let page: MediaList = self.ask(request.optional("after", after))?.json()?;
             files.extend(page.media);
-            match page.next {
-                Some(next) => after = Some(next),
-                None => return Ok(files),
-            }
+            let Some(next) = page.next else { return Ok(files) };
+            after = Some(next);
         }
     }
 
@@ -205,7 +192,7 @@ impl ReplicaAt<'_> {
         let mut problems = Vec::new();
         let step = files.len().div_ceil(FETCHED_MAX).max(1);
         for file in files.iter().step_by(step) {
-            let bytes = self.ask(Request::get(&["v1", "db", db, "media", &file.file_id]))?.bytes()?;
+            let bytes = self.ask(Request::get(&["v1", "db", db, "media", &file.file_id]))?.read_all()?;
             if bytes != content(&file.file_id, size) {
                 problems.push(format!("{db}: the file {} has other bytes than were stored", file.file_id));
             }

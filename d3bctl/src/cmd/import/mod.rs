@@ -11,19 +11,18 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use d3b::api::RequestOutcome;
-use d3b::client::ClientError;
+use d3b::api::{Changed, RequestOutcome};
 use d3b::csv::Unreadable;
-use d3b::json::write_string;
+use d3b::json::{write_list, write_string};
 use d3b::{Code, Digest, Hasher, IdempotencyKey};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::query::send_batch;
 use crate::cli::{Import, ImportFormat};
-use crate::error::{CliError, Place, UsageError, at};
+use crate::error::{CliError, Place, at, rejected, usage};
 use crate::keywords::quoted_name;
-use crate::output::{Output, json, number};
-use crate::place::near;
+use crate::output::{Output, columns, fields, json};
+use crate::place::suggest;
 use crate::progress::Progress;
 use crate::session::{Session, print_error};
 use crate::tables::Tables;
@@ -65,13 +64,13 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let format = import.format.unwrap_or_else(|| format_of(&import.file));
     let source = Source::open(&import.file)?;
     let name = import.file.display().to_string();
-    let unreadable = |error: Unreadable| CliError::Import(format!("{name} {error}"));
+    let unreadable = |error: Unreadable| rejected(format!("{name} {error}"));
     let progress = Progress::bytes(&session.settings, format!("reading {name}"), Some(source.length));
     let mut input = ImportFile::open(&source, &import.file, &progress)?;
     let mut plan = ImportPlan::read(&mut Rows::new(&mut input, format), import.no_header).map_err(unreadable)?;
     let digest = input.into_inner().hasher.finish();
     drop(progress);
-    if session.settings.dry_run {
+    if session.settings.flags.dry_run {
         return output.line(format!("{};\n-- {} rows", plan.create(&import.table), plan.rows).as_bytes());
     }
     if !import.create {
@@ -178,8 +177,8 @@ impl ImportPlan {
         let Import { db, table, .. } = import;
         let tables = Tables::fetch(session, db)?;
         let Some(columns) = tables.columns_of(table) else {
-            let error = CliError::Import(format!("the database {db} has no table {table}; --create creates it"));
-            return Err(Place { suggestion: near(table, tables.names()), ..Place::default() }.of(error));
+            let error = rejected(format!("the database {db} has no table {table}; --create creates it"));
+            return Err(suggest(error, table, tables.names()));
         };
         if import.no_header && self.columns.len() <= columns.len() {
             for ((name, _), column) in self.columns.iter_mut().zip(columns) {
@@ -188,8 +187,8 @@ impl ImportPlan {
         }
         let missing = |(name, _): &&(String, Type)| !columns.iter().any(|column| column.eq_ignore_ascii_case(name));
         let Some((name, _)) = self.columns.iter().find(missing) else { return Ok(()) };
-        let error = CliError::Import(format!("the table {table} has no column {name}"));
-        Err(Place { suggestion: near(name, columns.iter().map(String::as_str)), ..Place::default() }.of(error))
+        let error = rejected(format!("the table {table} has no column {name}"));
+        Err(suggest(error, name, columns.iter().map(String::as_str)))
     }
 
     fn create(&self, table: &str) -> String {
@@ -227,19 +226,14 @@ impl ImportBatch {
     fn add(&mut self, line: u64, sql: &str, fields: &[Field]) {
         self.body.extend_from_slice(if self.lines.is_empty() { b"[{\"sql\":" } else { b",{\"sql\":" });
         write_string(&mut self.body, sql);
-        self.body.extend_from_slice(b",\"args\":[");
-        for (index, field) in fields.iter().enumerate() {
-            if index > 0 {
-                self.body.push(b',');
-            }
-            match field {
-                Field::Null => self.body.extend_from_slice(b"null"),
-                // SQLite turns it into a number if the column is for numbers.
-                Field::Untyped(text) | Field::Text(text) => write_string(&mut self.body, text),
-                Field::Json(json) => self.body.extend_from_slice(json.as_bytes()),
-            }
-        }
-        self.body.extend_from_slice(b"]}");
+        self.body.extend_from_slice(b",\"args\":");
+        write_list(&mut self.body, fields, |out, field| match field {
+            Field::Null => out.extend_from_slice(b"null"),
+            // SQLite turns it into a number if the column is for numbers.
+            Field::Untyped(text) | Field::Text(text) => write_string(out, text),
+            Field::Json(json) => out.extend_from_slice(json.as_bytes()),
+        });
+        self.body.push(b'}');
         self.lines.push(line);
     }
 
@@ -277,10 +271,6 @@ struct BatchSender<'a> {
 impl BatchSender<'_> {
     /// Sends a batch. `is_last` tells whether no other one follows.
     fn send(&mut self, mut batch: ImportBatch, is_last: bool) -> Result<(), CliError> {
-        #[derive(Deserialize)]
-        struct Answer {
-            slot: u64,
-        }
         let rows = batch.lines.iter().filter(|line| **line > 0).count() as u64;
         let next = if self.batches == 0 && is_last { NextBatch::Send(self.session.key()) } else { self.next()? };
         let slot = match next {
@@ -293,7 +283,7 @@ impl BatchSender<'_> {
                 let body = String::from_utf8(batch.body).expect("JSON is UTF-8");
                 let sent = send_batch(&self.import.db, &body, &key, self.session);
                 let response = sent.map_err(|error| self.locate(error, &batch.lines))?;
-                response.map(|response| response.json::<Answer>()).transpose()?.map_or(0, |answer| answer.slot)
+                response.map(|response| response.json::<Changed>()).transpose()?.map_or(0, |answer| answer.slot)
             }
         };
         self.batches += 1;
@@ -319,13 +309,13 @@ impl BatchSender<'_> {
                         return Ok(NextBatch::Done(earlier.slot));
                     }
                 }
-                Err(CliError::Client(ClientError::Problem { problem, .. })) if problem.code == Code::NotFound => {
-                    return Ok(NextBatch::Send(IdempotencyKey::new(key).map_err(UsageError::Key)?));
+                Err(error) if error.is(Code::NotFound) => {
+                    return Ok(NextBatch::Send(IdempotencyKey::new(key).map_err(usage)?));
                 }
                 Err(error) => return Err(error),
             }
         }
-        Err(CliError::Import(format!("a batch was refused {ATTEMPTS_MAX} times; use another --idempotency-key")))
+        Err(rejected(format!("a batch was refused {ATTEMPTS_MAX} times; use another --idempotency-key")))
     }
 
     /// Adds the line of the file to an error of a batch.
@@ -337,19 +327,14 @@ impl BatchSender<'_> {
                  only the rest if you change the file"
             ));
         }
-        let index = match &error {
-            CliError::Client(ClientError::Problem { problem, .. }) => problem.statement,
-            _ => None,
-        };
-        let line = index.and_then(|index| lines.get(usize::try_from(index).ok()?)).filter(|line| **line > 0);
-        match line {
+        match error.statement().and_then(|index| lines.get(index)).filter(|line| **line > 0) {
             Some(line) => Place::named(&format!("{} line {line}", self.import.file.display())).of(error),
             None => error,
         }
     }
 
     fn report(self, output: &mut Output) -> Result<(), CliError> {
-        let Imported { rows, earlier, slot } = self.imported;
+        let Imported { rows, earlier, .. } = self.imported;
         if earlier > 0 && earlier == rows {
             print_error(
                 "hint: an earlier run has imported all of this file; another --idempotency-key imports it again",
@@ -357,8 +342,7 @@ impl BatchSender<'_> {
         }
         let already = if earlier > 0 { format!(", {earlier} of them by an earlier run") } else { String::new() };
         let sentence = format!("{rows} rows imported into {}{already}", self.import.table);
-        let fields = vec![("rows", number(rows)), ("earlier", number(earlier)), ("slot", number(slot))];
-        output.change(&json(&self.imported), &sentence, fields)
+        output.change(&json(&self.imported), &sentence, fields(&self.imported, columns![rows, earlier, slot]))
     }
 }
 

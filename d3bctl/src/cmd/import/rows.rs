@@ -1,12 +1,9 @@
 //! Reads the rows of a file to import: CSV, TSV, or lines of JSON.
 
-use std::fmt;
 use std::io::{BufRead, Read as _};
 
 use d3b::csv::{Reader, Unreadable};
-use serde::Deserialize;
-use serde::de::{Deserializer, MapAccess, Visitor};
-use serde_json::value::RawValue;
+use d3b::json::ObjectMembers;
 
 use crate::cli::ImportFormat;
 
@@ -136,38 +133,11 @@ impl<R: BufRead> Rows<R> {
                 if text.trim().is_empty() {
                     continue;
                 }
-                let JsonMembers(members) = serde_json::from_str(&text).map_err(|error| fail(error.to_string()))?;
-                let (names, fields) = members.into_iter().unzip();
+                let ObjectMembers(members) = serde_json::from_str(&text).map_err(|error| fail(error.to_string()))?;
+                let (names, fields) = members.into_iter().map(|(name, value)| (name, field(value.get()))).unzip();
                 return Ok(Some(Row { line: *line, names: Some(names), fields }));
             },
         }
-    }
-}
-
-/// The members of a JSON object, in their order.
-struct JsonMembers(Vec<(String, Field)>);
-
-impl<'de> Deserialize<'de> for JsonMembers {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<JsonMembers, D::Error> {
-        struct Collect;
-
-        impl<'de> Visitor<'de> for Collect {
-            type Value = JsonMembers;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a JSON object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonMembers, A::Error> {
-                let mut members = Vec::new();
-                while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
-                    members.push((name, field(value.get())));
-                }
-                Ok(JsonMembers(members))
-            }
-        }
-
-        deserializer.deserialize_map(Collect)
     }
 }
 

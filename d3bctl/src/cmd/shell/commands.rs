@@ -9,8 +9,9 @@ use clap::ValueEnum as _;
 use super::Shell;
 use crate::cli::{self, Format, LogFilter, LogList};
 use crate::cmd::{database, dump, import, log};
-use crate::error::{CliError, Place, at};
-use crate::place::near;
+use crate::error::{CliError, Place, at, rejected};
+use crate::output::escaped;
+use crate::place::{near, suggest};
 use crate::tables::Tables;
 
 /// How many entries .log shows.
@@ -19,37 +20,32 @@ const LOG_ENTRIES: u64 = 20;
 /// How deep files with .read may be nested.
 const DEPTH_MAX: u32 = 16;
 
-pub(super) struct Command {
-    pub(super) name: &'static str,
-    arguments: &'static str,
-    help: &'static str,
-}
-
-const fn command(name: &'static str, arguments: &'static str, help: &'static str) -> Command {
-    Command { name, arguments, help }
-}
-
-pub(super) const COMMANDS: &[Command] = &[
-    command(".databases", "", "List the databases"),
-    command(".dump", "[TABLE]", "Show the database as SQL"),
-    command(".headers", "on|off", "Show the names of columns, or not"),
-    command(".help", "", "Show this list"),
-    command(".import", "FILE TABLE", "Import CSV, TSV or lines of JSON; creates the table if there is none"),
-    command(".log", "[TEXT]", "Show who changed the database last, or the changes with this text"),
-    command(".mode", "FORMAT", "Show results as table, csv, json, ndjson or line"),
-    command(".open", "DB", "Use another database"),
-    command(".quit", "", "End the shell, as Ctrl-D"),
-    command(".read", "FILE", "Run the statements of a file"),
-    command(".schema", "[TABLE]", "Show the SQL that creates the tables"),
-    command(".tables", "", "List the tables and views"),
-    command(".timer", "on|off", "Show how long each statement takes"),
-    command("\\c", "DB", "As .open"),
-    command("\\d", "[TABLE]", "Show the columns of a table; without it, as .tables"),
-    command("\\dt", "", "As .tables"),
-    command("\\i", "FILE", "As .read"),
-    command("\\l", "", "As .databases"),
-    command("\\q", "", "As .quit"),
+/// How each command is used, and what it does.
+const COMMANDS: &[(&str, &str)] = &[
+    (".databases", "List the databases"),
+    (".dump [TABLE]", "Show the database as SQL"),
+    (".headers on|off", "Show the names of columns, or not"),
+    (".help", "Show this list"),
+    (".import FILE TABLE", "Import CSV, TSV or lines of JSON; creates the table if there is none"),
+    (".log [TEXT]", "Show who changed the database last, or the changes with this text"),
+    (".mode FORMAT", "Show results as table, csv, json, ndjson or line"),
+    (".open DB", "Use another database"),
+    (".quit", "End the shell, as Ctrl-D"),
+    (".read FILE", "Run the statements of a file"),
+    (".schema [TABLE]", "Show the SQL that creates the tables"),
+    (".tables", "List the tables and views"),
+    (".timer on|off", "Show how long each statement takes"),
+    ("\\c DB", "As .open"),
+    ("\\d [TABLE]", "Show the columns of a table; without it, as .tables"),
+    ("\\dt", "As .tables"),
+    ("\\i FILE", "As .read"),
+    ("\\l", "As .databases"),
+    ("\\q", "As .quit"),
 ];
+
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    COMMANDS.iter().filter_map(|(usage, _)| usage.split(' ').next())
+}
 
 /// Whether a text is a command rather than SQL.
 pub(super) fn is_command(text: &str) -> bool {
@@ -75,7 +71,7 @@ fn on_or_off(word: &str) -> Result<bool, CliError> {
     match word {
         "on" | "1" | "yes" => Ok(true),
         "off" | "0" | "no" => Ok(false),
-        _ => Err(CliError::Shell(format!("expected on or off, not {word}"))),
+        _ => Err(rejected(format!("expected on or off, not {word}"))),
     }
 }
 
@@ -84,60 +80,42 @@ impl Shell {
     pub(super) fn command(&mut self, line: &str) -> Result<(), CliError> {
         let words = words(line.trim().trim_end_matches(';'));
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let mut output = if words.first() == Some(&".schema") { self.output_as(Format::Table) } else { self.output() };
         match words.as_slice() {
             [".quit" | ".exit" | ".q" | "\\q" | "quit" | "exit"] => self.quit = true,
-            [".help" | "\\?" | "help", ..] => self.help()?,
-            [".databases" | "\\l"] => {
-                let mut output = self.output();
-                database::list(&self.session, &mut output)?;
-                output.flush()?;
+            [".help" | "\\?" | "help", ..] => {
+                output.line(b"A statement ends with ; and may have several lines. BEGIN opens a transaction.\n")?;
+                COMMANDS.iter().try_for_each(|(usage, help)| output.line(format!("{usage:24}{help}").as_bytes()))?;
             }
+            [".databases" | "\\l"] => database::list(&self.session, &mut output)?,
             [".open" | ".use" | "\\c", db] => self.open(db)?,
             [".tables" | "\\dt" | "\\d"] => {
                 let tables = Tables::fetch(&self.session, self.db()?)?;
-                let mut output = self.output();
-                tables.names().try_for_each(|name| output.line(crate::output::one_line(name).as_bytes()))?;
-                output.flush()?;
+                tables.names().try_for_each(|name| output.line(escaped(name, false).as_bytes()))?;
             }
             ["\\d", table] => self.columns(table)?,
             [".schema", table @ ..] if table.len() <= 1 => {
-                let schema = self.table(table)?;
-                let mut output = self.output_as(Format::Table);
-                database::schema(&schema, &self.session, &mut output)?;
-                output.flush()?;
+                database::schema(&self.table(table)?, &self.session, &mut output)?
             }
-            [".dump", table @ ..] if table.len() <= 1 => {
-                let schema = self.table(table)?;
-                let mut output = self.output();
-                dump::run(&schema, &self.session, &mut output)?;
-                output.flush()?;
-            }
+            [".dump", table @ ..] if table.len() <= 1 => dump::run(&self.table(table)?, &self.session, &mut output)?,
             [".log", text @ ..] if text.len() <= 1 => {
                 let db = Some(self.db()?.to_owned());
                 let grep = text.first().map(|text| (*text).to_owned());
                 let filter = LogFilter { db, account: None, grep, args: true };
-                let mut output = self.output();
-                log::list(
-                    &LogList { from: None, limit: LOG_ENTRIES, since: None, filter },
-                    &self.session,
-                    &mut output,
-                )?;
-                output.flush()?;
+                let list = LogList { from: None, limit: LOG_ENTRIES, since: None, filter };
+                log::list(&list, &self.session, &mut output)?;
             }
+            [".mode", "column" | "box"] => self.format = Format::Table,
             [".mode", mode] => {
-                self.format = match *mode {
-                    "column" | "box" => Format::Table,
-                    other => Format::from_str(other, true).map_err(|_| {
-                        CliError::Shell(format!("there is no mode {other}; use table, csv, json, ndjson or line"))
-                    })?,
-                }
+                let unknown = |_| rejected(format!("there is no mode {mode}; use table, csv, json, ndjson or line"));
+                self.format = Format::from_str(mode, true).map_err(unknown)?;
             }
             [".headers" | ".header", on] => self.headers = on_or_off(on)?,
             [".timer", on] => self.timer = on_or_off(on)?,
             ["\\timing"] => self.timer = !self.timer,
             [".read" | "\\i", file] => {
                 if self.depth >= DEPTH_MAX {
-                    return Err(CliError::Shell(format!("more than {DEPTH_MAX} files read each other")));
+                    return Err(rejected(format!("more than {DEPTH_MAX} files read each other")));
                 }
                 let reader = BufReader::new(File::open(file).map_err(at(*file))?);
                 self.depth += 1;
@@ -145,29 +123,27 @@ impl Shell {
                 self.depth -= 1;
                 result?;
             }
-            [".import", file, table] => self.import(file, table)?,
+            [".import", file, table] => {
+                let db = self.db()?.to_owned();
+                let create = Tables::fetch(&self.session, &db)?.columns_of(table).is_none();
+                let (table, file) = (table.to_string(), PathBuf::from(file));
+                let import = cli::Import { db, table, file, format: None, create, no_header: false };
+                import::run(&import, &self.session, &mut output)?;
+                self.is_stale = true;
+            }
             [name, ..] => return Err(self.misused(name)),
             [] => {}
         }
-        Ok(())
+        output.flush()
     }
 
     /// The error of a command that does not exist, or has the wrong arguments.
     fn misused(&self, name: &str) -> CliError {
-        if let Some(command) = COMMANDS.iter().find(|command| command.name == name) {
-            return CliError::Shell(format!("use it as {name} {}", command.arguments).trim_end().to_owned());
+        if let Some(index) = names().position(|known| known == name) {
+            return rejected(format!("use it as {}", COMMANDS[index].0));
         }
-        let suggestion = near(name, COMMANDS.iter().map(|command| command.name)).or(Some(".help".to_owned()));
-        Place { suggestion, ..Place::default() }.of(CliError::Shell(format!("there is no command {name}")))
-    }
-
-    fn help(&self) -> Result<(), CliError> {
-        let mut output = self.output();
-        output.line(b"A statement ends with ; and may have several lines. BEGIN opens a transaction.\n")?;
-        for Command { name, arguments, help } in COMMANDS {
-            output.line(format!("{:24}{help}", format!("{name} {arguments}")).as_bytes())?;
-        }
-        output.flush()
+        let suggestion = near(name, names()).or(Some(".help".to_owned()));
+        Place { suggestion, ..Place::default() }.of(rejected(format!("there is no command {name}")))
     }
 
     fn table(&self, table: &[&str]) -> Result<cli::Schema, CliError> {
@@ -177,25 +153,14 @@ impl Shell {
     fn columns(&mut self, table: &str) -> Result<(), CliError> {
         let tables = Tables::fetch(&self.session, self.db()?)?;
         if tables.columns_of(table).is_none() {
-            let error = CliError::Shell(format!("there is no table {table}"));
-            return Err(Place { suggestion: near(table, tables.names()), ..Place::default() }.of(error));
+            let error = rejected(format!("there is no table {table}"));
+            return Err(suggest(error, table, tables.names()));
         }
         let table = table.replace('\'', "''");
         self.query(&format!(
             "SELECT name AS \"column\", type, iif(\"notnull\", 'not null', '') AS \"null\", dflt_value AS \"default\", \
              iif(pk, 'primary key', '') AS \"key\" FROM pragma_table_xinfo('{table}')"
         ))
-    }
-
-    fn import(&mut self, file: &str, table: &str) -> Result<(), CliError> {
-        let db = self.db()?.to_owned();
-        let create = Tables::fetch(&self.session, &db)?.columns_of(table).is_none();
-        let (table, file) = (table.to_owned(), PathBuf::from(file));
-        let import = cli::Import { db, table, file, format: None, create, no_header: false };
-        let mut output = self.output();
-        import::run(&import, &self.session, &mut output)?;
-        self.is_stale = true;
-        output.flush()
     }
 }
 

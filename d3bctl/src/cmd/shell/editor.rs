@@ -11,7 +11,7 @@ use rustyline::history::DefaultHistory;
 use rustyline::validate::{ValidationContext, ValidationResult, Validator};
 use rustyline::{CompletionType, Config, Context, Editor, Helper};
 
-use super::commands::{COMMANDS, is_command};
+use super::commands::{self, is_command};
 use crate::keywords::{KEYWORDS, is_keyword, quoted_name};
 use crate::tables::Tables;
 
@@ -170,8 +170,7 @@ impl Assistant {
         let quoted = |names: &mut dyn Iterator<Item = &str>| names.filter(fits).map(quoted_name).collect();
         if is_command(before) {
             let Some((command, _)) = before.split_once(' ') else {
-                let commands = COMMANDS.iter().map(|command| command.name);
-                return (0, commands.filter(|name| name.starts_with(before)).map(str::to_owned).collect());
+                return (0, commands::names().filter(|name| name.starts_with(before)).map(str::to_owned).collect());
             };
             let databases = matches!(command, ".open" | ".use" | "\\c");
             let names = if databases {

@@ -14,7 +14,7 @@ use rustyline::error::ReadlineError;
 
 use super::query;
 use crate::cli::{self, Format};
-use crate::error::{CliError, EXIT_PIPE, Place, UsageError};
+use crate::error::{CliError, EXIT_PIPE, Place, rejected};
 use crate::output::{Output, Style};
 use crate::place::{Text, suggest_database};
 use crate::report::report;
@@ -55,11 +55,9 @@ struct Shell {
 }
 
 pub(super) fn run(arguments: &cli::Shell, session: &Session) -> Result<(), CliError> {
-    if session.settings.key.is_some() {
-        return Err(UsageError::OneKeyForSeveral.into());
-    }
+    session.refuse_key()?;
     let mut shell = Shell {
-        session: Session { settings: session.settings.clone(), client: session.client.clone() },
+        session: session.clone(),
         db: None,
         transaction: None,
         foreign_keys: true,
@@ -82,21 +80,17 @@ pub(super) fn run(arguments: &cli::Shell, session: &Session) -> Result<(), CliEr
     let result = shell.script(io::stdin().lock(), Some("line"));
     let open = shell.abandon();
     result?;
-    if open {
-        Err(CliError::Shell("the input ends within a transaction, which was rolled back".to_owned()))
-    } else {
-        Ok(())
-    }
+    if open { Err(rejected("the input ends within a transaction, which was rolled back")) } else { Ok(()) }
 }
 
 impl Shell {
     fn db(&self) -> Result<&str, CliError> {
-        self.db.as_deref().ok_or_else(|| CliError::Shell("no database is open; use .open DB".to_owned()))
+        self.db.as_deref().ok_or_else(|| rejected("no database is open; use .open DB"))
     }
 
     fn open(&mut self, db: &str) -> Result<(), CliError> {
         if self.transaction.is_some() {
-            return Err(CliError::Shell("a transaction is open; COMMIT or ROLLBACK ends it".to_owned()));
+            return Err(rejected("a transaction is open; COMMIT or ROLLBACK ends it"));
         }
         let response = self.session.send(&self.session.read(&["v1", "db", db]));
         self.follow(&response.map_err(|error| suggest_database(error, &self.session))?);
@@ -129,7 +123,7 @@ impl Shell {
                 }
                 // The user has left the pager before the end.
                 Err(error) if error.exit_code() == EXIT_PIPE => {}
-                Err(error) => report(&error, color, self.session.settings.verbose),
+                Err(error) => report(&error, color, self.session.settings.flags.verbose),
                 Ok(()) => {}
             }
         }
@@ -195,11 +189,7 @@ impl Shell {
             }
             let rest = &text[done..];
             if read == 0 {
-                return if sql::is_blank(rest) {
-                    Ok(())
-                } else {
-                    self.statement(Text { text: &text, first_line }, rest, place)
-                };
+                return self.statement(Text { text: &text, first_line }, rest, place);
             }
             if sql::is_blank(rest) {
                 done = text.len();
@@ -207,7 +197,7 @@ impl Shell {
             first_line += text[..done].matches('\n').count();
             text.drain(..done);
             if text.len() >= STATEMENT_BYTES_MAX {
-                let error = CliError::Shell(format!("a statement is longer than {} MiB", STATEMENT_BYTES_MAX >> 20));
+                let error = rejected(format!("a statement is longer than {} MiB", STATEMENT_BYTES_MAX >> 20));
                 return Err(Place::named(&format!("{} {first_line}", place.unwrap_or("line"))).of(error));
             }
         }
@@ -248,7 +238,7 @@ impl Shell {
     /// Sends a statement, and shows its result.
     fn query(&mut self, sql: &str) -> Result<(), CliError> {
         let db = self.db()?.to_owned();
-        let request = results::request(&db, sql, b"[]", &self.session).header("accept", "application/x-ndjson");
+        let request = results::request(&db, sql, b"[]", &self.session).header("accept", results::NDJSON);
         let sent = match &self.transaction {
             // Only the holder gets it, and only once, because a statement in a transaction has no idempotency key.
             Some(Transaction { id, holder }) => {
@@ -259,20 +249,15 @@ impl Shell {
         };
         let Some(response) = sent.inspect_err(|error| self.check_transaction(error))? else { return Ok(()) };
         self.follow(&response);
-        self.is_stale |= begins_with(sql, &["CREATE", "ALTER", "DROP"]);
-        let mut output = self.output();
-        let (summary, end) = query::show(response, self.session.settings.verbose, &mut output)?;
-        output.flush()?;
-        if let Some(end) = end {
-            // Without a transaction, 0 means that this statement has inserted nothing.
-            self.last_insert_rowid =
-                if end.last_insert_rowid == 0 { self.last_insert_rowid } else { end.last_insert_rowid };
-            if end.rows_affected > 0 || begins_with(sql, &["INSERT", "UPDATE", "DELETE", "REPLACE"]) {
-                self.changes = end.rows_affected;
-            }
+        self.is_stale |= sql::begins_with(sql, &["CREATE", "ALTER", "DROP"]);
+        let (summary, end) = query::show(response, &self.session, &mut self.output())?;
+        // Without a transaction, 0 means that this statement has inserted nothing.
+        if end.last_insert_rowid != 0 {
+            self.last_insert_rowid = end.last_insert_rowid;
         }
-        // This ends the pager.
-        drop(output);
+        if end.rows_affected > 0 || sql::begins_with(sql, &["INSERT", "UPDATE", "DELETE", "REPLACE"]) {
+            self.changes = end.rows_affected;
+        }
         self.session.note(&summary);
         Ok(())
     }
@@ -302,10 +287,4 @@ impl Shell {
         let width = self.terminal.map(|(columns, _)| columns);
         Output::to(out, format, Style { color: self.session.settings.color, headers: self.headers, width })
     }
-}
-
-/// Whether a statement begins with one of these words.
-fn begins_with(sql: &str, words: &[&str]) -> bool {
-    let first = sql::tokens(sql).find(|token| token.kind != sql::TokenKind::Space);
-    first.is_some_and(|first| words.iter().any(|word| first.is(word)))
 }

@@ -1,12 +1,12 @@
 //! Interactive transactions: BEGIN, COMMIT and ROLLBACK in the shell.
 
 use d3b::Code;
-use d3b::client::{Body, ClientError, Endpoint, Method, Request};
+use d3b::api::{Begun, Changed};
+use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
 use d3b::sql::{TokenKind, tokens};
-use serde::Deserialize;
 
 use super::Shell;
-use crate::error::CliError;
+use crate::error::{CliError, rejected};
 
 /// An open transaction.
 pub(super) struct Transaction {
@@ -53,11 +53,11 @@ impl Shell {
             (Control::Begin { immediate }, None) => self.begin(immediate),
             (Control::Begin { .. }, open) => {
                 self.transaction = open;
-                Err(CliError::Shell("a transaction is open already".to_owned()))
+                Err(rejected("a transaction is open already"))
             }
             (Control::Commit, Some(transaction)) => self.commit(transaction),
             (Control::RollBack, Some(transaction)) => self.roll_back(&transaction),
-            (Control::Commit | Control::RollBack, None) => Err(CliError::Shell("no transaction is open".to_owned())),
+            (Control::Commit | Control::RollBack, None) => Err(rejected("no transaction is open")),
             // As in SQLite, this has no effect within a transaction.
             (Control::ForeignKeys(on), open) => {
                 self.foreign_keys = if open.is_some() { self.foreign_keys } else { on };
@@ -68,10 +68,6 @@ impl Shell {
     }
 
     fn begin(&mut self, immediate: bool) -> Result<(), CliError> {
-        #[derive(Deserialize)]
-        struct Begun {
-            transaction: String,
-        }
         let mode = if immediate { "immediate" } else { "deferred" };
         let body = serde_json::json!({
             "mode": mode,
@@ -79,9 +75,8 @@ impl Shell {
             "last_insert_rowid": self.last_insert_rowid,
             "changes": self.changes,
         });
-        let request = Request::new(Method::POST, &["v1", "db", self.db()?, "transactions"]);
-        let request =
-            request.body("application/json", Body::bytes(body.to_string())).waiting(self.session.settings.wait(), true);
+        let request = Request::post(&["v1", "db", self.db()?, "transactions"]);
+        let request = request.json(&body).waiting(self.session.settings.wait(), true);
         let Some(response) = self.session.write(&request)? else { return Ok(()) };
         self.follow(&response);
         let holder = response.endpoint().clone();
@@ -92,36 +87,22 @@ impl Shell {
     /// Commits the transaction. If it is not certain what happened, the transaction stays open, and COMMIT can ask
     /// again.
     fn commit(&mut self, transaction: Transaction) -> Result<(), CliError> {
-        #[derive(Deserialize)]
-        struct Committed {
-            slot: u64,
-        }
-        let request = Request::new(Method::POST, &["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
+        let request = Request::post(&["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
         let request = request.body("application/json", Body::bytes("{}")).waiting(self.session.settings.wait(), true);
-        let sent = self
-            .session
-            .write(&request)
-            .and_then(|response| Ok(response.map(|response| response.json::<Committed>()).transpose()?));
-        match sent {
-            Ok(committed) => {
-                let slot = committed.map_or(0, |committed| committed.slot);
-                self.session.note(&format!("(committed at slot {slot})"));
-                Ok(())
-            }
-            Err(error) => {
-                if !matches!(code(&error), Some(Code::Conflict | Code::TransactionNotFound)) {
-                    self.transaction = Some(transaction);
-                }
-                Err(error)
-            }
+        let sent = self.session.write(&request).and_then(|response| Ok(response.map(Response::json).transpose()?));
+        if sent.as_ref().is_err_and(|error| !error.is(Code::Conflict) && !error.is(Code::TransactionNotFound)) {
+            self.transaction = Some(transaction);
         }
+        let slot = sent?.map_or(0, |Changed { slot }| slot);
+        self.session.note(&format!("(committed at slot {slot})"));
+        Ok(())
     }
 
     fn roll_back(&mut self, transaction: &Transaction) -> Result<(), CliError> {
         let request = Request::new(Method::DELETE, &["v1", "db", self.db()?, "transactions", &transaction.id]);
         match self.session.write(&request.waiting(self.session.settings.wait(), true)) {
             // Then it was rolled back before.
-            Err(error) if code(&error) == Some(Code::TransactionNotFound) => Ok(()),
+            Err(error) if error.is(Code::TransactionNotFound) => Ok(()),
             sent => sent.map(|_| ()),
         }
     }
@@ -132,7 +113,7 @@ impl Shell {
             // After Ctrl-C it may still be open.
             _ if self.session.client.is_stopped() => false,
             CliError::Client(ClientError::Unreachable(_) | ClientError::Timeout(_)) => true,
-            error => code(error) == Some(Code::TransactionNotFound),
+            error => error.is(Code::TransactionNotFound),
         };
         if lost && self.transaction.take().is_some() {
             crate::session::print_error(
@@ -147,13 +128,6 @@ impl Shell {
         let open = self.transaction.take();
         // Without an answer, the replica rolls it back after a minute.
         open.map(|transaction| self.roll_back(&transaction)).is_some()
-    }
-}
-
-fn code(error: &CliError) -> Option<Code> {
-    match error {
-        CliError::Client(ClientError::Problem { problem, .. }) => Some(problem.code),
-        _ => None,
     }
 }
 

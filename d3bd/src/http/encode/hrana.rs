@@ -3,14 +3,13 @@
 use std::io::Write as _;
 
 use d3b::ValueRef;
-use d3b::json::{write_base64, write_string};
+use d3b::json::{write_base64, write_list, write_string};
 
 use super::End;
 
 pub(super) fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
-    out.push(b'[');
-    for (index, (name, kind)) in names.iter().zip(types).enumerate() {
-        out.extend_from_slice(if index > 0 { b",{\"name\":" } else { b"{\"name\":" });
+    write_list(out, names.iter().zip(types), |out, (name, kind)| {
+        out.extend_from_slice(b"{\"name\":");
         write_string(out, name);
         out.extend_from_slice(b",\"decltype\":");
         if kind.is_empty() {
@@ -19,22 +18,10 @@ pub(super) fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String
             write_string(out, kind)
         }
         out.push(b'}');
-    }
-    out.push(b']');
+    });
 }
 
-pub(super) fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>]) {
-    out.push(b'[');
-    for (index, value) in values.iter().enumerate() {
-        if index > 0 {
-            out.push(b',');
-        }
-        write_value(out, value);
-    }
-    out.push(b']');
-}
-
-fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
+pub(super) fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
     match value {
         ValueRef::Null => out.extend_from_slice(b"{\"type\":\"null\""),
         ValueRef::Integer(integer) => {

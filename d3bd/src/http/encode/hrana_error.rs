@@ -27,7 +27,7 @@ pub(crate) fn step_error(step: usize, problem: &Problem) -> Vec<u8> {
 
 fn code(problem: &Problem) -> String {
     if let Some(name) = problem.sqlite_code.and_then(sqlite_name) {
-        return format!("SQLITE_{name}");
+        return name;
     }
     match problem.code {
         // Programs that know SQLite try again after this one.
@@ -42,55 +42,19 @@ fn code(problem: &Problem) -> String {
     }
 }
 
-/// The name of an extended result code, without its prefix.
-fn sqlite_name(code: i32) -> Option<&'static str> {
-    /// The extended codes of constraints. Programs tell them apart.
-    const CONSTRAINTS: [&str; 12] = [
-        "CONSTRAINT_CHECK",
-        "CONSTRAINT_COMMITHOOK",
-        "CONSTRAINT_FOREIGNKEY",
-        "CONSTRAINT_FUNCTION",
-        "CONSTRAINT_NOTNULL",
-        "CONSTRAINT_PRIMARYKEY",
-        "CONSTRAINT_TRIGGER",
-        "CONSTRAINT_UNIQUE",
-        "CONSTRAINT_VTAB",
-        "CONSTRAINT_ROWID",
-        "CONSTRAINT_PINNED",
-        "CONSTRAINT_DATATYPE",
-    ];
-    const PRIMARY: [&str; 26] = [
-        "ERROR",
-        "INTERNAL",
-        "PERM",
-        "ABORT",
-        "BUSY",
-        "LOCKED",
-        "NOMEM",
-        "READONLY",
-        "INTERRUPT",
-        "IOERR",
-        "CORRUPT",
-        "NOTFOUND",
-        "FULL",
-        "CANTOPEN",
-        "PROTOCOL",
-        "EMPTY",
-        "SCHEMA",
-        "TOOBIG",
-        "CONSTRAINT",
-        "MISMATCH",
-        "MISUSE",
-        "NOLFS",
-        "AUTH",
-        "FORMAT",
-        "RANGE",
-        "NOTADB",
-    ];
-    const CONSTRAINT: i32 = 19;
-    let (primary, extended) = (code & 0xff, code >> 8);
-    let at = |names: &[&'static str], number: i32| names.get(usize::try_from(number - 1).ok()?).copied();
-    if primary == CONSTRAINT && extended > 0 { at(&CONSTRAINTS, extended) } else { at(&PRIMARY, primary) }
+/// The name of an extended result code.
+fn sqlite_name(code: i32) -> Option<String> {
+    /// The primary codes, from 1.
+    const PRIMARY: &str = "ERROR INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
+        CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";
+    /// The extended codes of constraints, from 1. Programs tell them apart.
+    const CONSTRAINTS: &str =
+        "CHECK COMMITHOOK FOREIGNKEY FUNCTION NOTNULL PRIMARYKEY TRIGGER UNIQUE VTAB ROWID PINNED DATATYPE";
+    let at = |names: &'static str, number: i32| names.split(' ').nth(usize::try_from(number - 1).ok()?);
+    match (at(PRIMARY, code & 0xff)?, code >> 8) {
+        ("CONSTRAINT", extended @ 1..) => Some(format!("SQLITE_CONSTRAINT_{}", at(CONSTRAINTS, extended)?)),
+        (primary, _) => Some(format!("SQLITE_{primary}")),
+    }
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@ pub(crate) mod hrana_error;
 mod sink;
 
 use d3b::csv;
-use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_string, write_strings};
+use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_list, write_strings};
 use d3b::operation::StatementResult;
 use d3b::{Answer, Problem, Shown, Slot, Value, ValueRef};
 
-pub(crate) use sink::{BufferSink, StreamSink, Streamed, stream};
+pub(crate) use sink::{BufferSink, StreamSink};
 
 /// Whether rows are arrays or objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -100,12 +100,8 @@ impl Encoder {
 
     /// Writes everything before the first row. A statement without rows has no columns.
     pub(crate) fn columns(&mut self, out: &mut Vec<u8>, names: &[String], types: &[String]) {
-        match self.form {
-            Form::Json(Rows::Objects, _) | Form::Lines(Rows::Objects, _) | Form::Legacy => {
-                self.keys = ObjectKeys::new(names);
-            }
-            Form::Json(Rows::Arrays, _) | Form::Lines(Rows::Arrays, _) | Form::Csv => {}
-            Form::Hrana { .. } | Form::HranaEntries { .. } => {}
+        if matches!(self.form, Form::Json(Rows::Objects, _) | Form::Lines(Rows::Objects, _) | Form::Legacy) {
+            self.keys = ObjectKeys::new(names);
         }
         match self.form {
             Form::Json(..) => {
@@ -146,10 +142,10 @@ impl Encoder {
                 self.keys.write_object(out, values, style);
             }
             Form::Csv => csv::write_row(out, values),
-            Form::Hrana { .. } => hrana::write_row(out, values),
+            Form::Hrana { .. } => write_list(out, values, hrana::write_value),
             Form::HranaEntries { .. } => {
                 out.extend_from_slice(b"{\"type\":\"row\",\"row\":");
-                hrana::write_row(out, values);
+                write_list(out, values, hrana::write_value);
                 out.extend_from_slice(b"}\n");
             }
         }
@@ -193,11 +189,7 @@ impl Encoder {
     /// it; then the connection must be cut.
     pub(crate) fn broken_off(&self, problem: &Problem) -> Option<Vec<u8>> {
         match self.form {
-            Form::Lines(..) => {
-                let mut line = serde_json::json!({ "error": problem.to_json() }).to_string().into_bytes();
-                line.push(b'\n');
-                Some(line)
-            }
+            Form::Lines(..) => Some(format!("{}\n", serde_json::json!({ "error": problem.to_json() })).into_bytes()),
             Form::HranaEntries { step, .. } => Some(hrana_error::step_error(step, problem)),
             Form::Json(..) | Form::Csv | Form::Legacy | Form::Hrana { .. } => None,
         }
@@ -232,43 +224,36 @@ pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Fo
         let values: Vec<ValueRef<'_>> = row.iter().map(Value::as_ref).collect();
         encoder.row(out, &values);
     }
-    encoder.end(
-        out,
-        End { slot, rows_affected: result.rows_affected, last_insert_rowid: result.counters.last_insert_rowid },
-    );
+    let last_insert_rowid = result.counters.last_insert_rowid;
+    encoder.end(out, End { slot, rows_affected: result.rows_affected, last_insert_rowid });
 }
 
-/// Encodes the results of a batch.
-pub(crate) fn write_batch(out: &mut Vec<u8>, results: &[StatementResult], rows: Rows, integers: Integers, slot: Slot) {
-    out.extend_from_slice(b"{\"results\":[");
-    for (index, result) in results.iter().enumerate() {
-        if index > 0 {
-            out.push(b',');
-        }
-        write_result(out, result, Form::Json(rows, integers), None);
-    }
-    out.extend_from_slice(b"],\"slot\":");
-    out.extend_from_slice(slot.0.to_string().as_bytes());
-    out.push(b'}');
+/// The results of the statements of a write. A change of the catalogue has none.
+pub(crate) fn results(answer: &Answer) -> &[StatementResult] {
+    if let Answer::Results(results) = answer { results } else { &[] }
 }
 
-/// Encodes the answer to a batch or to a change of the catalogue.
-pub(crate) fn write_answer(out: &mut Vec<u8>, answer: &Answer, slot: Slot) {
-    match answer {
-        Answer::Results(results) => write_batch(out, results, Rows::Arrays, Integers::Numbers, slot),
-        Answer::Catalogue { id, name, replaced } => {
-            out.extend_from_slice(b"{\"name\":");
-            write_string(out, name.as_str());
-            out.extend_from_slice(format!(",\"id\":\"{id}\",\"replaced\":{replaced},\"slot\":{slot}}}").as_bytes());
-        }
-    }
+/// Writes the member `results` of an object.
+pub(crate) fn write_results(out: &mut Vec<u8>, answer: &Answer, form: Form) {
+    out.extend_from_slice(b"\"results\":");
+    write_list(out, results(answer), |out, result| write_result(out, result, form, None));
 }
 
-/// The same as a value.
-pub(crate) fn answer(answer: &Answer, slot: Slot) -> serde_json::Value {
-    let mut bytes = Vec::new();
-    write_answer(&mut bytes, answer, slot);
-    serde_json::from_slice(&bytes).expect("what was just encoded is JSON")
+/// The answer to a batch, as a line.
+pub(crate) fn batch(answer: &Answer, form: Form, slot: Slot) -> Vec<u8> {
+    let mut out = vec![b'{'];
+    write_results(&mut out, answer, form);
+    out.extend_from_slice(format!(",\"slot\":{slot}}}\n").as_bytes());
+    out
+}
+
+/// The answer to a batch or to a change of the catalogue.
+pub(crate) fn answer(answer: &Answer, slot: Slot) -> Vec<u8> {
+    let Answer::Catalogue { id, name, replaced } = answer else {
+        return batch(answer, Form::Json(Rows::Arrays, Integers::Numbers), slot);
+    };
+    let name = serde_json::json!(name);
+    format!("{{\"name\":{name},\"id\":\"{id}\",\"replaced\":{replaced},\"slot\":{slot}}}\n").into_bytes()
 }
 
 #[cfg(test)]
@@ -369,8 +354,7 @@ mod tests {
 
     #[test]
     fn batches_and_catalogue_answers_are_json() {
-        let mut out = Vec::new();
-        write_answer(&mut out, &Answer::Results(vec![result(), StatementResult::default()]), Slot(7));
+        let out = answer(&Answer::Results(vec![result(), StatementResult::default()]), Slot(7));
         let batch: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(batch["slot"], 7);
         assert_eq!(batch["results"][0]["last_insert_rowid"], 8);
@@ -378,8 +362,7 @@ mod tests {
 
         let name = d3b::DatabaseName::new("shop").unwrap();
         let id = d3b::DatabaseId::derive(&name, "k");
-        out.clear();
-        write_answer(&mut out, &Answer::Catalogue { id, name, replaced: true }, Slot(7));
+        let out = answer(&Answer::Catalogue { id, name, replaced: true }, Slot(7));
         let change: d3b::api::DatabaseChange = serde_json::from_slice(&out).unwrap();
         assert_eq!(
             change,

@@ -104,15 +104,22 @@ impl RowSink for BufferSink {
 pub(crate) struct StreamSink {
     encoder: Encoder,
     out: Vec<u8>,
-    pieces: mpsc::Sender<std::io::Result<Bytes>>,
+    pieces: mpsc::Sender<Bytes>,
     runtime: tokio::runtime::Handle,
 }
 
 impl StreamSink {
+    /// A sink, and the receiver of its pieces. Must be called within the runtime.
+    pub(crate) fn new(form: Form) -> (StreamSink, mpsc::Receiver<Bytes>) {
+        let (pieces, receiver) = mpsc::channel(PIECES_MAX);
+        let runtime = tokio::runtime::Handle::current();
+        (StreamSink { encoder: Encoder::new(form), out: Vec::new(), pieces, runtime }, receiver)
+    }
+
     fn flush(&mut self) -> Result<(), SinkClosed> {
         let piece = Bytes::from(std::mem::replace(&mut self.out, Vec::with_capacity(PIECE + PIECE / 4)));
         // This blocks the thread that runs the read, so a client that does not read must not hold it for long.
-        self.runtime.block_on(self.pieces.send_timeout(Ok(piece), STALL_MAX)).map_err(|_| SinkClosed)
+        self.runtime.block_on(self.pieces.send_timeout(piece, STALL_MAX)).map_err(|_| SinkClosed)
     }
 
     /// Returns the bytes that were not sent yet, including the end of the result.
@@ -132,26 +139,4 @@ impl RowSink for StreamSink {
         self.encoder.row(&mut self.out, values);
         if self.out.len() >= PIECE { self.flush() } else { Ok(()) }
     }
-}
-
-/// The parts of a streamed result.
-pub(crate) struct Streamed {
-    /// Receives the rows.
-    pub(crate) sink: StreamSink,
-    /// Keeps the channel open after the read has ended.
-    pub(crate) sender: mpsc::Sender<std::io::Result<Bytes>>,
-    /// Produces the response's body.
-    pub(crate) receiver: mpsc::Receiver<std::io::Result<Bytes>>,
-}
-
-/// Starts a streamed result. Must be called within the runtime.
-pub(crate) fn stream(form: Form) -> Streamed {
-    let (sender, receiver) = mpsc::channel(PIECES_MAX);
-    let sink = StreamSink {
-        encoder: Encoder::new(form),
-        out: Vec::new(),
-        pieces: sender.clone(),
-        runtime: tokio::runtime::Handle::current(),
-    };
-    Streamed { sink, sender, receiver }
 }

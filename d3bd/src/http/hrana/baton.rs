@@ -19,7 +19,7 @@ const VERSION: u8 = 1;
 const TEXT_BYTES_MAX: usize = 512 << 10;
 
 /// The state of a stream between two requests.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct State {
     db: String,
     /// The SQL texts that the client has stored.
@@ -53,13 +53,7 @@ impl Transaction {
 impl State {
     /// The state of a new stream.
     pub fn new(db: &DatabaseName) -> State {
-        State {
-            db: db.as_str().to_owned(),
-            stored: BTreeMap::new(),
-            foreign_keys: true,
-            counters: Counters::default(),
-            transaction: None,
-        }
+        State { db: db.to_string(), foreign_keys: true, ..State::default() }
     }
 
     /// Reads a baton.

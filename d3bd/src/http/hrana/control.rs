@@ -113,14 +113,8 @@ fn pragma(tokens: &[Token<'_>]) -> Option<Control> {
         Some([value] | [_, value]) => Some(value.name().unwrap_or_else(|| value.text.to_owned())),
         Some(_) => return None,
     };
-    let row = |name: &str, value: Value| StatementResult {
-        columns: vec![name.to_owned()],
-        types: vec![String::new()],
-        rows: vec![vec![value]],
-        ..StatementResult::default()
-    };
     let name = name.text.to_ascii_lowercase();
-    let number = |value: i64| Value::Integer(value);
+    let number = Value::Integer;
     Some(match (name.as_str(), value) {
         ("foreign_keys", value) => Control::ForeignKeys(value.map(|value| is_true(&value))),
         // These two answer although they are given a value.
@@ -140,6 +134,12 @@ fn pragma(tokens: &[Token<'_>]) -> Option<Control> {
 fn is_true(value: &str) -> bool {
     let is = |word: &str| value.eq_ignore_ascii_case(word);
     is("on") || is("yes") || is("true") || value.parse::<i64>().is_ok_and(|number| number != 0)
+}
+
+/// A result with a single value.
+pub(super) fn row(name: &str, value: Value) -> StatementResult {
+    let (columns, types) = (vec![name.to_owned()], vec![String::new()]);
+    StatementResult { columns, types, rows: vec![vec![value]], ..StatementResult::default() }
 }
 
 #[cfg(test)]

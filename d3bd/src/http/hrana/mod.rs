@@ -5,14 +5,15 @@
 
 mod baton;
 mod control;
-mod problem;
+pub(super) mod problem;
 mod protocol;
 mod steps;
 mod stream;
 
 use std::iter::Peekable;
 
-use d3b::{Code, Problem, Shown, sql};
+use d3b::json::write_list;
+use d3b::{Code, DatabaseName, Problem, Shown, sql};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
@@ -20,14 +21,12 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use warp::reply::{Reply, Response};
 
-use self::protocol::{Batch, Condition, CursorBody, Pipeline, Request};
+use self::protocol::{Batch, Condition, CursorBody, Pipeline, Request, Stmt};
 use self::steps::{Outcome, Step};
 use self::stream::{Encoding, Stream};
 use super::body::utf8;
-use super::call::{self, Call, set_header};
+use super::call::{self, Call};
 use super::encode::hrana_error::{Error, step_error};
-use super::memory::{self, Memory};
-use super::parameters;
 use super::problem::bad_request;
 use super::streams;
 
@@ -38,24 +37,15 @@ const STEPS_MAX: usize = 10_000;
 const CURSOR_TYPE: &str = "application/x-ndjson";
 
 /// `GET /v1/db/{db}/v2` and `GET /v1/db/{db}/v3`: clients ask whether the version is supported.
-pub(crate) async fn version(_db: &str, _call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn version(_call: &Call) -> Result<Response, Problem> {
     Ok(StatusCode::OK.into_response())
 }
 
 /// `POST /v1/db/{db}/v2/pipeline` and `POST /v1/db/{db}/v3/pipeline`.
-pub(crate) async fn pipeline(db: &str, call: &mut Call) -> Result<Response, Problem> {
-    Ok(run_pipeline(db, call).await.unwrap_or_else(|problem| problem::response(&problem)))
-}
-
-/// `POST /v1/db/{db}/v3/cursor`.
-pub(crate) async fn cursor(db: &str, call: &mut Call) -> Result<Response, Problem> {
-    Ok(run_cursor(db, call).await.unwrap_or_else(|problem| problem::response(&problem)))
-}
-
-async fn run_pipeline(db: &str, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn pipeline(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
     let body: Pipeline = read(call).await?;
     check_count("requests", body.requests.len())?;
-    let mut stream = open(db, call, body.baton.as_deref())?;
+    let mut stream = Stream::open(call, db, body.baton.as_deref())?;
     let mut closed = false;
     let mut out = b"{\"results\":[".to_vec();
     let mut requests = body.requests.into_iter().peekable();
@@ -74,11 +64,8 @@ async fn run_pipeline(db: &str, call: &mut Call) -> Result<Response, Problem> {
             stream.close().await;
             closed = true;
             write_ok(&mut out, "close", None);
-        } else {
-            match answer(&mut stream, request).await {
-                Ok(response) => out.extend_from_slice(&response),
-                Err(problem) => write_error(&mut out, &problem),
-            }
+        } else if let Err(problem) = answer(&mut stream, request, &mut out).await {
+            write_error(&mut out, &problem);
         }
     }
     if out.ends_with(b",") {
@@ -88,12 +75,13 @@ async fn run_pipeline(db: &str, call: &mut Call) -> Result<Response, Problem> {
     out.extend_from_slice(b"],\"baton\":");
     out.extend_from_slice(json!((!closed).then_some(baton)).to_string().as_bytes());
     out.extend_from_slice(b",\"base_url\":null}\n");
-    Ok(respond("application/json", out, memory))
+    Ok(streams::whole("application/json", out, memory))
 }
 
-async fn run_cursor(db: &str, call: &mut Call) -> Result<Response, Problem> {
+/// `POST /v1/db/{db}/v3/cursor`.
+pub(crate) async fn cursor(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
     let body: CursorBody = read(call).await?;
-    let mut stream = open(db, call, body.baton.as_deref())?;
+    let mut stream = Stream::open(call, db, body.baton.as_deref())?;
     let steps = batch(&stream, body.batch)?;
     if let [Step { condition: None, control: None, statement: Ok(statement), shown }] = steps.as_slice()
         && let Some(run) = stream.streamed(statement, *shown)
@@ -101,10 +89,7 @@ async fn run_cursor(db: &str, call: &mut Call) -> Result<Response, Problem> {
         let first = cursor_line(&stream.finish().0);
         return Ok(match run.run(call).await {
             Ok(response) => after(first, response),
-            Err(problem) => {
-                let lines = [first, step_error(0, &problem)].concat();
-                call::respond(StatusCode::OK, CURSOR_TYPE, lines)
-            }
+            Err(problem) => call::respond(StatusCode::OK, CURSOR_TYPE, [first, step_error(0, &problem)].concat()),
         });
     }
     let outcomes = steps::run(&mut stream, &steps, Encoding::Entries).await;
@@ -117,7 +102,7 @@ async fn run_cursor(db: &str, call: &mut Call) -> Result<Response, Problem> {
             Outcome::Failed(problem) => out.extend_from_slice(&step_error(step, &problem)),
         }
     }
-    Ok(respond(CURSOR_TYPE, out, memory))
+    Ok(streams::whole(CURSOR_TYPE, out, memory))
 }
 
 /// The first line of a cursor.
@@ -138,15 +123,8 @@ fn after(first: Vec<u8>, response: Response) -> Response {
 
 async fn read<T: DeserializeOwned>(call: &mut Call) -> Result<T, Problem> {
     let body = call.json_body().await?;
-    serde_json::from_str(utf8(&body)?).map_err(|error| bad_request(format!("the body is no request of Hrana: {error}")))
-}
-
-fn open(db: &str, call: &Call, baton: Option<&str>) -> Result<Stream, Problem> {
-    let db = parameters::database(db)?;
-    let mut parameters = call.parameters()?;
-    let timeout = parameters.take_timeout()?;
-    parameters.finish()?;
-    Stream::open(call, db, timeout, baton)
+    serde_json::from_str(utf8(&body)?)
+        .map_err(|error| bad_request(format!("the body is not a request of Hrana: {error}")))
 }
 
 fn check_count(what: &str, count: usize) -> Result<(), Problem> {
@@ -164,10 +142,7 @@ async fn execute(
 ) -> Vec<Outcome> {
     let rest = std::iter::from_fn(|| requests.next_if(|request| request.r#type == "execute"));
     let steps = std::iter::once(first).chain(rest).map(|request| match request.stmt {
-        Some(stmt) => {
-            let shown = stmt.shown();
-            Step::new(None, stream.statement(stmt), shown)
-        }
+        Some(stmt) => step(stream, None, stmt),
         None => Step::new(None, Err(missing("execute", "stmt")), Shown::NOTHING),
     });
     let steps: Vec<Step> = steps.collect();
@@ -176,50 +151,50 @@ async fn execute(
 
 fn batch(stream: &Stream, batch: Batch) -> Result<Vec<Step>, Problem> {
     check_count("steps", batch.steps.len())?;
-    let steps = batch.steps.into_iter().map(|step| {
-        let shown = step.stmt.shown();
-        Step::new(step.condition, stream.statement(step.stmt), shown)
-    });
-    Ok(steps.collect())
+    Ok(batch.steps.into_iter().map(|it| step(stream, it.condition, it.stmt)).collect())
+}
+
+fn step(stream: &Stream, condition: Option<Condition>, stmt: Stmt) -> Step {
+    let shown = Shown { rows: stmt.want_rows.unwrap_or(true), summary: true };
+    Step::new(condition, stream.statement(stmt), shown)
 }
 
 /// Answers a request other than `execute` and `close`.
-async fn answer(stream: &mut Stream, request: Request) -> Result<Vec<u8>, Problem> {
-    let mut out = Vec::new();
+async fn answer(stream: &mut Stream, request: Request, out: &mut Vec<u8>) -> Result<(), Problem> {
     match request.r#type.as_str() {
         "batch" => {
             let steps = batch(stream, request.batch.ok_or_else(|| missing("batch", "batch"))?)?;
             let outcomes = steps::run(stream, &steps, Encoding::Results).await;
-            write_ok(&mut out, "batch", Some(&batch_result(&outcomes)));
+            write_ok(out, "batch", Some(&batch_result(&outcomes)));
         }
         "sequence" => {
             let text = stream.text(request.sql, request.sql_id)?;
             sequence(stream, &text).await?;
-            write_ok(&mut out, "sequence", None);
+            write_ok(out, "sequence", None);
         }
         "describe" => {
             let text = stream.text(request.sql, request.sql_id)?;
             let description = stream.describe(text).await?;
-            write_ok(&mut out, "describe", Some(description.to_string().as_bytes()));
+            write_ok(out, "describe", Some(description.to_string().as_bytes()));
         }
         "store_sql" => {
             let (id, text) = (request.sql_id, request.sql);
             let id = id.ok_or_else(|| missing("store_sql", "sql_id"))?;
             stream.store_sql(id, text.ok_or_else(|| missing("store_sql", "sql"))?)?;
-            write_ok(&mut out, "store_sql", None);
+            write_ok(out, "store_sql", None);
         }
         "close_sql" => {
             stream.close_sql(request.sql_id.ok_or_else(|| missing("close_sql", "sql_id"))?);
-            write_ok(&mut out, "close_sql", None);
+            write_ok(out, "close_sql", None);
         }
         "get_autocommit" => {
             let response = json!({"type": "get_autocommit", "is_autocommit": stream.is_autocommit()});
             out.extend_from_slice(json!({"type": "ok", "response": response}).to_string().as_bytes());
             out.push(b',');
         }
-        other => return Err(bad_request(format!("there is no request of the type {other:?}"))),
+        other => return Err(bad_request(format!("there is not a request of the type {other:?}"))),
     }
-    Ok(out)
+    Ok(())
 }
 
 /// Runs the statements of a text up to the first that fails.
@@ -228,15 +203,11 @@ async fn sequence(stream: &mut Stream, text: &str) -> Result<(), Problem> {
     check_count("statements", texts.len())?;
     let steps = texts.into_iter().enumerate().map(|(at, text)| {
         let condition = at.checked_sub(1).map(Condition::Ok);
-        Step::new(condition, stream.plain(text), Shown::NOTHING)
+        Step::new(condition, super::statement::statement(text.to_owned(), None), Shown::NOTHING)
     });
     let steps: Vec<Step> = steps.collect();
     let outcomes = steps::run(stream, &steps, Encoding::Results).await;
-    let failure = outcomes.into_iter().find_map(|outcome| match outcome {
-        Outcome::Failed(problem) => Some(problem),
-        Outcome::Done(_) | Outcome::Skipped => None,
-    });
-    failure.map_or(Ok(()), Err)
+    outcomes.iter().find_map(Outcome::problem).cloned().map_or(Ok(()), Err)
 }
 
 fn missing(request: &str, member: &str) -> Problem {
@@ -244,22 +215,13 @@ fn missing(request: &str, member: &str) -> Problem {
 }
 
 fn batch_result(outcomes: &[Outcome]) -> Vec<u8> {
-    let mut out = b"{\"step_results\":[".to_vec();
-    for (step, outcome) in outcomes.iter().enumerate() {
-        if step > 0 {
-            out.push(b',');
-        }
-        match outcome {
-            Outcome::Done(result) => out.extend_from_slice(result),
-            Outcome::Failed(_) | Outcome::Skipped => out.extend_from_slice(b"null"),
-        }
-    }
-    let errors = outcomes.iter().map(|outcome| match outcome {
-        Outcome::Failed(problem) => Some(Error::from(problem)),
-        Outcome::Done(_) | Outcome::Skipped => None,
+    let mut out = b"{\"step_results\":".to_vec();
+    write_list(&mut out, outcomes, |out, outcome| match outcome {
+        Outcome::Done(result) => out.extend_from_slice(result),
+        Outcome::Failed(_) | Outcome::Skipped => out.extend_from_slice(b"null"),
     });
-    out.extend_from_slice(b"],\"step_errors\":");
-    let errors: Vec<_> = errors.collect();
+    out.extend_from_slice(b",\"step_errors\":");
+    let errors: Vec<_> = outcomes.iter().map(|outcome| outcome.problem().map(Error::from)).collect();
     serde_json::to_writer(&mut out, &errors).expect("writing into memory does not fail");
     out.push(b'}');
     out
@@ -281,10 +243,4 @@ fn write_error(out: &mut Vec<u8>, problem: &Problem) {
     let error = json!({"type": "error", "error": Error::from(problem)});
     out.extend_from_slice(error.to_string().as_bytes());
     out.push(b',');
-}
-
-fn respond(content_type: &str, body: Vec<u8>, memory: Memory) -> Response {
-    let mut response = streams::whole(memory::held(body, memory));
-    set_header(&mut response, "content-type", content_type);
-    response
 }

@@ -1,26 +1,19 @@
 //! Problems of a whole request, and which problems are refusals.
 
 use d3b::{Code, Problem};
-use hyper::StatusCode;
 use hyper::header::RETRY_AFTER;
-use serde::Serialize;
 use warp::reply::Response;
 
 use super::super::call::json;
 use super::super::encode::hrana_error::Error;
+use super::super::problem::status;
 
 /// The answer to a request that no stream could take. The client's stream is closed then.
-pub(super) fn response(problem: &Problem) -> Response {
-    #[derive(Serialize)]
-    struct Body {
-        #[serde(flatten)]
-        error: Error,
-        /// The Go client shows this member.
-        #[serde(rename = "error")]
-        text: String,
-    }
-    let status = StatusCode::from_u16(problem.code.status()).expect("the table of codes has valid statuses");
-    let mut response = json(status, &Body { error: problem.into(), text: problem.to_string() });
+pub(crate) fn response(problem: &Problem) -> Response {
+    let mut body = serde_json::json!(Error::from(problem));
+    // The Go client shows this member.
+    body["error"] = problem.to_string().into();
+    let mut response = json(status(problem), &body);
     if let Some(seconds) = problem.retry_after {
         response.headers_mut().insert(RETRY_AFTER, seconds.into());
     }

@@ -4,13 +4,12 @@ use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
-use d3b::{Shown, Value};
+use d3b::Value;
 use serde::Deserialize;
 
 /// The body of `pipeline`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Pipeline {
-    #[serde(default)]
     pub baton: Option<String>,
     pub requests: Vec<Request>,
 }
@@ -18,7 +17,6 @@ pub(super) struct Pipeline {
 /// The body of `cursor`.
 #[derive(Debug, Deserialize)]
 pub(super) struct CursorBody {
-    #[serde(default)]
     pub baton: Option<String>,
     pub batch: Batch,
 }
@@ -27,35 +25,19 @@ pub(super) struct CursorBody {
 #[derive(Debug, Deserialize)]
 pub(super) struct Request {
     pub r#type: String,
-    #[serde(default)]
     pub stmt: Option<Stmt>,
-    #[serde(default)]
     pub batch: Option<Batch>,
-    #[serde(default)]
     pub sql: Option<String>,
-    #[serde(default)]
     pub sql_id: Option<i32>,
 }
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Stmt {
-    #[serde(default)]
     pub sql: Option<String>,
-    #[serde(default)]
     pub sql_id: Option<i32>,
-    #[serde(default)]
     pub args: Option<Vec<Argument>>,
-    #[serde(default)]
     pub named_args: Option<Vec<NamedArgument>>,
-    #[serde(default)]
     pub want_rows: Option<bool>,
-}
-
-impl Stmt {
-    /// The parts of the result that the client gets.
-    pub fn shown(&self) -> Shown {
-        Shown { rows: self.want_rows.unwrap_or(true), summary: true }
-    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -71,7 +53,6 @@ pub(super) struct Batch {
 
 #[derive(Debug, Deserialize)]
 pub(super) struct BatchStep {
-    #[serde(default)]
     pub condition: Option<Condition>,
     pub stmt: Stmt,
 }
@@ -169,7 +150,7 @@ impl TryFrom<ValueBody> for Argument {
             (ValueKind::Null, _) => Value::Null,
             (ValueKind::Integer, Some(Scalar::Integer(integer))) => Value::Integer(integer),
             (ValueKind::Integer, Some(Scalar::Text(text))) => {
-                Value::Integer(text.parse().map_err(|_| format!("{text:?} is no integer of 64 bits"))?)
+                Value::Integer(text.parse().map_err(|_| format!("{text:?} is not an integer of 64 bits"))?)
             }
             (ValueKind::Float, Some(Scalar::Real(real))) => Value::Real(real),
             #[expect(clippy::cast_precision_loss, reason = "the client calls it a float")]
@@ -177,7 +158,7 @@ impl TryFrom<ValueBody> for Argument {
             (ValueKind::Text, Some(Scalar::Text(text))) => Value::Text(text),
             (ValueKind::Blob, _) => {
                 let text = body.base64.ok_or("a blob needs base64")?;
-                Value::Blob(BASE64.decode(text).map_err(|error| format!("the blob is no base64: {error}"))?)
+                Value::Blob(BASE64.decode(text).map_err(|error| format!("the blob is not base64: {error}"))?)
             }
             (ValueKind::Integer | ValueKind::Float | ValueKind::Text, _) => {
                 return Err("the value does not have the form of its type".to_owned());

@@ -4,7 +4,7 @@
 //! COMMIT. Such a run of steps is one operation, and as fast as one. Only a transaction that waits for its client has to
 //! be an interactive one.
 
-use d3b::{Operation, Problem, Shown, Statement, StatementResult};
+use d3b::{Problem, Shown, Statement, StatementResult};
 
 use super::control::Control;
 use super::problem::is_refusal;
@@ -40,6 +40,12 @@ pub(super) enum Outcome {
     /// The encoded result.
     Done(Vec<u8>),
     Failed(Problem),
+}
+
+impl Outcome {
+    pub fn problem(&self) -> Option<&Problem> {
+        if let Outcome::Failed(problem) = self { Some(problem) } else { None }
+    }
 }
 
 /// What conditions ask about a step.
@@ -144,13 +150,9 @@ async fn run_at_once(
             let result = stream.run(statements.remove(0), None, form(first)).await;
             result.map(|result| vec![result]).map_err(|problem| Problem { statement: Some(0), ..problem })
         }
-        _ => {
-            let operation =
-                Operation::Sql { db: stream.db().clone(), statements, deferred_foreign_keys: false, media: None };
-            stream.write(operation).await.map(|results| {
-                results.iter().enumerate().map(|(at, result)| stream.encode(result, form(first + at))).collect()
-            })
-        }
+        _ => stream.write(statements).await.map(|results| {
+            results.iter().enumerate().map(|(at, result)| stream.encode(result, form(first + at))).collect()
+        }),
     };
     let problem = match results {
         Ok(results) => {
@@ -162,7 +164,7 @@ async fn run_at_once(
         Err(problem) => problem,
     };
     if !is_refusal(&problem) {
-        // Nobody knows more about one step than about another.
+        // The outcome of all steps is equally unknown.
         outcomes.extend((begin..=commit).map(|_| Outcome::Failed(problem.clone())));
         return true;
     }
@@ -176,7 +178,7 @@ async fn run_at_once(
     };
     let next = (failed + 1..steps.len()).find(|step| steps[*step].is_due(&end_of, false));
     let Some(rollback) = next.filter(|step| steps[*step].control == Some(Control::Rollback)) else { return false };
-    // Everything before the failed step is rolled back, so nobody needs its results.
+    // Everything before the failed step is rolled back, so the client does not need its results.
     outcomes.extend((begin..failed).map(|step| empty(stream, step)));
     outcomes.push(Outcome::Failed(problem));
     outcomes.extend((failed + 1..rollback).map(|_| Outcome::Skipped));

@@ -10,7 +10,7 @@ use d3b::{
     Answer, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Problem, Shown, Statement,
     StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Handle, Level, ReadOptions, WriteOptions};
+use d3b_replica::{BeginOptions, Executed, Handle, Level, WriteOptions};
 use serde_json::json;
 
 use super::super::call::{Call, Shared, request_digest};
@@ -21,7 +21,7 @@ use super::super::problem::bad_request;
 use super::super::results::Run;
 use super::super::statement::check_size;
 use super::baton::{State, Transaction};
-use super::control::Control;
+use super::control::{Control, row};
 use super::problem::is_refusal;
 use super::protocol::{NamedArgument, Stmt};
 
@@ -61,19 +61,12 @@ pub(super) struct Stream {
 
 impl Stream {
     /// Goes on with the stream of a baton, or opens a new one.
-    pub fn open(call: &Call, db: DatabaseName, timeout: Timeout, baton: Option<&str>) -> Result<Stream, Problem> {
+    pub fn open(call: &Call, db: DatabaseName, baton: Option<&str>) -> Result<Stream, Problem> {
         let shared = Arc::clone(&call.shared);
-        let state = match baton {
-            Some(baton) => State::open(baton, &db)?,
-            None => State::new(&db),
-        };
+        let state = baton.map_or_else(|| Ok(State::new(&db)), |baton| State::open(baton, &db))?;
         let (memory, client) = (call.result_memory(), call.caller.client());
         let author = call.caller.author_for(&db);
-        Ok(Stream { shared, db, author, client, timeout, state, result_bytes: 0, memory })
-    }
-
-    pub fn db(&self) -> &DatabaseName {
-        &self.db
+        Ok(Stream { shared, db, author, client, timeout: call.timeout, state, result_bytes: 0, memory })
     }
 
     fn handle(&self) -> &Handle {
@@ -145,19 +138,12 @@ impl Stream {
         Ok(statement)
     }
 
-    /// A statement without arguments.
-    pub fn plain(&self, sql: &str) -> Result<Statement, Problem> {
-        let statement = Statement { sql: sql.to_owned(), arguments: Arguments::default(), expect: None };
-        check_size(&statement)?;
-        Ok(statement)
-    }
-
     /// Describes a statement without running it.
     pub async fn describe(&self, sql: String) -> Result<serde_json::Value, Problem> {
         if Control::of(&sql).is_some() {
             return Ok(json!({"params": [], "cols": [], "is_explain": false, "is_readonly": true}));
         }
-        let found = self.handle().inspect(self.db.clone(), sql, self.read_options()).await?;
+        let found = self.handle().inspect(self.db.clone(), sql, self.read().options()).await?;
         let parameters = found.parameters.iter().map(|name| json!({"name": name}));
         let columns = found.columns.iter().map(|(name, kind)| json!({"name": name, "decltype": kind}));
         Ok(json!({
@@ -178,7 +164,7 @@ impl Stream {
         Some(Run {
             db: self.db.clone(),
             statement: statement.clone(),
-            read: ReadParameters { level: Level::Linearizable, timeout: self.timeout },
+            read: self.read(),
             write: Some(Box::new(move || options)),
             form: Encoding::Entries.form(0, shown),
         })
@@ -204,9 +190,7 @@ impl Stream {
             }
             // Also if it only reads: a read has no connection that knows the counters.
             None if self.needs_counters(&statement.sql) => {
-                let (db, statements) = (self.db.clone(), vec![statement]);
-                let operation = Operation::Sql { db, statements, deferred_foreign_keys: false, media: None };
-                self.write(operation).await?.into_iter().next().unwrap_or_default()
+                self.write(vec![statement]).await?.into_iter().next().unwrap_or_default()
             }
             None => return self.execute(statement, form).await,
         };
@@ -242,7 +226,7 @@ impl Stream {
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fit").saturating_sub(self.result_bytes);
         let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
         let overflow = sink.overflow();
-        let (read, write) = (self.read_options(), self.write_options());
+        let (read, write) = (self.read().options(), self.write_options());
         match self.handle().execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, .. }) => {
                 let last_insert_rowid = self.state.counters.last_insert_rowid;
@@ -258,16 +242,16 @@ impl Stream {
     }
 
     /// Runs an operation of several statements.
-    pub async fn write(&mut self, operation: Operation) -> Result<Vec<StatementResult>, Problem> {
+    pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>, Problem> {
         self.check_results()?;
         self.state.transaction = None;
+        let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
         let answer = self.handle().write(operation, self.write_options()).await?;
         Ok(self.results(answer.answer))
     }
 
-    fn read_options(&self) -> ReadOptions {
-        let (level, deadline) = (Level::Linearizable, self.deadline());
-        ReadOptions { level, deadline, result_bytes_max: Some(RESULT_BYTES_MAX) }
+    fn read(&self) -> ReadParameters {
+        ReadParameters { level: Level::Linearizable, timeout: self.timeout }
     }
 
     fn write_options(&self) -> WriteOptions {
@@ -294,11 +278,11 @@ impl Stream {
             Control::Begin { immediate } => self.begin(*immediate, None).await?,
             Control::Commit => self.commit().await?,
             Control::Rollback => self.roll_back().await?,
-            Control::Savepoint(name) => return self.savepoint(name, statement).await,
+            Control::Savepoint(name) => self.savepoint(name, statement).await?,
             Control::Release(_) | Control::RollbackTo(_) if !is_open => {
                 return Err(state_problem("no such savepoint: there is no transaction"));
             }
-            Control::Release(name) => return self.release(name, statement).await,
+            Control::Release(name) => self.release(name, statement).await?,
             Control::RollbackTo(name) => {
                 self.run_in_transaction(statement, Shown::NOTHING).await?;
                 if let Some((savepoints, at)) = self.savepoint_named(name) {
@@ -309,12 +293,7 @@ impl Stream {
             Control::ForeignKeys(Some(_)) if is_open => {}
             Control::ForeignKeys(Some(on)) => self.state.foreign_keys = *on,
             Control::ForeignKeys(None) => {
-                return Ok(StatementResult {
-                    columns: vec!["foreign_keys".to_owned()],
-                    types: vec![String::new()],
-                    rows: vec![vec![Value::Integer(self.state.foreign_keys.into())]],
-                    ..StatementResult::default()
-                });
+                return Ok(row("foreign_keys", Value::Integer(self.state.foreign_keys.into())));
             }
             Control::Setting(answer) => return Ok(answer.clone()),
         }
@@ -336,30 +315,18 @@ impl Stream {
     }
 
     async fn commit(&mut self) -> Result<(), Problem> {
-        let Some(transaction) = &self.state.transaction else {
+        let (db, author, deadline) = (self.db.clone(), self.author.clone(), self.deadline());
+        let Some(transaction) = &mut self.state.transaction else {
             return Err(state_problem("cannot commit - no transaction is active"));
         };
-        match self
-            .handle()
-            .transactions()
-            .commit(self.db.clone(), &transaction.id, self.author.clone(), self.deadline())
-            .await
-        {
-            Ok(_) => {
-                self.state.transaction = None;
-                Ok(())
-            }
+        let result = self.shared.handle.transactions().commit(db, &transaction.id, author, deadline).await;
+        match &result {
             // A deferred foreign key is violated. The client can mend that.
-            Err(problem) if problem.code == Code::Constraint => Err(problem),
-            Err(problem) => {
-                if is_refusal(&problem) {
-                    self.state.transaction = None;
-                } else if let Some(transaction) = &mut self.state.transaction {
-                    transaction.committing = true;
-                }
-                Err(problem)
-            }
+            Err(problem) if problem.code == Code::Constraint => {}
+            Err(problem) if !is_refusal(problem) => transaction.committing = true,
+            Ok(_) | Err(_) => self.state.transaction = None,
         }
+        result.map(drop)
     }
 
     async fn roll_back(&mut self) -> Result<(), Problem> {
@@ -428,7 +395,7 @@ impl Stream {
     }
 
     /// Outside of a transaction, a savepoint begins one.
-    async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<StatementResult, Problem> {
+    async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<(), Problem> {
         self.state.check_room(name)?;
         if self.is_autocommit() {
             self.begin(false, Some(Vec::new())).await?;
@@ -440,22 +407,19 @@ impl Stream {
             (Some(savepoints), Err(_)) if savepoints.is_empty() => self.close().await,
             _ => {}
         }
-        result.map(|_| StatementResult::default())
+        result.map(drop)
     }
 
     /// The release of the savepoint that began a transaction commits it.
-    async fn release(&mut self, name: &str, statement: Statement) -> Result<StatementResult, Problem> {
-        match self.savepoint_named(name) {
-            Some((_, 0)) => self.commit().await.map(|()| StatementResult::default()),
-            Some((_, at)) => {
-                self.run_in_transaction(statement, Shown::NOTHING).await?;
-                if let Some((savepoints, _)) = self.savepoint_named(name) {
-                    savepoints.truncate(at);
-                }
-                Ok(StatementResult::default())
-            }
-            None => self.run_in_transaction(statement, Shown::NOTHING).await.map(|_| StatementResult::default()),
+    async fn release(&mut self, name: &str, statement: Statement) -> Result<(), Problem> {
+        if let Some((_, 0)) = self.savepoint_named(name) {
+            return self.commit().await;
         }
+        self.run_in_transaction(statement, Shown::NOTHING).await?;
+        if let Some((savepoints, at)) = self.savepoint_named(name) {
+            savepoints.truncate(at);
+        }
+        Ok(())
     }
 
     /// The newest savepoint with a name, if the transaction began with a savepoint.
