@@ -15,9 +15,9 @@ mod globals;
 mod local;
 
 pub use diagnosis::{DebugCommand, Requests};
-pub use globals::{Color, Format, Globals, Level, given};
+pub use globals::{Color, Format, Globals, LevelName, given};
 pub use local::{ContextCommand, ContextName, LocalCommand};
-pub use sql::{Import, ImportFormat, Migrate, Query, Shell, Watch};
+pub use sql::{Import, ImportFormat, Migrate, Query, ShellArguments, Watch};
 
 /// The command line of d3b, a RESTful distributed database server.
 ///
@@ -35,58 +35,58 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum AnyCommand {
     #[command(flatten)]
-    Remote(Command),
+    Remote(RemoteCommand),
     #[command(flatten)]
     Local(LocalCommand),
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum RemoteCommand {
     /// Upload an SQLite 3 file as a database
     Upload(Upload),
     /// Create an empty database
-    Create(Database),
+    Create(DatabaseArgument),
     /// Download a consistent copy of a database
     Download(Download),
     /// Drop a database and its media
-    Delete(Database),
+    Delete(DatabaseArgument),
     /// List the databases
     List,
     /// Show one database
-    Info(Database),
+    Info(DatabaseArgument),
     /// Show the schema of a database
-    Schema(Schema),
+    Schema(TableArguments),
     /// Run one SQL statement, or several as one atomic operation
     Query(Query),
     /// Type SQL statements and see their results, as in psql and sqlite3; .help lists its commands
-    Shell(Shell),
+    Shell(ShellArguments),
     /// Import rows from a file into a table
     Import(Import),
     /// Write a database as SQL, which sqlite3 and the shell can read
-    Dump(Schema),
+    Dump(TableArguments),
     /// Run the numbered SQL files of a directory that the database has not seen yet, in their order
     Migrate(Migrate),
     /// Follow the rows that writes change in a database
     Watch(Watch),
     /// Store and fetch the media files of a database
     #[command(subcommand)]
-    Media(Media),
+    Media(MediaCommand),
     /// Read the Paxos log: which entries were chosen, at which ballot, with which outcome
     #[command(subcommand)]
-    Log(Log),
+    Log(LogCommand),
     /// Back up all databases and media into one file, or verify such a file
     Backup(Backup),
     /// Restore a backup into an empty cluster
-    Restore(Restore),
+    Restore(RestoreArguments),
     /// Show and change the members of the cluster, and compare their data
     #[command(subcommand)]
-    Cluster(Cluster),
+    Cluster(ClusterCommand),
     /// Manage the accounts, which decide who may do what; the first one switches access control on
     #[command(subcommand)]
-    Account(Account),
+    Account(AccountCommand),
     /// Manage tokens, with which programs prove who they are
     #[command(subcommand)]
-    Token(Token),
+    Token(TokenCommand),
     /// Show and cancel requests that run now
     #[command(subcommand)]
     Requests(Requests),
@@ -98,8 +98,8 @@ pub enum Command {
     /// Wait for a leader, or until a replica has applied a slot
     Wait {
         /// leader: there is a leader, so that a linearizable read succeeds; slot=N: a replica has applied slot N
-        #[arg(long = "for", value_name = "CONDITION", value_parser = Condition::parse)]
-        condition: Condition,
+        #[arg(long = "for", value_name = "CONDITION", value_parser = WaitCondition::parse)]
+        condition: WaitCondition,
     },
     /// Measure the cluster under load, and verify that it lost no acknowledged write
     Bench(Bench),
@@ -108,7 +108,7 @@ pub enum Command {
 }
 
 #[derive(Debug, Args)]
-pub struct Database {
+pub struct DatabaseArgument {
     /// The database
     pub db: String,
 }
@@ -148,7 +148,7 @@ pub struct Backup {
 }
 
 #[derive(Debug, Args)]
-pub struct Restore {
+pub struct RestoreArguments {
     /// The backup; - is standard input
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
@@ -164,7 +164,7 @@ pub struct Restore {
 }
 
 #[derive(Debug, Args)]
-pub struct Schema {
+pub struct TableArguments {
     /// The database
     pub db: String,
     /// Only this table or view, with its indexes and triggers
@@ -172,15 +172,15 @@ pub struct Schema {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Media {
+pub enum MediaCommand {
     /// Store a file, alone or in one atomic step with a statement
     Put(MediaPut),
     /// Fetch a file, or all files that a query names
     Get(MediaGet),
     /// List the files
-    List(Database),
+    List(DatabaseArgument),
     /// Show one file
-    Info(MediaInfo),
+    Info(MediaId),
     /// Delete files
     Delete(MediaDelete),
 }
@@ -228,7 +228,7 @@ pub struct MediaGet {
 }
 
 #[derive(Debug, Args)]
-pub struct MediaInfo {
+pub struct MediaId {
     /// The database
     pub db: String,
     /// The id of the file
@@ -245,7 +245,7 @@ pub struct MediaDelete {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Log {
+pub enum LogCommand {
     /// List entries, by default the newest 50
     List(LogList),
     /// Show one entry
@@ -311,7 +311,7 @@ pub struct LogTail {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Cluster {
+pub enum ClusterCommand {
     /// Show the members, the leader, and the last slot that each replica has applied
     Status,
     /// The same as status
@@ -349,7 +349,7 @@ pub enum Cluster {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Account {
+pub enum AccountCommand {
     /// Create an account; asks for its password, or reads it from standard input
     Create(AccountCreate),
     /// List the accounts
@@ -410,7 +410,7 @@ pub enum RoleName {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Token {
+pub enum TokenCommand {
     /// Create a token and print it; the cluster cannot show it again
     Create(TokenCreate),
     /// List the tokens, without their secrets
@@ -496,20 +496,20 @@ pub enum BenchTarget {
 
 /// What `wait` waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub enum WaitCondition {
     /// A linearizable read succeeds.
     Leader,
     /// A replica has applied this slot.
     Slot(u64),
 }
 
-impl Condition {
-    fn parse(text: &str) -> Result<Condition, String> {
+impl WaitCondition {
+    fn parse(text: &str) -> Result<WaitCondition, String> {
         if text == "leader" {
-            return Ok(Condition::Leader);
+            return Ok(WaitCondition::Leader);
         }
         let slot = text.strip_prefix("slot=").and_then(|slot| slot.parse().ok());
-        slot.map(Condition::Slot).ok_or_else(|| "expected leader or slot=N".to_owned())
+        slot.map(WaitCondition::Slot).ok_or_else(|| "expected leader or slot=N".to_owned())
     }
 }
 

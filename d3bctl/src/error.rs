@@ -59,7 +59,7 @@ pub enum CliError {
     Failed { code: u8, cause: String, hint: Option<String> },
     /// An error with its place in a file or statement.
     #[error("{}{error}", .place.name)]
-    At { place: Box<Place>, error: Box<CliError> },
+    At { place: Box<ErrorPlace>, error: Box<CliError> },
     /// An error of a local file.
     #[error("{}", .path.display())]
     File { path: PathBuf, source: io::Error },
@@ -69,12 +69,12 @@ pub enum CliError {
     Input(#[source] io::Error),
     /// A download is not what the server sent.
     #[error("the download is damaged: {0}")]
-    Damaged(Damage),
+    Damaged(DownloadDamage),
 }
 
 /// Where an error is, and what may help. Each part may be empty.
 #[derive(Debug, Default)]
-pub struct Place {
+pub struct ErrorPlace {
     /// Such as `line 7: `.
     pub name: String,
     /// The line of the statement, with a mark below the place.
@@ -83,10 +83,10 @@ pub struct Place {
     pub suggestion: Option<String>,
 }
 
-impl Place {
+impl ErrorPlace {
     /// A place with only a name, such as `line 7`.
-    pub fn named(name: &str) -> Place {
-        Place { name: format!("{name}: "), ..Place::default() }
+    pub fn named(name: &str) -> ErrorPlace {
+        ErrorPlace { name: format!("{name}: "), ..ErrorPlace::default() }
     }
 
     pub fn of(self, error: CliError) -> CliError {
@@ -96,7 +96,7 @@ impl Place {
 
 /// How a download differs from what the server announced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum DownloadDamage {
     #[error("it has {found} bytes instead of {expected}")]
     Size { expected: u64, found: u64 },
     #[error("its SHA-256 is {found} instead of {expected}")]
@@ -111,7 +111,7 @@ impl CliError {
         Exit::Timeout.with_hint(format!("timed out: {cause}"), "allow more time with --timeout")
     }
 
-    pub fn no_such_table(schema: &crate::cli::Schema) -> CliError {
+    pub fn no_such_table(schema: &crate::cli::TableArguments) -> CliError {
         let (db, table) = (&schema.db, schema.table.as_deref().unwrap_or_default());
         let hint = "leave out TABLE to see the whole schema";
         Exit::NotFound.with_hint(format!("the database {db} has no table or view {table}"), hint)

@@ -32,12 +32,12 @@ pub fn fields<T>(item: &T, columns: &[Column<T>]) -> Vec<(&'static str, Value)> 
 pub struct Output {
     out: BufWriter<Box<dyn Write>>,
     format: Format,
-    style: Style,
+    style: SheetStyle,
 }
 
 /// How rows look.
 #[derive(Debug, Clone, Copy)]
-pub struct Style {
+pub struct SheetStyle {
     pub color: bool,
     /// Whether the names of the columns are written.
     pub headers: bool,
@@ -47,11 +47,11 @@ pub struct Style {
 
 impl Output {
     pub fn new(settings: &Settings) -> Output {
-        let style = Style { color: settings.color, headers: true, width: None };
+        let style = SheetStyle { color: settings.color, headers: true, width: None };
         Output::to(Box::new(std::io::stdout()), settings.format, style)
     }
 
-    pub fn to(out: Box<dyn Write>, format: Format, style: Style) -> Output {
+    pub fn to(out: Box<dyn Write>, format: Format, style: SheetStyle) -> Output {
         Output { out: BufWriter::with_capacity(64 << 10, out), format, style }
     }
 

@@ -6,7 +6,7 @@ use d3b::sql::tokens;
 use d3b::{Code, Problem};
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::error::{CliError, Place};
+use crate::error::{CliError, ErrorPlace};
 use crate::output::escaped;
 use crate::session::Session;
 use crate::tables::Tables;
@@ -43,11 +43,11 @@ impl<'a> Text<'a> {
     /// Adds the place to an error of `statement`, which is a part of the text. `name` is the name of the place.
     pub fn locate(&self, error: CliError, statement: &str, name: String, session: &Session, db: &str) -> CliError {
         let Some(problem) = error.problem() else {
-            return if name.is_empty() { error } else { Place { name, ..Place::default() }.of(error) };
+            return if name.is_empty() { error } else { ErrorPlace { name, ..ErrorPlace::default() }.of(error) };
         };
         let begin = self.position(statement);
         let excerpt = span(problem, statement).map(|span| self.excerpt(begin + span.start..begin + span.end));
-        Place { name, excerpt, suggestion: missing_name(problem, session, db) }.of(error)
+        ErrorPlace { name, excerpt, suggestion: missing_name(problem, session, db) }.of(error)
     }
 
     /// The line at a place, with a mark below the place.
@@ -134,7 +134,7 @@ pub fn suggest_database(error: CliError, session: &Session) -> CliError {
 
 /// Adds to an error the one of `names` that the user may have meant.
 pub fn suggest<'a>(error: CliError, name: &str, names: impl Iterator<Item = &'a str>) -> CliError {
-    Place { suggestion: near(name, names), ..Place::default() }.of(error)
+    ErrorPlace { suggestion: near(name, names), ..ErrorPlace::default() }.of(error)
 }
 
 #[cfg(test)]

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use d3b::IdempotencyKey;
 use d3b::api::{ClusterInfo, DatabaseList, ReplicaInfo};
-use d3b::client::{Client, Endpoint, Request, Response};
+use d3b::client::{Endpoint, HttpClient, Request, Response};
 use serde::de::DeserializeOwned;
 
 use crate::cli::TIMEOUT_MAX;
 use crate::curl;
 use crate::error::{CliError, Exit, usage};
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::settings::{ReadLevel, Settings};
 use crate::signals;
 
@@ -24,13 +24,13 @@ const QUICK_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct Session {
     pub settings: Settings,
-    pub client: Client,
+    pub client: HttpClient,
 }
 
 impl Session {
     pub fn new(settings: Settings) -> Result<Session, CliError> {
         let agent = concat!("d3bctl/", env!("CARGO_PKG_VERSION"));
-        let mut client = Client::new(settings.endpoints.clone(), &settings.tls, agent);
+        let mut client = HttpClient::new(settings.endpoints.clone(), &settings.tls, agent);
         if settings.flags.verbose {
             client = client.with_trace(print_error);
         }
@@ -92,7 +92,7 @@ impl Session {
     }
 
     /// A client for one member of the cluster, whose HTTP address may be unknown.
-    pub fn client_of(&self, replica: &ReplicaInfo) -> Result<Client, CliError> {
+    pub fn client_of(&self, replica: &ReplicaInfo) -> Result<HttpClient, CliError> {
         let endpoint: Option<Endpoint> = replica.http.as_ref().and_then(|http| http.parse().ok());
         let endpoint = endpoint.ok_or_else(|| Exit::Timeout.error("its HTTP address is not known"))?;
         Ok(self.client.only(&endpoint))
@@ -109,7 +109,7 @@ impl Session {
     }
 
     /// Sends a read with another client than that of the session.
-    pub fn send_with(&self, client: &Client, request: &Request) -> Result<Response, CliError> {
+    pub fn send_with(&self, client: &HttpClient, request: &Request) -> Result<Response, CliError> {
         self.show_curl(client, request, &[]);
         Ok(client.send(request)?)
     }
@@ -144,7 +144,7 @@ impl Session {
         wait: Duration,
         curl: &[String],
     ) -> Result<Option<Response>, CliError> {
-        let progress = Progress::bytes(&self.settings, message, Some(request.body.length()));
+        let progress = Indicator::bytes(&self.settings, message, Some(request.body.length()));
         let request = request.waiting(self.settings.timeout.unwrap_or(wait.min(TIMEOUT_MAX)), true);
         self.write_with(&self.client, &request.probing("readyz").reporting(progress.setter()), curl)
     }
@@ -152,7 +152,7 @@ impl Session {
     /// Sends a write with another client. `curl` are the arguments with which curl sends the body, if it is not in memory.
     pub fn write_with(
         &self,
-        client: &Client,
+        client: &HttpClient,
         request: &Request,
         curl: &[String],
     ) -> Result<Option<Response>, CliError> {
@@ -170,7 +170,7 @@ impl Session {
         Ok(Some(answer?))
     }
 
-    fn show_curl(&self, client: &Client, request: &Request, curl: &[String]) {
+    fn show_curl(&self, client: &HttpClient, request: &Request, curl: &[String]) {
         if self.settings.flags.show_curl {
             print_error(&curl::command(&client.endpoints()[0], &self.settings.curl_options, request, curl));
         }

@@ -7,7 +7,7 @@ use d3b::IdempotencyKey;
 use d3b::client::Endpoint;
 use d3b::tls::{ClientTls, IdentityFiles};
 
-use crate::cli::{Color, Format, Globals, Level, given};
+use crate::cli::{Color, Format, Globals, LevelName, given};
 use crate::credentials::Credentials;
 use crate::curl::quoted;
 use crate::error::{CliError, Exit, usage};
@@ -58,15 +58,15 @@ impl Settings {
         let credentials = Credentials::of(globals)?;
         curl_options.extend(credentials.as_ref().map(Credentials::curl));
         let level = match (globals.level, globals.slot) {
-            (None | Some(Level::Linearizable), None) => ReadLevel::Linearizable,
-            (Some(Level::Stale), None) => ReadLevel::Stale,
-            (None | Some(Level::AtLeast), Some(slot)) => ReadLevel::AtLeast(slot),
-            (Some(Level::AtLeast), None) => {
+            (None | Some(LevelName::Linearizable), None) => ReadLevel::Linearizable,
+            (Some(LevelName::Stale), None) => ReadLevel::Stale,
+            (None | Some(LevelName::AtLeast), Some(slot)) => ReadLevel::AtLeast(slot),
+            (Some(LevelName::AtLeast), None) => {
                 return Err(
                     Exit::Usage.with_hint("--level at-least needs --slot", "the answer to a write has its slot")
                 );
             }
-            (Some(Level::Linearizable | Level::Stale), Some(_)) => {
+            (Some(LevelName::Linearizable | LevelName::Stale), Some(_)) => {
                 return Err(usage("--slot belongs to --level at-least"));
             }
         };

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use d3b::client::Client;
+use d3b::client::HttpClient;
 
 /// Incomplete files, which are removed when the process is interrupted.
 static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -24,7 +24,7 @@ static GRACEFUL: AtomicBool = AtomicBool::new(false);
 /// Whether a signal has asked the command to stop.
 static STOP: AtomicBool = AtomicBool::new(false);
 /// The client whose requests Ctrl-C ends, instead of the process.
-static INTERRUPTIBLE: Mutex<Option<Client>> = Mutex::new(None);
+static INTERRUPTIBLE: Mutex<Option<HttpClient>> = Mutex::new(None);
 /// The hint to print if the process is interrupted before the command has cleaned up.
 static LEFTOVERS: Mutex<Option<String>> = Mutex::new(None);
 
@@ -65,15 +65,15 @@ pub fn stop_at_once() {
     *LEFTOVERS.lock().expect("no panic while held") = None;
 }
 
-/// Lets Ctrl-C end only the requests of a client, see [`Client::stop`]. With `None` it ends the process again.
-pub fn set_interruptible(client: Option<Client>) {
+/// Lets Ctrl-C end only the requests of a client, see [`HttpClient::stop`]. With `None` it ends the process again.
+pub fn set_interruptible(client: Option<HttpClient>) {
     *INTERRUPTIBLE.lock().expect("no panic while held") = client;
 }
 
 /// Ends the requests of the client that is interruptible. Returns false if there is none.
 fn interrupt_requests() -> bool {
     let client = INTERRUPTIBLE.lock().expect("no panic while held").clone();
-    client.inspect(Client::stop).is_some()
+    client.inspect(HttpClient::stop).is_some()
 }
 
 /// Starts the thread that waits for the signals. Must be called before any other thread starts, because threads inherit the

@@ -14,8 +14,8 @@ use d3b::client::{Body, Response};
 use d3b::{Digest, Hasher};
 use tempfile::TempPath;
 
-use crate::error::{CliError, Damage, Exit, at};
-use crate::progress::Progress;
+use crate::error::{CliError, DownloadDamage, Exit, at};
+use crate::progress::Indicator;
 use crate::signals::Unfinished;
 
 /// The size of buffers for reading and writing files.
@@ -34,7 +34,7 @@ pub fn default_target(path: PathBuf) -> Result<PathBuf, CliError> {
 }
 
 /// Digests a file from its current position to its end.
-pub fn digest_rest(file: &mut dyn Read, progress: &Progress) -> io::Result<Hasher> {
+pub fn digest_rest(file: &mut dyn Read, progress: &Indicator) -> io::Result<Hasher> {
     let mut hasher = Hasher::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
@@ -48,32 +48,32 @@ pub fn digest_rest(file: &mut dyn Read, progress: &Progress) -> io::Result<Hashe
 
 /// A file to upload.
 #[derive(Debug)]
-pub struct Source {
+pub struct InputFile {
     file: File,
     /// In bytes.
     pub length: u64,
 }
 
-impl Source {
+impl InputFile {
     /// Opens a file. Standard input (`-`) and pipes are copied to a temporary file first, because the client may have to send
     /// the file more than once.
-    pub fn open(path: &Path) -> Result<Source, CliError> {
+    pub fn open(path: &Path) -> Result<InputFile, CliError> {
         if is_standard_stream(path) {
-            return Source::copy_of(&mut io::stdin().lock(), CliError::Input);
+            return InputFile::copy_of(&mut io::stdin().lock(), CliError::Input);
         }
         let mut file = File::open(path).map_err(at(path))?;
         let metadata = file.metadata().map_err(at(path))?;
         if metadata.is_file() {
-            return Ok(Source { file, length: metadata.len() });
+            return Ok(InputFile { file, length: metadata.len() });
         }
         // For a directory, reading fails with the right error.
-        Source::copy_of(&mut file, at(path))
+        InputFile::copy_of(&mut file, at(path))
     }
 
-    fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<Source, CliError> {
+    fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile, CliError> {
         let mut file = tempfile::tempfile().map_err(at(std::env::temp_dir()))?;
         let length = io::copy(reader, &mut file).map_err(error)?;
-        Ok(Source { file, length })
+        Ok(InputFile { file, length })
     }
 
     /// The first bytes, `length` of them if the file is long enough.
@@ -91,7 +91,7 @@ impl Source {
 
     /// The digest, which is sent before the file. So the server notices a file that was damaged on the way, or that has changed
     /// while it was sent, before the upload takes effect.
-    pub fn digest(&self, progress: &Progress) -> io::Result<Digest> {
+    pub fn digest(&self, progress: &Indicator) -> io::Result<Digest> {
         let hasher = digest_rest(&mut self.rewound()?.take(self.length), progress)?;
         if hasher.length() < self.length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(hasher.finish()) }
     }
@@ -119,11 +119,11 @@ impl Expected {
         if let Some(expected) = self.size
             && expected != found
         {
-            return Err(CliError::Damaged(Damage::Size { expected, found }));
+            return Err(CliError::Damaged(DownloadDamage::Size { expected, found }));
         }
         let found = hasher.finish();
         match self.digest {
-            Some(expected) if expected != found => Err(CliError::Damaged(Damage::Digest { expected, found })),
+            Some(expected) if expected != found => Err(CliError::Damaged(DownloadDamage::Digest { expected, found })),
             Some(_) | None => Ok(()),
         }
     }
@@ -131,9 +131,9 @@ impl Expected {
 
 /// Where a download is written.
 #[derive(Debug)]
-pub struct Target {
+pub struct OutputFile {
     file: File,
-    kind: TargetKind,
+    kind: OutputKind,
     /// For error messages.
     path: PathBuf,
     /// Has read everything that is in the file.
@@ -141,7 +141,7 @@ pub struct Target {
 }
 
 #[derive(Debug)]
-enum TargetKind {
+enum OutputKind {
     /// Standard output, a pipe or a device, which a file must not replace.
     Stream,
     /// A file that gets the name `target` when it is complete. Without `_unfinished`, it is kept when the download breaks
@@ -149,32 +149,37 @@ enum TargetKind {
     Part { part: TempPath, target: PathBuf, _unfinished: Option<Unfinished> },
 }
 
-impl Target {
+impl OutputFile {
     /// Opens a target: a file, a device, or standard output (`-`).
-    pub fn create(path: &Path) -> Result<Target, CliError> {
+    pub fn create(path: &Path) -> Result<OutputFile, CliError> {
         // For a symbolic link, the file that it points to is replaced, not the link.
         let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let (file, kind) = if is_standard_stream(path) {
-            (io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?.into(), TargetKind::Stream)
+            (io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?.into(), OutputKind::Stream)
         } else if target.exists() && !target.is_file() {
-            (OpenOptions::new().write(true).open(&target).map_err(at(path))?, TargetKind::Stream)
+            (OpenOptions::new().write(true).open(&target).map_err(at(path))?, OutputKind::Stream)
         } else {
             let mut builder = tempfile::Builder::new();
             builder.prefix(".d3bctl-").permissions(Permissions::from_mode(0o666));
             let (file, part) = builder.tempfile_in(directory(&target)).map_err(at(path))?.into_parts();
-            (file, TargetKind::Part { _unfinished: Some(Unfinished::new(&part)), part, target })
+            (file, OutputKind::Part { _unfinished: Some(Unfinished::new(&part)), part, target })
         };
-        Ok(Target { file, kind, path: path.to_owned(), hasher: Hasher::new() })
+        Ok(OutputFile { file, kind, path: path.to_owned(), hasher: Hasher::new() })
     }
 
     /// Opens a target that may have a part from an earlier download, in `FILE.part`.
-    pub fn resume(target: &Path, progress: &Progress) -> Result<Target, CliError> {
+    pub fn resume(target: &Path, progress: &Indicator) -> Result<OutputFile, CliError> {
         let path = with_suffix(target, ".part");
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(&path).map_err(at(&path))?;
         let hasher = digest_rest(&mut file, progress).map_err(at(&path))?;
         let mut part = TempPath::try_from_path(&path).map_err(at(&path))?;
         part.disable_cleanup(true);
-        Ok(Target { file, kind: TargetKind::Part { part, target: target.to_owned(), _unfinished: None }, path, hasher })
+        Ok(OutputFile {
+            file,
+            kind: OutputKind::Part { part, target: target.to_owned(), _unfinished: None },
+            path,
+            hasher,
+        })
     }
 
     /// The number of bytes so far.
@@ -183,17 +188,17 @@ impl Target {
     }
 
     pub fn can_restart(&self) -> bool {
-        matches!(self.kind, TargetKind::Part { .. })
+        matches!(self.kind, OutputKind::Part { .. })
     }
 
-    /// Discards what was written so far. Only for targets that [`Target::can_restart`].
+    /// Discards what was written so far. Only for targets that [`OutputFile::can_restart`].
     pub fn restart(&mut self) -> Result<(), CliError> {
         self.hasher = Hasher::new();
         self.file.set_len(0).and_then(|()| self.file.rewind()).map_err(at(&self.path))
     }
 
     /// Writes the body of an answer.
-    pub fn receive(&mut self, response: &mut Response, progress: &Progress) -> Result<(), CliError> {
+    pub fn receive(&mut self, response: &mut Response, progress: &Indicator) -> Result<(), CliError> {
         let mut buffer = vec![0; BUFFER_BYTES];
         while self.receive_piece(response, &mut buffer)? > 0 {
             progress.set(self.length());
@@ -222,7 +227,7 @@ impl Target {
     pub fn finish(self, expected: &Expected) -> Result<u64, CliError> {
         let length = self.length();
         let checked = expected.check(self.hasher).map(|()| length);
-        let TargetKind::Part { mut part, target, _unfinished } = self.kind else { return checked };
+        let OutputKind::Part { mut part, target, _unfinished } = self.kind else { return checked };
         if checked.is_err() {
             part.disable_cleanup(false);
             return checked;

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use d3b::tls::{Identity, TlsError, client_config};
+use d3b::tls::{TlsError, TlsIdentity, client_config};
 use d3b_replica::tls::expiry;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -183,7 +183,7 @@ impl FileArguments {
             return Err(CertError::Name { name: name.to_owned(), problem: "cannot be the name of these files" });
         }
         let no_ca = |source| CertError::NoCa { dir: self.dir.clone(), source };
-        let ca = Identity::read(&self.path(CA, "crt"), &self.path(CA, "key")).map_err(no_ca)?;
+        let ca = TlsIdentity::read(&self.path(CA, "crt"), &self.path(CA, "key")).map_err(no_ca)?;
         // This checks that the key belongs to the certificate.
         client_config(RootCertStore::empty(), Some(&ca)).map_err(no_ca)?;
         if let Some(end) = expiry(&ca.chain[0]).and_then(|end| u64::try_from(end.as_second()).ok()) {

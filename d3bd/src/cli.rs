@@ -11,10 +11,10 @@ use crate::demo::DemoArguments;
 /// on one log of SQL operations and apply them to many SQLite databases.
 #[derive(Debug, clap::Parser)]
 #[command(name = "d3bd", version, max_term_width = 100, args_conflicts_with_subcommands = true)]
-pub struct Cli {
+pub struct DaemonCli {
     /// The command; `run` if none is given
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub command: Option<DaemonCommand>,
     /// Settings.
     #[command(flatten)]
     pub flags: Flags,
@@ -22,7 +22,7 @@ pub struct Cli {
 
 /// The commands of `d3bd`.
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub enum DaemonCommand {
     /// Run a replica (the default)
     Run(Flags),
     /// Start a throw-away cluster on loopback with a sample database, and say what to try
@@ -67,5 +67,5 @@ pub struct LogArguments {
 
 /// The definition of the command line, for manual pages and completions.
 pub fn command() -> clap::Command {
-    <Cli as clap::CommandFactory>::command()
+    <DaemonCli as clap::CommandFactory>::command()
 }

@@ -13,7 +13,7 @@ use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
-use crate::http::{self, Pages, Proxies};
+use crate::http::{self, AllowedPages, Proxies};
 use crate::logging::LogFormat;
 
 mod parse;
@@ -28,7 +28,7 @@ pub(crate) const VARIABLE: &str = "D3BD_";
 
 /// Where a value came from.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
-pub enum Source {
+pub enum SettingSource {
     #[display("flag --{_0}")]
     Flag(&'static str),
     #[display("environment {_0}")]
@@ -58,7 +58,7 @@ pub enum ConfigError {
     NotText { name: String },
     /// A value that makes no sense.
     #[error("{key} = {value:?} ({source_of_value}): {problem}")]
-    Value { key: &'static str, value: String, source_of_value: Source, problem: String },
+    Value { key: &'static str, value: String, source_of_value: SettingSource, problem: String },
     /// Values that do not fit together.
     #[error("{problem} (hint: {hint})")]
     Conflict { problem: String, hint: String },
@@ -186,19 +186,19 @@ impl clap::FromArgMatches for Flags {
 
 /// What a daemon runs with.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct DaemonSettings {
     pub replica: d3b_replica::ReplicaSettings,
     /// Where HTTP is served.
     pub listen: SocketAddr,
     /// The unix socket on which HTTP is served as well.
     pub listen_unix: Option<PathBuf>,
-    pub http: http::Options,
+    pub http: http::HttpOptions,
     /// Which messages are logged.
     pub log_level: Targets,
     pub log_format: LogFormat,
 }
 
-impl Settings {
+impl DaemonSettings {
     /// All certificates in use.
     pub fn certificates(&self) -> impl Iterator<Item = &Certificates> {
         self.http.tls.iter().chain(&self.replica.peer_tls).map(Arc::as_ref)
@@ -224,7 +224,7 @@ pub fn environment(
 /// The values that were found, by key.
 #[derive(Debug, Clone)]
 pub struct Merged {
-    values: BTreeMap<&'static str, (String, Source)>,
+    values: BTreeMap<&'static str, (String, SettingSource)>,
 }
 
 impl Merged {
@@ -233,11 +233,13 @@ impl Merged {
     /// # Errors
     /// A file that cannot be read or parsed, or a `D3BD_` variable that names no setting.
     pub fn collect(flags: &Flags, environment: &BTreeMap<String, String>) -> Result<Merged, ConfigError> {
-        let mut values: BTreeMap<&'static str, (String, Source)> =
-            SETTINGS.iter().map(|setting| (setting.key, (setting.default.to_owned(), Source::Default))).collect();
+        let mut values: BTreeMap<&'static str, (String, SettingSource)> = SETTINGS
+            .iter()
+            .map(|setting| (setting.key, (setting.default.to_owned(), SettingSource::Default)))
+            .collect();
         if let Some(path) = file_to_read(flags, environment) {
             for (key, value) in read_file(&path)? {
-                values.insert(key, (value, Source::File(path.clone())));
+                values.insert(key, (value, SettingSource::File(path.clone())));
             }
         }
         for (name, value) in environment.iter().filter(|(name, _)| name.starts_with(VARIABLE) && *name != "D3BD_CONFIG")
@@ -248,11 +250,11 @@ impl Merged {
                 let suggestion = similar.map(|name| format!(" (did you mean {name}?)")).unwrap_or_default();
                 return Err(ConfigError::UnknownVariable { name: name.clone(), suggestion });
             };
-            values.insert(setting.key, (value.clone(), Source::Environment(name.clone())));
+            values.insert(setting.key, (value.clone(), SettingSource::Environment(name.clone())));
         }
         for setting in SETTINGS {
             if let Some(value) = flags.values.get(setting.key) {
-                values.insert(setting.key, (value.clone(), Source::Flag(setting.flag)));
+                values.insert(setting.key, (value.clone(), SettingSource::Flag(setting.flag)));
             }
         }
         Ok(Merged { values })
@@ -263,7 +265,7 @@ impl Merged {
     }
 
     fn is_given(&self, key: &'static str) -> bool {
-        !matches!(self.values.get(key), Some((_, Source::Default)) | None)
+        !matches!(self.values.get(key), Some((_, SettingSource::Default)) | None)
     }
 
     fn parse<T, E: fmt::Display>(
@@ -284,7 +286,7 @@ impl Merged {
     ///
     /// # Errors
     /// Names the setting, its value, where it came from, and what is wrong.
-    pub fn settings(&self) -> Result<Settings, ConfigError> {
+    pub fn settings(&self) -> Result<DaemonSettings, ConfigError> {
         let id: ReplicaId = self.parse("replica.id", str::parse)?;
         let peer_listen: SocketAddr = self.parse("peer.listen", parse_address)?;
         let mut replicas = self.parse("peer.replicas", parse_replicas)?;
@@ -314,16 +316,19 @@ impl Merged {
             database_memory: self.parse("limits.database_memory", parse_size)?,
             slow: self.parse("log.slow", parse_duration_or_none)?,
         };
-        let http = http::Options {
+        let http = http::HttpOptions {
             insecure: self.parse("security.insecure", str::parse::<bool>)?,
-            pages: Pages { hosts: list(self.get("http.hosts")), origins: self.parse("http.origins", parse_origins)? },
+            pages: AllowedPages {
+                hosts: list(self.get("http.hosts")),
+                origins: self.parse("http.origins", parse_origins)?,
+            },
             proxies: self.parse("http.trusted_proxies", |text| Proxies::parse(&list(text)))?,
             tls: self.certificates(CertificateUse::Http)?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,
             upload_max: self.parse("limits.upload_max", parse_size)?,
             settings: self.describe(),
         };
-        let settings = Settings {
+        let settings = DaemonSettings {
             replica,
             http,
             listen: self.parse("http.listen", parse_address)?,
@@ -440,7 +445,7 @@ fn place(text: &str, at: usize) -> (usize, usize) {
     (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
 }
 
-fn check(settings: &Settings) -> Result<(), ConfigError> {
+fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
     let replica @ d3b_replica::ReplicaSettings { id, heartbeat, election_timeout, .. } = &settings.replica;
     if !replica.replicas.contains_key(id) && replica.join.is_none() {
         let problem = format!("this is replica {id}, and --replicas does not name it");
@@ -459,7 +464,7 @@ fn conflict<T>(problem: impl Into<String>, hint: &str) -> Result<T, ConfigError>
 
 /// Decides whether d3bd may listen on its addresses: beyond this machine it needs encryption. `--insecure` switches this
 /// rule off.
-fn check_exposure(settings: &Settings) -> Result<(), ConfigError> {
+fn check_exposure(settings: &DaemonSettings) -> Result<(), ConfigError> {
     let doors = [
         ("HTTP", settings.listen, settings.http.tls.is_some(), "--tls-cert"),
         ("peers", settings.replica.peer_listen, settings.replica.peer_tls.is_some(), "--peer-tls-cert"),
@@ -476,7 +481,7 @@ mod tests {
 
     use super::*;
 
-    fn merge(flags: Flags, environment: &[(&str, &str)]) -> Result<Settings, ConfigError> {
+    fn merge(flags: Flags, environment: &[(&str, &str)]) -> Result<DaemonSettings, ConfigError> {
         let environment = environment.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         Merged::collect(&flags, &environment)?.settings()
     }
@@ -494,7 +499,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_error(result: Result<Settings, ConfigError>, expected: &str) {
+    fn check_error(result: Result<DaemonSettings, ConfigError>, expected: &str) {
         use std::error::Error as _;
         let error = result.expect_err("these settings are wrong");
         let text = format!("{error}: {}", error.source().map(ToString::to_string).unwrap_or_default());

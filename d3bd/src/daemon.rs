@@ -11,7 +11,7 @@ use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::config::Settings;
+use crate::config::DaemonSettings;
 use crate::http;
 use crate::systemd::{self, Notification};
 
@@ -43,14 +43,14 @@ fn refused(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonError {
 }
 
 /// Runs a replica until a signal comes or the replica must end.
-pub fn run(settings: &Settings) -> Result<(), DaemonError> {
+pub fn run(settings: &DaemonSettings) -> Result<(), DaemonError> {
     let (mut settings, mut signals) = (settings.clone(), None);
     while run_once(&mut settings, &mut signals)? == ReplicaEnd::Again {}
     Ok(())
 }
 
 /// `signals` is `None` at first. Later runs continue with it, so that a signal between two runs is not lost.
-fn run_once(settings: &mut Settings, signals: &mut Option<Signals>) -> Result<ReplicaEnd, DaemonError> {
+fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Result<ReplicaEnd, DaemonError> {
     let mut waits = false;
     let opened = loop {
         match OpenReplica::open(&mut settings.replica) {
@@ -120,7 +120,7 @@ fn listen(address: SocketAddr) -> Result<TcpListener, DaemonError> {
 
 /// Serves HTTP until a signal comes or the replica must end.
 async fn serve(
-    settings: &Settings,
+    settings: &DaemonSettings,
     replica: &RunningReplica,
     listener: TcpListener,
     signals: &mut Option<Signals>,
@@ -192,7 +192,7 @@ impl Signals {
     }
 
     /// Waits for a signal to stop, or until the replica must end.
-    async fn wait(&mut self, replica: &RunningReplica, settings: &Settings) -> StopCause {
+    async fn wait(&mut self, replica: &RunningReplica, settings: &DaemonSettings) -> StopCause {
         let mut look = tokio::time::interval(LOOK_INTERVAL);
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
         let mut shown = String::new();
@@ -220,7 +220,7 @@ impl Signals {
 }
 
 /// Reads the certificates again. No other setting can change while the daemon runs.
-fn reload_certificates(settings: &Settings) {
+fn reload_certificates(settings: &DaemonSettings) {
     for certificates in settings.certificates() {
         let file = certificates.files.certificate.display();
         match certificates.reload() {

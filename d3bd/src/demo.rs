@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use d3b::client::{Body, Client, ClientError, Method, Request};
+use d3b::client::{Body, ClientError, HttpClient, Method, Request};
 use d3b::tls::ClientTls;
 use rustix::process::{self, Pid, Signal};
 use serde_json::json;
@@ -224,13 +224,13 @@ fn wait_until_ready(
     Ok(Some(cluster.leader.unwrap_or(1)))
 }
 
-fn client(process: &ReplicaProcess) -> Client {
+fn client(process: &ReplicaProcess) -> HttpClient {
     let endpoint = endpoint(process).parse().expect("a port on loopback is an endpoint");
-    Client::new(vec![endpoint], &ClientTls::default(), "d3bd demo")
+    HttpClient::new(vec![endpoint], &ClientTls::default(), "d3bd demo")
 }
 
 /// Creates the sample: a database of birds, and a picture of each.
-fn fill(client: &Client) -> Result<(), DemoError> {
+fn fill(client: &HttpClient) -> Result<(), DemoError> {
     const CREATE: &str = "CREATE TABLE birds(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, wingspan_cm REAL, \
         picture TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)";
     const INSERT: &str = "INSERT INTO birds(name, wingspan_cm, picture) VALUES(?, ?, ?)";

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use d3b_replica::offline::{self, Asking, RecoverError};
-use d3bd::cli::{Cli, Command, LogArguments, RecoverArguments};
-use d3bd::config::{ConfigError, Flags, Merged, Settings, environment};
+use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments};
+use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
 use d3bd::{cert, daemon, demo, logging};
 
 /// Wrong flags, environment variables or settings file.
@@ -34,8 +34,8 @@ fn enlarge_stacks() {
 fn main() -> ExitCode {
     share_heaps();
     enlarge_stacks();
-    let cli = Cli::parse();
-    let (code, text) = match run(cli.command.unwrap_or(Command::Run(cli.flags))) {
+    let cli = DaemonCli::parse();
+    let (code, text) = match run(cli.command.unwrap_or(DaemonCommand::Run(cli.flags))) {
         Ok(()) => (0, String::new()),
         Err(error) => failure(&*error),
     };
@@ -43,24 +43,24 @@ fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-fn run(command: Command) -> Result<(), Box<dyn Error>> {
+fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
     match command {
-        Command::Run(flags) => {
+        DaemonCommand::Run(flags) => {
             let settings = settings(&flags)?;
             logging::start(settings.log_format, settings.log_level.clone())?;
             daemon::run(&settings)?;
         }
-        Command::Demo(arguments) => demo::run(&arguments)?,
-        Command::Cert(command) => print(&cert::run(&command)?)?,
-        Command::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is in order\n")?)?,
-        Command::PrintConfig(flags) => print(&settings(&flags)?.http.settings)?,
-        Command::Log(LogArguments { from, limit, flags }) => {
+        DaemonCommand::Demo(arguments) => demo::run(&arguments)?,
+        DaemonCommand::Cert(command) => print(&cert::run(&command)?)?,
+        DaemonCommand::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is in order\n")?)?,
+        DaemonCommand::PrintConfig(flags) => print(&settings(&flags)?.http.settings)?,
+        DaemonCommand::Log(LogArguments { from, limit, flags }) => {
             match offline::print_log(&settings(&flags)?.replica.data_dir, from, limit, &mut std::io::stdout().lock()) {
                 Err(offline::OfflineError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => {}
                 other => other?,
             }
         }
-        Command::Recover(RecoverArguments { yes, flags }) => {
+        DaemonCommand::Recover(RecoverArguments { yes, flags }) => {
             let mut input = std::io::stdin().lock();
             let answers = input.is_terminal().then_some(&mut input as &mut dyn BufRead);
             let asking = Asking { yes, answers, out: &mut std::io::stdout() };
@@ -78,7 +78,7 @@ fn failure(error: &(dyn Error + 'static)) -> (u8, String) {
     (if is_usage { EXIT_USAGE } else { EXIT_FAILED }, format!("error: {error}\n{causes}"))
 }
 
-fn settings(flags: &Flags) -> Result<Settings, ConfigError> {
+fn settings(flags: &Flags) -> Result<DaemonSettings, ConfigError> {
     Merged::collect(flags, &environment(std::env::vars_os())?)?.settings()
 }
 

@@ -362,16 +362,16 @@ impl fmt::Display for CatchingUp {
         let CatchingUp { from, bytes, of } = self;
         match of {
             0 => write!(f, "waits for a snapshot from replica {from}"),
-            _ => write!(f, "fetches a snapshot: {} of {} from replica {from}", Size(*bytes), Size(*of)),
+            _ => write!(f, "fetches a snapshot: {} of {} from replica {from}", ByteSize(*bytes), ByteSize(*of)),
         }
     }
 }
 
 /// A number of bytes, written for people.
 #[derive(Debug, Clone, Copy)]
-pub struct Size(pub u64);
+pub struct ByteSize(pub u64);
 
-impl fmt::Display for Size {
+impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
         match units.into_iter().find(|(bits, _)| self.0 >> bits > 0) {
@@ -550,7 +550,7 @@ pub struct LeftOut {
 
 /// The answer to a write that only tells where it is in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Changed {
+pub struct SlotAnswer {
     /// The slot of the change.
     pub slot: u64,
 }

@@ -60,9 +60,9 @@ pub struct Header {
     /// The log time of `from`, in milliseconds since 1970.
     pub from_ms: u64,
     /// The members of the cluster, for people.
-    pub members: Vec<Member>,
+    pub members: Vec<ArchivedMember>,
     /// The catalogue, then all databases that it lists.
-    pub databases: Vec<Database>,
+    pub databases: Vec<ArchivedDatabase>,
     /// Databases that the catalogue lists, but of which no copy could be made.
     pub left_out: Vec<LeftOut>,
     /// Media files, and the database files that entries of the log upload.
@@ -73,7 +73,7 @@ pub struct Header {
 
 /// A member of the cluster that was backed up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct ArchivedMember {
     /// The id of the replica.
     pub id: u32,
     /// Its address for other replicas.
@@ -84,7 +84,7 @@ pub struct Member {
 
 /// A database in an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Database {
+pub struct ArchivedDatabase {
     /// The name of the database.
     pub name: String,
     /// The id of the database.
@@ -146,7 +146,7 @@ impl Header {
 
 /// The last entry of an archive.
 #[derive(Debug, Serialize, Deserialize)]
-struct End {
+struct ArchiveEnd {
     sha256: Digest,
     entries: u64,
 }
@@ -166,8 +166,8 @@ impl Checksum {
         self.hasher.update(&length.to_be_bytes());
     }
 
-    fn end(self) -> End {
-        End { entries: self.entries, sha256: self.hasher.finish() }
+    fn end(self) -> ArchiveEnd {
+        ArchiveEnd { entries: self.entries, sha256: self.hasher.finish() }
     }
 }
 

@@ -33,7 +33,7 @@ use crate::{Code, InvalidId, Problem, Retry};
 use error::{AttemptError, FailedAttempt};
 
 pub use endpoint::Endpoint;
-pub use error::{ClientError, Failure};
+pub use error::{ClientError, EndpointFailure};
 pub use request::{Body, Method, Request, WriteKey};
 pub use response::Response;
 
@@ -56,7 +56,7 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 /// A client of one cluster. Clones share their idle connections.
 #[derive(Clone, derive_more::Debug)]
 #[debug("a client of {endpoints:?}")]
-pub struct Client {
+pub struct HttpClient {
     agent: ureq::Agent,
     /// Never empty.
     endpoints: Vec<Endpoint>,
@@ -64,16 +64,16 @@ pub struct Client {
     trace: fn(&str),
     /// What proves who the user is.
     authorization: Option<HeaderValue>,
-    /// Whether [`Client::stop`] was called.
+    /// Whether [`HttpClient::stop`] was called.
     stopped: Arc<AtomicBool>,
 }
 
-impl Client {
+impl HttpClient {
     /// Creates a client that tries the endpoints in this order. `tls` is for those with `https`.
     ///
     /// # Panics
     /// There are no endpoints.
-    pub fn new(endpoints: Vec<Endpoint>, tls: &ClientTls, user_agent: &str) -> Client {
+    pub fn new(endpoints: Vec<Endpoint>, tls: &ClientTls, user_agent: &str) -> HttpClient {
         assert!(!endpoints.is_empty(), "a client has at least one endpoint");
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
@@ -86,24 +86,24 @@ impl Client {
             .max_idle_connections_per_host(8)
             .timeout_per_write(Some(SEND_STALL_MAX))
             .build();
-        Client { agent: config.new_agent(), endpoints, trace: |_| {}, authorization: None, stopped: Arc::default() }
+        HttpClient { agent: config.new_agent(), endpoints, trace: |_| {}, authorization: None, stopped: Arc::default() }
     }
 
     /// The same client, which gives `trace` a line for each attempt and for each failure.
     #[must_use]
-    pub fn with_trace(self, trace: fn(&str)) -> Client {
-        Client { trace, ..self }
+    pub fn with_trace(self, trace: fn(&str)) -> HttpClient {
+        HttpClient { trace, ..self }
     }
 
     /// The same client, which sends this value of the header `Authorization` with every request.
     ///
     /// # Errors
     /// It has characters that a header cannot have.
-    pub fn with_authorization(self, authorization: &str) -> Result<Client, InvalidId> {
+    pub fn with_authorization(self, authorization: &str) -> Result<HttpClient, InvalidId> {
         let mut value = HeaderValue::from_str(authorization)
             .map_err(|_| InvalidId { what: "token", problem: "must be one line of printable characters".to_owned() })?;
         value.set_sensitive(true);
-        Ok(Client { authorization: Some(value), ..self })
+        Ok(HttpClient { authorization: Some(value), ..self })
     }
 
     /// The endpoints in the order in which they are tried.
@@ -113,16 +113,16 @@ impl Client {
 
     /// The same client with one endpoint only, for requests that must go to the same replica.
     #[must_use]
-    pub fn only(&self, endpoint: &Endpoint) -> Client {
-        Client { endpoints: vec![endpoint.clone()], ..self.clone() }
+    pub fn only(&self, endpoint: &Endpoint) -> HttpClient {
+        HttpClient { endpoints: vec![endpoint.clone()], ..self.clone() }
     }
 
     /// The same client, which tries this endpoint last.
     #[must_use]
-    pub fn avoiding(&self, endpoint: &Endpoint) -> Client {
+    pub fn avoiding(&self, endpoint: &Endpoint) -> HttpClient {
         let mut endpoints = self.endpoints.clone();
         endpoints.sort_by_key(|other| other == endpoint);
-        Client { endpoints, ..self.clone() }
+        HttpClient { endpoints, ..self.clone() }
     }
 
     /// Closes all connections, also those in use by other threads. This ends their requests, here and on the server. The
@@ -132,15 +132,15 @@ impl Client {
         self.agent.clone().shutdown();
     }
 
-    /// Whether [`Client::stop`] was called.
+    /// Whether [`HttpClient::stop`] was called.
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// The same client with new connections, which also works after [`Client::stop`].
+    /// The same client with new connections, which also works after [`HttpClient::stop`].
     #[must_use]
-    pub fn renewed(&self) -> Client {
-        Client { agent: self.agent.config().new_agent(), stopped: Arc::default(), ..self.clone() }
+    pub fn renewed(&self) -> HttpClient {
+        HttpClient { agent: self.agent.config().new_agent(), stopped: Arc::default(), ..self.clone() }
     }
 
     /// Sends a request until a replica answers, or until its time is over.
@@ -188,7 +188,7 @@ impl Client {
 
 /// An attempt to get an answer from one endpoint.
 struct EndpointAttempt<'a> {
-    client: &'a Client,
+    client: &'a HttpClient,
     endpoint: &'a Endpoint,
     /// How long a body was being sent, which does not count as waiting.
     sending: Duration,
@@ -289,7 +289,7 @@ impl EndpointAttempt<'_> {
 #[derive(Default)]
 struct Failures {
     /// The last failure at each endpoint.
-    list: Vec<Failure>,
+    list: Vec<EndpointFailure>,
     /// The number of completed rounds over all endpoints.
     rounds: u32,
     /// Whether a replica may have executed the request.
@@ -301,7 +301,7 @@ struct Failures {
 }
 
 impl Failures {
-    fn add(&mut self, endpoint: &Endpoint, failed: FailedAttempt) -> &Failure {
+    fn add(&mut self, endpoint: &Endpoint, failed: FailedAttempt) -> &EndpointFailure {
         self.sent |= failed.sent;
         self.late |= failed.late;
         // `sent` already says that the outcome is unknown.
@@ -309,7 +309,7 @@ impl Failures {
             self.problem = Some((endpoint.clone(), problem));
         }
         self.list.retain(|failure| failure.endpoint != *endpoint);
-        self.list.push(Failure { endpoint: endpoint.clone(), cause: failed.cause, hint: failed.hint });
+        self.list.push(EndpointFailure { endpoint: endpoint.clone(), cause: failed.cause, hint: failed.hint });
         self.list.last().expect("one was just added")
     }
 

@@ -20,7 +20,7 @@ pub struct Unreadable {
 }
 
 /// A record: the number of its first line, and its fields. A field without any character, not even quotes, is `None`.
-pub type Record = (u64, Vec<Option<String>>);
+pub type CsvRecord = (u64, Vec<Option<String>>);
 
 /// Reads records that are separated by line ends. A field in quotes may contain separators, line ends and doubled
 /// quotes.
@@ -52,7 +52,7 @@ impl<R: BufRead> Reader<R> {
     ///
     /// # Errors
     /// The input cannot be read, or is not in this format.
-    pub fn record(&mut self) -> Result<Option<Record>, Unreadable> {
+    pub fn record(&mut self) -> Result<Option<CsvRecord>, Unreadable> {
         let first = self.line + 1;
         let fail = |line, problem: String| Err(Unreadable { line, problem });
         let (mut fields, mut field, mut place, mut size) = (Vec::new(), Vec::new(), FieldPlace::Start, 0);

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 /// The highest number of a parameter, as in SQLite.
 const PARAMETERS_MAX: usize = 32_766;
 
-/// The kind of a [`Token`].
+/// The kind of a [`SqlToken`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenKind {
     /// White space or a comment.
@@ -24,14 +24,14 @@ pub enum TokenKind {
 
 /// A part of an SQL text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Token<'a> {
+pub struct SqlToken<'a> {
     /// The kind of the token.
     pub kind: TokenKind,
     /// The text of the token.
     pub text: &'a str,
 }
 
-impl<'a> Token<'a> {
+impl<'a> SqlToken<'a> {
     /// Whether the token is a keyword.
     pub fn is(&self, keyword: &str) -> bool {
         self.kind == TokenKind::Word && self.text.eq_ignore_ascii_case(keyword)
@@ -56,7 +56,7 @@ impl<'a> Token<'a> {
     }
 
     /// The first token of a text that is not empty.
-    fn first(text: &'a str) -> Token<'a> {
+    fn first(text: &'a str) -> SqlToken<'a> {
         let bytes = text.as_bytes();
         let (kind, length) = match bytes[0] {
             b' ' | b'\t' | b'\n' | b'\x0c' | b'\r' => {
@@ -79,7 +79,7 @@ impl<'a> Token<'a> {
             byte if is_of_name(byte) => (TokenKind::Word, count(bytes, is_of_name)),
             _ => (TokenKind::Other, 1),
         };
-        Token { kind, text: &text[..length] }
+        SqlToken { kind, text: &text[..length] }
     }
 }
 
@@ -124,10 +124,10 @@ fn named_parameter(bytes: &[u8]) -> usize {
 }
 
 /// The tokens of a text, with white space and comments.
-pub fn tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
+pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
     let mut rest = sql;
     std::iter::from_fn(move || {
-        let token = (!rest.is_empty()).then(|| Token::first(rest))?;
+        let token = (!rest.is_empty()).then(|| SqlToken::first(rest))?;
         rest = &rest[token.text.len()..];
         Some(token)
     })
@@ -220,7 +220,7 @@ enum StatementHead {
 }
 
 impl StatementHead {
-    fn next(self, token: &Token<'_>) -> StatementHead {
+    fn next(self, token: &SqlToken<'_>) -> StatementHead {
         let is = |keywords: &[&str]| keywords.iter().any(|keyword| token.is(keyword));
         match self {
             StatementHead::Start if is(&["EXPLAIN"]) => StatementHead::Explain,

@@ -65,7 +65,7 @@ pub fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
 
 /// A certificate with its private key, which proves who this side of a connection is.
 #[derive(Debug)]
-pub struct Identity {
+pub struct TlsIdentity {
     /// The file of the certificate, for error messages.
     path: PathBuf,
     /// The certificate, followed by those of intermediate CAs.
@@ -74,16 +74,16 @@ pub struct Identity {
     pub key: PrivateKeyDer<'static>,
 }
 
-impl Identity {
+impl TlsIdentity {
     /// Reads a certificate and its key, which may be in the same file.
     ///
     /// # Errors
     /// A file cannot be read, or does not hold what it should.
-    pub fn read(certificate: &Path, key: &Path) -> Result<Identity, TlsError> {
+    pub fn read(certificate: &Path, key: &Path) -> Result<TlsIdentity, TlsError> {
         let chain = read_certificates(certificate)?;
         let key =
             PrivateKeyDer::from_pem_file(key).map_err(|error| TlsError::unreadable(key, "private key", &error))?;
-        Ok(Identity { path: certificate.to_owned(), chain, key })
+        Ok(TlsIdentity { path: certificate.to_owned(), chain, key })
     }
 
     /// Names the file of the certificate in an error of rustls.
@@ -96,7 +96,7 @@ impl Identity {
 ///
 /// # Errors
 /// The certificate and its key do not belong together.
-pub fn client_config(roots: RootCertStore, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+pub fn client_config(roots: RootCertStore, identity: Option<&TlsIdentity>) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(rustls::ALL_VERSIONS)
         .expect("ring supports every version of TLS that rustls has")
@@ -142,7 +142,7 @@ impl ClientTls {
         let Some(IdentityFiles { certificate, key }) = identity else {
             return Ok(ClientTls { ureq: ureq.build(), config: Some(Arc::new(client_config(roots, None)?)) });
         };
-        let identity = Identity::read(certificate, key)?;
+        let identity = TlsIdentity::read(certificate, key)?;
         // This checks that certificate and key belong together. ureq does not, and would panic.
         let config = client_config(roots, Some(&identity))?;
         let missing = || TlsError::unreadable(key, "private key", &pem::Error::NoItemsFound);

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Output, Stdio};
 
 use d3b::Code;
-use d3b::api::access::{CreatedToken, Session, TokenList};
+use d3b::api::access::{CreatedToken, SessionInfo, TokenList};
 use d3b::api::{DatabaseInfo, DatabaseList, LogPage, RequestList};
 use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions, TestResponse, wait_for};
@@ -355,7 +355,7 @@ fn a_browser_logs_in_with_a_cookie_and_guessing_is_slow() {
     let cookie = answer.header("set-cookie").expect("a cookie").to_owned();
     assert!(cookie.contains("HttpOnly; SameSite=Strict") && !cookie.contains("Secure"), "{cookie}");
     let cookie = cookie.split(';').next().expect("a part").to_owned();
-    let session: Session = http.send("GET", &url, &[("cookie", &cookie)], SendBody::none()).expect(200).json();
+    let session: SessionInfo = http.send("GET", &url, &[("cookie", &cookie)], SendBody::none()).expect(200).json();
     assert_eq!(session.account.as_deref(), Some("root"));
     // A page of another site cannot use the cookie, even if a browser sent it.
     let foreign = [("cookie", cookie.as_str()), ("origin", "http://evil.example")];

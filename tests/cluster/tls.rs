@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use d3b::Digest;
-use d3b::tls::{ClientTls, Identity, IdentityFiles};
+use d3b::tls::{ClientTls, IdentityFiles, TlsIdentity};
 use d3b_tests::cluster::{d3bctl, d3bd};
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use rcgen::{CertificateParams, Issuer, KeyPair};
@@ -63,7 +63,7 @@ impl Authority {
 
     /// Replaces the certificate of the replica by one for these names that ended a while ago, or ends in a while.
     fn replace_node(&self, names: &[&str], end: i32) {
-        let ca = Identity::read(&self.path("ca.crt"), &self.path("ca.key")).expect("a CA");
+        let ca = TlsIdentity::read(&self.path("ca.crt"), &self.path("ca.key")).expect("a CA");
         let ca_key = KeyPair::try_from(&ca.key).expect("a key");
         let issuer = Issuer::from_ca_cert_der(&ca.chain[0], ca_key).expect("a CA");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();

@@ -16,8 +16,8 @@ use d3b_tests::workers::SetOnDrop;
 use d3b_tests::{Cluster, TestReplica};
 use d3bctl::bench::d3b::{D3b, Spec};
 use d3bctl::bench::ledger::Number;
-use d3bctl::bench::verify::{ENTRIES, Found, Given, THINGS, compare, present_query};
-use d3bctl::bench::{Answer, Kind, Ledger, Lost, Outcome, Plan, Tally, Verdict, Work, run};
+use d3bctl::bench::verify::{ENTRIES, FoundContents, Given, THINGS, compare, present_query};
+use d3bctl::bench::{AnswerVerdict, HttpAnswer, Ledger, LoadOutcome, LoadPlan, Lost, Tally, WorkKind, Workload, run};
 use serde_json::{Value, json};
 
 /// Measures how long no write is acknowledged when the leader goes.
@@ -154,7 +154,7 @@ fn under_load(
     let acknowledged = Arc::new(Acknowledged::default());
     let work = TimedLoad { inner: inserts(turn, event), acknowledged: Arc::clone(&acknowledged) };
     // The flag `stop` ends it.
-    let plan = Plan { warm_up: Duration::ZERO, duration: Duration::from_secs(86_400), ..plan(CLIENTS) };
+    let plan = LoadPlan { warm_up: Duration::ZERO, duration: Duration::from_secs(86_400), ..plan(CLIENTS) };
     let (at, stop) = (targets(cluster), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let load = scope.spawn(|| run(&plan, &at, vec![work], &stop, |_| ()).expect("a load can be run"));
@@ -216,8 +216,8 @@ struct TimedLoad {
     acknowledged: Arc<Acknowledged>,
 }
 
-impl Work for TimedLoad {
-    fn kinds(&self) -> &[Kind] {
+impl Workload for TimedLoad {
+    fn kinds(&self) -> &[WorkKind] {
         self.inner.kinds()
     }
 
@@ -229,9 +229,9 @@ impl Work for TimedLoad {
         self.inner.request(client, host, out);
     }
 
-    fn judge(&mut self, client: usize, answer: &Answer<'_>) -> Verdict {
+    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
         let verdict = self.inner.judge(client, answer);
-        if let Verdict::Done(_) = verdict {
+        if let AnswerVerdict::Done(_) = verdict {
             self.acknowledged.note(Instant::now());
         }
         verdict
@@ -243,8 +243,8 @@ impl Work for TimedLoad {
 }
 
 /// Reports wrong and missing answers.
-fn complain(event: LeaderLoss, outcome: &Outcome, report: &mut FailoverReport) {
-    let Outcome { errors, refused, unknown, examples, .. } = outcome;
+fn complain(event: LeaderLoss, outcome: &LoadOutcome, report: &mut FailoverReport) {
+    let LoadOutcome { errors, refused, unknown, examples, .. } = outcome;
     if *errors > 0 {
         report.failure(&format!("{}: {errors} wrong answers: {examples:?}", event.name()));
     }
@@ -277,13 +277,13 @@ fn verify(cluster: &Cluster, ledger: &Ledger) -> Vec<String> {
 }
 
 /// What a replica itself has when it has applied a slot.
-fn found(replica: &TestReplica, slot: u64, ledger: &Ledger) -> Found {
+fn found(replica: &TestReplica, slot: u64, ledger: &Ledger) -> FoundContents {
     let rows = |sql: &str| -> Vec<Vec<u64>> {
         let path = format!("/v1/db/{DB}/query?level=at-least&slot={slot}&timeout=60s");
         let mut answer: Value = replica.post(&path, &json!({ "sql": sql })).expect(200).json();
         serde_json::from_value(answer["rows"].take()).expect("rows of numbers")
     };
-    let mut found = Found::default();
+    let mut found = FoundContents::default();
     for row in rows(ENTRIES) {
         found.inserted.insert(row[0], Tally { count: row[1], sum: row[2], squares: row[3] });
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use d3b_tests::Cluster;
 use d3b_tests::measure::{prepare, targets};
 use d3bctl::bench::d3b::{D3b, Spec};
-use d3bctl::bench::{Target, Work};
+use d3bctl::bench::{LoadTarget, Workload};
 
 use super::system::{Ask, ROWS, RunningSystem, SIZE, System};
 
@@ -37,7 +37,7 @@ struct D3bCluster {
 }
 
 impl RunningSystem for D3bCluster {
-    fn targets(&self) -> Vec<Target> {
+    fn targets(&self) -> Vec<LoadTarget> {
         targets(&self.cluster)
     }
 
@@ -50,7 +50,7 @@ impl RunningSystem for D3bCluster {
         self.cluster.ids().iter().position(|id| *id == leader)
     }
 
-    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Work> {
+    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Workload> {
         let mix = match ask {
             Ask::Write => "insert",
             Ask::Read => "read",

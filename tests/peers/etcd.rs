@@ -7,7 +7,7 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use d3b_tests::Http;
-use d3bctl::bench::{Answer, Kind, Lost, Verdict, Work};
+use d3bctl::bench::{AnswerVerdict, HttpAnswer, Lost, WorkKind, Workload};
 use serde_json::{Value, json};
 
 use super::system::{Ask, JSON, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
@@ -71,7 +71,7 @@ fn leader(processes: &Processes) -> Option<usize> {
     })
 }
 
-fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Work> {
+fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Workload> {
     let value = STANDARD.encode("x".repeat(SIZE));
     Box::new(EtcdLoad { ask, run, value, next: vec![0; clients], body: Vec::new() })
 }
@@ -85,12 +85,12 @@ struct EtcdLoad {
     body: Vec<u8>,
 }
 
-impl Work for EtcdLoad {
-    fn kinds(&self) -> &[Kind] {
+impl Workload for EtcdLoad {
+    fn kinds(&self) -> &[WorkKind] {
         match self.ask {
-            Ask::Write => &[Kind { name: "put", writes: true }],
-            Ask::Read => &[Kind { name: "range", writes: false }],
-            Ask::StaleRead => &[Kind { name: "serializable range", writes: false }],
+            Ask::Write => &[WorkKind { name: "put", writes: true }],
+            Ask::Read => &[WorkKind { name: "range", writes: false }],
+            Ask::StaleRead => &[WorkKind { name: "serializable range", writes: false }],
         }
     }
 
@@ -115,15 +115,15 @@ impl Work for EtcdLoad {
         post(out, host, &format!("/v3/kv/{path}"), JSON, &self.body);
     }
 
-    fn judge(&mut self, _: usize, answer: &Answer<'_>) -> Verdict {
+    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
         let text = String::from_utf8_lossy(answer.body);
         let right = match self.ask {
             Ask::Write => text.contains(r#""revision""#),
             Ask::Read | Ask::StaleRead => text.contains(r#""count":"1""#),
         };
         match answer.status {
-            200 if right => Verdict::Done(1),
-            status => Verdict::Wrong(format!("{status} {text}")),
+            200 if right => AnswerVerdict::Done(1),
+            status => AnswerVerdict::Wrong(format!("{status} {text}")),
         }
     }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use d3b_tests::Http;
 use d3b_tests::cluster::free_port;
-use d3bctl::bench::{Answer, Kind, Lost, Verdict, Work};
+use d3bctl::bench::{AnswerVerdict, HttpAnswer, Lost, WorkKind, Workload};
 use serde_json::json;
 
 use super::system::{Ask, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
@@ -55,7 +55,7 @@ impl Hiqlite {
     }
 }
 
-fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Work> {
+fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Workload> {
     Box::new(HiqliteLoad { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
 }
 
@@ -68,12 +68,12 @@ struct HiqliteLoad {
     body: Vec<u8>,
 }
 
-impl Work for HiqliteLoad {
-    fn kinds(&self) -> &[Kind] {
+impl Workload for HiqliteLoad {
+    fn kinds(&self) -> &[WorkKind] {
         match self.ask {
-            Ask::Write => &[Kind { name: "execute", writes: true }],
-            Ask::Read => &[Kind { name: "query_consistent", writes: false }],
-            Ask::StaleRead => &[Kind { name: "query", writes: false }],
+            Ask::Write => &[WorkKind { name: "execute", writes: true }],
+            Ask::Read => &[WorkKind { name: "query_consistent", writes: false }],
+            Ask::StaleRead => &[WorkKind { name: "query", writes: false }],
         }
     }
 
@@ -98,14 +98,14 @@ impl Work for HiqliteLoad {
         post(out, host, &format!("/{path}"), "", &self.body);
     }
 
-    fn judge(&mut self, _: usize, answer: &Answer<'_>) -> Verdict {
+    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
         let right = match self.ask {
             Ask::Write => answer.body == b"1",
             Ask::Read | Ask::StaleRead => answer.body == self.text.as_bytes(),
         };
         match answer.status {
-            200 if right => Verdict::Done(1),
-            status => Verdict::Wrong(format!("{status} {}", String::from_utf8_lossy(answer.body))),
+            200 if right => AnswerVerdict::Done(1),
+            status => AnswerVerdict::Wrong(format!("{status} {}", String::from_utf8_lossy(answer.body))),
         }
     }
 

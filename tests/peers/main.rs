@@ -19,7 +19,7 @@ use std::time::Duration;
 use clap::Parser;
 use d3b_tests::measure::{Probe, cpu_time, is_release, is_wanted, plan};
 use d3b_tests::wait_until;
-use d3bctl::bench::Plan;
+use d3bctl::bench::LoadPlan;
 use d3bctl::bench::load::run;
 
 use system::{Ask, Benchmark, RunningSystem, SCENARIOS, System};
@@ -126,7 +126,7 @@ fn systems(cli: &PeersCli) -> Vec<Box<dyn System>> {
 
 /// Whether stale reads find all rows.
 fn has_everything(running: &dyn RunningSystem) -> bool {
-    let plan = Plan { warm_up: Duration::ZERO, duration: Duration::from_millis(100), ..plan(6) };
+    let plan = LoadPlan { warm_up: Duration::ZERO, duration: Duration::from_millis(100), ..plan(6) };
     let work = running.work(Ask::StaleRead, plan.clients);
     let outcome = run(&plan, &running.targets(), vec![work], &AtomicBool::new(false), |_| ());
     let (outcome, _) = outcome.expect("a load can be run");
@@ -141,7 +141,7 @@ fn measure(
     running: &dyn RunningSystem,
     scenario: &Benchmark,
 ) -> Sample {
-    let plan = Plan {
+    let plan = LoadPlan {
         warm_up: Duration::from_secs(cli.warm_up),
         duration: Duration::from_secs(cli.seconds),
         ..plan(scenario.clients)

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use d3b_tests::Http;
-use d3bctl::bench::{Answer, Kind, Lost, Verdict, Work};
+use d3bctl::bench::{AnswerVerdict, HttpAnswer, Lost, WorkKind, Workload};
 use serde_json::json;
 
 use super::system::{Ask, JSON, ProcessCluster, Processes, ROWS, RunningSystem, SIZE, System, post};
@@ -56,7 +56,7 @@ impl Rqlite {
     }
 }
 
-fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Work> {
+fn load(ask: Ask, run: u64, clients: usize) -> Box<dyn Workload> {
     Box::new(RqliteLoad { ask, run, text: "x".repeat(SIZE), next: vec![0; clients], body: Vec::new() })
 }
 
@@ -69,12 +69,12 @@ struct RqliteLoad {
     body: Vec<u8>,
 }
 
-impl Work for RqliteLoad {
-    fn kinds(&self) -> &[Kind] {
+impl Workload for RqliteLoad {
+    fn kinds(&self) -> &[WorkKind] {
         match self.ask {
-            Ask::Write => &[Kind { name: "insert", writes: true }],
-            Ask::Read => &[Kind { name: "linearizable select", writes: false }],
-            Ask::StaleRead => &[Kind { name: "select at level none", writes: false }],
+            Ask::Write => &[WorkKind { name: "insert", writes: true }],
+            Ask::Read => &[WorkKind { name: "linearizable select", writes: false }],
+            Ask::StaleRead => &[WorkKind { name: "select at level none", writes: false }],
         }
     }
 
@@ -101,15 +101,15 @@ impl Work for RqliteLoad {
         post(out, host, &format!("/db/{path}"), JSON, &self.body);
     }
 
-    fn judge(&mut self, _: usize, answer: &Answer<'_>) -> Verdict {
+    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
         let text = String::from_utf8_lossy(answer.body);
         let right = match self.ask {
             Ask::Write => text.contains(r#""rows_affected":1"#),
             Ask::Read | Ask::StaleRead => text.contains(r#""values":[["#),
         };
         match answer.status {
-            200 if right => Verdict::Done(1),
-            status => Verdict::Wrong(format!("{status} {text}")),
+            200 if right => AnswerVerdict::Done(1),
+            status => AnswerVerdict::Wrong(format!("{status} {text}")),
         }
     }
 

@@ -10,7 +10,7 @@ use d3b_tests::cluster::free_port;
 use d3b_tests::measure::target;
 use d3b_tests::process::ChildProcess;
 use d3b_tests::{Http, TestResponse, wait_until};
-use d3bctl::bench::{Target, Work};
+use d3bctl::bench::{LoadTarget, Workload};
 
 /// The size of a value in bytes.
 pub const SIZE: usize = 100;
@@ -56,7 +56,7 @@ pub trait System {
 
 /// Three replicas. Dropping this ends them.
 pub trait RunningSystem {
-    fn targets(&self) -> Vec<Target>;
+    fn targets(&self) -> Vec<LoadTarget>;
 
     fn pids(&self) -> Vec<u32>;
 
@@ -64,7 +64,7 @@ pub trait RunningSystem {
     fn leader(&self) -> Option<usize>;
 
     /// The requests of some clients. Two loads of one cluster never write the same row or key.
-    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Work>;
+    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Workload>;
 }
 
 /// Three processes of another system, with their data in one temporary directory.
@@ -103,7 +103,7 @@ impl Processes {
         }
     }
 
-    pub fn targets(&self) -> Vec<Target> {
+    pub fn targets(&self) -> Vec<LoadTarget> {
         self.ports.iter().map(|port| target(&format!("127.0.0.1:{port}"))).collect()
     }
 
@@ -118,7 +118,7 @@ pub struct ProcessCluster {
     /// How many loads there were so far. Each gets its own number.
     works: AtomicU64,
     leader: fn(&Processes) -> Option<usize>,
-    load: fn(Ask, u64, usize) -> Box<dyn Work>,
+    load: fn(Ask, u64, usize) -> Box<dyn Workload>,
 }
 
 impl ProcessCluster {
@@ -127,14 +127,14 @@ impl ProcessCluster {
     pub fn new(
         processes: Processes,
         leader: fn(&Processes) -> Option<usize>,
-        load: fn(Ask, u64, usize) -> Box<dyn Work>,
+        load: fn(Ask, u64, usize) -> Box<dyn Workload>,
     ) -> ProcessCluster {
         ProcessCluster { processes, works: AtomicU64::new(0), leader, load }
     }
 }
 
 impl RunningSystem for ProcessCluster {
-    fn targets(&self) -> Vec<Target> {
+    fn targets(&self) -> Vec<LoadTarget> {
         self.processes.targets()
     }
 
@@ -146,7 +146,7 @@ impl RunningSystem for ProcessCluster {
         (self.leader)(&self.processes)
     }
 
-    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Work> {
+    fn work(&self, ask: Ask, clients: usize) -> Box<dyn Workload> {
         (self.load)(ask, self.works.fetch_add(1, Ordering::Relaxed), clients)
     }
 }

@@ -6,7 +6,7 @@ const HEADERS_MAX: usize = 48;
 const ANSWER_MAX: usize = 256 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer<'a> {
+pub struct HttpAnswer<'a> {
     pub status: u16,
     /// The body, without the framing of chunks.
     pub body: &'a [u8],
@@ -144,14 +144,14 @@ impl Incoming {
     }
 
     /// The answer, which must be complete.
-    pub(super) fn answer(&self) -> Answer<'_> {
+    pub(super) fn answer(&self) -> HttpAnswer<'_> {
         let head = self.head.expect("the answer is complete");
         let body = match head.framing {
             Framing::Length(length) => &self.bytes[head.end..head.end + length],
             Framing::Chunked => &self.chunks,
             Framing::UntilClose => &self.bytes[head.end..self.filled],
         };
-        Answer { status: head.status, body }
+        HttpAnswer { status: head.status, body }
     }
 
     /// Whether the server closes the connection after this answer.
@@ -207,7 +207,7 @@ mod tests {
             return Ok(None);
         }
         let closes = incoming.closes();
-        let Answer { status, body } = incoming.answer();
+        let HttpAnswer { status, body } = incoming.answer();
         Ok(Some((status, body.to_vec(), closes)))
     }
 
@@ -258,7 +258,7 @@ mod tests {
             incoming.room()[..text.len()].copy_from_slice(text.as_bytes());
             incoming.filled(text.len());
             assert_eq!(incoming.parse(false), Ok(true));
-            assert_eq!(incoming.answer(), Answer { status: 200, body: body.as_bytes() });
+            assert_eq!(incoming.answer(), HttpAnswer { status: 200, body: body.as_bytes() });
             incoming.clear();
             assert!(incoming.is_empty());
         }

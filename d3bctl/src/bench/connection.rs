@@ -17,7 +17,7 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A server to load.
 #[derive(Debug, Clone)]
-pub struct Target {
+pub struct LoadTarget {
     pub address: SocketAddr,
     /// The value of the `Host` header.
     pub host: String,
@@ -34,7 +34,7 @@ pub struct Tls {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Connection {
+pub(super) struct LoadConnection {
     /// `None` while there is no connection.
     stream: Option<TcpStream>,
     /// The state of TLS; `None` for plain HTTP.
@@ -49,14 +49,14 @@ pub(super) struct Connection {
     used: Option<Instant>,
 }
 
-impl Connection {
+impl LoadConnection {
     /// Whether the next request can use this connection.
     pub(super) fn is_usable(&self, now: Instant) -> bool {
         self.stream.is_some() && self.used.is_some_and(|used| now.saturating_duration_since(used) < IDLE_MAX)
     }
 
     /// Closes the old connection and begins to connect.
-    pub(super) fn connect(&mut self, target: &Target, registry: &Registry, token: Token) -> io::Result<()> {
+    pub(super) fn connect(&mut self, target: &LoadTarget, registry: &Registry, token: Token) -> io::Result<()> {
         self.close();
         let mut stream = TcpStream::connect(target.address)?;
         if let Some(Tls { config, name }) = &target.tls {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use d3b::splitmix64;
 
-use super::answer::Answer;
+use super::answer::HttpAnswer;
 use super::ledger::Ledger;
 use super::mix::OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Update};
 use super::mix::{Mix, OperationKind};
-use super::work::{Kind, Lost, Verdict, Work};
+use super::work::{AnswerVerdict, Lost, WorkKind, Workload};
 
 /// The number of bytes of a wrong answer that its error message shows.
 const ANSWER_SHOWN_MAX: usize = 300;
@@ -92,7 +92,7 @@ struct LoadClient {
 #[derive(Debug)]
 pub struct D3b {
     spec: Arc<Spec>,
-    kinds: Vec<Kind>,
+    kinds: Vec<WorkKind>,
     /// The number of the first client of this thread, among all clients.
     base: u64,
     clients: Vec<LoadClient>,
@@ -224,8 +224,8 @@ fn contains(text: &[u8], word: &[u8]) -> bool {
     text.windows(word.len()).any(|window| window == word)
 }
 
-impl Work for D3b {
-    fn kinds(&self) -> &[Kind] {
+impl Workload for D3b {
+    fn kinds(&self) -> &[WorkKind] {
         &self.kinds
     }
 
@@ -289,19 +289,19 @@ impl Work for D3b {
         out.extend_from_slice(&self.body);
     }
 
-    fn judge(&mut self, client: usize, answer: &Answer<'_>) -> Verdict {
+    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
         match answer.status {
-            200 | 201 if self.is_right(client, answer.body) => Verdict::Done(self.acknowledge(client)),
-            429 | 503 => Verdict::Refused,
+            200 | 201 if self.is_right(client, answer.body) => AnswerVerdict::Done(self.acknowledge(client)),
+            429 | 503 => AnswerVerdict::Refused,
             504 => match self.lost(client, false) {
-                Lost::Repeat => Verdict::Repeat,
-                Lost::Unknown => Verdict::Unknown,
+                Lost::Repeat => AnswerVerdict::Repeat,
+                Lost::Unknown => AnswerVerdict::Unknown,
             },
             status => {
                 self.record_unknown(client);
                 let shown = &answer.body[..answer.body.len().min(ANSWER_SHOWN_MAX)];
                 let kind = self.clients[client].operation.kind.name();
-                Verdict::Wrong(format!("{kind}: {status} {}", String::from_utf8_lossy(shown).escape_debug()))
+                AnswerVerdict::Wrong(format!("{kind}: {status} {}", String::from_utf8_lossy(shown).escape_debug()))
             }
         }
     }
@@ -346,8 +346,8 @@ mod tests {
         String::from_utf8(out).unwrap()
     }
 
-    fn judge(work: &mut D3b, client: usize, status: u16, body: &str) -> Verdict {
-        work.judge(client, &Answer { status, body: body.as_bytes() })
+    fn judge(work: &mut D3b, client: usize, status: u16, body: &str) -> AnswerVerdict {
+        work.judge(client, &HttpAnswer { status, body: body.as_bytes() })
     }
 
     const ONE: &str = r#"{"columns":[],"types":[],"rows":[],"rows_affected":1,"slot":9}"#;
@@ -370,12 +370,15 @@ mod tests {
         let mut work = work("batch");
         ask(&mut work, 0);
         let three = format!("[{ONE},{ONE},{ONE}]");
-        assert_eq!(judge(&mut work, 0, 200, &three), Verdict::Done(3));
+        assert_eq!(judge(&mut work, 0, 200, &three), AnswerVerdict::Done(3));
         ask(&mut work, 0);
-        assert_eq!(judge(&mut work, 0, 503, ""), Verdict::Refused);
-        assert_eq!(judge(&mut work, 0, 504, ""), Verdict::Unknown);
+        assert_eq!(judge(&mut work, 0, 503, ""), AnswerVerdict::Refused);
+        assert_eq!(judge(&mut work, 0, 504, ""), AnswerVerdict::Unknown);
         ask(&mut work, 0);
-        assert!(matches!(judge(&mut work, 0, 200, ONE), Verdict::Wrong(_)), "an answer with one row instead of three");
+        assert!(
+            matches!(judge(&mut work, 0, 200, ONE), AnswerVerdict::Wrong(_)),
+            "an answer with one row instead of three"
+        );
         let mut all = Ledger::default();
         work.into_ledgers().into_iter().for_each(|ledger| all.merge(ledger));
         assert_eq!(all.inserted[&5], super::super::Tally { count: 3, sum: 3, squares: 5 });
@@ -406,9 +409,9 @@ mod tests {
         let request = ask(&mut work, 0);
         let id = request.rsplit_once('[').unwrap().1.trim_end_matches(['}', ']']).to_owned();
         let row = |id: &str| format!(r#"{{"columns":["id","text"],"rows":[[{id},"{id}:xxxx"]],"slot":3}}"#);
-        assert_eq!(judge(&mut work, 0, 200, &row(&id)), Verdict::Done(1));
-        assert!(matches!(judge(&mut work, 0, 200, &row("99")), Verdict::Wrong(_)));
-        assert!(matches!(judge(&mut work, 0, 400, "no"), Verdict::Wrong(_)));
+        assert_eq!(judge(&mut work, 0, 200, &row(&id)), AnswerVerdict::Done(1));
+        assert!(matches!(judge(&mut work, 0, 200, &row("99")), AnswerVerdict::Wrong(_)));
+        assert!(matches!(judge(&mut work, 0, 400, "no"), AnswerVerdict::Wrong(_)));
         let content = content("given-1", 20);
         assert_eq!(content, b"given-1:............");
     }

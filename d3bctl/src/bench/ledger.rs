@@ -33,7 +33,7 @@ impl Tally {
 pub type Number = (u64, u64);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Media {
+pub struct MediaLedger {
     pub acknowledged: Vec<Number>,
     /// Files that were sent, but whose answer was lost.
     pub unknown: Vec<Number>,
@@ -51,7 +51,7 @@ pub struct Ledger {
     pub updated: Tally,
     /// The number of updates whose answer was lost.
     pub updated_unknown: u64,
-    pub media: Media,
+    pub media: MediaLedger,
 }
 
 impl Ledger {

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token};
 
-use super::connection::{Connection, Target};
-use super::measure::{LongestGap, Measure, Outcome, Window, collect, thread_cpu};
+use super::connection::{LoadConnection, LoadTarget};
+use super::measure::{LoadOutcome, LongestGap, Measure, Window, collect, thread_cpu};
 use super::schedule::Schedule;
 use super::timer::Timer;
-use super::work::{Lost, Verdict, Work};
+use super::work::{AnswerVerdict, Lost, Workload};
 
 /// How often a thread checks its timeouts, and whether the load has ended.
 const CHECK: Duration = Duration::from_millis(20);
@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(320);
 const REPORT: Duration = Duration::from_millis(120);
 
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct LoadPlan {
     /// The number of clients. Each has its own connection. At least one for each thread.
     pub clients: usize,
     pub threads: usize,
@@ -40,7 +40,7 @@ pub struct Plan {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Progress {
+pub struct LoadProgress {
     /// The time since the load began.
     pub elapsed: Duration,
     /// The number of operations done, including those of the warm-up.
@@ -49,8 +49,8 @@ pub struct Progress {
 
 /// The state that all threads share.
 struct LoadState<'a> {
-    plan: &'a Plan,
-    targets: &'a [Target],
+    plan: &'a LoadPlan,
+    targets: &'a [LoadTarget],
     start: Instant,
     window: Window,
     stop: &'a AtomicBool,
@@ -63,7 +63,7 @@ pub fn shares(clients: usize, threads: usize) -> Vec<usize> {
     (0..threads).map(|thread| clients / threads + usize::from(thread < clients % threads)).collect()
 }
 
-/// Runs a load until its time is over or `stop` is set, and then waits for the last answers. `works` has one [`Work`] for each
+/// Runs a load until its time is over or `stop` is set, and then waits for the last answers. `works` has one [`Workload`] for each
 /// thread, for as many clients as [`shares`] returns. `report` is called several times a second.
 ///
 /// # Errors
@@ -71,13 +71,13 @@ pub fn shares(clients: usize, threads: usize) -> Vec<usize> {
 ///
 /// # Panics
 /// There are no targets, or not as many works as threads.
-pub fn run<W: Work>(
-    plan: &Plan,
-    targets: &[Target],
+pub fn run<W: Workload>(
+    plan: &LoadPlan,
+    targets: &[LoadTarget],
     works: Vec<W>,
     stop: &AtomicBool,
-    mut report: impl FnMut(Progress),
-) -> io::Result<(Outcome, Vec<W>)> {
+    mut report: impl FnMut(LoadProgress),
+) -> io::Result<(LoadOutcome, Vec<W>)> {
     assert!(!targets.is_empty() && works.len() == plan.threads, "a load needs a target, and a work for each thread");
     let writes = works.iter().any(|work| work.kinds().iter().any(|kind| kind.writes));
     let start = Instant::now();
@@ -100,7 +100,7 @@ pub fn run<W: Work>(
         }
         drop(sender);
         while receiver.recv_timeout(REPORT) == Err(RecvTimeoutError::Timeout) {
-            report(Progress { elapsed: start.elapsed(), done: shared.done.load(Ordering::Relaxed) });
+            report(LoadProgress { elapsed: start.elapsed(), done: shared.done.load(Ordering::Relaxed) });
         }
         threads.into_iter().map(|thread| thread.join().expect("the load's threads do not panic")).collect()
     });
@@ -130,7 +130,7 @@ struct CurrentOperation {
 }
 
 struct ConnectedClient {
-    connection: Connection,
+    connection: LoadConnection,
     /// The index of its current target.
     target: usize,
     operation: Option<CurrentOperation>,
@@ -160,13 +160,13 @@ struct Worker<'a, W> {
     ending: bool,
 }
 
-impl<'a, W: Work> Worker<'a, W> {
+impl<'a, W: Workload> Worker<'a, W> {
     fn new(shared: &'a LoadState<'a>, work: W, base: usize, clients: usize) -> io::Result<Worker<'a, W>> {
         let poll = Poll::new()?;
         let timer = Timer::new(&poll, Token(clients))?;
         let targets = shared.targets.len();
         let client = |client: usize| ConnectedClient {
-            connection: Connection::default(),
+            connection: LoadConnection::default(),
             target: if shared.plan.spread { (base + client) % targets } else { 0 },
             operation: None,
             deadline: shared.start,
@@ -322,7 +322,7 @@ impl<'a, W: Work> Worker<'a, W> {
         let verdict = self.work.judge(client, &it.connection.incoming.answer());
         it.connection.answered();
         match verdict {
-            Verdict::Done(rows) => {
+            AnswerVerdict::Done(rows) => {
                 it.failures = 0;
                 self.measure.done(kind, began, now, rows);
                 self.shared.done.fetch_add(1, Ordering::Relaxed);
@@ -331,17 +331,17 @@ impl<'a, W: Work> Worker<'a, W> {
                 }
                 self.next(client, now);
             }
-            Verdict::Refused => {
+            AnswerVerdict::Refused => {
                 self.measure.outcome.refused += 1;
                 self.retreat(client, now);
             }
-            Verdict::Repeat => self.retreat(client, now),
-            Verdict::Unknown => {
+            AnswerVerdict::Repeat => self.retreat(client, now),
+            AnswerVerdict::Unknown => {
                 self.measure.outcome.unknown += 1;
                 it.operation = None;
                 self.retreat(client, now);
             }
-            Verdict::Wrong(message) => {
+            AnswerVerdict::Wrong(message) => {
                 self.measure.outcome.errors += 1;
                 self.measure.outcome.example(message);
                 it.operation = None;

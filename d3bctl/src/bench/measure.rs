@@ -78,7 +78,7 @@ pub struct KindOutcome {
 
 /// The measurements of a load. `errors`, `examples`, `refused`, `unknown` and `reconnects` include the warm-up.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct LoadOutcome {
     /// How long the load was measured.
     pub measured: Duration,
     pub kinds: Vec<KindOutcome>,
@@ -106,7 +106,7 @@ pub struct Outcome {
     pub interrupted: bool,
 }
 
-impl Outcome {
+impl LoadOutcome {
     /// Keeps an error message, if it is one of the first.
     pub(super) fn example(&mut self, message: String) {
         if self.examples.len() < EXAMPLES_MAX && !self.examples.contains(&message) {
@@ -185,7 +185,7 @@ impl LongestGap {
 pub(super) struct Measure {
     window: Window,
     /// Its counters are those of this thread. [`collect`] adds the timeline.
-    pub(super) outcome: Outcome,
+    pub(super) outcome: LoadOutcome,
     past_seconds: Vec<Second>,
     this_second: Latency,
 }
@@ -194,7 +194,7 @@ impl Measure {
     pub(super) fn new(window: Window, kinds: impl Iterator<Item = &'static str>) -> Measure {
         let kinds =
             kinds.map(|name| KindOutcome { name, done: 0, rows: 0, latency: Latency::with_digits(3) }).collect();
-        let outcome = Outcome { kinds, ..Outcome::default() };
+        let outcome = LoadOutcome { kinds, ..LoadOutcome::default() };
         Measure { window, outcome, past_seconds: Vec::new(), this_second: Latency::with_digits(2) }
     }
 
@@ -241,7 +241,7 @@ pub(super) fn collect(
     measured: Duration,
     gap: Option<Duration>,
     interrupted: bool,
-) -> Outcome {
+) -> LoadOutcome {
     parts.iter_mut().for_each(Measure::end_second);
     // The timeline includes seconds without any operation.
     let seconds = usize::try_from(measured.as_millis().div_ceil(1000)).unwrap_or(usize::MAX);
@@ -263,7 +263,7 @@ pub(super) fn collect(
         all.cpu += part.cpu;
         part.examples.into_iter().for_each(|message| all.example(message));
     }
-    Outcome { measured, timeline, gap, interrupted, ..all }
+    LoadOutcome { measured, timeline, gap, interrupted, ..all }
 }
 
 fn moment(parts: &[Measure], second: usize) -> Moment {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::work::Kind;
+use super::work::WorkKind;
 use OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Update};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,8 +60,8 @@ impl Mix {
         self.parts.iter().any(|(part, _)| *part == kind)
     }
 
-    pub fn kinds(&self) -> Vec<Kind> {
-        self.parts.iter().map(|(kind, _)| Kind { name: kind.name(), writes: kind.writes() }).collect()
+    pub fn kinds(&self) -> Vec<WorkKind> {
+        self.parts.iter().map(|(kind, _)| WorkKind { name: kind.name(), writes: kind.writes() }).collect()
     }
 
     /// Chooses a kind by a random number, and returns it with its index.

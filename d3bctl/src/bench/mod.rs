@@ -3,7 +3,7 @@
 //! The generator may share the machine with the servers that it measures, so a request must cost little: each thread has one
 //! event loop over non-blocking sockets, and buffers are used again. The generator measures its own processor time too.
 //!
-//! The event loop ([`load`]) knows only HTTP/1.1 and time. A [`Work`] makes the requests and checks the answers. That of d3bd is
+//! The event loop ([`load`]) knows only HTTP/1.1 and time. A [`Workload`] makes the requests and checks the answers. That of d3bd is
 //! [`d3b::D3b`]; the benchmarks in `tests/peers` have others.
 //!
 //! * In a *closed loop*, each client sends its next request after the answer to the last one.
@@ -26,9 +26,9 @@ mod connection;
 mod schedule;
 mod timer;
 
-pub use answer::Answer;
-pub use connection::{Target, Tls};
+pub use answer::HttpAnswer;
+pub use connection::{LoadTarget, Tls};
 pub use ledger::{Ledger, Tally};
-pub use load::{Plan, run};
-pub use measure::{Latency, Outcome};
-pub use work::{Kind, Lost, Verdict, Work};
+pub use load::{LoadPlan, run};
+pub use measure::{Latency, LoadOutcome};
+pub use work::{AnswerVerdict, Lost, WorkKind, Workload};

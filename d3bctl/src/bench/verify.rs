@@ -30,7 +30,7 @@ pub struct Given {
 
 /// The contents of a database on one replica.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Found {
+pub struct FoundContents {
     /// The rows of each client.
     pub inserted: BTreeMap<u64, Tally>,
     /// How often each row of unknown outcome is there, if it is there.
@@ -52,7 +52,7 @@ pub fn present_query(rows: &[Number]) -> String {
 }
 
 /// Returns the differences between what a replica has and what it should have, for people.
-pub fn compare(given: Given, ledger: &Ledger, found: &Found) -> Vec<String> {
+pub fn compare(given: Given, ledger: &Ledger, found: &FoundContents) -> Vec<String> {
     let mut problems = Vec::new();
     inserted(ledger, found, &mut problems);
     updated(given, ledger, found, &mut problems);
@@ -61,7 +61,7 @@ pub fn compare(given: Given, ledger: &Ledger, found: &Found) -> Vec<String> {
 }
 
 /// Each acknowledged row must be there once, each one of unknown outcome at most once, and no other row.
-fn inserted(ledger: &Ledger, found: &Found, problems: &mut Vec<String>) {
+fn inserted(ledger: &Ledger, found: &FoundContents, problems: &mut Vec<String>) {
     let mut expected = ledger.inserted.clone();
     for ((client, number), times) in &found.present {
         if *times > 1 {
@@ -90,7 +90,7 @@ fn inserted(ledger: &Ledger, found: &Found, problems: &mut Vec<String>) {
 }
 
 /// Each acknowledged update must have taken effect once.
-fn updated(given: Given, ledger: &Ledger, found: &Found, problems: &mut Vec<String>) {
+fn updated(given: Given, ledger: &Ledger, found: &FoundContents, problems: &mut Vec<String>) {
     if found.rows != given.rows {
         problems.push(format!("{} rows were there to be changed, and {} are there", given.rows, found.rows));
     }
@@ -105,7 +105,7 @@ fn updated(given: Given, ledger: &Ledger, found: &Found, problems: &mut Vec<Stri
 }
 
 /// Each acknowledged file must be there with its size and digest. Files of unknown outcome may be there, but no others.
-fn media(given: Given, ledger: &Ledger, found: &Found, problems: &mut Vec<String>) {
+fn media(given: Given, ledger: &Ledger, found: &FoundContents, problems: &mut Vec<String>) {
     let there: BTreeMap<&str, &MediaInfo> = found.media.iter().map(|file| (file.file_id.as_str(), file)).collect();
     let ids = ledger.media.acknowledged.iter().map(|(client, number)| stored_id(*client, *number));
     let wanted: BTreeSet<String> = (0..given.files).map(given_id).chain(ids).collect();
@@ -161,8 +161,8 @@ mod tests {
         ledger
     }
 
-    fn found() -> Found {
-        Found {
+    fn found() -> FoundContents {
+        FoundContents {
             inserted: [(0, tally(0..100)), (1, tally((0..51).chain(52..60)))].into(),
             present: [((1, 50), 1)].into(),
             rows: 10,
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check<R>(change: impl FnOnce(&mut Ledger, &mut Found) -> R, problem: &str) {
+    fn check<R>(change: impl FnOnce(&mut Ledger, &mut FoundContents) -> R, problem: &str) {
         let (mut ledger, mut found) = (ledger(), found());
         change(&mut ledger, &mut found);
         let problems = compare(GIVEN, &ledger, &found);

@@ -1,10 +1,10 @@
 //! The requests of a load, and the checks of their answers.
 
-use super::answer::Answer;
+use super::answer::HttpAnswer;
 
 /// A kind of operation, which has its own line in the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kind {
+pub struct WorkKind {
     pub name: &'static str,
     /// Whether it writes. The longest gap between acknowledged writes is measured.
     pub writes: bool,
@@ -12,7 +12,7 @@ pub struct Kind {
 
 /// What an answer means for its operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AnswerVerdict {
     /// The operation is done. It wrote or read this number of rows or files.
     Done(u64),
     /// The server refused for now. The operation is sent again.
@@ -36,9 +36,9 @@ pub enum Lost {
 
 /// Makes the requests for the clients of one thread, and checks the answers. `client` is the index of a client in its thread. A
 /// client has one operation at a time.
-pub trait Work: Send {
+pub trait Workload: Send {
     /// The kinds of operations in this load.
-    fn kinds(&self) -> &[Kind];
+    fn kinds(&self) -> &[WorkKind];
 
     /// Chooses the next operation of a client, and returns the index of its kind.
     fn begin(&mut self, client: usize) -> usize;
@@ -47,15 +47,15 @@ pub trait Work: Send {
     fn request(&mut self, client: usize, host: &str, out: &mut Vec<u8>);
 
     /// Checks the answer to the operation of a client.
-    fn judge(&mut self, client: usize, answer: &Answer<'_>) -> Verdict;
+    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict;
 
     /// Called when the operation of a client was sent, but gets no answer. With `finally`, the load has ended, and the operation
     /// is not sent again.
     fn lost(&mut self, client: usize, finally: bool) -> Lost;
 }
 
-impl<W: Work + ?Sized> Work for Box<W> {
-    fn kinds(&self) -> &[Kind] {
+impl<W: Workload + ?Sized> Workload for Box<W> {
+    fn kinds(&self) -> &[WorkKind] {
         (**self).kinds()
     }
 
@@ -67,7 +67,7 @@ impl<W: Work + ?Sized> Work for Box<W> {
         (**self).request(client, host, out);
     }
 
-    fn judge(&mut self, client: usize, answer: &Answer<'_>) -> Verdict {
+    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
         (**self).judge(client, answer)
     }
 

@@ -47,7 +47,7 @@ pub struct Globals {
     pub timeout: Option<Duration>,
     /// How fresh a read must be; the default is linearizable
     #[arg(long, global = true, value_name = "LEVEL")]
-    pub level: Option<Level>,
+    pub level: Option<LevelName>,
     /// For --level at-least: the slot that a read must see, from an earlier answer
     #[arg(long, global = true, value_name = "SLOT")]
     pub slot: Option<u64>,
@@ -101,7 +101,7 @@ pub enum Format {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Level {
+pub enum LevelName {
     /// The read sees every write that was acknowledged before it began
     Linearizable,
     /// The read sees what the replica has, however old; works without a majority

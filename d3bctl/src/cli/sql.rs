@@ -30,7 +30,7 @@ pub struct Query {
 }
 
 #[derive(Debug, Args)]
-pub struct Shell {
+pub struct ShellArguments {
     /// The database to begin with; .open chooses another one
     pub db: Option<String>,
 }

@@ -15,9 +15,9 @@ fn clap_accepts_the_definition() {
 fn options_stand_anywhere_and_negative_numbers_are_arguments() {
     let cli = parse(&["query", "shop", "-o", "csv", "SELECT ?, ?", "-7", "-1.5e3", "--level", "stale", "-y"]).unwrap();
     assert_eq!(cli.globals.output, Some(Format::Csv));
-    assert_eq!(cli.globals.level, Some(Level::Stale));
+    assert_eq!(cli.globals.level, Some(LevelName::Stale));
     assert!(cli.globals.yes);
-    let AnyCommand::Remote(Command::Query(query)) = cli.command else { panic!() };
+    let AnyCommand::Remote(RemoteCommand::Query(query)) = cli.command else { panic!() };
     assert_eq!(query.sql.as_deref(), Some("SELECT ?, ?"));
     assert_eq!(query.args, ["-7", "-1.5e3"]);
 }
@@ -26,7 +26,7 @@ fn options_stand_anywhere_and_negative_numbers_are_arguments() {
 fn two_dashes_end_the_options() {
     let cli = parse(&["query", "shop", "--", "-- a comment\nSELECT ?", "-x", "--yes"]).unwrap();
     assert!(!cli.globals.yes);
-    let AnyCommand::Remote(Command::Query(query)) = cli.command else { panic!() };
+    let AnyCommand::Remote(RemoteCommand::Query(query)) = cli.command else { panic!() };
     assert_eq!(query.sql.as_deref(), Some("-- a comment\nSELECT ?"));
     assert_eq!(query.args, ["-x", "--yes"]);
 }
@@ -35,7 +35,9 @@ fn two_dashes_end_the_options() {
 fn arguments_after_a_file_belong_to_its_statement() {
     let line =
         ["media", "put", "shop", "cat.jpg", "--id", "cat", "--sql", "INSERT INTO pics VALUES(?, ?)", "cat", "-7"];
-    let AnyCommand::Remote(Command::Media(Media::Put(put))) = parse(&line).unwrap().command else { panic!() };
+    let AnyCommand::Remote(RemoteCommand::Media(MediaCommand::Put(put))) = parse(&line).unwrap().command else {
+        panic!()
+    };
     assert_eq!((put.id.as_deref(), put.args), (Some("cat"), vec!["cat".to_owned(), "-7".to_owned()]));
     assert!(parse(&["media", "put", "shop", "cat.jpg", "an argument without a statement"]).is_err());
 }
@@ -68,7 +70,8 @@ fn missing_and_conflicting_arguments_are_usage_errors() {
 #[test]
 fn a_warm_up_of_zero_is_allowed() {
     for (text, seconds) in [("0", 0), ("0s", 0), ("3s", 3)] {
-        let AnyCommand::Remote(Command::Bench(bench)) = parse(&["bench", "--warm-up", text]).unwrap().command else {
+        let AnyCommand::Remote(RemoteCommand::Bench(bench)) = parse(&["bench", "--warm-up", text]).unwrap().command
+        else {
             panic!()
         };
         assert_eq!(bench.warm_up, Duration::from_secs(seconds));
@@ -77,7 +80,7 @@ fn a_warm_up_of_zero_is_allowed() {
 
 #[test]
 fn a_condition_is_a_leader_or_a_slot() {
-    assert_eq!(Condition::parse("leader"), Ok(Condition::Leader));
-    assert_eq!(Condition::parse("slot=17"), Ok(Condition::Slot(17)));
-    assert!(Condition::parse("slot=").is_err());
+    assert_eq!(WaitCondition::parse("leader"), Ok(WaitCondition::Leader));
+    assert_eq!(WaitCondition::parse("slot=17"), Ok(WaitCondition::Slot(17)));
+    assert!(WaitCondition::parse("slot=").is_err());
 }

@@ -3,8 +3,8 @@
 use std::io::{BufRead as _, IsTerminal as _};
 
 use d3b::api::access::{
-    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, NewAccount, NewToken, Session as Login,
-    TokenInfo, TokenList,
+    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, NewAccount, SessionInfo, TokenInfo,
+    TokenList, TokenRequest,
 };
 use d3b::client::{Method, Request, Response};
 use d3b::{AccountName, Code, DatabaseName, Role};
@@ -68,7 +68,7 @@ pub(super) fn set_password(
     let name = match &arguments.name {
         Some(name) => name.clone(),
         None => {
-            let login: Login = session.get(&["v1", "session"])?;
+            let login: SessionInfo = session.get(&["v1", "session"])?;
             login.account.ok_or(usage("name the account: this command is not sent by one"))?
         }
     };
@@ -92,7 +92,7 @@ pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<(), 
 pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let TokenCreate { note, days, account } = arguments;
     let account = account.as_deref().map(AccountName::new).transpose().map_err(usage)?;
-    let body = NewToken { account, note: note.clone().unwrap_or_default(), days: *days };
+    let body = TokenRequest { account, note: note.clone().unwrap_or_default(), days: *days };
     let request = Request::post(&["v1", "tokens"]).json(&body);
     // A repeated request would make another token.
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true).once())? else { return Ok(()) };

@@ -9,12 +9,12 @@ use d3b::api::{self, LeftOut};
 use d3b::archive::{self, ArchiveError, Header};
 use d3b::client::{Request, Response};
 
-use crate::cli::{Backup, Restore, TIMEOUT_MAX};
+use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
 use crate::error::{CliError, Exit, at};
 use crate::output::{Output, columns, fields};
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::{CATALOGUE, Session, print_error};
-use crate::transfer::{BUFFER_BYTES, Expected, Source, Target, default_target, is_standard_stream};
+use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
 
 /// How long the cluster may take to restore a backup, plus a second for each MiB.
 const RESTORE_WAIT: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session) -> Result<(), CliErr
             Exit::Usage.with_hint("a backup cannot be written to a terminal", "name a file, or write to a pipe")
         );
     }
-    let progress = Progress::waiting(&session.settings, "waiting for copies of all databases");
+    let progress = Indicator::waiting(&session.settings, "waiting for copies of all databases");
     let wait = session.settings.timeout.unwrap_or(TIMEOUT_MAX);
     let request =
         || Request::get(&["v1", "backup"]).waiting(wait, session.settings.timeout.is_some()).probing("readyz");
@@ -46,7 +46,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session) -> Result<(), CliErr
             default_target(PathBuf::from(format!("d3b-{slot}.d3b")))?
         }
     };
-    let mut target = Target::create(&path)?;
+    let mut target = OutputFile::create(&path)?;
     let mut tee = Tee { response: &mut response, target: &mut target };
     let header = read_archive(&mut tee, "backing up", &path, session)?;
     let length = target.finish(&Expected::default())?;
@@ -91,7 +91,7 @@ fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
 fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header, CliError> {
     let mut progress = None;
     let mut show = |header: &Header, bytes: u64| {
-        let new = || Progress::bytes(&session.settings, message, Some(header.bytes()));
+        let new = || Indicator::bytes(&session.settings, message, Some(header.bytes()));
         // The header does not have the length of the log, which comes last.
         progress.get_or_insert_with(new).set(bytes.min(header.bytes()));
     };
@@ -106,7 +106,7 @@ fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Sessi
 /// Reads a response, and writes what was read to the target. Its errors contain a [`CliError`].
 struct Tee<'a> {
     response: &'a mut Response,
-    target: &'a mut Target,
+    target: &'a mut OutputFile,
 }
 
 impl Read for Tee<'_> {
@@ -115,11 +115,11 @@ impl Read for Tee<'_> {
     }
 }
 
-pub(super) fn restore(arguments: &Restore, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let Restore { file, to_slot, to_time, log } = arguments;
-    let mut body = Source::open(file)?.into_body();
+pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let RestoreArguments { file, to_slot, to_time, log } = arguments;
+    let mut body = InputFile::open(file)?.into_body();
     for later in log {
-        body = body.then(Source::open(later)?.into_body());
+        body = body.then(InputFile::open(later)?.into_body());
     }
     let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
     let mut curl = ["--data-binary".to_owned(), format!("@{}", file.display())];

@@ -17,13 +17,13 @@ use serde_json::json;
 use super::all_serve;
 use super::database::put_file;
 use crate::bench::d3b::{D3b, FILL, Spec, TABLES, content, given_id};
-use crate::bench::load::{Plan, run as load, shares};
+use crate::bench::load::{LoadPlan, run as load, shares};
 use crate::bench::mix::{Mix, OperationKind};
-use crate::bench::{Ledger, Outcome, Target, Tls};
+use crate::bench::{Ledger, LoadOutcome, LoadTarget, Tls};
 use crate::cli::{Bench, BenchTarget};
 use crate::error::{CliError, Exit, rejected, usage};
 use crate::output::Output;
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::{CATALOGUE, Session, print_error};
 use crate::signals;
 
@@ -72,7 +72,7 @@ pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> 
     check(&outcome, &verification)
 }
 
-fn check(outcome: &Outcome, verification: &Verification) -> Result<(), CliError> {
+fn check(outcome: &LoadOutcome, verification: &Verification) -> Result<(), CliError> {
     if !verification.problems.is_empty() {
         let hint = "this is a bug of d3b or a faulty disk: keep the data and the logs of the replicas";
         return Err(Exit::Integrity.with_hint("the replicas do not have exactly the acknowledged writes", hint));
@@ -119,7 +119,7 @@ fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
 }
 
 /// The servers, in the order in which a client tries them.
-fn targets(target: BenchTarget, session: &Session) -> Result<Vec<Target>, CliError> {
+fn targets(target: BenchTarget, session: &Session) -> Result<Vec<LoadTarget>, CliError> {
     let mut endpoints = session.client.endpoints().to_vec();
     if target == BenchTarget::Leader {
         let cluster = session.cluster()?;
@@ -133,7 +133,7 @@ fn targets(target: BenchTarget, session: &Session) -> Result<Vec<Target>, CliErr
 }
 
 /// The first address of an endpoint that accepts a connection, or else its first address.
-fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<Target, CliError> {
+fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError> {
     let host = endpoint.authority();
     let addresses: Vec<SocketAddr> = host.to_socket_addrs().map_err(cannot_run)?.collect();
     let listening = |address: &&SocketAddr| TcpStream::connect_timeout(address, CONNECT_MAX).is_ok();
@@ -149,7 +149,7 @@ fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<Target, CliError> {
     } else {
         None
     };
-    Ok(Target { address, host: host.to_owned(), tls })
+    Ok(LoadTarget { address, host: host.to_owned(), tls })
 }
 
 /// Sends a write before or after the load.
@@ -160,7 +160,7 @@ fn change(request: Request, db: &str, session: &Session) -> Result<(), CliError>
 
 /// Creates the databases, and fills them with what the load reads and updates. `created` counts them.
 fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), CliError> {
-    let progress = Progress::items(&session.settings, "creating databases", spec.databases.len() as u64);
+    let progress = Indicator::items(&session.settings, "creating databases", spec.databases.len() as u64);
     let text = "x".repeat(spec.size);
     for db in &spec.databases {
         change(put_file(db, Body::default(), false).parameter("owner", "d3bctl bench"), CATALOGUE, session)?;
@@ -188,8 +188,8 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), Cl
 
 /// Waits until every replica has applied the preparation, because stale reads need its rows. A replica that cannot be reached is
 /// skipped; the load will report it.
-fn catch_up(spec: &Spec, targets: &[Target], session: &Session) -> Result<(), CliError> {
-    let progress = Progress::waiting(&session.settings, "waiting for the replicas");
+fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<(), CliError> {
+    let progress = Indicator::waiting(&session.settings, "waiting for the replicas");
     let slot = current_slot(&spec.databases[0], session)?;
     for target in targets {
         let scheme = if target.tls.is_some() { "https" } else { "http" };
@@ -207,13 +207,13 @@ fn catch_up(spec: &Spec, targets: &[Target], session: &Session) -> Result<(), Cl
 fn measure(
     arguments: &Bench,
     spec: &Arc<Spec>,
-    targets: &[Target],
+    targets: &[LoadTarget],
     stop: &std::sync::atomic::AtomicBool,
     session: &Session,
-) -> Result<(Outcome, Vec<Ledger>), CliError> {
+) -> Result<(LoadOutcome, Vec<Ledger>), CliError> {
     let (clients, threads) = (arguments.clients as usize, arguments.threads.min(arguments.clients) as usize);
     allow_files(clients);
-    let plan = Plan {
+    let plan = LoadPlan {
         clients,
         threads,
         rate: arguments.rate,
@@ -229,7 +229,7 @@ fn measure(
         work
     });
     let whole = arguments.warm_up + arguments.duration;
-    let progress = Progress::time(&session.settings, "", whole);
+    let progress = Indicator::time(&session.settings, "", whole);
     let mut last = (Duration::ZERO, 0);
     let (outcome, works) = load(&plan, targets, works.collect(), stop, |now| {
         let seconds = (now.elapsed - last.0).as_secs_f64();
@@ -267,7 +267,7 @@ fn allow_files(clients: usize) {
 
 /// Drops the databases. After an error it goes on with the next one.
 fn drop_databases(databases: &[String], session: &Session) -> Result<(), CliError> {
-    let progress = Progress::items(&session.settings, "dropping databases", databases.len() as u64);
+    let progress = Indicator::items(&session.settings, "dropping databases", databases.len() as u64);
     let mut result = Ok(());
     for db in databases {
         let dropped = change(Request::new(Method::DELETE, &["v1", "db", db]), CATALOGUE, session);

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use d3b::Code;
 use d3b::api::{Complaint, DatabaseChange, DatabaseInfo, DatabaseList, Schema, SchemaObject};
-use d3b::client::{Body, Client, ClientError, Method, Request, Response};
+use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
 use crate::error::{CliError, Exit, REPLACE, at};
 use crate::output::{Column, Output, cell, columns, escaped, fields, json, text};
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::Session;
-use crate::transfer::{Expected, Source, Target, default_target, with_suffix};
+use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suffix};
 
 /// The first bytes of every SQLite 3 database.
 const HEADER: &[u8] = b"SQLite format 3\0";
@@ -24,8 +24,12 @@ const UPLOAD_BYTES_PER_SECOND: u64 = 4 << 20;
 const EXPORT_WAIT: Duration = Duration::from_secs(1800);
 
 /// Reads a file before its upload. Returns the value of `Repr-Digest`, and how long to wait after the last byte.
-pub(super) fn prepare_upload(source: &Source, file: &Path, session: &Session) -> Result<(String, Duration), CliError> {
-    let progress = Progress::bytes(&session.settings, format!("reading {}", file.display()), Some(source.length));
+pub(super) fn prepare_upload(
+    source: &InputFile,
+    file: &Path,
+    session: &Session,
+) -> Result<(String, Duration), CliError> {
+    let progress = Indicator::bytes(&session.settings, format!("reading {}", file.display()), Some(source.length));
     let digest = source.digest(&progress).map_err(at(file))?;
     Ok((digest.to_repr_digest(), UPLOAD_WAIT + Duration::from_secs(source.length / UPLOAD_BYTES_PER_SECOND)))
 }
@@ -37,7 +41,7 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
         let command = format!("sqlite3 '{}' 'PRAGMA wal_checkpoint(TRUNCATE)'", file.display());
         return Err(Exit::Rejected.with_hint(cause, &format!("close the programs that use it, then: {command}")));
     }
-    let source = Source::open(file)?;
+    let source = InputFile::open(file)?;
     let beginning = source.beginning(HEADER.len()).map_err(at(file))?;
     if !beginning.is_empty() && beginning != HEADER {
         let cause = format!("{} is not an SQLite 3 database", file.display());
@@ -123,7 +127,7 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
     }
     let mut client = session.client.clone();
     let mut others = client.endpoints().len() - 1;
-    let mut target = Target::create(&path)?;
+    let mut target = OutputFile::create(&path)?;
     loop {
         match fetch(db, &client, session, &mut target) {
             Ok(response) => {
@@ -143,12 +147,12 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
     }
 }
 
-fn fetch(db: &str, client: &Client, session: &Session, target: &mut Target) -> Result<Response, CliError> {
-    let progress = Progress::waiting(&session.settings, format!("waiting for a copy of {db}"));
+fn fetch(db: &str, client: &HttpClient, session: &Session, target: &mut OutputFile) -> Result<Response, CliError> {
+    let progress = Indicator::waiting(&session.settings, format!("waiting for a copy of {db}"));
     let request = session.long_read(Request::get(&["v1", "db", db, "file"]), EXPORT_WAIT);
     let mut response = session.send_with(client, &request)?;
     drop(progress);
-    let progress = Progress::bytes(&session.settings, format!("downloading {db}"), Expected::of(&response).size);
+    let progress = Indicator::bytes(&session.settings, format!("downloading {db}"), Expected::of(&response).size);
     target.receive(&mut response, &progress)?;
     Ok(response)
 }
@@ -183,8 +187,8 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
 const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(&object.r#type), name, table, sql,];
 
 /// Shows a schema. As a table, it is the SQL that creates it.
-pub(super) fn schema(arguments: &cli::Schema, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let cli::Schema { db, table } = arguments;
+pub(super) fn schema(arguments: &cli::TableArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let cli::TableArguments { db, table } = arguments;
     let mut schema: Schema = session.send(&session.read(&["v1", "db", db, "schema"]))?.json()?;
     if let Some(table) = table {
         // SQLite ignores the case of ASCII letters in names.

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use d3b::api::{DebugInfo, LogPage};
-use d3b::client::{Client, Request};
+use d3b::client::{HttpClient, Request};
 
 use super::in_parallel;
 use crate::error::{CliError, at};
 use crate::output::json;
 use crate::session::Session;
-use crate::transfer::{Expected, Target};
+use crate::transfer::{Expected, OutputFile};
 
 /// How many of the newest log entries the file has for each replica.
 const ENTRIES: &str = "200";
@@ -18,7 +18,7 @@ const ENTRIES: &str = "200";
 const STATEMENT_BYTES_MAX: usize = 4_000;
 
 pub(super) fn bundle(file: &Path, session: &Session) -> Result<(), CliError> {
-    let mut target = Target::create(file)?;
+    let mut target = OutputFile::create(file)?;
     let (sources, problem) = sources(session);
     let collected = in_parallel(sources, |(name, client)| match client {
         Ok(client) => collect(&name, &client, session),
@@ -45,7 +45,7 @@ pub(super) fn bundle(file: &Path, session: &Session) -> Result<(), CliError> {
 }
 
 /// All replicas of the cluster; or the endpoints and the reason, if none of them can list the replicas.
-fn sources(session: &Session) -> (Vec<(String, Result<Client, CliError>)>, Option<String>) {
+fn sources(session: &Session) -> (Vec<(String, Result<HttpClient, CliError>)>, Option<String>) {
     match session.cluster() {
         Ok(cluster) => {
             let sources = cluster.replicas.iter().map(|it| (format!("replica-{}", it.id), session.client_of(it)));
@@ -60,7 +60,7 @@ fn sources(session: &Session) -> (Vec<(String, Result<Client, CliError>)>, Optio
 }
 
 /// The names of the files of a replica, each with its content or with the reason why it is missing.
-fn collect(name: &str, client: &Client, session: &Session) -> Vec<(String, Result<Vec<u8>, CliError>)> {
+fn collect(name: &str, client: &HttpClient, session: &Session) -> Vec<(String, Result<Vec<u8>, CliError>)> {
     let mut collected = Vec::new();
     let mut add = |file: &str, content| collected.push((format!("{name}/{file}"), content));
     let get = |request: Request| session.send_with(client, &session.quick(request));

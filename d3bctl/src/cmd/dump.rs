@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use d3b::{Value, ValueRef};
 
-use crate::cli::Schema;
+use crate::cli::TableArguments;
 use crate::error::CliError;
 use crate::keywords::quoted_name;
 use crate::output::Output;
@@ -46,8 +46,8 @@ struct DumpPlan {
     tables: Vec<DumpedTable>,
 }
 
-pub(super) fn run(arguments: &Schema, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let Schema { db, table } = arguments;
+pub(super) fn run(arguments: &TableArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let TableArguments { db, table } = arguments;
     for _ in 0..ATTEMPTS_MAX {
         let plan = DumpPlan::make(session, arguments)?;
         if plan.write(session, db, table.as_deref(), output)? {
@@ -66,10 +66,10 @@ fn schema_query(table: Option<&str>) -> String {
 }
 
 impl DumpPlan {
-    fn make(session: &Session, arguments: &Schema) -> Result<DumpPlan, CliError> {
+    fn make(session: &Session, arguments: &TableArguments) -> Result<DumpPlan, CliError> {
         const COLUMNS: &str = "SELECT s.name, c.name, c.hidden FROM sqlite_schema s, pragma_table_xinfo(s.name) c \
             WHERE s.type = 'table' AND s.sql NOT LIKE 'CREATE VIRTUAL%' ORDER BY s.name, c.cid";
-        let Schema { db, table } = arguments;
+        let TableArguments { db, table } = arguments;
         let schema = select(session, db, &schema_query(table.as_deref()))?;
         if let Some(table) = table
             && !schema.iter().any(|object| text(&object[2]).eq_ignore_ascii_case(table))

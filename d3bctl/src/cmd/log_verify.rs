@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use d3b::Code;
 use d3b::api::{LogEntryInfo, LogPage, ReplicaInfo, Verified};
-use d3b::client::{Client, Request};
+use d3b::client::{HttpClient, Request};
 use serde::Serialize;
 
 use super::{all_serve, in_parallel};
 use crate::error::{CliError, Exit};
 use crate::output::{Column, Output, columns, json};
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::Session;
 
 /// The number of entries in one request.
@@ -34,7 +34,7 @@ struct ReplicaLog {
     /// Why the log could not be read.
     problem: Option<String>,
     #[serde(skip)]
-    client: Option<Client>,
+    client: Option<HttpClient>,
     /// The last slot that the replica has applied.
     #[serde(skip)]
     applied: u64,
@@ -44,7 +44,7 @@ const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage
 
 pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let cluster = session.cluster()?;
-    let progress = Progress::waiting(&session.settings, "reading the logs");
+    let progress = Indicator::waiting(&session.settings, "reading the logs");
     let mut logs = in_parallel(&cluster.replicas, |replica| read(replica, session));
     compare(&mut logs, session, &progress)?;
     drop(progress);
@@ -60,7 +60,7 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliEr
 
 /// Lets a replica check each record of its log against its checksum.
 fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
-    let ask = || -> Result<(Client, Verified), CliError> {
+    let ask = || -> Result<(HttpClient, Verified), CliError> {
         let client = session.client_of(replica)?;
         let request = Request::post(&["v1", "admin", "verify"]).parameter("log", "true");
         let wait = session.settings.timeout.unwrap_or(READ_MAX);
@@ -83,7 +83,7 @@ fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
 }
 
 /// Compares the entries that all readable logs have.
-fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Progress) -> Result<(), CliError> {
+fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> Result<(), CliError> {
     let mut readable: Vec<&mut ReplicaLog> = logs.iter_mut().filter(|log| log.client.is_some()).collect();
     let upto = readable.iter().map(|log| log.applied).min().unwrap_or(0);
     let mut next = readable.iter().filter_map(|log| log.base).max().unwrap_or(1).max(1);
@@ -127,7 +127,7 @@ fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Progress) -> R
 }
 
 /// Fetches entries from one replica. If its log was cut above `from` meanwhile, the page has no entries but the new base.
-fn entries(client: &Client, from: u64, session: &Session) -> Result<LogPage, CliError> {
+fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage, CliError> {
     let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
     match session.send_with(client, &page(PAGE).parameter("from", from)) {
         Err(error) if error.is(Code::SlotCompacted) => {

@@ -3,7 +3,7 @@
 pub(super) mod get;
 pub(super) mod put;
 
-use d3b::api::{Changed, MediaInfo, MediaList};
+use d3b::api::{MediaInfo, MediaList, SlotAnswer};
 use d3b::client::{Method, Request, Response};
 
 use super::confirm;
@@ -53,7 +53,7 @@ fn from_headers(file_id: &str, response: &Response) -> Result<MediaInfo, CliErro
     })
 }
 
-pub(super) fn info(arguments: &cli::MediaInfo, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(super) fn info(arguments: &cli::MediaId, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let response = session.send(&head(&arguments.db, &arguments.id, session))?;
     let info = from_headers(&arguments.id, &response)?;
     output.object(&json(&info), fields(&info, COLUMNS))
@@ -73,7 +73,7 @@ pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &m
     for id in ids {
         let request = session.change(Request::new(Method::DELETE, &["v1", "db", db, "media", id]), db);
         let Some(response) = session.write(&request)? else { continue };
-        let (Changed { slot }, body) = response.json_and_bytes()?;
+        let (SlotAnswer { slot }, body) = response.json_and_bytes()?;
         let sentence = format!("{id} deleted at slot {slot}");
         output.change(&body, &sentence, vec![("file_id", text(id)), ("slot", cell(slot))])?;
     }

@@ -9,7 +9,7 @@ use super::{confirm, wait_until};
 use crate::cli::Format;
 use crate::error::{CliError, Exit};
 use crate::output::{Output, json};
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::{Session, print_error};
 
 /// How long a new replica may take to catch up without `--timeout`.
@@ -55,7 +55,7 @@ fn wait_until_it_votes(
     cluster: ClusterInfo,
     session: &Session,
 ) -> Result<ClusterInfo, CliError> {
-    let progress = Progress::waiting(&session.settings, format!("replica {id} catches up"));
+    let progress = Indicator::waiting(&session.settings, format!("replica {id} catches up"));
     let mut latest = Some(cluster);
     let joined = wait_until(session.settings.timeout.unwrap_or(CATCH_UP_MAX), || {
         let cluster = match latest.take() {

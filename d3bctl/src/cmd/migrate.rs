@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use d3b::api::Changed;
+use d3b::api::SlotAnswer;
 use d3b::{Code, Digest, Value, sql};
 use serde::Serialize;
 
@@ -132,7 +132,7 @@ impl Migration {
         let body = serde_json::Value::from_iter(own.into_iter().chain(rest)).to_string();
         match send_batch(db, &body, &session.key(), session) {
             Ok(None) => Ok(None),
-            Ok(Some(response)) => Ok(Some(response.json::<Changed>()?.slot)),
+            Ok(Some(response)) => Ok(Some(response.json::<SlotAnswer>()?.slot)),
             Err(error) if error.is(Code::Constraint) && error.statement() == Some(1) => Ok(None),
             Err(error) => Err(locate_in_batch(error, session, db, |index| {
                 let statement = index.checked_sub(OWN).and_then(|index| statements.get(index)).copied();

@@ -24,7 +24,10 @@ mod watch;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use crate::cli::{Account, Cluster, Command, DebugCommand, Globals, LocalCommand, Log, Media, Requests, Token};
+use crate::cli::{
+    AccountCommand, ClusterCommand, DebugCommand, Globals, LocalCommand, LogCommand, MediaCommand, RemoteCommand,
+    Requests, TokenCommand,
+};
 use crate::completion;
 use crate::error::{CliError, Exit, rejected};
 use crate::output::Output;
@@ -41,60 +44,64 @@ pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliErr
     }
 }
 
-pub fn run(command: &Command, session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub fn run(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
     dispatch(command, session, output).map_err(|error| suggest_database(error, session))
 }
 
-fn dispatch(command: &Command, session: &Session, output: &mut Output) -> Result<(), CliError> {
+fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
     match command {
-        Command::Upload(arguments) => database::upload(arguments, session, output),
-        Command::Create(arguments) => database::create(&arguments.db, session, output),
-        Command::Download(arguments) => database::download(arguments, session),
-        Command::Delete(arguments) => database::delete(&arguments.db, session, output),
-        Command::List => database::list(session, output),
-        Command::Info(arguments) => database::info(&arguments.db, session, output),
-        Command::Schema(arguments) => database::schema(arguments, session, output),
-        Command::Backup(arguments) => backup::backup(arguments, session),
-        Command::Restore(arguments) => backup::restore(arguments, session, output),
-        Command::Query(arguments) => query::run(arguments, session, output),
-        Command::Shell(arguments) => shell::run(arguments, session),
-        Command::Import(arguments) => import::run(arguments, session, output),
-        Command::Dump(arguments) => dump::run(arguments, session, output),
-        Command::Migrate(arguments) => migrate::run(arguments, session, output),
-        Command::Watch(arguments) => watch::run(arguments, session, output),
-        Command::Media(Media::Put(arguments)) => media::put::run(arguments, session, output),
-        Command::Media(Media::Get(arguments)) => media::get::run(arguments, session),
-        Command::Media(Media::List(arguments)) => media::list(&arguments.db, session, output),
-        Command::Media(Media::Info(arguments)) => media::info(arguments, session, output),
-        Command::Media(Media::Delete(arguments)) => media::delete(arguments, session, output),
-        Command::Log(Log::List(arguments)) => log::list(arguments, session, output),
-        Command::Log(Log::Show(arguments)) => log::show(arguments.number, session, output),
-        Command::Log(Log::Tail(arguments)) => log::tail(arguments, session, output),
-        Command::Log(Log::Status) => log::status(session, output),
-        Command::Log(Log::Verify) => log_verify::verify(session, output),
-        Command::Log(Log::Void(arguments)) => log::void(arguments.number, session, output),
-        Command::Cluster(Cluster::Status | Cluster::Members) => cluster::status(session, output),
-        Command::Cluster(Cluster::Verify) => cluster::verify(session, output),
-        Command::Cluster(Cluster::Rebuild) => cluster::rebuild(session, output),
-        Command::Cluster(Cluster::Add { id, url }) => members::add(*id, url, None, session, output),
-        Command::Cluster(Cluster::Replace { old, new, url }) => members::add(*new, url, Some(*old), session, output),
-        Command::Cluster(Cluster::Remove { id }) => members::remove(*id, session, output),
-        Command::Cluster(Cluster::Transfer { id }) => members::transfer(*id, session, output),
-        Command::Account(Account::Create(arguments)) => accounts::create(arguments, session, output),
-        Command::Account(Account::List) => accounts::list(session, output),
-        Command::Account(Account::Rights(arguments)) => accounts::set_rights(arguments, session, output),
-        Command::Account(Account::Password(arguments)) => accounts::set_password(arguments, session, output),
-        Command::Account(Account::Delete { name }) => accounts::delete(name, session, output),
-        Command::Token(Token::Create(arguments)) => accounts::create_token(arguments, session, output),
-        Command::Token(Token::List) => accounts::list_tokens(session, output),
-        Command::Token(Token::Delete { id }) => accounts::delete_token(id, session, output),
-        Command::Requests(Requests::List) => requests::list(session, output),
-        Command::Requests(Requests::Cancel { id }) => requests::cancel(id, session, output),
-        Command::Debug(DebugCommand::Bundle { file }) => debug::bundle(file, session),
-        Command::Status => status::status(session, output),
-        Command::Wait { condition } => status::wait(*condition, session),
-        Command::Version => status::version(session, output),
-        Command::Bench(arguments) => bench::run(arguments, session, output),
+        RemoteCommand::Upload(arguments) => database::upload(arguments, session, output),
+        RemoteCommand::Create(arguments) => database::create(&arguments.db, session, output),
+        RemoteCommand::Download(arguments) => database::download(arguments, session),
+        RemoteCommand::Delete(arguments) => database::delete(&arguments.db, session, output),
+        RemoteCommand::List => database::list(session, output),
+        RemoteCommand::Info(arguments) => database::info(&arguments.db, session, output),
+        RemoteCommand::Schema(arguments) => database::schema(arguments, session, output),
+        RemoteCommand::Backup(arguments) => backup::backup(arguments, session),
+        RemoteCommand::Restore(arguments) => backup::restore(arguments, session, output),
+        RemoteCommand::Query(arguments) => query::run(arguments, session, output),
+        RemoteCommand::Shell(arguments) => shell::run(arguments, session),
+        RemoteCommand::Import(arguments) => import::run(arguments, session, output),
+        RemoteCommand::Dump(arguments) => dump::run(arguments, session, output),
+        RemoteCommand::Migrate(arguments) => migrate::run(arguments, session, output),
+        RemoteCommand::Watch(arguments) => watch::run(arguments, session, output),
+        RemoteCommand::Media(MediaCommand::Put(arguments)) => media::put::run(arguments, session, output),
+        RemoteCommand::Media(MediaCommand::Get(arguments)) => media::get::run(arguments, session),
+        RemoteCommand::Media(MediaCommand::List(arguments)) => media::list(&arguments.db, session, output),
+        RemoteCommand::Media(MediaCommand::Info(arguments)) => media::info(arguments, session, output),
+        RemoteCommand::Media(MediaCommand::Delete(arguments)) => media::delete(arguments, session, output),
+        RemoteCommand::Log(LogCommand::List(arguments)) => log::list(arguments, session, output),
+        RemoteCommand::Log(LogCommand::Show(arguments)) => log::show(arguments.number, session, output),
+        RemoteCommand::Log(LogCommand::Tail(arguments)) => log::tail(arguments, session, output),
+        RemoteCommand::Log(LogCommand::Status) => log::status(session, output),
+        RemoteCommand::Log(LogCommand::Verify) => log_verify::verify(session, output),
+        RemoteCommand::Log(LogCommand::Void(arguments)) => log::void(arguments.number, session, output),
+        RemoteCommand::Cluster(ClusterCommand::Status | ClusterCommand::Members) => cluster::status(session, output),
+        RemoteCommand::Cluster(ClusterCommand::Verify) => cluster::verify(session, output),
+        RemoteCommand::Cluster(ClusterCommand::Rebuild) => cluster::rebuild(session, output),
+        RemoteCommand::Cluster(ClusterCommand::Add { id, url }) => members::add(*id, url, None, session, output),
+        RemoteCommand::Cluster(ClusterCommand::Replace { old, new, url }) => {
+            members::add(*new, url, Some(*old), session, output)
+        }
+        RemoteCommand::Cluster(ClusterCommand::Remove { id }) => members::remove(*id, session, output),
+        RemoteCommand::Cluster(ClusterCommand::Transfer { id }) => members::transfer(*id, session, output),
+        RemoteCommand::Account(AccountCommand::Create(arguments)) => accounts::create(arguments, session, output),
+        RemoteCommand::Account(AccountCommand::List) => accounts::list(session, output),
+        RemoteCommand::Account(AccountCommand::Rights(arguments)) => accounts::set_rights(arguments, session, output),
+        RemoteCommand::Account(AccountCommand::Password(arguments)) => {
+            accounts::set_password(arguments, session, output)
+        }
+        RemoteCommand::Account(AccountCommand::Delete { name }) => accounts::delete(name, session, output),
+        RemoteCommand::Token(TokenCommand::Create(arguments)) => accounts::create_token(arguments, session, output),
+        RemoteCommand::Token(TokenCommand::List) => accounts::list_tokens(session, output),
+        RemoteCommand::Token(TokenCommand::Delete { id }) => accounts::delete_token(id, session, output),
+        RemoteCommand::Requests(Requests::List) => requests::list(session, output),
+        RemoteCommand::Requests(Requests::Cancel { id }) => requests::cancel(id, session, output),
+        RemoteCommand::Debug(DebugCommand::Bundle { file }) => debug::bundle(file, session),
+        RemoteCommand::Status => status::status(session, output),
+        RemoteCommand::Wait { condition } => status::wait(*condition, session),
+        RemoteCommand::Version => status::version(session, output),
+        RemoteCommand::Bench(arguments) => bench::run(arguments, session, output),
     }
 }
 

@@ -7,10 +7,10 @@ use d3b::client::{ClientError, Endpoint, Request};
 use serde::Serialize;
 
 use super::{all_agree, all_serve, in_parallel, unhealthy, wait_until};
-use crate::cli::Condition;
+use crate::cli::WaitCondition;
 use crate::error::{CliError, Exit};
 use crate::output::{Column, Output, cell, columns, json, text};
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::Session;
 
 /// How long `wait` waits without `--timeout`.
@@ -116,16 +116,16 @@ fn health(statuses: &[EndpointStatus]) -> Result<(), CliError> {
     if statuses.iter().any(|status| status.disk_full) { unhealthy(Exit::Unhealthy, "a disk is full") } else { Ok(()) }
 }
 
-pub(super) fn wait(condition: Condition, session: &Session) -> Result<(), CliError> {
+pub(super) fn wait(condition: WaitCondition, session: &Session) -> Result<(), CliError> {
     let message = match condition {
-        Condition::Leader => "waiting for a leader".to_owned(),
-        Condition::Slot(slot) => format!("waiting for slot {slot}"),
+        WaitCondition::Leader => "waiting for a leader".to_owned(),
+        WaitCondition::Slot(slot) => format!("waiting for slot {slot}"),
     };
-    let _progress = Progress::waiting(&session.settings, message);
+    let _progress = Indicator::waiting(&session.settings, message);
     let timeout = session.settings.timeout.unwrap_or(WAIT_DEFAULT);
     wait_until(timeout, || {
         let ask = |path| session.send(&session.quick(Request::get(path))).map_err(|error| error.to_string());
-        let Condition::Slot(slot) = condition else { return ask(&["readyz"]).map(drop) };
+        let WaitCondition::Slot(slot) = condition else { return ask(&["readyz"]).map(drop) };
         let response = ask(&["v1", "cluster"])?;
         let endpoint = response.endpoint().clone();
         let applied = response.json::<ClusterInfo>().map_err(|error| error.to_string())?.applied;

@@ -1,6 +1,6 @@
 //! `watch`: shows the rows that writes change in a database.
 
-use d3b::api::Changed;
+use d3b::api::SlotAnswer;
 use d3b::client::{Method, Request};
 use d3b::json::ObjectMembers;
 use serde::Deserialize;
@@ -62,7 +62,7 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
         let method = if *keep { Method::PUT } else { Method::DELETE };
         let request = session.change(Request::new(method, &["v1", "db", db, "changes"]), db);
         let Some(response) = session.write(&request)? else { return Ok(()) };
-        let slot = response.json::<Changed>()?.slot;
+        let slot = response.json::<SlotAnswer>()?.slot;
         if *drop {
             session.note(&format!("the database {db} keeps no changes any more"));
             return Ok(());

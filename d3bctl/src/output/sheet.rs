@@ -7,7 +7,7 @@ use d3b::json::{self, ObjectKeys};
 use d3b::{Value, ValueRef, csv};
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-use super::Style;
+use super::SheetStyle;
 use crate::cli::Format;
 
 /// The number of rows that are aligned together. If a later row needs wider columns, the alignment changes there.
@@ -25,7 +25,7 @@ pub struct Sheet {
     format: Format,
     columns: Vec<String>,
     keys: ObjectKeys,
-    style: Style,
+    style: SheetStyle,
     /// How NULL is written.
     null: &'static str,
     rows: u64,
@@ -39,7 +39,7 @@ pub struct Sheet {
 }
 
 impl Sheet {
-    pub(super) fn new(format: Format, columns: Vec<String>, style: Style) -> Sheet {
+    pub(super) fn new(format: Format, columns: Vec<String>, style: SheetStyle) -> Sheet {
         let widths = columns.iter().map(|name| escaped(name, false).width()).collect();
         let keys = ObjectKeys::new(&columns);
         let numeric = vec![false; columns.len()];
@@ -265,10 +265,10 @@ mod tests {
     }
 
     fn written(format: Format, color: bool, columns: &[&str], rows: &[Vec<Value>]) -> String {
-        styled(format, Style { color, headers: true, width: None }, columns, rows)
+        styled(format, SheetStyle { color, headers: true, width: None }, columns, rows)
     }
 
-    fn styled(format: Format, style: Style, columns: &[&str], rows: &[Vec<Value>]) -> String {
+    fn styled(format: Format, style: SheetStyle, columns: &[&str], rows: &[Vec<Value>]) -> String {
         let mut out = Vec::new();
         let mut sheet = Sheet::new(format, columns.iter().map(|name| (*name).to_owned()).collect(), style);
         for row in rows {
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn a_value_without_a_header_can_be_used_in_a_shell() {
-        let style = Style { color: false, headers: false, width: None };
+        let style = SheetStyle { color: false, headers: false, width: None };
         let value = |format, text: &str| styled(format, style, &["n"], &[vec![Value::Text(text.to_owned())]]);
         assert_eq!(value(Format::Csv, "7"), "7\n");
         assert_eq!(value(Format::Csv, "a\r\n"), "\"a\r\n\"\n");
@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn a_table_fits_its_width() {
-        let style = Style { color: false, headers: true, width: Some(40) };
+        let style = SheetStyle { color: false, headers: true, width: Some(40) };
         let row = vec![Value::Integer(i64::MAX), text(&"\u{6f22}".repeat(40)), text(&"x".repeat(30)), text("short")];
         let table = styled(Format::Table, style, &["id", "a", "b", "c"], &[row]);
         assert!(table.contains("9223372036854775807") && table.contains("short"), "{table}");

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::time::Duration;
 
-use d3b::client::{Client, Endpoint, Request, Response};
+use d3b::client::{Endpoint, HttpClient, Request, Response};
 use d3b::tls::ClientTls;
 
 /// Starts a server that gives each request the next of these answers, including their heads.
@@ -42,6 +42,6 @@ pub(crate) fn chunked(body: &[u8], cut: bool) -> Vec<u8> {
 
 /// The response that the client makes of this answer.
 pub(crate) fn response(answer: Vec<u8>) -> Response {
-    let client = Client::new(vec![serving(vec![answer])], &ClientTls::default(), "test");
+    let client = HttpClient::new(vec![serving(vec![answer])], &ClientTls::default(), "test");
     client.send(&Request::get(&["x"]).waiting(Duration::from_secs(10), false).once()).unwrap()
 }

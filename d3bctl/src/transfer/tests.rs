@@ -5,8 +5,8 @@ use crate::tests::server::{answer, response};
 
 const CONTENT: &[u8] = b"what the server has";
 
-fn progress() -> Progress {
-    Progress::hidden()
+fn progress() -> Indicator {
+    Indicator::hidden()
 }
 
 fn expected() -> Expected {
@@ -14,7 +14,7 @@ fn expected() -> Expected {
 }
 
 fn download(path: &Path, bytes: Vec<u8>, expected: Expected) -> Result<(), CliError> {
-    let mut target = Target::create(path)?;
+    let mut target = OutputFile::create(path)?;
     target.receive(&mut response(bytes), &progress())?;
     target.finish(&expected).map(drop)
 }
@@ -46,11 +46,11 @@ fn a_damaged_download_leaves_the_target_as_it_was() {
     std::fs::write(&path, b"old").unwrap();
     let wrong = Expected { digest: Some(Digest::of(b"something else")), ..expected() };
     let error = download(&path, answer("", CONTENT.len(), CONTENT), wrong).unwrap_err();
-    assert!(matches!(error, CliError::Damaged(Damage::Digest { .. })), "{error}");
+    assert!(matches!(error, CliError::Damaged(DownloadDamage::Digest { .. })), "{error}");
     assert_eq!(error.exit_code(), 9);
     let short = Expected { size: Some(99), digest: None };
     let error = download(&path, answer("", CONTENT.len(), CONTENT), short).unwrap_err();
-    assert!(matches!(error, CliError::Damaged(Damage::Size { expected: 99, .. })), "{error}");
+    assert!(matches!(error, CliError::Damaged(DownloadDamage::Size { expected: 99, .. })), "{error}");
     assert_eq!(std::fs::read(&path).unwrap(), b"old");
     assert_eq!(names(directory.path()), ["target"]);
 }
@@ -83,7 +83,7 @@ fn a_device_stays_a_device() {
 
 #[test]
 fn a_target_in_a_missing_directory_is_an_error_of_the_file() {
-    let error = Target::create(Path::new("/no/such/directory/file")).unwrap_err();
+    let error = OutputFile::create(Path::new("/no/such/directory/file")).unwrap_err();
     assert!(matches!(&error, CliError::File { .. }), "{error}");
 }
 
@@ -91,14 +91,14 @@ fn a_target_in_a_missing_directory_is_an_error_of_the_file() {
 fn a_broken_download_is_continued() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("target");
-    let mut target = Target::resume(&path, &progress()).unwrap();
+    let mut target = OutputFile::resume(&path, &progress()).unwrap();
     // The client would try again after a small body that broke off.
     let error = target.receive(&mut response(answer("", 10 << 20, &CONTENT[..5])), &progress()).unwrap_err();
     assert_eq!(error.exit_code(), 8);
     drop(target);
     assert_eq!(names(directory.path()), ["target.part"]);
 
-    let mut target = Target::resume(&path, &progress()).unwrap();
+    let mut target = OutputFile::resume(&path, &progress()).unwrap();
     assert_eq!(target.length(), 5);
     let rest = &CONTENT[5..];
     target.receive(&mut response(answer("", rest.len(), rest)), &progress()).unwrap();
@@ -112,7 +112,7 @@ fn a_damaged_part_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("target");
     std::fs::write(directory.path().join("target.part"), b"WHAT").unwrap();
-    let mut target = Target::resume(&path, &progress()).unwrap();
+    let mut target = OutputFile::resume(&path, &progress()).unwrap();
     let rest = &CONTENT[4..];
     target.receive(&mut response(answer("", rest.len(), rest)), &progress()).unwrap();
     assert_eq!(target.finish(&expected()).unwrap_err().exit_code(), 9);
@@ -123,10 +123,10 @@ fn a_damaged_part_is_deleted() {
 fn a_source_has_a_length_a_beginning_and_a_digest() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), CONTENT).unwrap();
-    let source = Source::open(file.path()).unwrap();
+    let source = InputFile::open(file.path()).unwrap();
     assert_eq!(source.length, CONTENT.len() as u64);
     assert_eq!(source.beginning(4).unwrap(), b"what");
     assert_eq!(source.beginning(1_000).unwrap(), CONTENT);
     assert_eq!(source.digest(&progress()).unwrap(), Digest::of(CONTENT));
-    assert!(Source::open(Path::new("/")).is_err(), "a directory is no file");
+    assert!(InputFile::open(Path::new("/")).is_err(), "a directory is no file");
 }

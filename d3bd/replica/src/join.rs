@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::api::{AddReplica, ClusterInfo, MembersChanged};
-use d3b::client::{Body, Client, ClientError, Endpoint, Method, Request};
+use d3b::client::{Body, ClientError, Endpoint, HttpClient, Method, Request};
 use d3b::tls::ClientTls;
 use d3b::{Code, DiskId, ReplicaId};
 
@@ -101,7 +101,7 @@ pub(crate) fn ask(
     spawned.map(|_| ()).map_err(|source| ReplicaError::System { what: "a thread", source })
 }
 
-fn send(client: &Client, add: &AddReplica) -> Result<MembersChanged, ClientError> {
+fn send(client: &HttpClient, add: &AddReplica) -> Result<MembersChanged, ClientError> {
     let body = serde_json::to_vec(add).expect("numbers and texts can be written as JSON");
     let request = Request::new(Method::POST, &["v1", "cluster", "replicas"])
         .body("application/json", Body::bytes(body))
@@ -110,13 +110,13 @@ fn send(client: &Client, add: &AddReplica) -> Result<MembersChanged, ClientError
 }
 
 /// A client for the cluster to join. With certificates for peers, it shows this replica's, and trusts their CA.
-fn client(url: &str, settings: &ReplicaSettings) -> Result<Client, ReplicaError> {
+fn client(url: &str, settings: &ReplicaSettings) -> Result<HttpClient, ReplicaError> {
     let failed = |problem: String| ReplicaError::Join { url: url.to_owned(), problem };
     let endpoint: Endpoint = url.parse().map_err(|error: d3b::InvalidId| failed(error.to_string()))?;
     let tls = settings.peer_tls.as_ref().map_or_else(|| Ok(ClientTls::default()), |tls| tls.for_client());
     let agent = concat!("d3bd/", env!("CARGO_PKG_VERSION"));
     let tls = tls.map_err(|error| failed(error.to_string()))?;
-    let client = Client::new(vec![endpoint], &tls, agent);
+    let client = HttpClient::new(vec![endpoint], &tls, agent);
     match &settings.join_token {
         None => Ok(client),
         Some(token) => client.with_authorization(&format!("Bearer {token}")).map_err(|error| failed(error.to_string())),

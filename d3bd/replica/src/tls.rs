@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use d3b::api::Certificate;
-use d3b::tls::{ClientTls, Identity, IdentityFiles, TlsError, client_config, provider, read_roots};
+use d3b::tls::{ClientTls, IdentityFiles, TlsError, TlsIdentity, client_config, provider, read_roots};
 use jiff::Timestamp;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -143,7 +143,7 @@ impl Certificates {
 
 impl Loaded {
     fn read(files: &CertificateFiles) -> Result<Loaded, TlsError> {
-        let identity = Identity::read(&files.certificate, &files.key)?;
+        let identity = TlsIdentity::read(&files.certificate, &files.key)?;
         let roots = files.ca.as_deref().map_or_else(|| Ok(RootCertStore::empty()), read_roots)?;
         let client = Arc::new(client_config(roots.clone(), Some(&identity))?);
         let roots = Arc::new(roots);

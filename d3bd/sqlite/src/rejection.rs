@@ -1,6 +1,6 @@
 //! Turns errors of SQLite into refusals that are the same on every replica.
 
-use d3b::api::Size;
+use d3b::api::ByteSize;
 use d3b::entry::WriteBudget;
 use d3b::{Code, Rejection};
 use rusqlite::{ErrorCode, ffi};
@@ -96,8 +96,10 @@ pub fn check_written() -> Result<(), Rejection> {
             (Code::TooLarge, format!("the rows that the operation changes have more than {bound} MiB"))
         }
         Some(Excess::Budget(WriteBudget { bytes, .. })) => {
-            let detail =
-                format!("the operation needs more than the {} that the disks of the replicas have left", Size(bytes));
+            let detail = format!(
+                "the operation needs more than the {} that the disks of the replicas have left",
+                ByteSize(bytes)
+            );
             (Code::DiskFull, detail)
         }
     };

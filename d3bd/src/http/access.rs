@@ -1,4 +1,4 @@
-//! Who may do what. Every request passes [`Guard::admit`] before its handler runs: it finds out who sends the request, and
+//! Who may do what. Every request passes [`Gate::admit`] before its handler runs: it finds out who sends the request, and
 //! whether the operation lets them in. Where the database is named in the body, the handler asks the [`Caller`].
 
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub(crate) const COOKIE_NAME: &str = "d3b_session";
 
 /// What the account of a caller needs for an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
-pub(crate) enum Need {
+pub(crate) enum Permission {
     #[display("nothing")]
     Nothing,
     /// Any account. The handler shows and does only what the account may.
@@ -192,16 +192,16 @@ impl Caller {
 }
 
 /// Decides about every request.
-pub(crate) struct Guard {
+pub(crate) struct Gate {
     handle: Handle,
     pub(crate) passwords: Passwords,
     /// Whether a cluster without accounts serves clients on other machines.
     insecure: bool,
 }
 
-impl Guard {
-    pub(crate) fn new(handle: Handle, insecure: bool) -> Guard {
-        Guard { handle, passwords: Passwords::default(), insecure }
+impl Gate {
+    pub(crate) fn new(handle: Handle, insecure: bool) -> Gate {
+        Gate { handle, passwords: Passwords::default(), insecure }
     }
 
     pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, Problem> {
@@ -212,12 +212,12 @@ impl Guard {
     pub(crate) async fn admit(
         &self,
         sender: Sender,
-        need: Need,
+        need: Permission,
         path: &str,
         headers: &HeaderMap,
     ) -> Result<Caller, Problem> {
         let address = sender.address;
-        if need == Need::Nothing {
+        if need == Permission::Nothing {
             let author = Author::anyone(address);
             // A role for no database that can exist.
             let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::catalogue()] };
@@ -228,11 +228,11 @@ impl Guard {
         let author = Author { identity, address, proof, checked_at: accounts.changed };
         let caller = Caller { author, rights, sender };
         let role = match need {
-            Need::Nothing | Need::Account => return Ok(caller),
-            Need::Admin if caller.is_admin() => return Ok(caller),
-            Need::Admin => return Err(caller.lacks("the role admin for all databases")),
-            Need::Database(role) => role,
-            Need::Owner => Role::Writer,
+            Permission::Nothing | Permission::Account => return Ok(caller),
+            Permission::Admin if caller.is_admin() => return Ok(caller),
+            Permission::Admin => return Err(caller.lacks("the role admin for all databases")),
+            Permission::Database(role) => role,
+            Permission::Owner => Role::Writer,
         };
         if !caller.is_admin() {
             let db = path.split('/').nth(3).unwrap_or_default();

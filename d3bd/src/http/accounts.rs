@@ -4,8 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use d3b::access::{Accounts, NewToken, Proof, Token};
 use d3b::api::access::{
-    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, Login, NewAccount, NewToken as TokenBody,
-    Session, TokenInfo, TokenList,
+    AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, Login, NewAccount, SessionInfo, TokenInfo,
+    TokenList, TokenRequest,
 };
 use d3b::{AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Problem, Rights, Slot};
 use d3b_replica::WriteOptions;
@@ -43,7 +43,7 @@ pub(crate) async fn list_accounts(call: &Call) -> Result<Response, Problem> {
 pub(crate) async fn create_account(call: &mut Call) -> Result<Response, Problem> {
     let NewAccount { account: name, password, role, databases } = call.read_json().await?;
     let rights = Rights { role, databases };
-    let password = call.shared.guard.passwords.hash(&call.caller.client(), password).await?;
+    let password = call.shared.gate.passwords.hash(&call.caller.client(), password).await?;
     let options = options(call, &["create", name.as_str(), &rights.to_string()])?;
     let change = AccessChange::CreateAccount { name, password, rights };
     Ok(changed(StatusCode::CREATED, call.handle().change_access(change, options).await?))
@@ -64,7 +64,7 @@ pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result
     };
     let words = rights.as_ref().map(Rights::to_string).unwrap_or_default();
     let password = match password {
-        Some(password) => Some(call.shared.guard.passwords.hash(&call.caller.client(), password).await?),
+        Some(password) => Some(call.shared.gate.passwords.hash(&call.caller.client(), password).await?),
         None => None,
     };
     let options = options(call, &["change", name.as_str(), &words, &kept.join(",")])?;
@@ -100,7 +100,7 @@ fn may_manage(call: &Call, token: &Token) -> bool {
 
 /// `POST /v1/tokens`.
 pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
-    let TokenBody { account, note, days } = call.read_json().await?;
+    let TokenRequest { account, note, days } = call.read_json().await?;
     if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
         return Err(bad_request(format!("a note is a line of at most {NOTE_MAX} characters")));
     }
@@ -169,7 +169,7 @@ fn author(call: &Call, known: &Accounts, account: &AccountName, proof: Proof) ->
 pub(crate) async fn session(call: &Call) -> Result<Response, Problem> {
     let account = call.caller.account().map(ToString::to_string);
     let access = call.caller.author().identity != Identity::Anyone;
-    Ok(json(StatusCode::OK, &Session { access, account, rights: call.caller.rights().clone() }))
+    Ok(json(StatusCode::OK, &SessionInfo { access, account, rights: call.caller.rights().clone() }))
 }
 
 /// `POST /v1/session`: logs a browser in.
@@ -179,13 +179,13 @@ pub(crate) async fn log_in(call: &mut Call) -> Result<Response, Problem> {
     if known.by_name.is_empty() {
         return Err(Problem::new(Code::Precondition, "this cluster has no accounts: everybody may do everything"));
     }
-    let proof = call.shared.guard.passwords.check(&known, &account, &password, call.caller.author().address).await?;
+    let proof = call.shared.gate.passwords.check(&known, &account, &password, call.caller.author().address).await?;
     let login = Some(author(call, &known, &account, proof));
     let expires_ms = now_ms() + SESSION_SECONDS * 1_000;
     let (created, _) = create_token(call, account.clone(), String::new(), Some(expires_ms), login).await?;
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| Problem::new(Code::Internal, "the account has vanished"))?;
-    let session = Session { access: true, account: Some(account.to_string()), rights };
+    let session = SessionInfo { access: true, account: Some(account.to_string()), rights };
     let mut response = json(StatusCode::OK, &session);
     set_cookie(&mut response, call, &created.token, SESSION_SECONDS);
     Ok(response)

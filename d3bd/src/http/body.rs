@@ -120,7 +120,7 @@ impl RequestBody {
         self.pieces().try_next().await
     }
 
-    fn pieces(&mut self) -> impl Pieces {
+    fn pieces(&mut self) -> impl BodyPieces {
         self.stream.as_mut().map_err(|error| arrival_problem(&error))
     }
 
@@ -173,13 +173,13 @@ impl RequestBody {
 }
 
 /// The bytes of a body, or of a part of a form.
-pub(super) trait Pieces: Stream<Item = Result<Bytes, Problem>> + Unpin {}
+pub(super) trait BodyPieces: Stream<Item = Result<Bytes, Problem>> + Unpin {}
 
-impl<S: Stream<Item = Result<Bytes, Problem>> + Unpin> Pieces for S {}
+impl<S: Stream<Item = Result<Bytes, Problem>> + Unpin> BodyPieces for S {}
 
 /// Collects at most `bytes_max` bytes. `announced` is their number, if it is known.
 pub(super) async fn gather(
-    mut pieces: impl Pieces,
+    mut pieces: impl BodyPieces,
     announced: Option<u64>,
     bytes_max: u64,
     memory: &mut Memory,
@@ -199,7 +199,11 @@ pub(super) async fn gather(
 }
 
 /// Streams at most `bytes_max` bytes into the blob store. They are not durable yet.
-pub(super) async fn upload(mut pieces: impl Pieces, handle: &Handle, bytes_max: u64) -> Result<BlobUpload, Problem> {
+pub(super) async fn upload(
+    mut pieces: impl BodyPieces,
+    handle: &Handle,
+    bytes_max: u64,
+) -> Result<BlobUpload, Problem> {
     let mut upload = handle.begin_blob(bytes_max).await?;
     let mut length = 0;
     while let Some(piece) = pieces.try_next().await? {

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use warp::reply::{Reply, Response};
 
-use super::access::{Caller, Guard, Need};
+use super::access::{Caller, Gate, Permission};
 use super::body::{JSON_BYTES_MAX, RequestBody, STRANGERS_BYTES_MAX, utf8};
 use super::encode::Form;
 use super::memory::Memory;
@@ -27,7 +27,7 @@ static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// What all requests share.
 pub(crate) struct Shared {
     pub(crate) handle: Handle,
-    pub(crate) guard: Arc<Guard>,
+    pub(crate) gate: Arc<Gate>,
     /// The largest file that may be uploaded.
     pub(crate) upload_max: u64,
     /// A description of all settings, for bug reports.
@@ -96,11 +96,11 @@ impl Call {
     pub(super) fn new(
         shared: Arc<Shared>,
         head: Arc<Head>,
-        (caller, need): (Arc<Caller>, Need),
+        (caller, need): (Arc<Caller>, Permission),
         body: RequestBody,
     ) -> Call {
         let body_memory = Memory::new(&shared.body_memory, caller.client());
-        let json_bytes_max = if need == Need::Nothing { STRANGERS_BYTES_MAX } else { JSON_BYTES_MAX };
+        let json_bytes_max = if need == Permission::Nothing { STRANGERS_BYTES_MAX } else { JSON_BYTES_MAX };
         let (parameters, timeout) = Default::default();
         Call { shared, head, caller, parameters, timeout, body: Some(body), json_bytes_max, body_memory }
     }

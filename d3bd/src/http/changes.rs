@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::api::Changed;
+use d3b::api::SlotAnswer;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::{DatabaseName, Problem, Role, Slot, Value};
 use d3b_replica::{ChangedEntry, Handle, Shares};
@@ -12,7 +12,7 @@ use hyper::{Method, StatusCode};
 use serde_json::json;
 use warp::reply::Response;
 
-use super::access::{Caller, Need};
+use super::access::{Caller, Permission};
 use super::call::{Call, json as json_response, request_digest, set_header, with_slot};
 use super::follow::{self, Lines};
 use super::memory::{self, Memory};
@@ -29,7 +29,7 @@ pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, 
     let request = request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]);
     let options = call.write_options(&db, request)?;
     let slot = call.handle().databases().keep_changes(db, keep, options).await?;
-    Ok(with_slot(json_response(StatusCode::OK, &Changed { slot: slot.0 }), slot))
+    Ok(with_slot(json_response(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
 }
 
 /// `GET /v1/db/{db}/changes`.
@@ -50,7 +50,7 @@ pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, Pr
     handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
     let memory = call.shared.result_memory.clone();
     let feed = Feed { handle, memory, db, table, integers, next, to, as_events };
-    let mut response = follow::response(call, Need::Database(Role::Reader), feed)?;
+    let mut response = follow::response(call, Permission::Database(Role::Reader), feed)?;
     set_header(&mut response, "content-type", if as_events { EVENTS } else { "application/x-ndjson" });
     set_header(&mut response, "cache-control", "no-store");
     Ok(response)

@@ -10,7 +10,7 @@ use d3b_replica::{Progress, Share};
 use tokio::sync::watch;
 use warp::reply::Response;
 
-use super::access::{Caller, Guard, Need};
+use super::access::{Caller, Gate, Permission};
 use super::call::{Call, Head, draining};
 use super::streams;
 
@@ -41,11 +41,11 @@ pub(super) trait Lines: Send + 'static {
 ///
 /// # Errors
 /// `overloaded` if the client follows too much already.
-pub(super) fn response(call: &Call, need: Need, lines: impl Lines) -> Result<Response, Problem> {
+pub(super) fn response(call: &Call, need: Permission, lines: impl Lines) -> Result<Response, Problem> {
     let following = Following {
         _place: call.shared.followers.take(&call.caller.client(), 1)?,
         lines,
-        guard: Arc::clone(&call.shared.guard),
+        gate: Arc::clone(&call.shared.gate),
         need,
         head: Arc::clone(&call.head),
         caller: Caller::clone(&call.caller),
@@ -65,8 +65,8 @@ pub(super) fn response(call: &Call, need: Need, lines: impl Lines) -> Result<Res
 /// A client that follows lines.
 struct Following<L> {
     lines: L,
-    guard: Arc<Guard>,
-    need: Need,
+    gate: Arc<Gate>,
+    need: Permission,
     head: Arc<Head>,
     caller: Caller,
     /// The accounts by which `caller` was admitted last.
@@ -102,10 +102,10 @@ impl<L: Lines> Following<L> {
 
     /// Checks the rights of the client again, if the accounts have changed or `always`.
     async fn admit(&mut self, always: bool) -> Result<(), Problem> {
-        let accounts = self.guard.accounts().await?;
+        let accounts = self.gate.accounts().await?;
         if always || !self.accounts.as_ref().is_some_and(|known| Arc::ptr_eq(known, &accounts)) {
             let Head { uri, headers, .. } = &*self.head;
-            self.caller = self.guard.admit(self.caller.sender(), self.need, uri.path(), headers).await?;
+            self.caller = self.gate.admit(self.caller.sender(), self.need, uri.path(), headers).await?;
             self.accounts = Some(accounts);
         }
         Ok(())

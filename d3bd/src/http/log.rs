@@ -9,7 +9,7 @@ use d3b_replica::PageAnchor;
 use hyper::StatusCode;
 use warp::reply::Response;
 
-use super::access::{Caller, Need};
+use super::access::{Caller, Permission};
 use super::call::{Call, Shared, json, json_line, set_header};
 use super::follow::{self, Lines};
 use super::problem::bad_request;
@@ -91,7 +91,7 @@ pub(crate) async fn follow(call: &Call) -> Result<Response, Problem> {
     // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
     call.handle().log().page(PageAnchor::From(Slot(next)), 1, 0, |_| true).await?;
     let shared = Arc::clone(&call.shared);
-    let mut response = follow::response(call, Need::Account, FollowedEntries { shared, filter, next })?;
+    let mut response = follow::response(call, Permission::Account, FollowedEntries { shared, filter, next })?;
     set_header(&mut response, "content-type", "application/x-ndjson");
     Ok(response)
 }

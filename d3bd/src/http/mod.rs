@@ -52,6 +52,6 @@ mod streams;
 mod tls;
 mod transactions;
 
-pub use self::pages::Pages;
+pub use self::pages::AllowedPages;
 pub use self::proxies::Proxies;
-pub use self::server::{Options, serve};
+pub use self::server::{HttpOptions, serve};

@@ -7,15 +7,15 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
-use super::access::Need;
-use super::operation::{Content, Kind, Operation, Parameter};
+use super::access::Permission;
+use super::operation::{Content, Parameter, ParameterKind, Route};
 
 pub(super) fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
     generator.subschema_for::<T>()
 }
 
 /// The document for these operations.
-pub(super) fn describe(operations: &[Operation]) -> Value {
+pub(super) fn describe(operations: &[Route]) -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.definitions_path = Cow::Borrowed("/components/schemas");
         settings.meta_schema = None;
@@ -58,7 +58,7 @@ pub(super) fn describe(operations: &[Operation]) -> Value {
     })
 }
 
-impl Operation {
+impl Route {
     fn describe(&self, generator: &mut SchemaGenerator) -> Value {
         let in_path = self.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
         let in_path = in_path.map(|name| {
@@ -84,7 +84,7 @@ impl Operation {
         if !self.takes.is_empty() {
             description["requestBody"] = json!({ "content": content(self.takes, generator) });
         }
-        if self.need != Need::Nothing {
+        if self.need != Permission::Nothing {
             // No client needs credentials while the cluster has no accounts.
             description["security"] = json!([{ "password": [] }, { "token": [] }, {}]);
         }
@@ -95,12 +95,12 @@ impl Operation {
 impl Parameter {
     fn describe(&self) -> Value {
         let schema = match self.kind {
-            Kind::Text => json!({ "type": "string" }),
-            Kind::Number => json!({ "type": "integer", "minimum": 0 }),
-            Kind::Duration => duration(),
-            Kind::Moment => json!({ "anyOf": [{ "type": "string", "format": "date-time" }, duration()] }),
-            Kind::Flag => json!({ "type": "boolean" }),
-            Kind::OneOf(texts) => json!({ "enum": texts }),
+            ParameterKind::Text => json!({ "type": "string" }),
+            ParameterKind::Number => json!({ "type": "integer", "minimum": 0 }),
+            ParameterKind::Duration => duration(),
+            ParameterKind::Moment => json!({ "anyOf": [{ "type": "string", "format": "date-time" }, duration()] }),
+            ParameterKind::Flag => json!({ "type": "boolean" }),
+            ParameterKind::OneOf(texts) => json!({ "enum": texts }),
         };
         let Parameter { name, is_required, about, .. } = self;
         json!({ "name": name, "in": "query", "required": is_required, "description": about, "schema": schema })

@@ -5,16 +5,16 @@ use futures_util::future::BoxFuture;
 use schemars::{Schema, SchemaGenerator};
 use warp::reply::Response;
 
-use super::access::Need;
+use super::access::Permission;
 use super::call::Call;
 use super::parameters::Parameters;
 use super::{hrana, problem};
 
-pub(super) struct Operation {
+pub(super) struct Route {
     pub(super) method: &'static str,
     /// With names in braces, such as `{db}`.
     pub(super) path: &'static str,
-    pub(super) need: Need,
+    pub(super) need: Permission,
     pub(super) summary: &'static str,
     handler: RouteHandler,
     pub(super) parameters: &'static [&'static [Parameter]],
@@ -33,12 +33,12 @@ type RouteHandler = for<'a> fn(&'a [String], &'a mut Call) -> Result<BoxFuture<'
 pub(super) struct Parameter {
     pub(super) name: &'static str,
     pub(super) is_required: bool,
-    pub(super) kind: Kind,
+    pub(super) kind: ParameterKind,
     pub(super) about: &'static str,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum ParameterKind {
     Text,
     Number,
     /// `500ms`, `5s`, `2m`.
@@ -57,32 +57,37 @@ pub(super) type Content = &'static [(&'static str, SchemaOf)];
 
 pub(super) const fn get(
     path: &'static str,
-    need: Need,
+    need: Permission,
     summary: &'static str,
     handler: RouteHandler,
     returns: Content,
-) -> Operation {
+) -> Route {
     let (method, status, ignores_query) = ("GET", 200, false);
-    Operation { method, path, need, summary, handler, parameters: &[], ignores_query, takes: &[], status, returns }
+    Route { method, path, need, summary, handler, parameters: &[], ignores_query, takes: &[], status, returns }
 }
 
-pub(super) const fn post(path: &'static str, need: Need, summary: &'static str, handler: RouteHandler) -> Operation {
-    Operation { method: "POST", ..get(path, need, summary, handler, &[]) }
+pub(super) const fn post(path: &'static str, need: Permission, summary: &'static str, handler: RouteHandler) -> Route {
+    Route { method: "POST", ..get(path, need, summary, handler, &[]) }
 }
 
-pub(super) const fn put(path: &'static str, need: Need, summary: &'static str, handler: RouteHandler) -> Operation {
-    Operation { method: "PUT", ..get(path, need, summary, handler, &[]) }
+pub(super) const fn put(path: &'static str, need: Permission, summary: &'static str, handler: RouteHandler) -> Route {
+    Route { method: "PUT", ..get(path, need, summary, handler, &[]) }
 }
 
-pub(super) const fn patch(path: &'static str, need: Need, summary: &'static str, handler: RouteHandler) -> Operation {
-    Operation { method: "PATCH", ..get(path, need, summary, handler, &[]) }
+pub(super) const fn patch(path: &'static str, need: Permission, summary: &'static str, handler: RouteHandler) -> Route {
+    Route { method: "PATCH", ..get(path, need, summary, handler, &[]) }
 }
 
-pub(super) const fn delete(path: &'static str, need: Need, summary: &'static str, handler: RouteHandler) -> Operation {
-    Operation { method: "DELETE", ..get(path, need, summary, handler, &[]) }
+pub(super) const fn delete(
+    path: &'static str,
+    need: Permission,
+    summary: &'static str,
+    handler: RouteHandler,
+) -> Route {
+    Route { method: "DELETE", ..get(path, need, summary, handler, &[]) }
 }
 
-impl Operation {
+impl Route {
     pub(super) async fn run(&self, call: &mut Call) -> Response {
         match self.handle(call).await {
             Ok(response) => response,
@@ -108,27 +113,27 @@ impl Operation {
         self.path.contains("/v2/") || self.path.contains("/v3/")
     }
 
-    pub(super) const fn ignoring_query(self) -> Operation {
-        Operation { ignores_query: true, ..self }
+    pub(super) const fn ignoring_query(self) -> Route {
+        Route { ignores_query: true, ..self }
     }
 
-    pub(super) const fn with(self, parameters: &'static [&'static [Parameter]]) -> Operation {
-        Operation { parameters, ..self }
+    pub(super) const fn with(self, parameters: &'static [&'static [Parameter]]) -> Route {
+        Route { parameters, ..self }
     }
 
-    pub(super) const fn takes(self, takes: Content) -> Operation {
-        Operation { takes, ..self }
+    pub(super) const fn takes(self, takes: Content) -> Route {
+        Route { takes, ..self }
     }
 
-    pub(super) const fn returns(self, status: u16, returns: Content) -> Operation {
-        Operation { status, returns, ..self }
+    pub(super) const fn returns(self, status: u16, returns: Content) -> Route {
+        Route { status, returns, ..self }
     }
 }
 
-pub(super) const fn parameter(name: &'static str, kind: Kind, about: &'static str) -> Parameter {
+pub(super) const fn parameter(name: &'static str, kind: ParameterKind, about: &'static str) -> Parameter {
     Parameter { name, is_required: false, kind, about }
 }
 
-pub(super) const fn required(name: &'static str, kind: Kind, about: &'static str) -> Parameter {
+pub(super) const fn required(name: &'static str, kind: ParameterKind, about: &'static str) -> Parameter {
     Parameter { name, is_required: true, kind, about }
 }

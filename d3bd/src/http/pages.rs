@@ -12,14 +12,14 @@ use warp::reply::{Reply as _, Response};
 
 /// The pages of this server may send requests, and those of origins that the settings allow.
 #[derive(Debug, Clone, Default)]
-pub struct Pages {
+pub struct AllowedPages {
     /// Names of this server, besides addresses and localhost.
     pub hosts: Vec<String>,
     /// Such as `https://app.example`.
     pub origins: Vec<String>,
 }
 
-impl Pages {
+impl AllowedPages {
     /// Refuses requests that another web page makes in the browser of a user of this machine or network. Such a request
     /// carries the page's own origin. If the page lets its host name resolve to this server (DNS rebinding), it carries the
     /// page's host. With TLS, the client has compared the host with the certificate.
@@ -111,7 +111,8 @@ mod tests {
                 headers.insert(name, HeaderValue::from_str(value).unwrap());
             }
         }
-        let pages = Pages { hosts: vec!["db.example".to_owned()], origins: vec!["https://app.example".to_owned()] };
+        let pages =
+            AllowedPages { hosts: vec!["db.example".to_owned()], origins: vec!["https://app.example".to_owned()] };
         let found = pages.check(&Uri::from_static("/"), &headers, false).err().map(|problem| problem.code);
         assert_eq!(found, expected, "{host:?} {origin:?}");
     }
@@ -150,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_page_of_an_allowed_origin_may_ask_first() {
-        let pages = Pages { origins: vec!["https://app.example".to_owned()], ..Pages::default() };
+        let pages = AllowedPages { origins: vec!["https://app.example".to_owned()], ..AllowedPages::default() };
         let asked = |origin: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(ORIGIN, HeaderValue::from_static(origin));
@@ -170,8 +171,10 @@ mod tests {
             for (name, value) in fields {
                 headers.insert(*name, HeaderValue::from_static(value));
             }
-            let found =
-                Pages::default().check(&Uri::from_static("/"), &headers, false).err().map(|problem| problem.code);
+            let found = AllowedPages::default()
+                .check(&Uri::from_static("/"), &headers, false)
+                .err()
+                .map(|problem| problem.code);
             assert_eq!(found, expected, "{fields:?}");
         };
         let (site, mode, dest) = ("sec-fetch-site", "sec-fetch-mode", "sec-fetch-dest");
@@ -185,7 +188,7 @@ mod tests {
     #[test]
     fn a_host_in_the_request_line_counts_too() {
         let uri = Uri::from_static("http://evil.example/v1/db");
-        let problem = Pages::default().check(&uri, &HeaderMap::new(), false).unwrap_err();
+        let problem = AllowedPages::default().check(&uri, &HeaderMap::new(), false).unwrap_err();
         assert_eq!(problem.code, Code::WrongHost);
     }
 }

@@ -23,10 +23,10 @@ use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 
-use super::access::{Caller, Need, Sender};
+use super::access::{Caller, Permission, Sender};
 use super::body::BodyError;
 use super::call::Head;
-use super::operation::Operation;
+use super::operation::Route;
 use super::{parameters, problem, streams};
 
 /// Says who has sent a request, as the JSON of [`RelayedFor`]. Only other replicas are believed.
@@ -51,15 +51,15 @@ pub(super) enum Concern {
 }
 
 impl Concern {
-    pub(super) fn of(operation: &Operation, path: &str) -> Concern {
+    pub(super) fn of(operation: &Route, path: &str) -> Concern {
         match operation.need {
-            Need::Database(_) | Need::Owner => {
+            Permission::Database(_) | Permission::Owner => {
                 let db = parameters::database(path.split('/').nth(3).unwrap_or_default());
                 // The handler refuses a wrong name.
                 db.map_or(Concern::Nothing, Concern::Database)
             }
-            Need::Account | Need::Admin if matches!(operation.path, "/" | "/v1/backup") => Concern::All,
-            Need::Nothing | Need::Account | Need::Admin => Concern::Nothing,
+            Permission::Account | Permission::Admin if matches!(operation.path, "/" | "/v1/backup") => Concern::All,
+            Permission::Nothing | Permission::Account | Permission::Admin => Concern::Nothing,
         }
     }
 }

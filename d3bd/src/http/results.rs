@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use warp::reply::Response;
 
 use super::call::{Call, respond, set_header, with_slot};
-use super::encode::{self, BufferSink, End, Form, StreamSink};
+use super::encode::{self, BufferSink, Form, RowCounts, StreamSink};
 use super::parameters::{RESULT_BYTES_MAX, ReadParameters};
 use super::streams;
 use d3b_replica::{Executed, Handle, ReadOptions, WriteAnswer, WriteOptions};
@@ -135,8 +135,8 @@ impl StreamedResult {
     }
 }
 
-fn ended(slot: Slot) -> End {
-    End { slot: Some(slot), ..End::default() }
+fn ended(slot: Slot) -> RowCounts {
+    RowCounts { slot: Some(slot), ..RowCounts::default() }
 }
 
 /// A JSON object ends with a newline. The original wire form never did.

@@ -5,32 +5,32 @@
 use std::sync::LazyLock;
 
 use d3b::api::access::{
-    AccessChanged, AccountChanges, AccountList, CreatedToken, Login, NewAccount, NewToken, Session, TokenList,
+    AccessChanged, AccountChanges, AccountList, CreatedToken, Login, NewAccount, SessionInfo, TokenList, TokenRequest,
 };
 use d3b::api::{
-    AddReplica, Begun, Cancelled, Changed, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList,
-    DebugInfo, LogEntryInfo, LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome,
-    Restore, Schema, Snapshotted, TransferRequest, Verified, Version,
+    AddReplica, Begun, Cancelled, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList, DebugInfo,
+    LogEntryInfo, LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome, Restore, Schema,
+    SlotAnswer, Snapshotted, TransferRequest, Verified, Version,
 };
 use d3b::{Code, Problem, Role};
 use hyper::header::{ALLOW, HeaderValue};
 use hyper::{Method, StatusCode};
 use warp::reply::{Reply as _, Response};
 
-use super::access::Need;
+use super::access::Permission;
 use super::call::{Call, respond};
 use super::openapi::{AnyObject, BatchResults, Binary, MediaStored, QueryResult, schema_of};
-use super::operation::{Content, Kind, Operation, Parameter, delete, get, parameter, patch, post, put, required};
+use super::operation::{Content, Parameter, ParameterKind, Route, delete, get, parameter, patch, post, put, required};
 use super::parameters::segment;
 use super::{
     accounts, admin, backup, changes, cluster, console, db, hrana, log, media, openapi, operations, problem, query,
     raw, statement, transactions,
 };
 
-use Need::{Account, Admin, Nothing, Owner};
+use Permission::{Account, Admin, Nothing, Owner};
 
-const READ: Need = Need::Database(Role::Reader);
-const WRITE: Need = Need::Database(Role::Writer);
+const READ: Permission = Permission::Database(Role::Reader);
+const WRITE: Permission = Permission::Database(Role::Writer);
 
 /// Makes the handler of an operation from a function. The numbers tell which segments it takes.
 macro_rules! handler {
@@ -49,21 +49,25 @@ macro_rules! json {
     };
 }
 
-const TIMEOUT: &[Parameter] = &[parameter("timeout", Kind::Duration, "How long to wait, such as 500ms or 2m")];
+const TIMEOUT: &[Parameter] = &[parameter("timeout", ParameterKind::Duration, "How long to wait, such as 500ms or 2m")];
 const LEVEL: &[Parameter] = &[
-    parameter("level", Kind::OneOf(&["linearizable", "stale", "at-least"]), "How fresh the read must be"),
-    parameter("slot", Kind::Number, "With level=at-least: the slot that the read must see"),
-    parameter("max_staleness", Kind::Duration, "With level=stale: how old the data may be"),
+    parameter("level", ParameterKind::OneOf(&["linearizable", "stale", "at-least"]), "How fresh the read must be"),
+    parameter("slot", ParameterKind::Number, "With level=at-least: the slot that the read must see"),
+    parameter("max_staleness", ParameterKind::Duration, "With level=stale: how old the data may be"),
 ];
 const FORM: &[Parameter] = &[
-    parameter("format", Kind::OneOf(&["arrays", "objects"]), "Whether a row is an array or an object"),
-    parameter("ints", Kind::OneOf(&["number", "string"]), "Whether an integer is a number or a string"),
+    parameter("format", ParameterKind::OneOf(&["arrays", "objects"]), "Whether a row is an array or an object"),
+    parameter("ints", ParameterKind::OneOf(&["number", "string"]), "Whether an integer is a number or a string"),
 ];
 const LOG_FILTER: &[Parameter] = &[
-    parameter("db", Kind::Text, "Only entries of this database"),
-    parameter("account", Kind::Text, "Only entries of this account"),
-    parameter("text", Kind::Text, "Only entries with this text in a statement, an argument or the description"),
-    parameter("args", Kind::Flag, "With the arguments of the statements"),
+    parameter("db", ParameterKind::Text, "Only entries of this database"),
+    parameter("account", ParameterKind::Text, "Only entries of this account"),
+    parameter(
+        "text",
+        ParameterKind::Text,
+        "Only entries with this text in a statement, an argument or the description",
+    ),
+    parameter("args", ParameterKind::Flag, "With the arguments of the statements"),
 ];
 
 const RESULT: Content =
@@ -71,13 +75,13 @@ const RESULT: Content =
 
 /// The most frequent operations come first.
 #[rustfmt::skip]
-pub(super) const OPERATIONS: &[Operation] = &[
+pub(super) const ROUTES: &[Route] = &[
     // A reader may send a statement by POST, too. If it writes, the options of the write refuse it.
     post("/v1/db/{db}/query", READ, "Run a statement", handler!(query::post, 0))
-        .with(&[&[parameter("transaction", Kind::Text, "The id of an open transaction")], LEVEL, TIMEOUT, FORM])
+        .with(&[&[parameter("transaction", ParameterKind::Text, "The id of an open transaction")], LEVEL, TIMEOUT, FORM])
         .takes(json!(statement::QueryBody<'_>)).returns(200, RESULT),
     get("/v1/db/{db}/query", READ, "Run a statement that reads", handler!(query::get, 0), RESULT)
-        .with(&[&[required("sql", Kind::Text, "The statement"), parameter("args", Kind::Text, "Its arguments, in JSON")], LEVEL, TIMEOUT, FORM]),
+        .with(&[&[required("sql", ParameterKind::Text, "The statement"), parameter("args", ParameterKind::Text, "Its arguments, in JSON")], LEVEL, TIMEOUT, FORM]),
     post("/v1/db/{db}/batch", WRITE, "Run statements of which all take effect, or none", handler!(query::batch, 0))
         .with(&[TIMEOUT, FORM]).takes(json!(statement::BatchBody<'_>)).returns(200, json!(BatchResults)),
     post("/v1/db/{db}/v3/pipeline", READ, "Run requests of the protocol Hrana 3", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
@@ -94,63 +98,63 @@ pub(super) const OPERATIONS: &[Operation] = &[
 
     post("/v1/db/{db}/transactions", READ, "Begin a transaction", handler!(transactions::begin, 0)).with(&[TIMEOUT]).takes(json!(transactions::BeginTransaction)).returns(201, json!(Begun)),
     delete("/v1/db/{db}/transactions/{id}", READ, "Roll a transaction back", handler!(transactions::roll_back, 0, 1)).with(&[TIMEOUT]).returns(204, &[]),
-    post("/v1/db/{db}/transactions/{id}/commit", READ, "Commit a transaction", handler!(transactions::commit, 0, 1)).with(&[TIMEOUT]).returns(200, json!(Changed)),
+    post("/v1/db/{db}/transactions/{id}/commit", READ, "Commit a transaction", handler!(transactions::commit, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
 
     get("/v1/db/{db}/media/{file_id}", READ, "Get a media file", handler!(media::get, 0, 1), &[(ANY, schema_of::<Binary>)]).with(&[LEVEL, TIMEOUT]),
     put("/v1/db/{db}/media/{file_id}", WRITE, "Store a media file", handler!(media::put, 0, 1)).with(&[TIMEOUT]).takes(&[(ANY, schema_of::<Binary>)]).returns(201, json!(MediaInfo)),
-    delete("/v1/db/{db}/media/{file_id}", WRITE, "Delete a media file", handler!(media::delete, 0, 1)).with(&[TIMEOUT]).returns(200, json!(Changed)),
+    delete("/v1/db/{db}/media/{file_id}", WRITE, "Delete a media file", handler!(media::delete, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
     get("/v1/db/{db}/media", READ, "List the media files", handler!(media::list, 0), json!(MediaList))
-        .with(&[&[parameter("after", Kind::Text, "The list begins after this id"), parameter("limit", Kind::Number, "The most files of the page")], LEVEL, TIMEOUT]),
+        .with(&[&[parameter("after", ParameterKind::Text, "The list begins after this id"), parameter("limit", ParameterKind::Number, "The most files of the page")], LEVEL, TIMEOUT]),
     post("/v1/db/{db}/media", WRITE, "Store a media file and run a statement in one step", handler!(media::post, 0))
         .with(&[TIMEOUT, FORM]).takes(&[("multipart/form-data", schema_of::<media::MediaForm>)]).returns(201, json!(MediaStored)),
 
     get("/v1/db", Account, "List the databases", handler!(db::list), json!(DatabaseList))
         .with(&[&[
-            parameter("find", Kind::Text, "Only databases whose names contain this"),
-            parameter("after", Kind::Text, "The list begins after this name"),
-            parameter("limit", Kind::Number, "The most databases of the page"),
+            parameter("find", ParameterKind::Text, "Only databases whose names contain this"),
+            parameter("after", ParameterKind::Text, "The list begins after this name"),
+            parameter("limit", ParameterKind::Number, "The most databases of the page"),
         ], LEVEL, TIMEOUT]),
     get("/v1/db/{db}", READ, "Describe a database", handler!(db::info, 0), json!(DatabaseInfo)).with(&[LEVEL, TIMEOUT]),
     delete("/v1/db/{db}", Owner, "Drop a database", handler!(db::delete, 0)).with(&[TIMEOUT]).returns(200, json!(DatabaseChange)),
     get("/v1/db/{db}/schema", READ, "List tables, indexes, views and triggers", handler!(db::schema, 0), json!(Schema)).with(&[LEVEL, TIMEOUT]),
     get("/v1/db/{db}/file", READ, "Download a copy of a database", handler!(db::download, 0), &[("application/vnd.sqlite3", schema_of::<Binary>)]).with(&[LEVEL, TIMEOUT]),
     put("/v1/db/{db}/file", Owner, "Upload a database, or create an empty one", handler!(db::upload, 0))
-        .with(&[&[parameter("owner", Kind::Text, "The owner of a new database")], TIMEOUT])
+        .with(&[&[parameter("owner", ParameterKind::Text, "The owner of a new database")], TIMEOUT])
         .takes(&[(ANY, schema_of::<Binary>)]).returns(201, json!(DatabaseChange)),
     get("/v1/db/{db}/changes", READ, "Follow the changes of rows", handler!(changes::follow, 0), &[(LINES, schema_of::<String>), ("text/event-stream", schema_of::<String>)])
         .with(&[&[
-            parameter("from", Kind::Number, "The first slot; the default is the next one"),
-            parameter("to", Kind::Number, "The last slot; the default is to follow until the client goes away"),
-            parameter("table", Kind::Text, "Only changes of this table"),
-            parameter("ints", Kind::OneOf(&["number", "string"]), "Whether an integer is a number or a string"),
+            parameter("from", ParameterKind::Number, "The first slot; the default is the next one"),
+            parameter("to", ParameterKind::Number, "The last slot; the default is to follow until the client goes away"),
+            parameter("table", ParameterKind::Text, "Only changes of this table"),
+            parameter("ints", ParameterKind::OneOf(&["number", "string"]), "Whether an integer is a number or a string"),
         ]]),
-    put("/v1/db/{db}/changes", WRITE, "Keep the changes of rows from now on", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(Changed)),
-    delete("/v1/db/{db}/changes", WRITE, "Drop the changes of rows, and keep none", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(Changed)),
+    put("/v1/db/{db}/changes", WRITE, "Keep the changes of rows from now on", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
+    delete("/v1/db/{db}/changes", WRITE, "Drop the changes of rows, and keep none", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
     get("/v1/db/{db}/requests/{key}", READ, "Find the outcome of a write by its idempotency key", handler!(db::outcome, 0, 1), json!(RequestOutcome)).with(&[LEVEL, TIMEOUT]),
 
     get("/v1/log", Account, "List entries of the log", handler!(log::list), json!(LogPage))
         .with(&[&[
-            parameter("from", Kind::Number, "The first slot"),
-            parameter("before", Kind::Number, "The slot after the last entry"),
-            parameter("limit", Kind::Number, "The most entries of the page"),
-            parameter("since", Kind::Moment, "Only entries since this time: 2026-11-24T08:15:00Z, or 12h ago"),
+            parameter("from", ParameterKind::Number, "The first slot"),
+            parameter("before", ParameterKind::Number, "The slot after the last entry"),
+            parameter("limit", ParameterKind::Number, "The most entries of the page"),
+            parameter("since", ParameterKind::Moment, "Only entries since this time: 2026-11-24T08:15:00Z, or 12h ago"),
         ], LOG_FILTER]),
     get("/v1/log/follow", Account, "Stream entries of the log when they are applied", handler!(log::follow), &[(LINES, schema_of::<String>)])
-        .with(&[&[parameter("from", Kind::Number, "The first slot")], LOG_FILTER]),
+        .with(&[&[parameter("from", ParameterKind::Number, "The first slot")], LOG_FILTER]),
     get("/v1/log/{slot}", Account, "Get an entry of the log", handler!(log::entry, 0), json!(LogEntryInfo)),
 
     get("/v1/requests", Account, "List what runs on this replica now", handler!(operations::requests), json!(RequestList)),
     delete("/v1/requests/{id}", Account, "Cancel a request that runs on this replica", handler!(operations::cancel, 0)).returns(200, json!(Cancelled)),
 
-    get("/v1/session", Account, "Tell which account the caller has, and what it may do", handler!(accounts::session), json!(Session)),
-    post("/v1/session", Nothing, "Log a browser in", handler!(accounts::log_in)).with(&[TIMEOUT]).takes(json!(Login)).returns(200, json!(Session)),
+    get("/v1/session", Account, "Tell which account the caller has, and what it may do", handler!(accounts::session), json!(SessionInfo)),
+    post("/v1/session", Nothing, "Log a browser in", handler!(accounts::log_in)).with(&[TIMEOUT]).takes(json!(Login)).returns(200, json!(SessionInfo)),
     delete("/v1/session", Nothing, "Log a browser out", handler!(accounts::log_out)).with(&[TIMEOUT]).returns(204, &[]),
     get("/v1/accounts", Account, "List the accounts", handler!(accounts::list_accounts), json!(AccountList)),
     post("/v1/accounts", Admin, "Create an account", handler!(accounts::create_account)).with(&[TIMEOUT]).takes(json!(NewAccount)).returns(201, json!(AccessChanged)),
     patch("/v1/accounts/{account}", Account, "Change an account", handler!(accounts::change_account, 0)).with(&[TIMEOUT]).takes(json!(AccountChanges)).returns(200, json!(AccessChanged)),
     delete("/v1/accounts/{account}", Admin, "Delete an account", handler!(accounts::delete_account, 0)).with(&[TIMEOUT]).returns(200, json!(AccessChanged)),
     get("/v1/tokens", Account, "List the tokens", handler!(accounts::list_tokens), json!(TokenList)),
-    post("/v1/tokens", Account, "Create a token", handler!(accounts::post_token)).with(&[TIMEOUT]).takes(json!(NewToken)).returns(201, json!(CreatedToken)),
+    post("/v1/tokens", Account, "Create a token", handler!(accounts::post_token)).with(&[TIMEOUT]).takes(json!(TokenRequest)).returns(201, json!(CreatedToken)),
     delete("/v1/tokens/{id}", Account, "Delete a token", handler!(accounts::delete_token, 0)).with(&[TIMEOUT]).returns(200, json!(AccessChanged)),
 
     get("/v1/cluster", Account, "Describe the cluster", handler!(operations::cluster), json!(ClusterInfo)),
@@ -159,45 +163,45 @@ pub(super) const OPERATIONS: &[Operation] = &[
     post("/v1/cluster/transfer", Admin, "Make another replica the leader", handler!(cluster::transfer)).with(&[TIMEOUT]).takes(json!(TransferRequest)).returns(200, json!(MembersChanged)),
     post("/v1/admin/snapshot", Admin, "Sync the databases of this replica", handler!(admin::snapshot)).with(&[TIMEOUT]).returns(200, json!(Snapshotted)),
     post("/v1/admin/compact", Admin, "Cut the log of this replica", handler!(admin::compact))
-        .with(&[&[parameter("to_slot", Kind::Number, "The first slot to keep")], TIMEOUT]).returns(200, json!(Compacted)),
+        .with(&[&[parameter("to_slot", ParameterKind::Number, "The first slot to keep")], TIMEOUT]).returns(200, json!(Compacted)),
     post("/v1/admin/verify", Admin, "Compare the databases of this replica with those of the others", handler!(admin::verify))
-        .with(&[&[parameter("log", Kind::Flag, "Also check the log of this replica")]]).returns(200, json!(Verified)),
+        .with(&[&[parameter("log", ParameterKind::Flag, "Also check the log of this replica")]]).returns(200, json!(Verified)),
     post("/v1/admin/rebuild", Admin, "Rebuild this replica from a healthy one", handler!(admin::rebuild))
-        .with(&[&[parameter("force", Kind::Flag, "Also if the replica is healthy")]]).returns(202, json!(Rebuild)),
+        .with(&[&[parameter("force", ParameterKind::Flag, "Also if the replica is healthy")]]).returns(202, json!(Rebuild)),
     post("/v1/admin/void", Admin, "Make all replicas refuse an entry that ends their processes", handler!(admin::void))
-        .with(&[&[required("slot", Kind::Number, "The slot of the entry")], TIMEOUT]).returns(200, json!(ClusterInfo)),
+        .with(&[&[required("slot", ParameterKind::Number, "The slot of the entry")], TIMEOUT]).returns(200, json!(ClusterInfo)),
     get("/v1/admin/debug", Admin, "Get settings and recent log lines for a bug report", handler!(admin::debug), json!(DebugInfo)),
     get("/v1/backup", Admin, "Back the cluster up", handler!(backup::backup), &[("application/vnd.d3b.backup", schema_of::<Binary>)])
-        .with(&[&[parameter("whole", Kind::Flag, "Fail if a database is damaged on this replica")], TIMEOUT]),
+        .with(&[&[parameter("whole", ParameterKind::Flag, "Fail if a database is damaged on this replica")], TIMEOUT]),
     post("/v1/restore", Admin, "Restore a backup into an empty cluster", handler!(backup::restore))
         .with(&[&[
-            parameter("slot", Kind::Number, "Restore the state after this slot of the old log"),
-            parameter("time", Kind::Text, "Restore the last state at this time"),
-            parameter("log", Kind::Flag, "A second, later backup follows the first one"),
+            parameter("slot", ParameterKind::Number, "Restore the state after this slot of the old log"),
+            parameter("time", ParameterKind::Text, "Restore the last state at this time"),
+            parameter("log", ParameterKind::Flag, "A second, later backup follows the first one"),
         ], TIMEOUT])
         .takes(&[(ANY, schema_of::<Binary>)]).returns(200, json!(Restore)),
 
     get("/metrics", Account, "Measurements for Prometheus", handler!(operations::metrics), &[("text/plain", schema_of::<String>)]),
     get("/livez", Nothing, "Succeeds if the process runs", handler!(operations::livez), &[("text/plain", schema_of::<String>)]),
     get("/readyz", Nothing, "Succeeds if a linearizable read would succeed", handler!(operations::readyz), &[("text/plain", schema_of::<String>)])
-        .with(&[&[parameter("verbose", Kind::Flag, "With details")]]),
+        .with(&[&[parameter("verbose", ParameterKind::Flag, "With details")]]),
     get("/version", Nothing, "The versions of d3bd and SQLite", handler!(operations::version), json!(Version)),
     get("/openapi.json", Nothing, "This description of the API", handler!(document), json!(AnyObject)),
 ];
 
 /// `GET /openapi.json`.
 async fn document(_call: &Call) -> Result<Response, Problem> {
-    static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(OPERATIONS).to_string());
+    static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(ROUTES).to_string());
     Ok(respond(StatusCode::OK, "application/json", DOCUMENT.as_str()))
 }
 
-/// Finds the operation that a request asks for. Returns its place in [`OPERATIONS`].
+/// Finds the operation that a request asks for. Returns its place in [`ROUTES`].
 ///
 /// # Errors
 /// The answer to an unknown path, to a method that the path does not take, and to OPTIONS.
 pub(crate) fn find(method: &Method, path: &str) -> Result<usize, Box<Response>> {
     let method = if *method == Method::HEAD { &Method::GET } else { method };
-    let operations = || OPERATIONS.iter().enumerate().filter(|(_, operation)| fits(operation.path, path));
+    let operations = || ROUTES.iter().enumerate().filter(|(_, operation)| fits(operation.path, path));
     if let Some((index, _)) = operations().find(|(_, operation)| operation.method == method.as_str()) {
         return Ok(index);
     }
@@ -237,8 +241,8 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(method: Method, path: &str, expected: Result<Need, (u16, &str)>) {
-        let found = find(&method, path).map(|index| OPERATIONS[index].need).map_err(|response| {
+    fn check(method: Method, path: &str, expected: Result<Permission, (u16, &str)>) {
+        let found = find(&method, path).map(|index| ROUTES[index].need).map_err(|response| {
             let response = problem::write_out(*response, "");
             let allow = response.headers().get(ALLOW).map(|allow| allow.to_str().unwrap().to_owned());
             (response.status().as_u16(), allow.unwrap_or_default())
@@ -264,7 +268,7 @@ mod tests {
 
     #[test]
     fn every_reference_in_the_document_is_defined() {
-        let document = openapi::describe(OPERATIONS);
+        let document = openapi::describe(ROUTES);
         let mut values = vec![&document];
         let mut references = 0;
         while let Some(value) = values.pop() {

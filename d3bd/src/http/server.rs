@@ -19,14 +19,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::either::Either;
 
-use super::access::{Guard, Sender};
+use super::access::{Gate, Sender};
 use super::call::{Shared, draining};
 use super::idle::{Connection, Connections};
 use super::io::Impatient;
 use super::metrics::RequestCounters;
-use super::pages::Pages;
+use super::pages::AllowedPages;
 use super::proxies::Proxies;
-use super::routes::OPERATIONS;
+use super::routes::ROUTES;
 use super::service::Layer;
 use super::tls::{Securing, Spoken};
 use d3b_replica::tls::Certificates;
@@ -52,10 +52,10 @@ const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
 type ClientStream = Either<PeerStream, UnixStream>;
 
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct HttpOptions {
     /// The largest file that may be uploaded.
     pub upload_max: u64,
-    pub pages: Pages,
+    pub pages: AllowedPages,
     pub proxies: Proxies,
     /// The certificates with which HTTPS is served on TCP; `None` for plain HTTP.
     pub tls: Option<Arc<Certificates>>,
@@ -73,12 +73,12 @@ pub async fn serve(
     listener: TcpListener,
     unix: Option<UnixListener>,
     handle: Handle,
-    options: Options,
+    options: HttpOptions,
     drain: watch::Receiver<bool>,
 ) {
     let mut relayed = handle.take_relayed();
     let shared = Shared {
-        guard: Arc::new(Guard::new(handle.clone(), options.insecure)),
+        gate: Arc::new(Gate::new(handle.clone(), options.insecure)),
         handle,
         upload_max: options.upload_max,
         settings: options.settings,
@@ -86,7 +86,7 @@ pub async fn serve(
         body_memory: Shares::new("KiB of memory for bodies", 256 << 10),
         result_memory: Shares::new("KiB of memory for results", 1 << 20),
         followers: Shares::new("places for clients that follow changes or the log", 1_024),
-        requests: RequestCounters::new(OPERATIONS.iter().map(|operation| (operation.method, operation.path))),
+        requests: RequestCounters::new(ROUTES.iter().map(|operation| (operation.method, operation.path))),
     };
     let connections_max = connections_max();
     let mut server = HttpServer {

@@ -22,16 +22,16 @@ use warp::Filter as _;
 use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 
-use super::access::{Caller, Need, Sender, challenge};
+use super::access::{Caller, Permission, Sender, challenge};
 use super::body::{Patient, RequestBody};
 use super::call::{Call, Head, Shared};
 use super::memory::SMALL;
-use super::operation::Operation;
-use super::pages::Pages;
+use super::operation::Route;
+use super::pages::AllowedPages;
 use super::problem;
 use super::proxies::Proxies;
 use super::relay::{Concern, RELAYED_FOR, RelayedBody, RelayedFor, Relays};
-use super::routes::{self, OPERATIONS};
+use super::routes::{self, ROUTES};
 use super::streams;
 use d3b_replica::client;
 
@@ -42,7 +42,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 struct Admitted {
     head: Arc<Head>,
-    operation: &'static Operation,
+    operation: &'static Route,
     caller: Arc<Caller>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Layer {
     filter: BoxedFilter<(Response,)>,
     shared: Arc<Shared>,
     relays: Relays,
-    pages: Pages,
+    pages: AllowedPages,
     proxies: Proxies,
     replica: HeaderValue,
     /// The beginning of each request id. It differs between replicas, and between processes.
@@ -69,7 +69,7 @@ pub(crate) struct Layer {
 }
 
 impl Layer {
-    pub(crate) fn new(shared: Shared, pages: Pages, proxies: Proxies) -> Layer {
+    pub(crate) fn new(shared: Shared, pages: AllowedPages, proxies: Proxies) -> Layer {
         let (id, shared) = (shared.handle.replica(), Arc::new(shared));
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         Layer {
@@ -135,7 +135,7 @@ impl Layer {
         let found = routes::find(&method, uri.path());
         let Some(client) = headers.remove(&RELAYED_FOR) else {
             let is_stopping = *self.shared.drain.borrow();
-            let would = match found.map(|index| Concern::of(&OPERATIONS[index], uri.path())) {
+            let would = match found.map(|index| Concern::of(&ROUTES[index], uri.path())) {
                 Ok(Concern::Database(db)) => self.shared.handle.may_stand_in(Some(&db)).await,
                 Ok(Concern::All) => self.shared.handle.may_stand_in(None).await,
                 Ok(Concern::Nothing) | Err(_) => false,
@@ -174,17 +174,17 @@ impl Layer {
         (body, socket): (Incoming, RawFd),
     ) -> Response {
         let operation = match found {
-            Ok(index) => &OPERATIONS[index],
+            Ok(index) => &ROUTES[index],
             Err(answer) => return *answer,
         };
-        let caller = match self.shared.guard.admit(sender, operation.need, head.uri.path(), &head.headers).await {
+        let caller = match self.shared.gate.admit(sender, operation.need, head.uri.path(), &head.headers).await {
             Ok(caller) => Arc::new(caller),
             Err(problem) => return problem::response(problem),
         };
-        let rights = (operation.need != Need::Nothing).then(|| caller.rights().clone());
+        let rights = (operation.need != Permission::Nothing).then(|| caller.rights().clone());
         let known = client::ClientRequest::new(head.request_id.clone(), caller.author(), rights, socket);
         let admitted = Admitted { head: Arc::clone(head), operation, caller };
-        let body = Patient::new(body, operation.need != Need::Nothing).boxed();
+        let body = Patient::new(body, operation.need != Permission::Nothing).boxed();
         client::serve(known, async {
             let response = if may_relay {
                 self.route_or_relay(&admitted, body).await

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use d3b::api::{Begun, Changed};
+use d3b::api::{Begun, SlotAnswer};
 use d3b::{Counters, DatabaseName, Problem, Statement};
 use d3b_replica::time::{milliseconds, rfc3339};
 use d3b_replica::{Answered, BeginOptions, TRANSACTION_IDLE_MAX};
@@ -62,7 +62,7 @@ pub(crate) async fn roll_back(db: DatabaseName, id: String, call: &Call) -> Resu
 pub(crate) async fn commit(db: DatabaseName, id: String, call: &Call) -> Result<Response, Problem> {
     let author = call.caller.author_for(&db);
     let slot = call.handle().transactions().commit(db, &id.parse()?, author, call.timeout.deadline()).await?;
-    Ok(with_slot(json(StatusCode::OK, &Changed { slot: slot.0 }), slot))
+    Ok(with_slot(json(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
 }
 
 /// Runs a statement of `/v1/db/{db}/query?transaction={id}`.

@@ -71,7 +71,7 @@ pub struct AccountList {
 /// The body of `POST /v1/tokens`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct NewToken {
+pub struct TokenRequest {
     /// The account that it acts for; the default is that of the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<AccountName>,
@@ -129,7 +129,7 @@ pub struct Login {
 
 /// The answer of `GET /v1/session`: which account the caller has, and what it may do.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct Session {
+pub struct SessionInfo {
     /// Whether the cluster has accounts. Without them, everybody may do everything.
     pub access: bool,
     /// The account that is logged in.

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
 use super::{
-    BUFFER_BYTES, Checksum, Database, END, End, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header, LOG_BYTES_MAX,
-    blob_name, database_name,
+    ArchiveEnd, ArchivedDatabase, BUFFER_BYTES, Checksum, END, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header,
+    LOG_BYTES_MAX, blob_name, database_name,
 };
 use crate::{Digest, Hasher};
 
@@ -41,7 +41,7 @@ pub enum ArchiveError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
     /// The copy of a database.
-    Database(Database),
+    Database(ArchivedDatabase),
     /// A blob.
     Blob(File),
     /// Records of the log.
@@ -266,7 +266,7 @@ impl ArchiveReader<'_> {
         part: &Part,
     ) -> Result<(), ArchiveError> {
         let file = match part {
-            Part::Database(Database { file, .. }) | Part::Blob(file) => Some(file),
+            Part::Database(ArchivedDatabase { file, .. }) | Part::Blob(file) => Some(file),
             Part::Log { .. } => None,
         };
         let (found, length) = (name_of(&entry)?, entry.size());
@@ -305,7 +305,7 @@ impl ArchiveReader<'_> {
             return Err(ArchiveError::Damaged(format!("it has {name} instead of its end")));
         }
         let bytes = read_all(&mut entry, length)?;
-        let end: End = serde_json::from_slice(&bytes)
+        let end: ArchiveEnd = serde_json::from_slice(&bytes)
             .map_err(|error| ArchiveError::Damaged(format!("its end is malformed: {error}")))?;
         let found = std::mem::take(&mut self.checksum).end();
         if (end.sha256, end.entries) != (found.sha256, found.entries) {

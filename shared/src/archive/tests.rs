@@ -14,7 +14,7 @@ fn file(bytes: &[u8]) -> File {
 }
 
 fn header() -> Header {
-    let database = |name: &str, id: String, bytes: &[u8]| Database {
+    let database = |name: &str, id: String, bytes: &[u8]| ArchivedDatabase {
         name: name.to_owned(),
         id,
         slot: 11,
@@ -32,7 +32,7 @@ fn header() -> Header {
         time_ms: 5,
         from: 10,
         from_ms: 3,
-        members: vec![Member { id: 1, peer: "127.0.0.1:1".to_owned(), role: "voter".to_owned() }],
+        members: vec![ArchivedMember { id: 1, peer: "127.0.0.1:1".to_owned(), role: "voter".to_owned() }],
         databases: vec![
             database("schemas", DatabaseId::catalogue().to_string(), CATALOGUE),
             database("shop", Digest::of(b"shop").to_string(), IMAGE),

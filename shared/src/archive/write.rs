@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use super::{BUFFER_BYTES, Checksum, Database, END, File, HEADER, Header, blob_name, database_name};
+use super::{ArchivedDatabase, BUFFER_BYTES, Checksum, END, File, HEADER, Header, blob_name, database_name};
 use crate::{Digest, Hasher};
 
 /// The zstd level: fast enough that the disk or the network is slower.
@@ -32,7 +32,7 @@ impl<W: Write> ArchiveWriter<W> {
     ///
     /// # Errors
     /// The file does not match the header, or an I/O error.
-    pub fn database(&mut self, database: &Database, from: &mut dyn Read) -> io::Result<()> {
+    pub fn database(&mut self, database: &ArchivedDatabase, from: &mut dyn Read) -> io::Result<()> {
         self.file(&database_name(&database.id), &database.file, from)
     }
 

@@ -19,17 +19,17 @@ pub enum ClientError {
     },
     /// No endpoint could be reached.
     #[error("no endpoint can be reached: {}", listed(.0))]
-    Unreachable(Vec<Failure>),
+    Unreachable(Vec<EndpointFailure>),
     /// At least one endpoint was reached, but none answered in time.
     #[error("there was no answer in time: {}", listed(.0))]
-    Timeout(Vec<Failure>),
+    Timeout(Vec<EndpointFailure>),
     /// A write was sent, and no answer says whether it took effect.
     #[error("it is not known whether the write took effect: {}", listed(.failures))]
     OutcomeUnknown {
         /// The key with which to ask for the outcome.
         key: WriteKey,
         /// The failed attempts.
-        failures: Vec<Failure>,
+        failures: Vec<EndpointFailure>,
     },
     /// A server answered that is not d3bd.
     #[error("{endpoint} answered with status {status}, but not like d3bd")]
@@ -65,7 +65,7 @@ pub enum ClientError {
 
 /// A failed attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct EndpointFailure {
     /// The endpoint that was tried.
     pub endpoint: Endpoint,
     /// The cause, in a few words.
@@ -74,7 +74,7 @@ pub struct Failure {
     pub hint: Option<&'static str>,
 }
 
-fn listed(failures: &[Failure]) -> String {
+fn listed(failures: &[EndpointFailure]) -> String {
     let texts = failures.iter().map(|failure| format!("{}: {}", failure.endpoint, failure.cause));
     texts.collect::<Vec<_>>().join("; ")
 }

@@ -115,8 +115,8 @@ fn dead_endpoint() -> Endpoint {
     listener.local_addr().unwrap().to_string().parse().unwrap()
 }
 
-fn client(endpoints: &[&Endpoint]) -> Client {
-    Client::new(endpoints.iter().map(|endpoint| (*endpoint).clone()).collect(), &ClientTls::default(), "test")
+fn client(endpoints: &[&Endpoint]) -> HttpClient {
+    HttpClient::new(endpoints.iter().map(|endpoint| (*endpoint).clone()).collect(), &ClientTls::default(), "test")
 }
 
 fn problem(code: Code) -> Act {

@@ -6,7 +6,7 @@ mod probe;
 
 use std::time::Duration;
 
-use d3bctl::bench::{Plan, Target};
+use d3bctl::bench::{LoadPlan, LoadTarget};
 
 use crate::Cluster;
 
@@ -46,18 +46,18 @@ pub fn is_wanted(only: &[String], name: &str) -> bool {
     only.is_empty() || only.iter().any(|beginning| name.starts_with(beginning.as_str()))
 }
 
-pub fn target(address: &str) -> Target {
-    Target { address: address.parse().expect("an address with its port"), host: address.to_owned(), tls: None }
+pub fn target(address: &str) -> LoadTarget {
+    LoadTarget { address: address.parse().expect("an address with its port"), host: address.to_owned(), tls: None }
 }
 
 /// The addresses of all replicas.
-pub fn targets(cluster: &Cluster) -> Vec<Target> {
+pub fn targets(cluster: &Cluster) -> Vec<LoadTarget> {
     cluster.ids().into_iter().map(|id| target(&cluster.replica(id).address().to_string())).collect()
 }
 
 /// A closed loop of clients in one thread. The clients begin at all targets in turn.
-pub fn plan(clients: usize) -> Plan {
-    Plan {
+pub fn plan(clients: usize) -> LoadPlan {
+    LoadPlan {
         clients,
         threads: 1,
         rate: None,

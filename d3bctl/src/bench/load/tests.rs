@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use super::*;
-use crate::bench::{Answer, Kind};
+use crate::bench::{HttpAnswer, WorkKind};
 
 enum ScriptedReply {
     Status(u16),
@@ -15,7 +15,7 @@ enum ScriptedReply {
 }
 
 /// Starts a server that gives each request the reply that `decide` returns for its number. It runs until the process ends.
-fn server(decide: impl Fn(u64) -> ScriptedReply + Send + Sync + 'static) -> Target {
+fn server(decide: impl Fn(u64) -> ScriptedReply + Send + Sync + 'static) -> LoadTarget {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (decide, count) = (Arc::new(decide), Arc::new(AtomicU64::new(0)));
@@ -25,7 +25,7 @@ fn server(decide: impl Fn(u64) -> ScriptedReply + Send + Sync + 'static) -> Targ
             std::thread::spawn(move || serve(stream.unwrap(), &*decide, &count));
         }
     });
-    Target { address, host: address.to_string(), tls: None }
+    LoadTarget { address, host: address.to_string(), tls: None }
 }
 
 fn serve(mut stream: TcpStream, decide: &dyn Fn(u64) -> ScriptedReply, count: &AtomicU64) {
@@ -64,9 +64,9 @@ struct Plain {
     unknown: u64,
 }
 
-impl Work for Plain {
-    fn kinds(&self) -> &[Kind] {
-        &[Kind { name: "plain", writes: true }]
+impl Workload for Plain {
+    fn kinds(&self) -> &[WorkKind] {
+        &[WorkKind { name: "plain", writes: true }]
     }
 
     fn begin(&mut self, _: usize) -> usize {
@@ -78,15 +78,15 @@ impl Work for Plain {
         out.extend_from_slice(format!("GET / HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes());
     }
 
-    fn judge(&mut self, _: usize, answer: &Answer<'_>) -> Verdict {
+    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
         assert_eq!(answer.body, b"ok");
         match answer.status {
             200 => {
                 self.done += 1;
-                Verdict::Done(1)
+                AnswerVerdict::Done(1)
             }
-            503 => Verdict::Refused,
-            status => Verdict::Wrong(status.to_string()),
+            503 => AnswerVerdict::Refused,
+            status => AnswerVerdict::Wrong(status.to_string()),
         }
     }
 
@@ -98,8 +98,8 @@ impl Work for Plain {
     }
 }
 
-fn plan(clients: usize, milliseconds: u64) -> Plan {
-    Plan {
+fn plan(clients: usize, milliseconds: u64) -> LoadPlan {
+    LoadPlan {
         clients,
         threads: 1,
         rate: None,
@@ -110,7 +110,7 @@ fn plan(clients: usize, milliseconds: u64) -> Plan {
     }
 }
 
-fn drive(plan: &Plan, targets: &[Target], lost: Lost) -> (Outcome, Vec<Plain>) {
+fn drive(plan: &LoadPlan, targets: &[LoadTarget], lost: Lost) -> (LoadOutcome, Vec<Plain>) {
     let works = (0..plan.threads).map(|_| Plain { lost, begun: 0, done: 0, unknown: 0 }).collect();
     run(plan, targets, works, &AtomicBool::new(false), |_| ()).unwrap()
 }
@@ -125,7 +125,7 @@ fn clients_are_distributed_over_threads() {
 fn every_operation_of_a_closed_loop_ends_and_is_counted() {
     let target = server(|_| ScriptedReply::Status(200));
     for threads in [1, 2] {
-        let plan = Plan { threads, ..plan(5, 300) };
+        let plan = LoadPlan { threads, ..plan(5, 300) };
         let (outcome, works) = drive(&plan, std::slice::from_ref(&target), Lost::Unknown);
         let (begun, done) = works.iter().fold((0, 0), |sum, work| (sum.0 + work.begun, sum.1 + work.done));
         assert!(done > 0 && begun == done, "{begun} were begun, and {done} done");
@@ -143,7 +143,7 @@ fn a_stall_delays_all_requests_that_are_due_meanwhile() {
     let decide = move |number| {
         if number == 20 { ScriptedReply::StallThenStatus(stall, 200) } else { ScriptedReply::Status(200) }
     };
-    let plan = Plan { rate: Some(200.0), ..plan(1, 1_000) };
+    let plan = LoadPlan { rate: Some(200.0), ..plan(1, 1_000) };
     let (outcome, _) = drive(&plan, &[server(decide)], Lost::Unknown);
     let latency = outcome.latency();
     // Of 200 requests, 80 are due during the stall. A closed loop would report only one slow request.
@@ -155,7 +155,7 @@ fn a_stall_delays_all_requests_that_are_due_meanwhile() {
 
 #[test]
 fn requests_that_an_open_loop_never_sends_count_with_their_age() {
-    let plan = Plan { rate: Some(100.0), ..plan(1, 500) };
+    let plan = LoadPlan { rate: Some(100.0), ..plan(1, 500) };
     let slow = server(|_| ScriptedReply::StallThenStatus(Duration::from_millis(100), 200));
     let (outcome, works) = drive(&plan, &[slow], Lost::Unknown);
     assert!(outcome.unsent > 30, "{}", outcome.unsent);
@@ -190,7 +190,7 @@ fn errors_are_counted_and_refused_operations_are_sent_again() {
 #[test]
 fn a_server_that_is_down_is_reported() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let target = Target { address: free, host: free.to_string(), tls: None };
+    let target = LoadTarget { address: free, host: free.to_string(), tls: None };
     let (outcome, _) = drive(&plan(2, 200), &[target], Lost::Repeat);
     assert!(outcome.done() == 0 && outcome.reconnects > 0 && !outcome.examples.is_empty());
 }

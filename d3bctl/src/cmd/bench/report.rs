@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::verify::Verification;
 use crate::bench::d3b::Spec;
-use crate::bench::measure::{Latency, Moment, Outcome};
+use crate::bench::measure::{Latency, LoadOutcome, Moment};
 use crate::cli::{Bench, BenchTarget, Format};
 use crate::error::CliError;
 use crate::output::{Column, Output, columns, json, text};
@@ -102,7 +102,7 @@ impl<'a> Report<'a> {
     pub(super) fn new(
         arguments: &Bench,
         spec: &Spec,
-        outcome: &'a Outcome,
+        outcome: &'a LoadOutcome,
         verification: &'a Verification,
         session: &Session,
     ) -> Report<'a> {

@@ -1,7 +1,7 @@
 //! Verifies after a load that every replica has exactly the acknowledged writes, as of the same slot.
 
 use d3b::api::{DatabaseInfo, MediaInfo, MediaList};
-use d3b::client::{Client, Request, Response};
+use d3b::client::{HttpClient, Request, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use super::STEP_WAIT;
 use crate::bench::d3b::{Spec, content};
 use crate::bench::ledger::Number;
-use crate::bench::verify::{ENTRIES, Found, Given, THINGS, compare, present_query};
+use crate::bench::verify::{ENTRIES, FoundContents, Given, THINGS, compare, present_query};
 use crate::bench::{Ledger, Tally};
 use crate::error::CliError;
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::Session;
 
 /// The most rows of unknown outcome in one query.
@@ -58,7 +58,7 @@ impl Verification {
 }
 
 pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Result<Verification, CliError> {
-    let progress = Progress::waiting(&session.settings, "verifying");
+    let progress = Indicator::waiting(&session.settings, "verifying");
     let slot = current_slot(&spec.databases[0], session)?;
     let mut problems: Vec<String> = Vec::new();
     let mut replicas = Vec::new();
@@ -113,7 +113,7 @@ pub(super) fn current_slot(db: &str, session: &Session) -> Result<u64, CliError>
 /// Reads from one replica, after it has applied a slot.
 pub(super) struct ReplicaAt<'a> {
     /// A client for this replica only.
-    pub client: Client,
+    pub client: HttpClient,
     pub slot: u64,
     pub session: &'a Session,
 }
@@ -144,8 +144,8 @@ impl ReplicaAt<'_> {
         Ok((fingerprints, problems))
     }
 
-    fn found(&self, db: &str, ledger: &Ledger) -> Result<Found, CliError> {
-        let mut found = Found::default();
+    fn found(&self, db: &str, ledger: &Ledger) -> Result<FoundContents, CliError> {
+        let mut found = FoundContents::default();
         for [client, count, sum, squares] in self.rows(db, ENTRIES)? {
             found.inserted.insert(client, Tally { count, sum, squares });
         }

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use d3b::api::{Changed, RequestOutcome};
+use d3b::api::{RequestOutcome, SlotAnswer};
 use d3b::csv::Unreadable;
 use d3b::json::{write_list, write_string};
 use d3b::{Code, Digest, Hasher, IdempotencyKey};
@@ -19,15 +19,15 @@ use serde::Serialize;
 
 use super::query::send_batch;
 use crate::cli::{Import, ImportFormat};
-use crate::error::{CliError, Place, at, rejected, usage};
+use crate::error::{CliError, ErrorPlace, at, rejected, usage};
 use crate::keywords::quoted_name;
 use crate::output::{Output, columns, fields, json};
 use crate::place::suggest;
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::session::{Session, print_error};
 use crate::tables::Tables;
-use crate::transfer::Source;
-use rows::{Field, Row, Rows, Type};
+use crate::transfer::InputFile;
+use rows::{Field, Row, RowReader, Type};
 
 /// The limits of a batch. d3bd takes 10,000 statements and 8 MiB.
 const BATCH_ROWS_MAX: usize = 9_000;
@@ -41,11 +41,15 @@ const COLUMNS_MAX: usize = 2_000;
 struct ImportFile<'a> {
     file: &'a File,
     hasher: Hasher,
-    progress: &'a Progress,
+    progress: &'a Indicator,
 }
 
 impl<'a> ImportFile<'a> {
-    fn open(source: &'a Source, path: &Path, progress: &'a Progress) -> Result<BufReader<ImportFile<'a>>, CliError> {
+    fn open(
+        source: &'a InputFile,
+        path: &Path,
+        progress: &'a Indicator,
+    ) -> Result<BufReader<ImportFile<'a>>, CliError> {
         let file = source.rewound().map_err(at(path))?;
         Ok(BufReader::new(ImportFile { file, hasher: Hasher::new(), progress }))
     }
@@ -62,12 +66,12 @@ impl Read for ImportFile<'_> {
 
 pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let format = import.format.unwrap_or_else(|| format_of(&import.file));
-    let source = Source::open(&import.file)?;
+    let source = InputFile::open(&import.file)?;
     let name = import.file.display().to_string();
     let unreadable = |error: Unreadable| rejected(format!("{name} {error}"));
-    let progress = Progress::bytes(&session.settings, format!("reading {name}"), Some(source.length));
+    let progress = Indicator::bytes(&session.settings, format!("reading {name}"), Some(source.length));
     let mut input = ImportFile::open(&source, &import.file, &progress)?;
-    let mut plan = ImportPlan::read(&mut Rows::new(&mut input, format), import.no_header).map_err(unreadable)?;
+    let mut plan = ImportPlan::read(&mut RowReader::new(&mut input, format), import.no_header).map_err(unreadable)?;
     let digest = input.into_inner().hasher.finish();
     drop(progress);
     if session.settings.flags.dry_run {
@@ -76,9 +80,9 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     if !import.create {
         plan.match_columns(import, session)?;
     }
-    let progress = Progress::bytes(&session.settings, format!("importing {name}"), Some(source.length));
+    let progress = Indicator::bytes(&session.settings, format!("importing {name}"), Some(source.length));
     let mut sender = BatchSender { import, session, digest, batches: 0, imported: Imported::default() };
-    let mut rows = Rows::new(ImportFile::open(&source, &import.file, &progress)?, format);
+    let mut rows = RowReader::new(ImportFile::open(&source, &import.file, &progress)?, format);
     let mut batch = ImportBatch::default();
     if import.create {
         batch.add(0, &plan.create(&import.table), &[]);
@@ -119,7 +123,7 @@ struct ImportPlan {
 }
 
 impl ImportPlan {
-    fn read(rows: &mut Rows<impl BufRead>, no_header: bool) -> Result<ImportPlan, Unreadable> {
+    fn read(rows: &mut RowReader<impl BufRead>, no_header: bool) -> Result<ImportPlan, Unreadable> {
         let mut plan = ImportPlan { columns: Vec::new(), has_header: false, rows: 0 };
         while let Some(row) = rows.next()? {
             let line = row.line;
@@ -283,7 +287,7 @@ impl BatchSender<'_> {
                 let body = String::from_utf8(batch.body).expect("JSON is UTF-8");
                 let sent = send_batch(&self.import.db, &body, &key, self.session);
                 let response = sent.map_err(|error| self.locate(error, &batch.lines))?;
-                response.map(|response| response.json::<Changed>()).transpose()?.map_or(0, |answer| answer.slot)
+                response.map(|response| response.json::<SlotAnswer>()).transpose()?.map_or(0, |answer| answer.slot)
             }
         };
         self.batches += 1;
@@ -328,7 +332,7 @@ impl BatchSender<'_> {
             ));
         }
         match error.statement().and_then(|index| lines.get(index)).filter(|line| **line > 0) {
-            Some(line) => Place::named(&format!("{} line {line}", self.import.file.display())).of(error),
+            Some(line) => ErrorPlace::named(&format!("{} line {line}", self.import.file.display())).of(error),
             None => error,
         }
     }
@@ -351,7 +355,7 @@ mod tests {
     use super::*;
 
     fn plan(text: &str, format: ImportFormat, no_header: bool) -> Result<ImportPlan, Unreadable> {
-        ImportPlan::read(&mut Rows::new(text.as_bytes(), format), no_header)
+        ImportPlan::read(&mut RowReader::new(text.as_bytes(), format), no_header)
     }
 
     #[test]

@@ -98,31 +98,31 @@ pub(super) struct Row {
     pub(super) fields: Vec<Field>,
 }
 
-pub(super) enum Rows<R> {
+pub(super) enum RowReader<R> {
     Separated(Reader<R>),
     Json { input: R, line: u64 },
 }
 
-impl<R: BufRead> Rows<R> {
-    pub(super) fn new(input: R, format: ImportFormat) -> Rows<R> {
+impl<R: BufRead> RowReader<R> {
+    pub(super) fn new(input: R, format: ImportFormat) -> RowReader<R> {
         match format {
-            ImportFormat::Csv => Rows::Separated(Reader::new(input, b',')),
-            ImportFormat::Tsv => Rows::Separated(Reader::new(input, b'\t')),
-            ImportFormat::Ndjson => Rows::Json { input, line: 0 },
+            ImportFormat::Csv => RowReader::Separated(Reader::new(input, b',')),
+            ImportFormat::Tsv => RowReader::Separated(Reader::new(input, b'\t')),
+            ImportFormat::Ndjson => RowReader::Json { input, line: 0 },
         }
     }
 
     /// The next row; `None` at the end.
     pub(super) fn next(&mut self) -> Result<Option<Row>, Unreadable> {
         match self {
-            Rows::Separated(reader) => {
+            RowReader::Separated(reader) => {
                 let record = reader.record()?;
                 Ok(record.map(|(line, fields)| {
                     let fields = fields.into_iter().map(|field| field.map_or(Field::Null, Field::Untyped)).collect();
                     Row { line, names: None, fields }
                 }))
             }
-            Rows::Json { input, line } => loop {
+            RowReader::Json { input, line } => loop {
                 let mut text = String::new();
                 *line += 1;
                 let fail = |problem: String| Unreadable { line: *line, problem };
@@ -162,7 +162,7 @@ mod tests {
 
     #[track_caller]
     fn check(format: ImportFormat, values: &str, expected: Type) {
-        let mut rows = Rows::new(values.as_bytes(), format);
+        let mut rows = RowReader::new(values.as_bytes(), format);
         let mut found = Type::Unknown;
         while let Some(row) = rows.next().unwrap() {
             found = found.and(&row.fields[0]);
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn members_keep_their_order() {
-        let mut rows = Rows::new(&b"{\"b\":1,\"a\":{\"x\":[]}}\n7"[..], ImportFormat::Ndjson);
+        let mut rows = RowReader::new(&b"{\"b\":1,\"a\":{\"x\":[]}}\n7"[..], ImportFormat::Ndjson);
         let row = rows.next().unwrap().unwrap();
         assert_eq!(row.names.unwrap(), ["b", "a"]);
         assert_eq!(row.fields, [Field::Json("1".to_owned()), Field::Text("{\"x\":[]}".to_owned())]);

@@ -9,18 +9,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use d3b::Value;
-use d3b::client::{Client, ClientError, Endpoint, Response};
+use d3b::client::{ClientError, Endpoint, HttpClient, Response};
 
 use super::{from_headers, head};
 use crate::arguments::statement;
 use crate::cli::MediaGet;
 use crate::cmd::in_parallel;
-use crate::error::{CliError, Damage, at, usage};
+use crate::error::{CliError, DownloadDamage, at, usage};
 use crate::names::file_name;
-use crate::progress::Progress;
+use crate::progress::Indicator;
 use crate::results::ResultReader;
 use crate::session::{Session, print_error};
-use crate::transfer::{Expected, Target, default_target, digest_rest, is_standard_stream};
+use crate::transfer::{Expected, OutputFile, default_target, digest_rest, is_standard_stream};
 
 /// The number of files that are fetched at the same time.
 const PARALLEL: usize = 4;
@@ -50,7 +50,7 @@ pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<(), CliEr
     loop {
         let response = session.send_with(&client, &head(&get.db, id, session))?;
         let expected = announced(id, &response)?;
-        let progress = Progress::bytes(&session.settings, format!("fetching {id}"), expected.size);
+        let progress = Indicator::bytes(&session.settings, format!("fetching {id}"), expected.size);
         let file = FetchedFile { db: &get.db, id, path: &path, resume: get.resume, expected: Some(expected) };
         let fetched = file.fetch(&client.only(response.endpoint()), session, &progress);
         drop(progress);
@@ -94,13 +94,14 @@ struct FetchedFile<'a> {
 
 impl FetchedFile<'_> {
     /// Fetches the file, and returns its length.
-    fn fetch(&self, client: &Client, session: &Session, progress: &Progress) -> Result<u64, CliError> {
+    fn fetch(&self, client: &HttpClient, session: &Session, progress: &Indicator) -> Result<u64, CliError> {
         if let Some(expected) = self.expected.filter(|_| self.resume)
             && self.is_complete(&expected, progress)?
         {
             return Ok(expected.size.unwrap_or_default());
         }
-        let mut target = if self.resume { Target::resume(self.path, progress)? } else { Target::create(self.path)? };
+        let mut target =
+            if self.resume { OutputFile::resume(self.path, progress)? } else { OutputFile::create(self.path)? };
         let size = self.expected.and_then(|expected| expected.size);
         if size.is_some_and(|size| target.length() > size) {
             target.restart()?;
@@ -123,7 +124,7 @@ impl FetchedFile<'_> {
         let digest = response.digest();
         let expected = self.expected.unwrap_or(Expected::of(&response));
         if digest.is_some() && digest != expected.digest {
-            return Err(CliError::Damaged(Damage::Replaced));
+            return Err(CliError::Damaged(DownloadDamage::Replaced));
         }
         if begin > 0 && response.status() != 206 {
             target.restart()?;
@@ -133,7 +134,7 @@ impl FetchedFile<'_> {
     }
 
     /// Whether an earlier download has fetched the whole file.
-    fn is_complete(&self, expected: &Expected, progress: &Progress) -> Result<bool, CliError> {
+    fn is_complete(&self, expected: &Expected, progress: &Indicator) -> Result<bool, CliError> {
         let length = std::fs::metadata(self.path).ok().filter(std::fs::Metadata::is_file).map(|file| file.len());
         if length.is_none() || length != expected.size {
             return Ok(false);
@@ -150,7 +151,7 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
     std::fs::create_dir_all(directory).map_err(at(directory))?;
     let client = session.client.only(&endpoint);
     let count = ids.len();
-    let progress = Progress::items(&session.settings, format!("fetching files of {}", get.db), count as u64);
+    let progress = Indicator::items(&session.settings, format!("fetching files of {}", get.db), count as u64);
     let fetch = |id: &str| {
         let mut expected = None;
         if get.resume {
@@ -159,7 +160,7 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
             expected = Some(announced(id, &session.send_with(&client, &head)?)?);
         }
         let file = FetchedFile { db: &get.db, id, path: &directory.join(file_name(id)), resume: get.resume, expected };
-        file.fetch(&client, session, &Progress::hidden())
+        file.fetch(&client, session, &Indicator::hidden())
     };
     let next = AtomicUsize::new(0);
     let failures = in_parallel(0..PARALLEL, |_| {

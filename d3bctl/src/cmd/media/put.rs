@@ -10,13 +10,13 @@ use crate::cli::MediaPut;
 use crate::error::{CliError, usage};
 use crate::output::{Output, fields};
 use crate::session::Session;
-use crate::transfer::{Source, is_standard_stream};
+use crate::transfer::{InputFile, is_standard_stream};
 
 pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let id = file_id(put)?;
     let guess = || mime_guess::from_path(&put.file).first_or_octet_stream().to_string();
     let media_type = put.media_type.clone().unwrap_or_else(guess);
-    let source = Source::open(&put.file)?;
+    let source = InputFile::open(&put.file)?;
     let (digest, wait) = prepare_upload(&source, &put.file, session)?;
     let file = put.file.display();
     let (request, curl) = match &put.sql {

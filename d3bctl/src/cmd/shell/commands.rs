@@ -9,7 +9,7 @@ use clap::ValueEnum as _;
 use super::Shell;
 use crate::cli::{self, Format, LogFilter, LogList};
 use crate::cmd::{database, dump, import, log};
-use crate::error::{CliError, Place, at, rejected};
+use crate::error::{CliError, ErrorPlace, at, rejected};
 use crate::output::escaped;
 use crate::place::{near, suggest};
 use crate::tables::Tables;
@@ -143,11 +143,11 @@ impl Shell {
             return rejected(format!("use it as {}", COMMANDS[index].0));
         }
         let suggestion = near(name, names()).or(Some(".help".to_owned()));
-        Place { suggestion, ..Place::default() }.of(rejected(format!("there is no command {name}")))
+        ErrorPlace { suggestion, ..ErrorPlace::default() }.of(rejected(format!("there is no command {name}")))
     }
 
-    fn table(&self, table: &[&str]) -> Result<cli::Schema, CliError> {
-        Ok(cli::Schema { db: self.db()?.to_owned(), table: table.first().map(|table| (*table).to_owned()) })
+    fn table(&self, table: &[&str]) -> Result<cli::TableArguments, CliError> {
+        Ok(cli::TableArguments { db: self.db()?.to_owned(), table: table.first().map(|table| (*table).to_owned()) })
     }
 
     fn columns(&mut self, table: &str) -> Result<(), CliError> {

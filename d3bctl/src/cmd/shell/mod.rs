@@ -14,8 +14,8 @@ use rustyline::error::ReadlineError;
 
 use super::query;
 use crate::cli::{self, Format};
-use crate::error::{CliError, EXIT_PIPE, Place, rejected};
-use crate::output::{Output, Style};
+use crate::error::{CliError, EXIT_PIPE, ErrorPlace, rejected};
+use crate::output::{Output, SheetStyle};
 use crate::place::{Text, suggest_database};
 use crate::report::report;
 use crate::results;
@@ -25,7 +25,7 @@ use crate::tables::Tables;
 use commands::is_command;
 use editor::LineEditor;
 use pager::Pager;
-use transaction::{Control, Transaction};
+use transaction::{ShellControl, ShellTransaction};
 
 /// The longest statement that the shell reads. d3bd refuses shorter ones, with a better message.
 const STATEMENT_BYTES_MAX: usize = 16 << 20;
@@ -35,7 +35,7 @@ struct Shell {
     session: Session,
     /// The database in use.
     db: Option<String>,
-    transaction: Option<Transaction>,
+    transaction: Option<ShellTransaction>,
     /// Whether the next transaction checks foreign keys.
     foreign_keys: bool,
     /// The last rowid that a statement has inserted; 0 if there was none.
@@ -54,7 +54,7 @@ struct Shell {
     quit: bool,
 }
 
-pub(super) fn run(arguments: &cli::Shell, session: &Session) -> Result<(), CliError> {
+pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<(), CliError> {
     session.refuse_key()?;
     let mut shell = Shell {
         session: session.clone(),
@@ -171,7 +171,7 @@ impl Shell {
             let read = (&mut reader).take(limit).read_line(&mut text).map_err(CliError::Input)?;
             if begin == 0 && is_command(text.trim()) {
                 let named = |error| match place {
-                    Some(place) => Place::named(&format!("{place} {first_line}")).of(error),
+                    Some(place) => ErrorPlace::named(&format!("{place} {first_line}")).of(error),
                     None => error,
                 };
                 self.command(&text).map_err(named)?;
@@ -198,7 +198,7 @@ impl Shell {
             text.drain(..done);
             if text.len() >= STATEMENT_BYTES_MAX {
                 let error = rejected(format!("a statement is longer than {} MiB", STATEMENT_BYTES_MAX >> 20));
-                return Err(Place::named(&format!("{} {first_line}", place.unwrap_or("line"))).of(error));
+                return Err(ErrorPlace::named(&format!("{} {first_line}", place.unwrap_or("line"))).of(error));
             }
         }
         Ok(())
@@ -211,7 +211,7 @@ impl Shell {
             return Ok(());
         }
         let began = Instant::now();
-        let result = match Control::of(sql) {
+        let result = match ShellControl::of(sql) {
             Some(control) => self.control(control),
             None if self.transaction.is_none() && sql::asks_for_counters(sql) => self.query_with_counters(sql),
             None => self.query(sql),
@@ -227,9 +227,9 @@ impl Shell {
 
     /// Runs a statement in a transaction of its own, because only a transaction knows what was inserted or changed before.
     fn query_with_counters(&mut self, sql: &str) -> Result<(), CliError> {
-        self.control(Control::Begin { immediate: true })?;
+        self.control(ShellControl::Begin { immediate: true })?;
         let result = self.query(sql);
-        let end = if result.is_ok() { Control::Commit } else { Control::RollBack };
+        let end = if result.is_ok() { ShellControl::Commit } else { ShellControl::RollBack };
         // An error may have ended the transaction.
         let ended = if self.transaction.is_some() { self.control(end) } else { Ok(()) };
         result.and(ended)
@@ -241,7 +241,7 @@ impl Shell {
         let request = results::request(&db, sql, b"[]", &self.session).header("accept", results::NDJSON);
         let sent = match &self.transaction {
             // Only the holder gets it, and only once, because a statement in a transaction has no idempotency key.
-            Some(Transaction { id, holder }) => {
+            Some(ShellTransaction { id, holder }) => {
                 let client = self.session.client.only(holder);
                 self.session.write_with(&client, &request.parameter("transaction", id).once(), &[])
             }
@@ -285,6 +285,6 @@ impl Shell {
             None => Box::new(io::stdout()),
         };
         let width = self.terminal.map(|(columns, _)| columns);
-        Output::to(out, format, Style { color: self.session.settings.color, headers: self.headers, width })
+        Output::to(out, format, SheetStyle { color: self.session.settings.color, headers: self.headers, width })
     }
 }

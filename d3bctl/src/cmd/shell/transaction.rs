@@ -1,7 +1,7 @@
 //! Interactive transactions: BEGIN, COMMIT and ROLLBACK in the shell.
 
 use d3b::Code;
-use d3b::api::{Begun, Changed};
+use d3b::api::{Begun, SlotAnswer};
 use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
 use d3b::sql::{TokenKind, tokens};
 
@@ -9,7 +9,7 @@ use super::Shell;
 use crate::error::{CliError, rejected};
 
 /// An open transaction.
-pub(super) struct Transaction {
+pub(super) struct ShellTransaction {
     pub(super) id: String,
     /// The replica that holds it.
     pub(super) holder: Endpoint,
@@ -17,7 +17,7 @@ pub(super) struct Transaction {
 
 /// What a statement does to the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Control {
+pub(super) enum ShellControl {
     Begin {
         immediate: bool,
     },
@@ -27,20 +27,20 @@ pub(super) enum Control {
     ForeignKeys(bool),
 }
 
-impl Control {
+impl ShellControl {
     /// `None` for all other statements.
-    pub(super) fn of(sql: &str) -> Option<Control> {
+    pub(super) fn of(sql: &str) -> Option<ShellControl> {
         let tokens = tokens(sql).filter(|token| !matches!(token.kind, TokenKind::Space | TokenKind::Semicolon));
         let words: Vec<String> = tokens.take(8).map(|token| token.text.to_ascii_uppercase()).collect();
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         match words.as_slice() {
             ["BEGIN", mode @ ..] => {
-                Some(Control::Begin { immediate: matches!(mode.first(), Some(&("IMMEDIATE" | "EXCLUSIVE"))) })
+                Some(ShellControl::Begin { immediate: matches!(mode.first(), Some(&("IMMEDIATE" | "EXCLUSIVE"))) })
             }
-            ["COMMIT" | "END", ..] => Some(Control::Commit),
-            ["ROLLBACK", rest @ ..] if !rest.contains(&"TO") => Some(Control::RollBack),
+            ["COMMIT" | "END", ..] => Some(ShellControl::Commit),
+            ["ROLLBACK", rest @ ..] if !rest.contains(&"TO") => Some(ShellControl::RollBack),
             ["PRAGMA", "FOREIGN_KEYS", "=", value] => {
-                Some(Control::ForeignKeys(!matches!(*value, "OFF" | "0" | "NO" | "FALSE")))
+                Some(ShellControl::ForeignKeys(!matches!(*value, "OFF" | "0" | "NO" | "FALSE")))
             }
             _ => None,
         }
@@ -48,18 +48,18 @@ impl Control {
 }
 
 impl Shell {
-    pub(super) fn control(&mut self, control: Control) -> Result<(), CliError> {
+    pub(super) fn control(&mut self, control: ShellControl) -> Result<(), CliError> {
         match (control, self.transaction.take()) {
-            (Control::Begin { immediate }, None) => self.begin(immediate),
-            (Control::Begin { .. }, open) => {
+            (ShellControl::Begin { immediate }, None) => self.begin(immediate),
+            (ShellControl::Begin { .. }, open) => {
                 self.transaction = open;
                 Err(rejected("a transaction is open already"))
             }
-            (Control::Commit, Some(transaction)) => self.commit(transaction),
-            (Control::RollBack, Some(transaction)) => self.roll_back(&transaction),
-            (Control::Commit | Control::RollBack, None) => Err(rejected("no transaction is open")),
+            (ShellControl::Commit, Some(transaction)) => self.commit(transaction),
+            (ShellControl::RollBack, Some(transaction)) => self.roll_back(&transaction),
+            (ShellControl::Commit | ShellControl::RollBack, None) => Err(rejected("no transaction is open")),
             // As in SQLite, this has no effect within a transaction.
-            (Control::ForeignKeys(on), open) => {
+            (ShellControl::ForeignKeys(on), open) => {
                 self.foreign_keys = if open.is_some() { self.foreign_keys } else { on };
                 self.transaction = open;
                 Ok(())
@@ -80,25 +80,25 @@ impl Shell {
         let Some(response) = self.session.write(&request)? else { return Ok(()) };
         self.follow(&response);
         let holder = response.endpoint().clone();
-        self.transaction = Some(Transaction { id: response.json::<Begun>()?.transaction, holder });
+        self.transaction = Some(ShellTransaction { id: response.json::<Begun>()?.transaction, holder });
         Ok(())
     }
 
     /// Commits the transaction. If it is not certain what happened, the transaction stays open, and COMMIT can ask
     /// again.
-    fn commit(&mut self, transaction: Transaction) -> Result<(), CliError> {
+    fn commit(&mut self, transaction: ShellTransaction) -> Result<(), CliError> {
         let request = Request::post(&["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
         let request = request.body("application/json", Body::bytes("{}")).waiting(self.session.settings.wait(), true);
         let sent = self.session.write(&request).and_then(|response| Ok(response.map(Response::json).transpose()?));
         if sent.as_ref().is_err_and(|error| !error.is(Code::Conflict) && !error.is(Code::TransactionNotFound)) {
             self.transaction = Some(transaction);
         }
-        let slot = sent?.map_or(0, |Changed { slot }| slot);
+        let slot = sent?.map_or(0, |SlotAnswer { slot }| slot);
         self.session.note(&format!("(committed at slot {slot})"));
         Ok(())
     }
 
-    fn roll_back(&mut self, transaction: &Transaction) -> Result<(), CliError> {
+    fn roll_back(&mut self, transaction: &ShellTransaction) -> Result<(), CliError> {
         let request = Request::new(Method::DELETE, &["v1", "db", self.db()?, "transactions", &transaction.id]);
         match self.session.write(&request.waiting(self.session.settings.wait(), true)) {
             // Then it was rolled back before.
@@ -137,20 +137,20 @@ mod tests {
 
     #[test]
     fn statements_control_the_transaction() {
-        let begin = |immediate| Some(Control::Begin { immediate });
+        let begin = |immediate| Some(ShellControl::Begin { immediate });
         for (sql, expected) in [
             ("BEGIN;", begin(false)),
             ("/* a */ begin transaction", begin(false)),
             ("BEGIN IMMEDIATE", begin(true)),
-            ("end", Some(Control::Commit)),
-            ("ROLLBACK", Some(Control::RollBack)),
+            ("end", Some(ShellControl::Commit)),
+            ("ROLLBACK", Some(ShellControl::RollBack)),
             ("ROLLBACK TRANSACTION TO SAVEPOINT a", None),
-            ("PRAGMA foreign_keys=OFF;", Some(Control::ForeignKeys(false))),
+            ("PRAGMA foreign_keys=OFF;", Some(ShellControl::ForeignKeys(false))),
             ("PRAGMA foreign_keys", None),
             ("SELECT 'BEGIN'", None),
             ("", None),
         ] {
-            assert_eq!(Control::of(sql), expected, "{sql}");
+            assert_eq!(ShellControl::of(sql), expected, "{sql}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Instant, SystemTime};
 
 use bytes::{Buf as _, Bytes};
 use d3b::api::LeftOut;
-use d3b::archive::{Header, Member};
+use d3b::archive::{ArchivedMember, Header};
 use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Problem};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -167,7 +167,7 @@ impl BackupApi<'_> {
             members: members
                 .replicas
                 .into_iter()
-                .map(|member| Member { id: member.id, peer: member.peer, role: member.role })
+                .map(|member| ArchivedMember { id: member.id, peer: member.peer, role: member.role })
                 .collect(),
         };
         // `client` is dropped when the client gives up. The thread that makes the copies notices that and stops.

@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::api::Size;
+use d3b::api::ByteSize;
 use d3b::command::{Command, Origin, REPLICAS_KEY};
 use d3b::operation::KeyedOperation;
 use d3b::{
@@ -186,7 +186,7 @@ impl Parts {
         if room > files {
             return Ok(());
         }
-        let detail = format!("the disk of replica {replica} has room for {} of writes", Size(room));
+        let detail = format!("the disk of replica {replica} has room for {} of writes", ByteSize(room));
         let hint = if replica == self.replica {
             "ask another replica, and free space here; see d3b-recovery(7)"
         } else {

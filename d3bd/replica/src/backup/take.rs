@@ -28,7 +28,7 @@ const LOG_BYTES: usize = 4 << 20;
 /// What the client wants, and the facts about the cluster for the archive's header.
 pub(crate) struct BackupRequest {
     pub(crate) cluster: String,
-    pub(crate) members: Vec<archive::Member>,
+    pub(crate) members: Vec<archive::ArchivedMember>,
     /// Whether to fail if a database is damaged on this replica. Another one may have it whole.
     pub(crate) whole: bool,
     /// When the client asked for the backup. It contains every write that was acknowledged before that.
@@ -147,7 +147,7 @@ fn fenced(detail: String) -> Problem {
 struct Copies<'a> {
     context: &'a BackupContext<'a>,
     files: Vec<Temporary>,
-    databases: Vec<archive::Database>,
+    databases: Vec<archive::ArchivedDatabase>,
     /// The media files of these databases, with their sizes.
     media: BTreeMap<Digest, u64>,
 }
@@ -171,7 +171,7 @@ impl Copies<'_> {
         self.media.extend(media);
         let hasher = File::open(&to.0).and_then(|file| hash_file(&file, &mut |_| pace(0))).map_err(io_problem)?;
         let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
-        self.databases.push(archive::Database {
+        self.databases.push(archive::ArchivedDatabase {
             name: copied.name.to_string(),
             id: copied.id.to_string(),
             slot: copied.slot.0,

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use d3b::ValueRef;
 use d3b::json::{write_base64, write_list, write_string};
 
-use super::End;
+use super::RowCounts;
 
 pub(super) fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
     write_list(out, names.iter().zip(types), |out, (name, kind)| {
@@ -54,7 +54,7 @@ pub(super) fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
 }
 
 /// Writes the counts, without braces.
-pub(super) fn write_end(out: &mut Vec<u8>, end: End) {
+pub(super) fn write_end(out: &mut Vec<u8>, end: RowCounts) {
     write!(out, "\"affected_row_count\":{},\"last_insert_rowid\":", end.rows_affected)
         .and_then(|()| match end.last_insert_rowid {
             0 => write!(out, "null"),

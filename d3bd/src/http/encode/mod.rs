@@ -76,7 +76,7 @@ impl Form {
 
 /// Counts that are known only when a statement has ended.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct End {
+pub(crate) struct RowCounts {
     /// The slot of a write, or the slot up to which a read saw all writes. `None` for a statement of a batch.
     pub(crate) slot: Option<Slot>,
     /// Rows inserted, updated or deleted.
@@ -156,7 +156,7 @@ impl Encoder {
     }
 
     /// Writes everything after the last row.
-    pub(crate) fn end(&self, out: &mut Vec<u8>, end: End) {
+    pub(crate) fn end(&self, out: &mut Vec<u8>, end: RowCounts) {
         match self.form {
             Form::Json(_, integers) => {
                 out.extend_from_slice(b"],");
@@ -205,7 +205,7 @@ fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
 }
 
 /// Writes the members that describe the end of a result, without braces.
-fn write_end(out: &mut Vec<u8>, end: End, integers: Integers) {
+fn write_end(out: &mut Vec<u8>, end: RowCounts, integers: Integers) {
     out.extend_from_slice(b"\"rows_affected\":");
     out.extend_from_slice(end.rows_affected.to_string().as_bytes());
     out.extend_from_slice(b",\"last_insert_rowid\":");
@@ -225,7 +225,7 @@ pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Fo
         encoder.row(out, &values);
     }
     let last_insert_rowid = result.counters.last_insert_rowid;
-    encoder.end(out, End { slot, rows_affected: result.rows_affected, last_insert_rowid });
+    encoder.end(out, RowCounts { slot, rows_affected: result.rows_affected, last_insert_rowid });
 }
 
 /// The results of the statements of a write. A change of the catalogue has none.

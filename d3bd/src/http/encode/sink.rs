@@ -8,7 +8,7 @@ use d3b::{Problem, RowSink, SinkClosed, ValueRef};
 use tokio::sync::mpsc;
 
 use super::super::memory::Memory;
-use super::{Encoder, End, Form};
+use super::{Encoder, Form, RowCounts};
 
 /// How many bytes are collected before they are sent.
 const PIECE: usize = 64 << 10;
@@ -72,7 +72,7 @@ impl BufferSink {
     }
 
     /// The encoded result, and the memory that it has reserved.
-    pub(crate) fn finish(mut self, end: End) -> (Vec<u8>, Memory) {
+    pub(crate) fn finish(mut self, end: RowCounts) -> (Vec<u8>, Memory) {
         self.encoder.end(&mut self.out, end);
         (self.out, self.memory)
     }
@@ -123,7 +123,7 @@ impl StreamSink {
     }
 
     /// Returns the bytes that were not sent yet, including the end of the result.
-    pub(crate) fn finish(mut self, end: End) -> Vec<u8> {
+    pub(crate) fn finish(mut self, end: RowCounts) -> Vec<u8> {
         self.encoder.end(&mut self.out, end);
         self.out
     }

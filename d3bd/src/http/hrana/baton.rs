@@ -20,7 +20,7 @@ const TEXT_BYTES_MAX: usize = 512 << 10;
 
 /// The state of a stream between two requests.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct Baton {
     db: String,
     /// The SQL texts that the client has stored.
     pub stored: BTreeMap<i32, String>,
@@ -28,12 +28,12 @@ pub(super) struct State {
     pub foreign_keys: bool,
     /// What a connection of SQLite would remember.
     pub counters: Counters,
-    pub transaction: Option<Transaction>,
+    pub transaction: Option<BatonTransaction>,
 }
 
 /// The transaction of a stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Transaction {
+pub(super) struct BatonTransaction {
     pub id: TransactionId,
     /// How many statements were answered. The replica that holds the transaction counts too, so an old baton runs none
     /// again.
@@ -44,26 +44,26 @@ pub(super) struct Transaction {
     pub savepoints: Option<Vec<String>>,
 }
 
-impl Transaction {
-    pub fn new(id: TransactionId, savepoints: Option<Vec<String>>) -> Transaction {
-        Transaction { id, statements: 0, committing: false, savepoints }
+impl BatonTransaction {
+    pub fn new(id: TransactionId, savepoints: Option<Vec<String>>) -> BatonTransaction {
+        BatonTransaction { id, statements: 0, committing: false, savepoints }
     }
 }
 
-impl State {
+impl Baton {
     /// The state of a new stream.
-    pub fn new(db: &DatabaseName) -> State {
-        State { db: db.to_string(), foreign_keys: true, ..State::default() }
+    pub fn new(db: &DatabaseName) -> Baton {
+        Baton { db: db.to_string(), foreign_keys: true, ..Baton::default() }
     }
 
     /// Reads a baton.
     ///
     /// # Errors
     /// It is damaged, or belongs to another database.
-    pub fn open(baton: &str, db: &DatabaseName) -> Result<State, Problem> {
+    pub fn open(baton: &str, db: &DatabaseName) -> Result<Baton, Problem> {
         let bytes = URL_SAFE_NO_PAD.decode(baton).ok();
         let body = bytes.as_deref().and_then(|bytes| bytes.strip_prefix(&[VERSION]));
-        let state = body.and_then(|body| postcard::take_from_bytes::<State>(body).ok());
+        let state = body.and_then(|body| postcard::take_from_bytes::<Baton>(body).ok());
         let Some((state, [])) = state else {
             return Err(bad_request("the baton is not one of this cluster").with_hint("open a new stream"));
         };
@@ -100,28 +100,28 @@ mod tests {
 
     #[test]
     fn a_baton_holds_the_state_of_its_stream() {
-        let mut state = State::new(&shop());
+        let mut state = Baton::new(&shop());
         state.stored.insert(-1, "SELECT 1".to_owned());
-        assert_eq!(State::open(&state.to_baton(), &shop()).unwrap(), state);
+        assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
         let id = "2-0000000000000000000000000000002a".parse().unwrap();
-        state.transaction = Some(Transaction::new(id, Some(vec!["a".to_owned()])));
-        assert_eq!(State::open(&state.to_baton(), &shop()).unwrap(), state);
+        state.transaction = Some(BatonTransaction::new(id, Some(vec!["a".to_owned()])));
+        assert_eq!(Baton::open(&state.to_baton(), &shop()).unwrap(), state);
     }
 
     #[test]
     fn bad_batons_are_refused() {
-        let good = State::new(&shop()).to_baton();
+        let good = Baton::new(&shop()).to_baton();
         let other = DatabaseName::new("other").unwrap();
-        assert!(State::open(&good, &other).unwrap_err().detail.contains("\"shop\""));
+        assert!(Baton::open(&good, &other).unwrap_err().detail.contains("\"shop\""));
         for bad in ["", "x", "AAAA", &good[1..], &format!("{good}AAAA"), "\u{e4}"] {
-            let problem = State::open(bad, &shop()).unwrap_err();
+            let problem = Baton::open(bad, &shop()).unwrap_err();
             assert_eq!(problem.code, Code::BadRequest, "{bad}");
         }
     }
 
     #[test]
     fn stored_texts_are_bounded() {
-        let mut state = State::new(&shop());
+        let mut state = Baton::new(&shop());
         state.stored.insert(1, "x".repeat(TEXT_BYTES_MAX - 1));
         assert!(state.check_room("x").is_ok());
         assert_eq!(state.check_room("xx").unwrap_err().code, Code::TooLarge);

@@ -1,7 +1,7 @@
 //! Statements for the stream rather than for its database: those that begin and end transactions, and PRAGMAs for a
 //! connection, which drivers send by habit.
 
-use d3b::sql::{Token, TokenKind, tokens};
+use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{StatementResult, Value};
 
 /// A statement that the stream carries out.
@@ -33,7 +33,7 @@ impl Control {
             return None;
         }
         // The longest one is `ROLLBACK TRANSACTION name TO SAVEPOINT name`.
-        let mut rest: Vec<Token<'_>> = tokens.take(8).collect();
+        let mut rest: Vec<SqlToken<'_>> = tokens.take(8).collect();
         while rest.last().is_some_and(|token| token.kind == TokenKind::Semicolon) {
             rest.pop();
         }
@@ -61,7 +61,7 @@ impl Control {
     }
 }
 
-fn begin(rest: &[Token<'_>]) -> Option<Control> {
+fn begin(rest: &[SqlToken<'_>]) -> Option<Control> {
     let modes = ["DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONCURRENT"];
     let mode = rest.first().and_then(|token| modes.iter().find(|mode| token.is(mode)));
     let rest = transaction(if mode.is_some() { &rest[1..] } else { rest });
@@ -71,7 +71,7 @@ fn begin(rest: &[Token<'_>]) -> Option<Control> {
 }
 
 /// What comes after `TRANSACTION name`, of which both are optional.
-fn transaction<'t, 'a>(rest: &'t [Token<'a>]) -> &'t [Token<'a>] {
+fn transaction<'t, 'a>(rest: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
     match rest {
         [keyword, name, rest @ ..]
             if keyword.is("TRANSACTION") && !name.is("TO") && !name.is("READONLY") && name.name().is_some() =>
@@ -82,21 +82,21 @@ fn transaction<'t, 'a>(rest: &'t [Token<'a>]) -> &'t [Token<'a>] {
     }
 }
 
-fn without<'t, 'a>(tokens: &'t [Token<'a>], keyword: &str) -> &'t [Token<'a>] {
+fn without<'t, 'a>(tokens: &'t [SqlToken<'a>], keyword: &str) -> &'t [SqlToken<'a>] {
     match tokens {
         [first, rest @ ..] if first.is(keyword) => rest,
         _ => tokens,
     }
 }
 
-fn name(tokens: &[Token<'_>]) -> Option<String> {
+fn name(tokens: &[SqlToken<'_>]) -> Option<String> {
     match tokens {
         [token] => token.name(),
         _ => None,
     }
 }
 
-fn pragma(tokens: &[Token<'_>]) -> Option<Control> {
+fn pragma(tokens: &[SqlToken<'_>]) -> Option<Control> {
     let tokens = match tokens {
         [schema, dot, rest @ ..] if schema.is("main") && dot.text == "." => rest,
         _ => tokens,

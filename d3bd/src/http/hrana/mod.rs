@@ -21,8 +21,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use warp::reply::{Reply, Response};
 
-use self::protocol::{Batch, Condition, CursorBody, Pipeline, Request, Stmt};
-use self::steps::{Outcome, Step};
+use self::protocol::{Condition, CursorBody, HranaBatch, HranaRequest, Pipeline, Stmt};
+use self::steps::{HranaOutcome, Step};
 use self::stream::{Encoding, Stream};
 use super::body::utf8;
 use super::call::{self, Call};
@@ -55,9 +55,9 @@ pub(crate) async fn pipeline(db: DatabaseName, call: &mut Call) -> Result<Respon
         } else if request.r#type == "execute" {
             for outcome in execute(&mut stream, request, &mut requests).await {
                 match outcome {
-                    Outcome::Done(result) => write_ok(&mut out, "execute", Some(&result)),
-                    Outcome::Failed(problem) => write_error(&mut out, &problem),
-                    Outcome::Skipped => write_error(&mut out, &bad_request("the statement was not run")),
+                    HranaOutcome::Done(result) => write_ok(&mut out, "execute", Some(&result)),
+                    HranaOutcome::Failed(problem) => write_error(&mut out, &problem),
+                    HranaOutcome::Skipped => write_error(&mut out, &bad_request("the statement was not run")),
                 }
             }
         } else if request.r#type == "close" {
@@ -97,9 +97,9 @@ pub(crate) async fn cursor(db: DatabaseName, call: &mut Call) -> Result<Response
     let mut out = cursor_line(&baton);
     for (step, outcome) in outcomes.into_iter().enumerate() {
         match outcome {
-            Outcome::Skipped => {}
-            Outcome::Done(entries) => out.extend_from_slice(&entries),
-            Outcome::Failed(problem) => out.extend_from_slice(&step_error(step, &problem)),
+            HranaOutcome::Skipped => {}
+            HranaOutcome::Done(entries) => out.extend_from_slice(&entries),
+            HranaOutcome::Failed(problem) => out.extend_from_slice(&step_error(step, &problem)),
         }
     }
     Ok(streams::whole(CURSOR_TYPE, out, memory))
@@ -137,9 +137,9 @@ fn check_count(what: &str, count: usize) -> Result<(), Problem> {
 /// Runs an `execute` together with those that follow it, because they may be a transaction.
 async fn execute(
     stream: &mut Stream,
-    first: Request,
-    requests: &mut Peekable<impl Iterator<Item = Request>>,
-) -> Vec<Outcome> {
+    first: HranaRequest,
+    requests: &mut Peekable<impl Iterator<Item = HranaRequest>>,
+) -> Vec<HranaOutcome> {
     let rest = std::iter::from_fn(|| requests.next_if(|request| request.r#type == "execute"));
     let steps = std::iter::once(first).chain(rest).map(|request| match request.stmt {
         Some(stmt) => step(stream, None, stmt),
@@ -149,7 +149,7 @@ async fn execute(
     steps::run(stream, &steps, Encoding::Results).await
 }
 
-fn batch(stream: &Stream, batch: Batch) -> Result<Vec<Step>, Problem> {
+fn batch(stream: &Stream, batch: HranaBatch) -> Result<Vec<Step>, Problem> {
     check_count("steps", batch.steps.len())?;
     Ok(batch.steps.into_iter().map(|it| step(stream, it.condition, it.stmt)).collect())
 }
@@ -160,7 +160,7 @@ fn step(stream: &Stream, condition: Option<Condition>, stmt: Stmt) -> Step {
 }
 
 /// Answers a request other than `execute` and `close`.
-async fn answer(stream: &mut Stream, request: Request, out: &mut Vec<u8>) -> Result<(), Problem> {
+async fn answer(stream: &mut Stream, request: HranaRequest, out: &mut Vec<u8>) -> Result<(), Problem> {
     match request.r#type.as_str() {
         "batch" => {
             let steps = batch(stream, request.batch.ok_or_else(|| missing("batch", "batch"))?)?;
@@ -207,18 +207,18 @@ async fn sequence(stream: &mut Stream, text: &str) -> Result<(), Problem> {
     });
     let steps: Vec<Step> = steps.collect();
     let outcomes = steps::run(stream, &steps, Encoding::Results).await;
-    outcomes.iter().find_map(Outcome::problem).cloned().map_or(Ok(()), Err)
+    outcomes.iter().find_map(HranaOutcome::problem).cloned().map_or(Ok(()), Err)
 }
 
 fn missing(request: &str, member: &str) -> Problem {
     bad_request(format!("the request {request} needs {member}"))
 }
 
-fn batch_result(outcomes: &[Outcome]) -> Vec<u8> {
+fn batch_result(outcomes: &[HranaOutcome]) -> Vec<u8> {
     let mut out = b"{\"step_results\":".to_vec();
     write_list(&mut out, outcomes, |out, outcome| match outcome {
-        Outcome::Done(result) => out.extend_from_slice(result),
-        Outcome::Failed(_) | Outcome::Skipped => out.extend_from_slice(b"null"),
+        HranaOutcome::Done(result) => out.extend_from_slice(result),
+        HranaOutcome::Failed(_) | HranaOutcome::Skipped => out.extend_from_slice(b"null"),
     });
     out.extend_from_slice(b",\"step_errors\":");
     let errors: Vec<_> = outcomes.iter().map(|outcome| outcome.problem().map(Error::from)).collect();

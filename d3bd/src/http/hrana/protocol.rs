@@ -11,22 +11,22 @@ use serde::Deserialize;
 #[derive(Debug, Deserialize)]
 pub(super) struct Pipeline {
     pub baton: Option<String>,
-    pub requests: Vec<Request>,
+    pub requests: Vec<HranaRequest>,
 }
 
 /// The body of `cursor`.
 #[derive(Debug, Deserialize)]
 pub(super) struct CursorBody {
     pub baton: Option<String>,
-    pub batch: Batch,
+    pub batch: HranaBatch,
 }
 
 /// A request on a stream. Its type says which members it has.
 #[derive(Debug, Deserialize)]
-pub(super) struct Request {
+pub(super) struct HranaRequest {
     pub r#type: String,
     pub stmt: Option<Stmt>,
-    pub batch: Option<Batch>,
+    pub batch: Option<HranaBatch>,
     pub sql: Option<String>,
     pub sql_id: Option<i32>,
 }
@@ -47,7 +47,7 @@ pub(super) struct NamedArgument {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Batch {
+pub(super) struct HranaBatch {
     pub steps: Vec<BatchStep>,
 }
 

@@ -35,16 +35,16 @@ impl Step {
 
 /// What has become of a step.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(super) enum HranaOutcome {
     Skipped,
     /// The encoded result.
     Done(Vec<u8>),
     Failed(Problem),
 }
 
-impl Outcome {
+impl HranaOutcome {
     pub fn problem(&self) -> Option<&Problem> {
-        if let Outcome::Failed(problem) = self { Some(problem) } else { None }
+        if let HranaOutcome::Failed(problem) = self { Some(problem) } else { None }
     }
 }
 
@@ -68,20 +68,20 @@ fn holds(condition: &Condition, end_of: &dyn Fn(usize) -> StepEnd, autocommit: b
     }
 }
 
-fn end(outcomes: &[Outcome], step: usize) -> StepEnd {
+fn end(outcomes: &[HranaOutcome], step: usize) -> StepEnd {
     match outcomes.get(step) {
-        Some(Outcome::Done(_)) => StepEnd::Ok,
-        Some(Outcome::Failed(_)) => StepEnd::Error,
-        Some(Outcome::Skipped) | None => StepEnd::None,
+        Some(HranaOutcome::Done(_)) => StepEnd::Ok,
+        Some(HranaOutcome::Failed(_)) => StepEnd::Error,
+        Some(HranaOutcome::Skipped) | None => StepEnd::None,
     }
 }
 
 /// Runs all steps. There is one outcome for each.
-pub(super) async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<Outcome> {
+pub(super) async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<HranaOutcome> {
     let mut outcomes = Vec::with_capacity(steps.len());
     while let Some(step) = steps.get(outcomes.len()) {
         if !step.is_due(&|step| end(&outcomes, step), stream.is_autocommit()) {
-            outcomes.push(Outcome::Skipped);
+            outcomes.push(HranaOutcome::Skipped);
             continue;
         }
         if stream.is_autocommit()
@@ -98,14 +98,14 @@ pub(super) async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding)
             }
             Err(problem) => Err(problem.clone()),
         };
-        outcomes.push(result.map_or_else(Outcome::Failed, Outcome::Done));
+        outcomes.push(result.map_or_else(HranaOutcome::Failed, HranaOutcome::Done));
     }
     outcomes
 }
 
 /// If the next step is a BEGIN, finds its COMMIT. There must be only statements for the database between them, which all
 /// run if none fails.
-fn commit_of(steps: &[Step], outcomes: &[Outcome]) -> Option<usize> {
+fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
     let begin = outcomes.len();
     if !matches!(steps[begin].control, Some(Control::Begin { .. })) {
         return None;
@@ -135,14 +135,15 @@ async fn run_at_once(
     steps: &[Step],
     commit: usize,
     encoding: Encoding,
-    outcomes: &mut Vec<Outcome>,
+    outcomes: &mut Vec<HranaOutcome>,
 ) -> bool {
     let begin = outcomes.len();
     let first = begin + 1;
     let statements = steps[first..commit].iter().filter_map(|step| step.statement.as_ref().ok().cloned());
     let mut statements: Vec<Statement> = statements.collect();
     let form = |at: usize| encoding.form(at, steps[at].shown);
-    let empty = |stream: &mut Stream, at: usize| Outcome::Done(stream.encode(&StatementResult::default(), form(at)));
+    let empty =
+        |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode(&StatementResult::default(), form(at)));
     let results: Result<Vec<Vec<u8>>, Problem> = match statements.len() {
         0 => Ok(Vec::new()),
         // A single read needs no place in the log.
@@ -157,7 +158,7 @@ async fn run_at_once(
     let problem = match results {
         Ok(results) => {
             outcomes.push(empty(stream, begin));
-            outcomes.extend(results.into_iter().map(Outcome::Done));
+            outcomes.extend(results.into_iter().map(HranaOutcome::Done));
             outcomes.push(empty(stream, commit));
             return true;
         }
@@ -165,7 +166,7 @@ async fn run_at_once(
     };
     if !is_refusal(&problem) {
         // The outcome of all steps is equally unknown.
-        outcomes.extend((begin..=commit).map(|_| Outcome::Failed(problem.clone())));
+        outcomes.extend((begin..=commit).map(|_| HranaOutcome::Failed(problem.clone())));
         return true;
     }
     // Without the number of a statement it was COMMIT that failed.
@@ -180,8 +181,8 @@ async fn run_at_once(
     let Some(rollback) = next.filter(|step| steps[*step].control == Some(Control::Rollback)) else { return false };
     // Everything before the failed step is rolled back, so the client does not need its results.
     outcomes.extend((begin..failed).map(|step| empty(stream, step)));
-    outcomes.push(Outcome::Failed(problem));
-    outcomes.extend((failed + 1..rollback).map(|_| Outcome::Skipped));
+    outcomes.push(HranaOutcome::Failed(problem));
+    outcomes.extend((failed + 1..rollback).map(|_| HranaOutcome::Skipped));
     outcomes.push(empty(stream, rollback));
     true
 }
@@ -229,9 +230,9 @@ mod tests {
     #[test]
     fn conditions() {
         let outcomes = [
-            Outcome::Done(Vec::new()),
-            Outcome::Failed(super::super::super::problem::bad_request("")),
-            Outcome::Skipped,
+            HranaOutcome::Done(Vec::new()),
+            HranaOutcome::Failed(super::super::super::problem::bad_request("")),
+            HranaOutcome::Skipped,
         ];
         let check = |json: &str, expected: bool| {
             let due = step("a", Some(json)).is_due(&|step| end(&outcomes, step), true);

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
-use d3b::sql::{Token, TokenKind};
+use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
     Answer, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Problem, Shown, Statement,
     StatementResult, Value, sql,
@@ -14,13 +14,13 @@ use d3b_replica::{BeginOptions, Executed, Handle, Level, WriteOptions};
 use serde_json::json;
 
 use super::super::call::{Call, Shared, request_digest};
-use super::super::encode::{self, BufferSink, End, Form};
+use super::super::encode::{self, BufferSink, Form, RowCounts};
 use super::super::memory::Memory;
 use super::super::parameters::{RESULT_BYTES_MAX, ReadParameters, Timeout};
 use super::super::problem::bad_request;
 use super::super::results::Run;
 use super::super::statement::check_size;
-use super::baton::{State, Transaction};
+use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};
 use super::problem::is_refusal;
 use super::protocol::{NamedArgument, Stmt};
@@ -53,7 +53,7 @@ pub(super) struct Stream {
     author: Result<Author, Box<Problem>>,
     client: Client,
     timeout: Timeout,
-    state: State,
+    state: Baton,
     /// The bytes of all results of this request, and their memory.
     result_bytes: usize,
     memory: Memory,
@@ -63,7 +63,7 @@ impl Stream {
     /// Goes on with the stream of a baton, or opens a new one.
     pub fn open(call: &Call, db: DatabaseName, baton: Option<&str>) -> Result<Stream, Problem> {
         let shared = Arc::clone(&call.shared);
-        let state = baton.map_or_else(|| Ok(State::new(&db)), |baton| State::open(baton, &db))?;
+        let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
         let (memory, client) = (call.result_memory(), call.caller.client());
         let author = call.caller.author_for(&db);
         Ok(Stream { shared, db, author, client, timeout: call.timeout, state, result_bytes: 0, memory })
@@ -230,7 +230,7 @@ impl Stream {
         match self.handle().execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, .. }) => {
                 let last_insert_rowid = self.state.counters.last_insert_rowid;
-                let end = End { last_insert_rowid, ..End::default() };
+                let end = RowCounts { last_insert_rowid, ..RowCounts::default() };
                 Ok(self.count(sink.finish(end).0))
             }
             Ok(Executed::Write(answer)) => {
@@ -310,7 +310,7 @@ impl Stream {
             deadline: self.deadline(),
         };
         let id = self.handle().transactions().begin(self.db.clone(), options).await?;
-        self.state.transaction = Some(Transaction::new(id, savepoints));
+        self.state.transaction = Some(BatonTransaction::new(id, savepoints));
         Ok(())
     }
 
@@ -330,7 +330,7 @@ impl Stream {
     }
 
     async fn roll_back(&mut self) -> Result<(), Problem> {
-        let Some(Transaction { id, committing, .. }) = self.state.transaction else {
+        let Some(BatonTransaction { id, committing, .. }) = self.state.transaction else {
             return Err(state_problem("cannot rollback - no transaction is active"));
         };
         // Without a COMMIT nothing takes effect, even if the replica that holds the transaction cannot be reached.
@@ -354,7 +354,7 @@ impl Stream {
     /// Runs a statement in the open transaction. If the transaction is lost, this and all later statements fail until
     /// the client ends it. Otherwise they would take effect one by one.
     async fn run_in_transaction(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, Problem> {
-        let Some(Transaction { id, statements, .. }) = self.state.transaction else {
+        let Some(BatonTransaction { id, statements, .. }) = self.state.transaction else {
             return Err(state_problem("no transaction is active"));
         };
         let (db, after) = (self.db.clone(), Some(statements));
@@ -443,7 +443,7 @@ fn too_large() -> Problem {
 
 /// Whether a statement certainly changes nothing.
 fn only_reads(sql: &str) -> bool {
-    let is_one_of = |token: Token<'_>, keywords: &[&str]| keywords.iter().any(|keyword| token.is(keyword));
+    let is_one_of = |token: SqlToken<'_>, keywords: &[&str]| keywords.iter().any(|keyword| token.is(keyword));
     let mut words = sql::tokens(sql).filter(|token| token.kind == TokenKind::Word);
     words.next().is_some_and(|first| {
         is_one_of(first, &["SELECT", "VALUES", "EXPLAIN", "PRAGMA"])
