@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DatabaseId, DatabaseName, IdempotencyKey, Origin, Outcome, Slot};
+use crate::{DatabaseId, Origin, Outcome, Slot};
 
 /// How much room an operation may take, so that it fits on the disks of the replicas. The leader chooses it when it proposes the
 /// entry. So every replica refuses the same operations, whatever its own disk has left.
@@ -38,13 +38,9 @@ pub struct ChosenEntry<'a> {
 pub struct Applied {
     /// The slot of the entry.
     pub slot: Slot,
-    /// The idempotency key; `None` if the entry does nothing or cannot be decoded.
-    pub key: Option<IdempotencyKey>,
     /// The request that proposed the command; `None` if the entry does nothing or cannot be decoded.
     pub origin: Option<Origin>,
-    /// The name of the database in the command.
-    pub db: Option<DatabaseName>,
-    /// The database that had this name at this slot, if there was one.
+    /// The database that the command meant at this slot, if there was one.
     pub database: Option<DatabaseId>,
     /// The outcome. `None` if the entry does nothing, or if this replica applied it before a restart and its answer is no
     /// longer kept.
@@ -53,4 +49,12 @@ pub struct Applied {
     pub executed_at: Slot,
     /// The fingerprint of the database after this entry; `None` if the entry concerns no database.
     pub fingerprint: Option<[u8; 16]>,
+}
+
+impl Applied {
+    /// The result of an entry that does nothing.
+    #[must_use]
+    pub fn nothing(slot: Slot) -> Applied {
+        Applied { slot, origin: None, database: None, outcome: None, executed_at: slot, fingerprint: None }
+    }
 }

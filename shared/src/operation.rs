@@ -255,6 +255,47 @@ impl Operation {
         }
     }
 
+    /// Whether it may change accounts or tokens.
+    #[must_use]
+    pub fn changes_accounts(&self) -> bool {
+        matches!(self, Operation::Access(_) | Operation::Catalogue(CatalogueChange::Restore { .. }))
+    }
+
+    /// Whether it may concern other databases than [`Operation::subject`]: rights hold for all, and only its SQL tells which database
+    /// a raw client means.
+    #[must_use]
+    pub fn may_concern_any(&self) -> bool {
+        match self {
+            Operation::Sql { .. } | Operation::Transaction(_) | Operation::KeepChanges { .. } => false,
+            Operation::Catalogue(CatalogueChange::Upload { .. } | CatalogueChange::Delete { .. }) => false,
+            Operation::Catalogue(_) | Operation::Access(_) => true,
+        }
+    }
+
+    /// Whether a replica can only apply it with [`Operation::blob`] on its disk. A media file may come later.
+    #[must_use]
+    pub fn needs_blob_to_apply(&self) -> bool {
+        matches!(self, Operation::Catalogue(_))
+    }
+
+    /// Whether it may leave a blob without a reference.
+    #[must_use]
+    pub fn may_release_blobs(&self) -> bool {
+        matches!(self, Operation::Sql { media: Some(_), .. } | Operation::Catalogue(_))
+    }
+
+    /// Its statements, if it is SQL on one database and nothing else.
+    pub fn only_statements(&self) -> Option<impl Iterator<Item = &Statement>> {
+        let (statements, steps): (&[Statement], &[TransactionStep]) = match self {
+            Operation::Sql { statements, media: None, .. } => (statements, &[]),
+            Operation::Transaction(transaction) => (&[], &transaction.steps),
+            Operation::Sql { .. } | Operation::Catalogue(_) | Operation::Access(_) | Operation::KeepChanges { .. } => {
+                return None;
+            }
+        };
+        Some(statements.iter().chain(steps.iter().map(|step| &step.statement)))
+    }
+
     /// The blob that must be on the disks of a majority before this operation is proposed.
     #[must_use]
     pub fn blob(&self) -> Option<BlobReference> {

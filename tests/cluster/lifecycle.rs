@@ -205,7 +205,7 @@ fn other_programs_cannot_harm_a_database() {
     };
     let count = |cluster: &Cluster| cluster.replica(1).value("shop", "SELECT count(*) FROM t");
     (0..10).for_each(|_| drop(insert(&cluster)));
-    // After a client has queried the database, the replica commits every write to the file at once.
+    // A read makes the replica commit its writes to the file.
     assert_eq!(count(&cluster), 10);
     let refused = Connection::open(&path).and_then(|other| {
         other.busy_timeout(Duration::ZERO)?;
@@ -218,6 +218,7 @@ fn other_programs_cannot_harm_a_database() {
     cluster.replica_mut(1).start_ready();
     assert_eq!(count(&cluster), 10);
     (0..10).for_each(|_| drop(insert(&cluster)));
+    assert_eq!(count(&cluster), 20);
     assert_eq!(rows(&other).expect("an answer"), 20);
     other.close().expect("it can be closed");
     insert(&cluster);

@@ -190,13 +190,7 @@ impl DriverCluster {
                     }
                 }
                 node.applied_upto = last;
-                let report = ApplyReport {
-                    applied: last,
-                    visible: last,
-                    own: Vec::new(),
-                    fingerprints: Vec::new(),
-                    finished: true,
-                };
+                let report = ApplyReport { applied: last, own: Vec::new(), fingerprints: Vec::new(), finished: true };
                 self.handle(id, Event::Applied(report));
             }
             Effect::FetchBlob { .. }

@@ -173,8 +173,14 @@ fn planted_bugs_of_the_simulated_replicas_are_found() {
 #[test]
 fn planted_bugs_of_the_engine_are_found() {
     use d3b_engine::planted::{Planted, VARIABLE};
-    let all =
-        [Planted::AnswersNotCompared, Planted::ReadsNotReplayed, Planted::SerialsIgnored, Planted::MarkPassesHeld];
+    let all = [
+        Planted::AnswersNotCompared,
+        Planted::ReadsNotReplayed,
+        Planted::SerialsIgnored,
+        Planted::MarkPassesPutOff,
+        Planted::DeferredNotAwaited,
+        Planted::OpenTransactionNotAwaited,
+    ];
     for planted in all {
         let mut process = Command::new(std::env::current_exe().expect("the path of this program"));
         process.args(["--exact", "fixed_seeds_with_the_engine"]).env(VARIABLE, format!("{planted:?}"));

@@ -37,8 +37,8 @@ pub(crate) struct Active<S> {
     pub(crate) writing_since: Option<Ticks>,
     /// Chosen entries that the engine has not been given yet.
     pub(crate) to_apply: Option<RangeInclusive<Slot>>,
-    /// Whether the engine is applying entries.
-    pub(crate) applying: bool,
+    /// The end of the last range that the engine has taken. It gets the next one when this equals `handed`.
+    pub(crate) taken: Slot,
     /// The last slot that the engine was given, or that was applied before this process started.
     pub(crate) handed: Slot,
 }
@@ -59,7 +59,7 @@ impl<S> Active<S> {
             dependent: BTreeMap::new(),
             writing_since: None,
             to_apply: None,
-            applying: false,
+            taken: applied,
             handed: applied,
         }
     }

@@ -12,7 +12,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub(crate) fn apply_next(&mut self) {
         let stalled = self.stalled();
         let Stage::Active(active) = &mut self.stage else { return };
-        if active.applying {
+        if active.taken < active.handed {
             return;
         }
         let Some(range) = active.to_apply.take() else { return };
@@ -25,26 +25,24 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let in_range = |voided: &Voided| voided.slots().filter(|slot| (start..=end).contains(slot)).collect();
         let voided = in_range(&active.core.configuration().voided);
         debug_assert!(start > active.handed, "the engine gets each entry once");
-        active.applying = true;
         active.handed = end;
         self.effects.push(Effect::Apply { range: start..=end, voided });
     }
 
-    /// The engine has applied entries: answers the clients whose writes and reads are done.
+    /// The engine has applied entries: answers the clients whose writes are done.
     pub(crate) fn handle_applied(&mut self, report: ApplyReport) -> Result<(), StorageError> {
-        debug_assert!(
-            self.applied <= report.applied && self.visible <= report.visible,
-            "what is applied stays applied"
-        );
-        debug_assert!(report.applied <= report.visible, "databases in the background lag");
-        (self.applied, self.visible) = (report.applied, report.visible);
+        debug_assert!(self.applied <= report.applied, "what is applied stays applied");
+        // This counts deferred entries, whose fingerprints come in later reports.
+        self.applied = report.applied;
         for (database, slot, fingerprint) in report.fingerprints {
             if !self.repairs.has(database) {
                 self.fingerprints.record_chain(database, slot, fingerprint);
             }
         }
         let Stage::Active(active) = &mut self.stage else { return Ok(()) };
-        active.applying &= !report.finished;
+        if report.finished {
+            active.taken = active.handed;
+        }
         for own in report.own {
             if active.writes.remove(own.ticket) {
                 let result = match own.outcome {
@@ -56,7 +54,6 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             }
         }
         self.step(Input::Applied(report.applied))?;
-        self.finish_reads();
         self.apply_next();
         Ok(())
     }

@@ -53,11 +53,6 @@ pub fn blob_of(record: &Record) -> Option<(Needed, BlobReference)> {
 /// The blob that an operation names. Replicas keep its bytes as long as they may still apply the operation.
 #[must_use]
 pub fn blob_named_by(operation: &Operation) -> Option<(Needed, BlobReference)> {
-    let needed = match operation {
-        Operation::Sql { .. } | Operation::Transaction(_) | Operation::Access(_) | Operation::KeepChanges { .. } => {
-            Needed::Later
-        }
-        Operation::Catalogue(_) => Needed::ToApply,
-    };
+    let needed = if operation.needs_blob_to_apply() { Needed::ToApply } else { Needed::Later };
     Some((needed, operation.blob()?))
 }

@@ -135,25 +135,21 @@ pub struct TurnRequest {
 /// What the engine did with a range of entries.
 #[derive(Debug)]
 pub struct ApplyReport {
-    /// Every entry up to this slot is applied in every database.
+    /// Every entry up to this slot is applied, or deferred until a read or a checkpoint needs it.
     pub applied: Slot,
-    /// Every entry up to this slot is applied and visible to readers, except in databases that the engine works on in
-    /// the background. Reads of those databases wait in the engine.
-    pub visible: Slot,
     /// Outcomes of the commands that this process took from its clients.
     pub own: Vec<OwnOutcome>,
     /// The fingerprint of a database after each entry that concerned it, in order of slots.
     pub fingerprints: Vec<(DatabaseId, Slot, [u8; 16])>,
-    /// Whether this report ends the range of [`Effect::Apply`]. Reports of work in the background belong to no range.
+    /// Whether the engine has taken the whole range of [`Effect::Apply`]. Results may follow in later reports.
     pub finished: bool,
 }
 
 impl ApplyReport {
-    /// The report for the driver of one process. It leaves out the outcomes of commands that other processes took, and
-    /// assumes that the engine works on nothing in the background.
+    /// The report for the driver of one process. It leaves out the outcomes of commands that other processes took.
     #[must_use]
     pub fn new(process: Process, applied: Slot, entries: Vec<Applied>, finished: bool) -> ApplyReport {
-        let mut report = ApplyReport { applied, visible: applied, own: Vec::new(), fingerprints: Vec::new(), finished };
+        let mut report = ApplyReport { applied, own: Vec::new(), fingerprints: Vec::new(), finished };
         for entry in entries {
             if let (Some(database), Some(fingerprint)) = (entry.database, entry.fingerprint) {
                 report.fingerprints.push((database, entry.slot, fingerprint));

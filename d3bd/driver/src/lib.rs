@@ -154,8 +154,6 @@ pub struct Driver<S, D> {
     catch_up: Option<CatchUp>,
     /// Every entry up to this slot is applied.
     applied: Slot,
-    /// See [`ApplyReport::visible`].
-    visible: Slot,
     /// The rule of the core that a mutation test breaks.
     #[cfg(feature = "planted-bugs")]
     planted: Option<d3b_paxos::CoreBug>,
@@ -183,7 +181,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             repairs: Repairs::default(),
             catch_up: None,
             applied: start.applied,
-            visible: start.applied,
+
             #[cfg(feature = "planted-bugs")]
             planted: None,
             #[cfg(feature = "planted-bugs")]
@@ -454,7 +452,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             self.effects.push(Effect::Persist(batch));
         }
         for read in reads {
-            active.reads.confirm(read.id, read.index);
+            let done = |ticket| Effect::ReadDone { ticket, result: Ok(read.index) };
+            self.effects.extend(active.reads.confirm(read.id).into_iter().map(done));
         }
         if let Some(range) = apply {
             let start = active.to_apply.as_ref().map_or(*range.start(), |waiting| {
@@ -464,7 +463,6 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             active.to_apply = Some(start..=*range.end());
             self.apply_next();
         }
-        self.finish_reads();
         for reply in replies {
             self.handle_reply(reply);
         }

@@ -1,9 +1,8 @@
-//! Linearizable reads that are under way. A read waits until the core has confirmed a read index, and then until the
-//! engine has applied the log up to there.
+//! Linearizable reads that wait for a read index. After that, each waits for its own database, outside of the driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{Slot, Ticket};
+use d3b::Ticket;
 use d3b_paxos::types::{ReadId, Ticks};
 
 use super::event::ReadRequest;
@@ -11,7 +10,7 @@ use super::event::ReadRequest;
 /// How many reads may wait at once; more are refused.
 const READS_MAX: usize = 65_536;
 
-/// The reads of this replica's clients. Each is in `deadlines`, and in one of `arrived`, `asked` and `confirmed`.
+/// The reads of this replica's clients. Each is in `deadlines`, and in `arrived` or `asked`.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     next_id: u64,
@@ -21,8 +20,6 @@ pub(super) struct Reads {
     arrived: Vec<Ticket>,
     /// Reads that wait for a read index, by the question that they share.
     asked: BTreeMap<ReadId, Vec<Ticket>>,
-    /// Reads that wait until their read index is applied.
-    confirmed: BTreeSet<(Slot, Ticket)>,
 }
 
 impl Reads {
@@ -40,7 +37,7 @@ impl Reads {
 
     fn check(&self) {
         let asked: usize = self.asked.values().map(Vec::len).sum();
-        let waiting = self.arrived.len() + asked + self.confirmed.len();
+        let waiting = self.arrived.len() + asked;
         debug_assert_eq!(waiting, self.deadlines.len(), "a read waits for one thing at a time");
         debug_assert_eq!(self.by_deadline.len(), self.deadlines.len(), "each read has one deadline");
     }
@@ -58,13 +55,16 @@ impl Reads {
         Some(id)
     }
 
-    pub(super) fn confirm(&mut self, id: ReadId, index: Slot) {
-        for ticket in self.asked.remove(&id).unwrap_or_default() {
-            if self.deadlines.contains_key(&ticket) {
-                self.confirmed.insert((index, ticket));
+    /// Removes and returns the reads whose question the core has answered.
+    pub(super) fn confirm(&mut self, id: ReadId) -> Vec<Ticket> {
+        let tickets = self.asked.remove(&id).unwrap_or_default();
+        for ticket in &tickets {
+            if let Some(deadline) = self.deadlines.remove(ticket) {
+                self.by_deadline.remove(&(deadline, *ticket));
             }
         }
         self.check();
+        tickets
     }
 
     /// The core could not answer a question: its reads will be asked for again, under another id.
@@ -76,7 +76,7 @@ impl Reads {
     /// are never removed.
     pub(super) fn len(&self) -> usize {
         let asked: usize = self.asked.values().map(Vec::len).sum();
-        self.deadlines.len().max(self.arrived.len() + asked + self.confirmed.len())
+        self.deadlines.len().max(self.arrived.len() + asked)
     }
 
     /// Whether a question to the core has no answer yet.
@@ -87,20 +87,6 @@ impl Reads {
     /// Whether there are reads for which the core has not been asked yet.
     pub(super) fn has_arrived(&self) -> bool {
         !self.arrived.is_empty()
-    }
-
-    /// Removes and returns the reads whose read index is applied.
-    pub(super) fn take_visible(&mut self, applied: Slot) -> Vec<(Ticket, Slot)> {
-        let later = self.confirmed.split_off(&(applied.next(), Ticket(0)));
-        let visible = std::mem::replace(&mut self.confirmed, later);
-        visible
-            .into_iter()
-            .filter_map(|(index, ticket)| {
-                let deadline = self.deadlines.remove(&ticket)?;
-                self.by_deadline.remove(&(deadline, ticket));
-                Some((ticket, index))
-            })
-            .collect()
     }
 
     /// Removes and returns the reads that have timed out. Later answers to them are ignored.
@@ -117,7 +103,6 @@ impl Reads {
         if !expired.is_empty() {
             // Without a leader the core is not asked, and `arrived` would grow for ever.
             self.arrived.retain(|ticket| self.deadlines.contains_key(ticket));
-            self.confirmed.retain(|(_, ticket)| self.deadlines.contains_key(ticket));
             for tickets in self.asked.values_mut() {
                 tickets.retain(|ticket| self.deadlines.contains_key(ticket));
             }
@@ -152,9 +137,7 @@ mod tests {
         assert!(reads.add(&request(1, 100)) && reads.add(&request(2, 100)));
         let id = reads.ask().unwrap();
         assert_eq!(reads.ask(), None);
-        reads.confirm(id, Slot(5));
-        assert!(reads.take_visible(Slot(4)).is_empty());
-        assert_eq!(reads.take_visible(Slot(5)), [(Ticket(1), Slot(5)), (Ticket(2), Slot(5))]);
+        assert_eq!(reads.confirm(id), [Ticket(1), Ticket(2)]);
         assert_eq!(reads.next_deadline(), None);
     }
 
@@ -166,10 +149,8 @@ mod tests {
         reads.fail(first);
         let second = reads.ask().unwrap();
         assert_ne!(first, second);
-        reads.confirm(first, Slot(1));
-        assert!(reads.take_visible(Slot(9)).is_empty(), "the answer to the failed question counts for nothing");
-        reads.confirm(second, Slot(2));
-        assert_eq!(reads.take_visible(Slot(9)).len(), 1);
+        assert!(reads.confirm(first).is_empty(), "the answer to the failed question counts for nothing");
+        assert_eq!(reads.confirm(second).len(), 1);
     }
 
     #[test]
@@ -178,8 +159,7 @@ mod tests {
         reads.add(&request(1, 10));
         let id = reads.ask().unwrap();
         assert_eq!(reads.take_expired(Ticks(10)), [Ticket(1)]);
-        reads.confirm(id, Slot(1));
-        assert!(reads.take_visible(Slot(1)).is_empty());
+        assert!(reads.confirm(id).is_empty());
     }
 
     #[test]

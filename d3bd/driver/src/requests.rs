@@ -332,13 +332,6 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
     }
 
-    pub(crate) fn finish_reads(&mut self) {
-        let Stage::Active(active) = &mut self.stage else { return };
-        for (ticket, index) in active.reads.take_visible(self.visible) {
-            self.effects.push(Effect::ReadDone { ticket, result: Ok(index) });
-        }
-    }
-
     // Time-outs, and the end of taking part.
 
     /// Answers the requests that have timed out.

@@ -180,7 +180,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub(crate) fn budget_of(&self, command: &[u8]) -> Option<WriteBudget> {
         let Stage::Active(active) = &self.stage else { return None };
         let (_, disk) = self.members.least_room?;
-        let under_way = active.core.last().0.saturating_sub(self.visible.0);
+        let under_way = active.core.last().0.saturating_sub(active.taken.0);
         budget(disk.writes, disk.database, under_way)?;
         let need = d3b::command::decode(command).map_or(Need::Write, |command| need(&command.keyed.operation));
         budget(disk.left_for(need, command.len())?, disk.database, under_way)

@@ -1,121 +1,72 @@
 //! The replicated state machine: applies entries of the log to the databases in a directory.
 //!
-//! Each database with work has one [lane]: its entries that wait, and its open transaction. Lanes [run] side by side. A lane
-//! that takes long goes on in the [background], and the others do not wait for it. A change of the catalogue that takes long is
-//! [postponed]. So there are two slots:
-//! [`Engine::visible`] is the last entry that readers see, and [`Engine::applied`] the last one up to which every
-//! database is applied.
+//! The engine has no threads. Its owner repeats these steps, and may run many jobs at once:
+//!
+//! 1. [`Engine::queue`] puts entries into the queues of their databases.
+//! 2. [`Engine::next_job`] gives out work on one database, [`Job::run`] does it, and [`Engine::end_job`] takes it back.
+//! 3. [`Engine::publish`] tells readers what is committed, and returns the results.
 //!
 //! After a crash some databases are ahead of others. Then the entries after the durable mark are applied again. Each
 //! database knows its last slot and skips the entries that it has. Names are resolved as of the entry's slot. A
 //! database's file is either missing or complete. So all databases come to the same state.
 
-mod background;
-mod catalogue_change;
-mod checkpoint;
-mod error;
-mod lane;
-mod postponed;
-mod repair;
-mod restore;
-mod run;
-mod sequence;
-
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use d3b::entry::{Applied, ChosenEntry};
-use d3b::{BlobReference, DatabaseId, DatabaseName, Digest, Slot, command};
+use d3b::entry::ChosenEntry;
+use d3b::{BlobReference, DatabaseId, Slot, command};
 use d3b_sqlite::connection;
-use d3b_sqlite::guard::Mode;
+use d3b_sqlite::error::is_full;
 use rusqlite::ffi;
 
-use crate::catalogue::install;
-use crate::catalogue::revoked::Revoked;
-use crate::catalogue::serials::Serials;
-use crate::catalogue::{self, Lifetime};
+use crate::catalogue::{self, install};
+use crate::database::files::{self, Checkpoint};
 use crate::database::fingerprint::Fingerprint;
-use crate::database::media;
-use crate::database::{self, Database};
-use crate::databases::{self, Databases};
+use crate::database::{self, Database, media};
 use crate::entry::ApplyResult;
-use crate::error::{DatabaseError, Fatal};
+use crate::error::{DatabaseError, Fatal, database_failed, file_failed, install_failed, sqlite_failed};
 use crate::planted::{self, Planted};
 use crate::reader::Readers;
-use crate::{Blobs, Options, RoomWatch};
-use background::{Background, OnEnded};
-use checkpoint::Ahead;
-use error::{database_failed, install_failed, sqlite_failed};
-use lane::Lane;
-use postponed::Postponed;
-use sequence::Sequence;
-
-/// The longest run, in entries.
-const RUN_ENTRIES_MAX: usize = 1024;
-
-/// About how many bytes of answers a call returns at most. It ends early, and may exceed this by one answer of
-/// [`d3b_sqlite::limits::result_bytes_max`] for each thread.
-const ANSWER_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
-
-/// How many resolved names are cached. When there are more, all are dropped.
-const NAMES_MAX: usize = 16 * 1024;
+use crate::reader::snapshot::SnapshotSource;
+use crate::schedule::job::{ANSWER_BYTES_MAX, Job};
+use crate::schedule::record::{DatabaseRecord, RecordState};
+use crate::schedule::router::Router;
+use crate::schedule::{EngineLoad, Scheduler};
+use crate::{Blobs, Options};
 
 /// How many ids of databases the search for media reads at once.
 const MEDIA_DATABASES: u32 = 64;
 
-/// About how many databases have their fingerprints kept.
-const FINGERPRINTS_MAX: usize = 1024;
+/// How many dropped databases lose their files in one checkpoint, at most. Entries wait meanwhile.
+const REMOVED_PER_CHECKPOINT: usize = 100;
 
-/// The replicated state machine of one replica.
-///
-/// Every database has applied all its entries up to `applied` (more after a restart), and all up to `visible` unless it is in
-/// the background; or it is fenced.
+/// The replicated state machine of one replica. After any error the replica must stop, and the next process applies again what was
+/// not committed.
 pub struct Engine {
-    catalogue: Database,
-    databases: Databases,
-    /// Resolved names, for the slots in their lifetimes.
-    names: HashMap<DatabaseName, (DatabaseId, Lifetime)>,
-    /// The fingerprints of the databases that were changed last, each with its slot.
-    fingerprints: BTreeMap<DatabaseId, (Slot, Fingerprint)>,
+    directory: PathBuf,
+    pub(crate) scheduler: Scheduler,
+    router: Router,
+    readers: Readers,
     /// The newest execution version that it applies.
     execution: u32,
-    visible: Slot,
-    applied: Slot,
+    queued: Slot,
     durable: Slot,
-    serials: Serials,
-    revoked: Revoked,
-    has_dropped_files: bool,
-    /// Results that the current call returns at its end.
-    results: Vec<Applied>,
-    readers: Readers,
-    /// Every [`crate::SnapshotSource`] has a clone.
+    /// About how much memory the answers take that wait for [`Engine::publish`], in bytes.
+    answer_bytes: usize,
+    /// The databases that are not known to be durable, each with the number of the first checkpoint that covers it.
+    pub(crate) dirty: BTreeMap<DatabaseId, u64>,
+    /// The number of the next checkpoint.
+    checkpoints: u64,
+    /// Whether files of dropped databases may be left, or the catalogue has old news of damaged ones.
+    has_chores: bool,
+    /// Every [`SnapshotSource`] has a clone.
     pin: Arc<()>,
-    ahead: Ahead,
-    /// The databases that have entries or an open transaction, except for those in the background.
-    lanes: BTreeMap<DatabaseId, Lane>,
-    /// Those of them with entries that wait. There are some between two calls only if their answers would be too large.
-    due: BTreeSet<DatabaseId>,
-    /// The entries in the open transaction of the catalogue.
-    changes: Sequence,
-    /// About how much memory the answers take that this call has given so far, in bytes. The lanes count it, too.
-    answer_bytes: Arc<AtomicUsize>,
-    /// They help the thread that calls the engine; `None` if there are none.
-    threads: Option<rayon::ThreadPool>,
-    background: Background,
-    postponed: Postponed,
-    /// Repaired databases that readers do not know of yet.
-    repaired: Vec<DatabaseId>,
-    /// See [`Options::held_entries`].
-    held_entries: usize,
-    /// The seed for the order of lanes, see [`Options::lane_order`].
-    lane_order: Option<u64>,
 }
 
 impl std::fmt::Debug for Engine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Engine").field("applied", &self.applied).field("durable", &self.durable).finish_non_exhaustive()
+        f.debug_struct("Engine").field("queued", &self.queued).field("durable", &self.durable).finish_non_exhaustive()
     }
 }
 
@@ -125,91 +76,38 @@ impl Engine {
     /// # Errors
     /// The directory or the catalogue cannot be created, opened or read.
     pub fn open(directory: &Path, options: Options) -> Result<Engine, Fatal> {
-        let io = |source| Fatal::Io { slot: Slot::ZERO, path: directory.to_owned(), source };
-        let id = DatabaseId::catalogue();
-        std::fs::create_dir_all(directory).map_err(io)?;
-        install::clean(directory).map_err(io)?;
+        let (id, io, sqlite) = (DatabaseId::catalogue(), file_failed(Slot::ZERO, directory), failed(Slot::ZERO));
+        std::fs::create_dir_all(directory).and_then(|()| install::clean(directory)).map_err(io)?;
         install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
         let catalogue = Database::open(&database::path(directory, id), id)
             .map_err(|error| database_failed(error, Slot::ZERO, id))?;
-        let sqlite = |error| sqlite_failed(error, Slot::ZERO, id);
         let durable = catalogue::mark(&catalogue).map_err(sqlite)?;
-        let serials = catalogue::serials(&catalogue).map_err(sqlite)?;
-        let revoked = catalogue::revoked(&catalogue).map_err(sqlite)?;
-        let mut fenced: BTreeMap<DatabaseId, String> =
-            catalogue::fenced(&catalogue).map_err(sqlite)?.into_iter().collect();
+        let readers = Readers::new(directory, options.readers_max);
+        let mut scheduler = Scheduler::new(directory, options, readers.clone());
         // The snapshot or backup from which this directory comes may have left out a damaged database.
         let live = catalogue::live_ids_after(&catalogue, None, None, u32::MAX).map_err(sqlite)?;
-        for id in databases::without_file(directory, live).map_err(io)? {
-            fenced.entry(id).or_insert_with(|| "its file is missing".to_owned());
-        }
-        let readers = Readers::new(directory, options.readers_max);
+        let missing = files::without_file(directory, live).map_err(io)?;
+        let mut fenced: BTreeMap<_, _> = missing.into_iter().map(|id| (id, "its file is missing".to_owned())).collect();
+        fenced.extend(catalogue::fenced(&catalogue).map_err(sqlite)?);
+        fenced.into_iter().for_each(|(id, problem)| scheduler.fence(id, problem));
+        readers.progress().set_queued(durable);
+        scheduler.publish(durable);
         // SAFETY: SQLite only stores the number.
         unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory).unwrap_or(i64::MAX)) };
-        readers.publish(durable, BTreeMap::new(), &BTreeSet::new(), false);
-        for (id, problem) in &fenced {
-            readers.fence(*id, problem);
-        }
         Ok(Engine {
-            catalogue,
-            databases: Databases::new(directory, options.connections_max, fenced),
-            names: HashMap::new(),
-            fingerprints: BTreeMap::new(),
-            execution: options.execution,
-            visible: durable,
-            applied: durable,
-            durable,
-            serials,
-            revoked,
-            // An earlier process may have left some.
-            has_dropped_files: true,
-            results: Vec::new(),
+            directory: directory.to_owned(),
+            scheduler,
+            router: Router::new(catalogue).map_err(sqlite)?,
             readers,
+            execution: options.execution,
+            queued: durable,
+            durable,
+            answer_bytes: 0,
+            dirty: BTreeMap::new(),
+            checkpoints: 0,
+            has_chores: true,
             pin: Arc::default(),
-            ahead: Ahead::default(),
-            lanes: BTreeMap::new(),
-            due: BTreeSet::new(),
-            changes: Sequence::default(),
-            answer_bytes: Arc::default(),
-            threads: start_threads(options.workers),
-            background: Background::new(options.background),
-            postponed: Postponed::default(),
-            repaired: Vec::new(),
-            held_entries: options.held_entries,
-            lane_order: options.lane_order,
         })
-    }
-
-    /// The durable mark: every database is durable up to this slot. After a restart, the entries after it are applied
-    /// again.
-    #[must_use]
-    pub fn resume_after(&self) -> Slot {
-        self.durable
-    }
-
-    /// The highest slot that a database is known to have applied, perhaps by an earlier process. If the log ends before
-    /// it, the log has lost entries.
-    ///
-    /// # Errors
-    /// The directory cannot be listed.
-    pub fn newest_slot(&self) -> Result<Slot, Fatal> {
-        let directory = self.databases.directory();
-        let io = |source| Fatal::Io { slot: self.applied, path: directory.to_owned(), source };
-        let newest = databases::newest_slot(directory).map_err(io)?;
-        Ok(newest.max(self.catalogue.state.slot).max(self.applied))
-    }
-
-    /// Every database is applied up to this slot.
-    #[must_use]
-    pub fn applied(&self) -> Slot {
-        self.applied
-    }
-
-    /// The last entry that was taken in. Every database is applied up to it, except for those that are worked on in the
-    /// background.
-    #[must_use]
-    pub fn visible(&self) -> Slot {
-        self.visible
     }
 
     #[must_use]
@@ -217,203 +115,380 @@ impl Engine {
         self.readers.clone()
     }
 
-    /// The fingerprints of the databases that were changed last, each with its slot.
+    /// The last entry that the engine has taken.
     #[must_use]
-    pub fn fingerprints(&self) -> Vec<(DatabaseId, Slot, Fingerprint)> {
-        self.fingerprints.iter().map(|(id, (slot, fingerprint))| (*id, *slot, *fingerprint)).collect()
+    pub fn queued(&self) -> Slot {
+        self.queued
     }
 
-    /// Tells how many databases wait for room on the disk. They go on by themselves.
+    /// Every entry up to this slot is applied, or deferred until a read or a checkpoint needs it.
     #[must_use]
-    pub fn room(&self) -> RoomWatch {
-        self.background.room().clone()
+    pub fn applied(&self) -> Slot {
+        self.scheduler.applied(self.queued)
     }
 
-    /// Applies entries in order. The first one is that after [`Engine::visible`].
-    ///
-    /// It may stop early, because a blob is missing or the answers are large. [`Engine::visible`] says how far it came.
-    /// After a restart, a database skips the entries that it has already applied.
+    /// The durable mark: every database is durable up to this slot. After a restart, the entries after it are applied again.
+    #[must_use]
+    pub fn resume_after(&self) -> Slot {
+        self.durable
+    }
+
+    #[must_use]
+    pub fn load(&self) -> EngineLoad {
+        self.scheduler.load()
+    }
+
+    /// Takes entries in order, from the one after [`Engine::queued`] on. Returns how many. It takes no more while the queues are
+    /// full, or after an entry that may concern any database. Jobs end both.
     ///
     /// # Errors
-    /// The replica must stop. The next process applies again what was not committed.
-    pub fn apply(&mut self, entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<ApplyResult, Fatal> {
-        let mut progress = ApplyResult { applied: Vec::with_capacity(entries.len()), needs_blob: None };
-        self.answer_bytes.store(0, Ordering::Relaxed);
-        // Without entries there is one empty run, which collects the results of the background.
-        let mut runs = entries.chunks(RUN_ENTRIES_MAX);
-        let mut run = runs.next().unwrap_or_default();
-        loop {
-            progress.needs_blob = self.run(run, blobs)?;
-            progress.applied.extend(self.publish());
-            let stopped = run.last().is_some_and(|last| self.visible < last.slot);
-            match runs.next() {
-                Some(next) if !stopped && !self.has_large_answers() => run = next,
-                Some(_) | None => break,
+    /// An entry is missing, needs a newer build, or the catalogue cannot be read.
+    pub fn queue<'a>(&mut self, entries: impl IntoIterator<Item = ChosenEntry<'a>>) -> Result<usize, Fatal> {
+        let mut count = 0;
+        for entry @ ChosenEntry { slot, execution, .. } in entries {
+            if self.router.barrier.is_some() || !self.scheduler.has_room() {
+                break;
             }
+            if slot != self.queued.next() {
+                return Err(Fatal::Gap { expected: self.queued.next(), found: slot });
+            }
+            if entry.command.is_some() && execution > self.execution {
+                return Err(Fatal::Execution { slot, execution, newest: self.execution });
+            }
+            self.router.route(&entry, &mut self.scheduler).map_err(failed(slot))?;
+            (self.queued, count) = (slot, count + 1);
         }
-        if self.has_large_answers() {
-            // What waits for that must go on, also without new entries.
-            (self.background.on_ended())();
-        }
-        Ok(progress)
+        self.readers.progress().set_queued(self.queued);
+        Ok(count)
     }
 
-    /// Sets the callback that runs when work in the background has ended, or when a read waits for a commit. The owner of
-    /// the engine then calls [`Engine::apply`], also without entries.
-    pub fn set_on_waiting(&mut self, on_waiting: impl Fn() + Send + Sync + 'static) {
-        let on_waiting: OnEnded = Arc::new(on_waiting);
-        self.readers.set_on_waiting(Arc::clone(&on_waiting));
-        self.background.set_on_ended(on_waiting);
-    }
-
-    /// Waits for the end of all work in the background, and returns its results. Ends early if a blob is missing.
+    /// The next piece of work; `None` if nothing is due, or if large answers wait for [`Engine::publish`].
     ///
     /// # Errors
-    /// Those of [`Engine::apply`].
-    pub fn finish(&mut self, blobs: &dyn Blobs) -> Result<ApplyResult, Fatal> {
-        // Reads need not wait for the background.
-        self.commit_held()?;
-        let mut needs_blob = None;
-        while needs_blob.is_none()
-            && (self.background.any().is_some() || !self.postponed.is_empty() || !self.due.is_empty())
+    /// The catalogue cannot be read.
+    pub fn next_job(&mut self) -> Result<Option<Job>, Fatal> {
+        if self.answer_bytes >= ANSWER_BYTES_MAX {
+            return Ok(None);
+        }
+        let (databases, all) = self.readers.progress().take_asked();
+        databases.into_iter().for_each(|id| self.scheduler.hurry(id));
+        self.scheduler.ask_for_all(all);
+        self.router.clear_the_way(&mut self.scheduler);
+        // The catalogue comes first, but not twice in a row.
+        if std::mem::take(&mut self.router.was_last)
+            && let Some(job) = self.scheduler.next_job()
         {
-            self.answer_bytes.store(0, Ordering::Relaxed);
-            while let Some(id) = self.background.any() {
-                self.finish_background(id)?;
-            }
-            self.postponed.wait();
-            needs_blob = self.run(&[], blobs)?;
+            return Ok(Some(job));
         }
-        Ok(ApplyResult { applied: self.publish(), needs_blob })
+        let change = self.router.next_job(&mut self.scheduler).map_err(failed(self.queued))?;
+        Ok(change.or_else(|| self.scheduler.next_job()))
     }
 
-    /// Commits all held transactions. Otherwise a read waits until the next call of [`Engine::apply`].
+    /// Takes a job back.
     ///
     /// # Errors
-    /// The replica must stop.
-    pub fn commit_held(&mut self) -> Result<(), Fatal> {
-        if self.lanes.is_empty() { Ok(()) } else { self.commit() }
+    /// The job has failed. Damage and a full disk are no errors, except in the catalogue.
+    pub fn end_job(&mut self, mut job: Job) -> Result<(), Fatal> {
+        self.answer_bytes += job.answer_bytes;
+        let catalogue = job.catalogue.take();
+        if job.is_dirty && catalogue.is_none() {
+            self.dirty.insert(job.id, self.checkpoints);
+        }
+        self.scheduler.end(job)?;
+        catalogue.into_iter().for_each(|work| self.router.end_job(*work, &mut self.scheduler));
+        Ok(())
     }
 
-    /// Publishes the applied slots to the readers, and returns the new results in the order of slots.
-    fn publish(&mut self) -> Vec<Applied> {
-        let mut background = self.background.applied();
-        let due =
-            self.due.iter().filter_map(|id| Some((*id, self.lanes.get(id)?.sequence.first_waiting()?.previous())));
-        for (id, slot) in self.postponed.applied().iter().map(|(id, slot)| (*id, *slot)).chain(due) {
-            background.entry(id).and_modify(|applied| *applied = slot.min(*applied)).or_insert(slot);
-        }
-        let before = self.applied;
-        self.applied = background.values().copied().min().unwrap_or(self.visible);
-        if planted::breaks(Planted::MarkPassesBackground) {
-            self.applied = self.visible;
-        }
-        debug_assert!(before <= self.applied, "what is applied stays applied");
-        debug_assert!(self.durable <= self.applied && self.applied <= self.visible);
-        if self.results.iter().any(|applied| applied.database == Some(DatabaseId::catalogue())) {
-            self.readers.forget_names();
-        }
-        let mut results = std::mem::take(&mut self.results);
-        results.sort_unstable_by_key(|applied| applied.slot);
-        self.readers.add_outcomes(&results);
-        // Readers are told that a database under repair is damaged. They need not wait for it.
-        background.retain(|id, _| self.background.held_after(*id).is_none());
-        let is_crowded = self.background.is_crowded();
-        self.readers.publish(self.visible, background, self.postponed.names(), is_crowded);
-        for id in self.repaired.drain(..).filter(|id| self.databases.fenced(*id).is_none()) {
-            self.readers.forget(id);
-        }
-        results
+    /// Notes that the job on a database takes long. Stale reads and checkpoints do not wait for it.
+    pub fn set_slow(&mut self, id: DatabaseId) {
+        self.scheduler.change(id, DatabaseRecord::set_slow);
     }
 
-    /// Whether the entry's database has already applied it, as it may have before a crash. Everything before the entry
-    /// must be applied.
+    /// Tells readers how far the databases are committed, and returns the results since the last call.
+    pub fn publish(&mut self) -> ApplyResult {
+        self.answer_bytes = 0;
+        let applied = self.scheduler.publish(self.router.barrier.map_or(self.queued, Slot::previous));
+        let needs_blob = self.scheduler.record(DatabaseId::catalogue()).and_then(|record| match record.state {
+            RecordState::WithoutFile(blob) => Some((record.first()?, blob)),
+            _ => None,
+        });
+        ApplyResult { applied, needs_blob }
+    }
+
+    /// Lets databases go on whose file has come, or for which the disk may have room now. Call it often while any waits.
+    pub fn retry(&mut self, blobs: &dyn Blobs) {
+        let id = DatabaseId::catalogue();
+        if let Some(DatabaseRecord { state: RecordState::WithoutFile(blob), .. }) = self.scheduler.record(id)
+            && blobs.path(&blob.digest).is_some()
+        {
+            self.scheduler.change(id, |record| record.state = RecordState::Idle);
+        }
+        self.scheduler.retry_without_room();
+    }
+
+    /// Takes all steps on this thread. It stops early if a file or room is missing, or the answers are large.
+    ///
+    /// # Errors
+    /// Those of the steps.
+    pub fn apply(&mut self, mut entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<ApplyResult, Fatal> {
+        self.retry(blobs);
+        loop {
+            entries = &entries[self.queue(entries.iter().copied())?..];
+            let Some(mut job) = self.next_job()? else { return Ok(self.publish()) };
+            job.run(blobs);
+            self.end_job(job)?;
+        }
+    }
+
+    /// Asks for the work that was put off, up to a slot. Returns whether all of it is committed, except in databases that take long.
+    pub fn ask_for_all(&mut self, upto: Slot) -> bool {
+        self.scheduler.ask_for_all(upto);
+        self.scheduler.committed_soon(upto) == upto
+    }
+
+    /// Has the databases closed that were not used since the last call, and closes the connections of reads that were idle for too
+    /// long. So databases that are not in use take neither file handles nor memory.
+    pub fn close_unused(&mut self) {
+        self.scheduler.close_unused();
+        self.readers.close_stale();
+    }
+
+    /// Makes all jobs end soon and roll back, also later ones. The engine can still make a checkpoint.
+    pub fn interrupt(&self) {
+        self.scheduler.slice.end();
+    }
+
+    // After a crash.
+
+    /// The highest slot that an earlier process is known to have applied. If the log ends before it, the log has lost entries.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn newest_slot(&self) -> Result<Slot, Fatal> {
+        let newest = files::newest_slot(&self.directory).map_err(file_failed(self.queued, &self.directory))?;
+        Ok(newest.max(self.router.catalogue.state.slot).max(self.queued))
+    }
+
+    /// Whether the entry's database has already applied it, as it may have before a crash. No job may be out.
     ///
     /// # Errors
     /// The database cannot be opened, and its file is not damaged.
     pub fn has_applied(&mut self, entry: &ChosenEntry<'_>) -> Result<bool, Fatal> {
         let Some(Ok(command)) = entry.command.map(command::decode) else { return Ok(false) };
-        let catalogue = DatabaseId::catalogue();
-        let id = self.resolve(&command.keyed.operation.database(), entry.slot)?.unwrap_or(catalogue);
-        if id == catalogue {
-            return Ok(entry.slot <= self.catalogue.state.slot);
+        let found = catalogue::resolve(&self.router.catalogue, &command.keyed.operation.database(), entry.slot);
+        let id = found.map_err(failed(entry.slot))?.map_or_else(DatabaseId::catalogue, |(id, _)| id);
+        if let Some(database) = self.scheduler.record(id).and_then(|record| record.backlog.database.as_ref()) {
+            return Ok(entry.slot <= database.state.slot);
         }
-        match self.databases.get(id) {
-            Ok(database) => Ok(entry.slot <= database.state.slot),
+        let opened = connection::open_reader(&database::path(&self.directory, id));
+        match opened.map_err(DatabaseError::from).and_then(|(connection, _)| database::read_state(&connection, id)) {
+            Ok(state) => Ok(entry.slot <= state.slot),
+            Err(DatabaseError::Failed(error)) if !self.damaged().contains_key(&id) => {
+                Err(sqlite_failed(error, entry.slot, id))
+            }
             // Operations on a damaged database are rejected without any effect.
-            Err(DatabaseError::Damaged(_)) => Ok(false),
-            Err(DatabaseError::Failed(error)) => Err(sqlite_failed(error, entry.slot, id)),
+            Err(_) => Ok(false),
         }
     }
 
-    /// The database that had a name at a slot.
-    fn resolve(&mut self, name: &DatabaseName, at: Slot) -> Result<Option<DatabaseId>, Fatal> {
-        if name.is_catalogue() {
-            return Ok(Some(DatabaseId::catalogue()));
-        }
-        let at = if planted::breaks(Planted::NamesResolvedAsOfNow) { Slot(i64::MAX.unsigned_abs()) } else { at };
-        if let Some((id, lifetime)) = self.names.get(name)
-            && lifetime.covers(at)
-        {
-            return Ok(Some(*id));
-        }
-        let found = catalogue::resolve(&self.catalogue, name, at)
-            .map_err(|error| sqlite_failed(error, at, DatabaseId::catalogue()))?;
-        if let Some(found) = found {
-            if self.names.len() >= NAMES_MAX {
-                self.names.clear();
-            }
-            self.names.insert(name.clone(), found);
-        }
-        Ok(found.map(|(id, _)| id))
+    /// Forgets what is known of entries after a slot, because the log will have others there. Only for a new cluster that goes on with
+    /// the databases of a lost one.
+    ///
+    /// # Errors
+    /// Those of [`Engine::end_checkpoint`].
+    pub fn end_log_at(&mut self, last: Slot) -> Result<(), Fatal> {
+        self.router.serials.end_log_at(last);
+        self.router.revoked.end_log_at(last);
+        self.checkpoint().map(|_| ())
     }
+
+    // Checkpoints.
+
+    /// Whether a checkpoint has anything to do.
+    #[must_use]
+    pub fn needs_checkpoint(&self) -> bool {
+        self.durable < self.queued || self.has_chores || !self.dirty.is_empty()
+    }
+
+    /// Begins a checkpoint of what is committed, see [`Engine::ask_for_all`]. Another thread can run it while the engine goes on.
+    /// One checkpoint ends before the next begins.
+    pub fn begin_checkpoint(&mut self) -> Checkpoint {
+        let slot = self.scheduler.committed(self.queued, |_, record| {
+            !planted::breaks(if record.is_running() { Planted::MarkPassesJob } else { Planted::MarkPassesPutOff })
+        });
+        let is_open = |record: &DatabaseRecord| record.is_running() || record.open_since().is_some();
+        let served = self.dirty.keys().filter(|id| !self.scheduler.fenced.contains_key(id));
+        let databases = served.map(|id| (*id, self.scheduler.record(*id).is_some_and(is_open))).collect();
+        self.checkpoints += 1;
+        Checkpoint { number: self.checkpoints - 1, slot, directory: self.directory.clone(), databases, synced: None }
+    }
+
+    /// Moves the durable mark, and removes the files of databases that were dropped up to there. Returns the mark. It stays where it
+    /// is while a job changes the catalogue.
+    ///
+    /// # Errors
+    /// A sync has failed, after which the content of the disk is unknown.
+    pub fn end_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<Slot, Fatal> {
+        checkpoint.run();
+        checkpoint.synced.transpose()?;
+        self.dirty.retain(|_, number| *number > checkpoint.number);
+        if self.store_mark(checkpoint.slot)? {
+            self.remove_dropped()?;
+        }
+        Ok(self.durable)
+    }
+
+    /// Makes a whole checkpoint on this thread.
+    ///
+    /// # Errors
+    /// Those of [`Engine::end_checkpoint`].
+    pub fn checkpoint(&mut self) -> Result<Slot, Fatal> {
+        let checkpoint = self.begin_checkpoint();
+        self.end_checkpoint(checkpoint)
+    }
+
+    /// Stores the durable mark and the fenced databases. Returns false if a job changes the catalogue.
+    fn store_mark(&mut self, slot: Slot) -> Result<bool, Fatal> {
+        // The log is cut up to the mark.
+        assert!(self.durable <= slot && slot <= self.queued, "the durable mark moves from {} to {slot}", self.durable);
+        if self.load().is_changing_catalogue {
+            self.has_chores = true;
+            return Ok(false);
+        }
+        let Router { catalogue, serials, revoked, .. } = &mut self.router;
+        serials.forget_repetitions(slot);
+        // A snapshot that is being taken begins at an earlier mark.
+        if Arc::strong_count(&self.pin) == 1 {
+            revoked.forget(slot);
+        }
+        let store = || {
+            catalogue::set_mark(catalogue, slot, serials, revoked)?;
+            catalogue::set_fenced(catalogue, slot, &self.scheduler.fenced)
+        };
+        catalogue.write_locally(store).map_err(failed(slot))?;
+        files::sync_log(&database::path(&self.directory, catalogue.id)).map_err(file_failed(slot, &self.directory))?;
+        self.durable = slot;
+        // On a full disk everything is still safe in the write-ahead log.
+        catalogue.checkpoint().or_else(|error| if is_full(&error) { Ok(()) } else { Err(failed(slot)(error)) })?;
+        Ok(true)
+    }
+
+    fn remove_dropped(&mut self) -> Result<(), Fatal> {
+        let (catalogue, slot) = (&self.router.catalogue, self.durable);
+        let mut dropped = catalogue::dropped(catalogue, slot, REMOVED_PER_CHECKPOINT).map_err(failed(slot))?;
+        let count = dropped.len();
+        // A snapshot may still have to copy these files, and a job may be closing one.
+        let is_pinned = Arc::strong_count(&self.pin) > 1 && !planted::breaks(Planted::DroppedFilesRemovedUnderSnapshot);
+        dropped.retain(|id| !is_pinned && !self.scheduler.record(*id).is_some_and(DatabaseRecord::is_running));
+        self.has_chores = count == REMOVED_PER_CHECKPOINT || dropped.len() < count;
+        if dropped.is_empty() {
+            return Ok(());
+        }
+        for id in &dropped {
+            self.scheduler.end_repair(*id);
+            let open = self.scheduler.change(*id, |record| record.backlog.database.take());
+            open.into_iter().for_each(|database| database.close_quickly());
+            self.scheduler.fenced.remove(id);
+            let path = database::path(&self.directory, *id);
+            install::remove(&path).map_err(file_failed(slot, &path))?;
+            self.readers.forget(*id);
+        }
+        files::sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
+        // The catalogue forgets the databases last, because only its history finds their files after a crash.
+        let forget = || dropped.iter().try_for_each(|id| catalogue::forget(catalogue, *id));
+        catalogue.write_locally(forget).map_err(failed(slot))
+    }
+
+    /// Begins a snapshot at the durable mark. It can be taken on another thread while the engine goes on. Until the source is dropped,
+    /// the files of dropped databases stay.
+    #[must_use]
+    pub fn snapshot_at_mark(&self) -> SnapshotSource {
+        let serials = self.router.serials.encode();
+        SnapshotSource::new(&self.directory, self.durable, serials, self.readers(), Arc::clone(&self.pin))
+    }
+
+    /// The same after a checkpoint on this thread.
+    ///
+    /// # Errors
+    /// Those of [`Engine::end_checkpoint`].
+    pub fn begin_snapshot(&mut self) -> Result<SnapshotSource, Fatal> {
+        self.checkpoint().map(|_| self.snapshot_at_mark())
+    }
+
+    // Repair.
 
     /// The databases that this replica does not serve, with the damage of their files.
     #[must_use]
     pub fn damaged(&self) -> &BTreeMap<DatabaseId, String> {
-        self.databases.all_fenced()
+        &self.scheduler.fenced
     }
 
-    /// Stops serving a damaged database, and stores that durably.
+    /// Stops serving a damaged database, and stores that.
     ///
     /// # Errors
-    /// The database is the catalogue, without which the replica cannot serve anything; or the checkpoint fails.
+    /// The database is the catalogue, without which the replica cannot serve anything; or the catalogue cannot be written.
     pub fn set_damaged(&mut self, id: DatabaseId, problem: String) -> Result<(), Fatal> {
         if id == DatabaseId::catalogue() {
-            return Err(Fatal::State { slot: self.applied, database: id, problem });
+            return Err(Fatal::State { slot: self.queued, database: id, problem });
         }
-        tracing::error!(database = %id, problem, "a database is damaged and is not served by this replica any more");
-        self.fence(id, problem);
-        self.checkpoint().map(|_| ())
+        self.scheduler.fence(id, problem);
+        self.store_mark(self.durable).map(|_| ())
     }
 
-    /// Stops serving a damaged database. The next checkpoint stores that.
-    fn fence(&mut self, id: DatabaseId, problem: String) {
-        self.readers.fence(id, &problem);
-        self.databases.fence(id, problem);
-        self.fingerprints.remove(&id);
-        self.due.remove(&id);
-        let waiting = self.lanes.remove(&id).map(|lane| lane.sequence.end().1);
-        waiting.into_iter().flatten().for_each(|entry| self.push(id, entry));
-    }
-
-    fn set_fingerprint(&mut self, id: DatabaseId, slot: Slot, fingerprint: Fingerprint) {
-        self.fingerprints.insert(id, (slot, fingerprint));
-        if self.fingerprints.len() >= 2 * FINGERPRINTS_MAX {
-            let mut slots: Vec<Slot> = self.fingerprints.values().map(|(slot, _)| *slot).collect();
-            slots.sort_unstable();
-            let oldest = slots[slots.len() - FINGERPRINTS_MAX];
-            self.fingerprints.retain(|_, (slot, _)| *slot >= oldest);
-        }
-    }
-
-    /// Calls `visit` with the digest of every media file of the existing databases.
+    /// Begins the repair of a database that is not served: from now on its entries wait. Returns the slot up to which the copy of
+    /// another replica must contain every entry ([`Readers::copy_database`]). Returns `None` if the database is served, was dropped,
+    /// or is still in use.
     ///
     /// # Errors
-    /// A database cannot be read, and its file is not damaged.
-    pub fn referenced_blobs(&self, visit: &mut dyn FnMut(Digest)) -> Result<(), Fatal> {
-        self.media(&mut |reference| visit(reference.digest))
+    /// The catalogue cannot be read.
+    pub fn begin_repair(&mut self, id: DatabaseId) -> Result<Option<Slot>, Fatal> {
+        let after = self.queued;
+        let exists = catalogue::exists(&self.router.catalogue, id).map_err(failed(after))?;
+        let is_idle = self.scheduler.record(id).is_none_or(|record| record.state == RecordState::Idle);
+        if !exists || !is_idle || !self.damaged().contains_key(&id) {
+            return Ok(None);
+        }
+        self.scheduler.change(id, |record| record.state = RecordState::Repairing { after });
+        Ok(Some(after))
     }
+
+    /// Ends the repair that began with `after`. Takes the file `copy`, which must be in the directory of the databases. The database
+    /// goes on with its queue, and skips the entries that the copy contains. Without a copy, it stays out of service.
+    ///
+    /// Returns the last slot that has changed the copy, and the fingerprint after it; `None` if the engine has given the repair up, or
+    /// cannot use the copy.
+    ///
+    /// # Errors
+    /// The directory or the catalogue cannot be written.
+    pub fn end_repair(
+        &mut self,
+        id: DatabaseId,
+        after: Slot,
+        copy: Option<&Path>,
+    ) -> Result<Option<(Slot, Fingerprint)>, Fatal> {
+        if !self.scheduler.has_state(id, RecordState::Repairing { after }) && !planted::breaks(Planted::OldCopyAccepted)
+        {
+            return Ok(None);
+        }
+        let read = |copy| database::read_state(&connection::open_immutable(copy)?, id);
+        let warn = |problem: &_| tracing::warn!(database = %id, ?problem, "the copy of a database cannot be used");
+        let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
+        if let (Some(copy), Some(_)) = (copy, state) {
+            let path = database::path(&self.directory, id);
+            install::remove(&path)
+                .and_then(|()| std::fs::rename(copy, &path))
+                .and_then(|()| files::sync_directory(&self.directory))
+                .map_err(file_failed(self.queued, &path))?;
+            self.scheduler.fenced.remove(&id);
+            self.store_mark(self.durable)?;
+            self.readers.forget(id);
+            tracing::info!(database = %id, %after, "a database was repaired with the copy of another replica");
+        }
+        self.scheduler.end_repair(id);
+        Ok(state.map(|state| (state.slot, state.fingerprint)))
+    }
+
+    // Media.
 
     /// Calls `visit` with every media file of the existing databases, once for each row that refers to it.
     ///
@@ -429,74 +504,45 @@ impl Engine {
     ///
     /// # Errors
     /// A database cannot be read, and its file is not damaged.
+    ///
+    /// # Panics
+    /// A job changes the catalogue. It could pass media on to a new database, which the search would miss.
     pub fn media_in_part(
         &self,
         created_after: Option<Slot>,
-        after: Option<DatabaseId>,
+        mut after: Option<DatabaseId>,
         enough: &dyn Fn() -> bool,
         visit: &mut dyn FnMut(BlobReference),
     ) -> Result<Option<DatabaseId>, Fatal> {
-        let slot = self.applied;
-        let mut after = after;
+        assert!(!self.load().is_changing_catalogue, "the search for media waits for changes of the catalogue");
         loop {
-            let ids = catalogue::live_ids_after(&self.catalogue, created_after, after, MEDIA_DATABASES)
-                .map_err(|error| sqlite_failed(error, slot, DatabaseId::catalogue()))?;
-            for id in &ids {
-                self.media_of(*id, visit)?;
-                after = Some(*id);
+            let ids = catalogue::live_ids_after(&self.router.catalogue, created_after, after, MEDIA_DATABASES)
+                .map_err(failed(self.queued))?;
+            if ids.is_empty() {
+                return Ok(None);
+            }
+            for id in ids {
+                let path = database::path(&self.directory, id);
+                let read = connection::open_reader(&path).and_then(|(connection, _)| media::visit(&connection, visit));
+                match read.map_err(DatabaseError::from) {
+                    Err(DatabaseError::Failed(error)) if path.exists() => {
+                        return Err(sqlite_failed(error, self.queued, id));
+                    }
+                    Err(problem) => {
+                        tracing::warn!(database = %id, ?problem, "the media of a database cannot be listed")
+                    }
+                    Ok(()) => {}
+                }
+                after = Some(id);
                 if enough() {
                     return Ok(after);
                 }
             }
-            if ids.is_empty() {
-                return Ok(None);
-            }
         }
-    }
-
-    fn media_of(&self, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
-        let path = database::path(self.databases.directory(), id);
-        if !path.exists() {
-            // It is not served, see `Engine::open`.
-            return Ok(());
-        }
-        let mut read = || -> rusqlite::Result<()> {
-            let (connection, guard) = connection::open_reader(&path)?;
-            guard.set(Mode::Internal);
-            media::visit(&connection, visit)
-        };
-        match read().map_err(DatabaseError::from) {
-            Ok(()) => Ok(()),
-            Err(DatabaseError::Damaged(problem)) => {
-                tracing::warn!(database = %id, problem, "the media of a damaged database cannot be listed");
-                Ok(())
-            }
-            Err(DatabaseError::Failed(error)) => Err(sqlite_failed(error, self.applied, id)),
-        }
-    }
-
-    /// Whether the next checkpoint syncs a database.
-    #[cfg(test)]
-    pub(crate) fn awaits_sync(&self, id: DatabaseId) -> bool {
-        self.databases.is_dirty(id)
-    }
-
-    /// How often the progress handler ran in the last operation on a database.
-    #[cfg(test)]
-    pub(crate) fn calls_counted(&mut self, id: DatabaseId) -> u64 {
-        self.databases.get_open(id).map_or(0, |database| database.guard.calls())
-    }
-
-    /// A database that is open.
-    #[cfg(test)]
-    pub(crate) fn database(&mut self, id: DatabaseId) -> &mut Database {
-        self.databases.get_open(id).expect("something was applied to it just now")
     }
 }
 
-/// Starts threads that help to apply entries, if the system has them.
-fn start_threads(count: usize) -> Option<rayon::ThreadPool> {
-    let name = |number| format!("d3bd-apply-{}", number + 1);
-    let threads = (count > 0).then(|| rayon::ThreadPoolBuilder::new().num_threads(count).thread_name(name).build())?;
-    threads.inspect_err(|error| tracing::warn!(%error, "one thread applies all entries")).ok()
+/// Converts an error of the catalogue.
+fn failed(slot: Slot) -> impl Fn(rusqlite::Error) -> Fatal + Copy {
+    move |error| sqlite_failed(error, slot, DatabaseId::catalogue())
 }

@@ -1,4 +1,4 @@
-//! An entry whose command is decoded, and the result of [`crate::Engine::apply`].
+//! An entry whose command is decoded, and the result of [`crate::Engine::publish`].
 
 use d3b::entry::{Applied, WriteBudget};
 use d3b::{Author, BlobReference, Counters, KeyedOperation, Slot};
@@ -25,14 +25,12 @@ pub(crate) struct Entry<'a> {
     pub keyed: &'a KeyedOperation,
 }
 
-/// The result of [`crate::Engine::apply`].
+/// The result of [`crate::Engine::publish`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct ApplyResult {
-    /// What came of each applied entry, in the order of slots. All of it is committed. Entries of a database that is worked
-    /// on in the background are reported by a later call.
+    /// What came of the entries that were applied since the last call, in the order of slots.
     pub applied: Vec<Applied>,
-    /// The first entry that was not applied because its blob is missing. The caller fetches the blob and passes the entries
-    /// again, beginning with this slot.
+    /// An entry that waits for its blob. The caller fetches the blob, and calls [`crate::Engine::retry`].
     pub needs_blob: Option<(Slot, BlobReference)>,
 }
 

@@ -14,25 +14,26 @@
 
 mod catalogue;
 mod database;
-mod databases;
 mod engine;
 mod entry;
 mod error;
 pub mod planted;
 pub mod reader;
+mod schedule;
 #[cfg(test)]
 mod tests;
 
 use std::path::PathBuf;
 
-use d3b::Digest;
+use d3b::{Digest, ReplicaId};
 
 pub use catalogue::check::{CheckError, check_upload};
 pub use catalogue::install::{check_restorable, delete_file};
 pub use d3b_sqlite::limits::WRITTEN_BYTES_MAX;
-pub use d3b_sqlite::room::{RoomWatch, Sizes};
-pub use d3b_sqlite::time_slice::lower_priority;
+pub use d3b_sqlite::room::{Sizes, keep_free};
+pub use d3b_sqlite::time_slice::ThreadPriority;
 pub use database::changed_rows::{ChangedRow, ChangedTable, Changes};
+pub use database::files::Checkpoint;
 pub use database::fingerprint::Fingerprint;
 pub use database::media::media_of_file;
 pub use engine::Engine;
@@ -40,6 +41,8 @@ pub use entry::ApplyResult;
 pub use error::Fatal;
 pub use reader::snapshot::{SnapshotError, SnapshotSource};
 pub use reader::{Readers, branch, scrub, snapshot};
+pub use schedule::EngineLoad;
+pub use schedule::job::Job;
 
 /// The newest version of the SQL semantics that this build has. Leaders write it into entries.
 ///
@@ -61,19 +64,12 @@ pub struct Options {
     /// When SQLite has allocated this many bytes in the process, connections cache no more pages. It holds for all engines of the
     /// process.
     pub memory: u64,
-    /// How many threads help the one that calls the engine. They sleep while there is little work, or work for one
-    /// database only.
-    pub workers: usize,
-    /// How many databases may be worked on in the background, because one of their operations takes long. With 0, all
-    /// databases wait for a long operation.
-    pub background: usize,
-    /// The most entries whose effects may stay in an open transaction after their results are returned. Reads of that
-    /// database wait until the owner of the engine has reacted to [`Engine::set_on_waiting`]. With 0, there is nothing to
-    /// wait for.
-    pub held_entries: usize,
-    /// Only for tests, which show that the order does not matter: the seed of a random order of databases. Work is then
-    /// shared with other threads however little it is.
-    pub lane_order: Option<u64>,
+    /// How many jobs may be out at once, beside that of the catalogue. One client gets half of them.
+    pub jobs_max: usize,
+    /// The most entries in a transaction that stays open after they are answered. With 0, every job commits.
+    pub open_entries_max: usize,
+    /// This replica, if it may defer the entries that other replicas answer.
+    pub defers_on: Option<ReplicaId>,
     /// The newest execution version that the engine applies. Tests of updates set it to [`EXECUTION`] + 1, which has
     /// one other rule.
     pub execution: u32,
@@ -85,10 +81,9 @@ impl Default for Options {
             connections_max: 64,
             readers_max: 128,
             memory: 200 << 20,
-            workers: 0,
-            background: 0,
-            held_entries: 0,
-            lane_order: None,
+            jobs_max: 128,
+            open_entries_max: 0,
+            defers_on: None,
             execution: EXECUTION,
         }
     }

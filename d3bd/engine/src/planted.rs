@@ -68,16 +68,16 @@ planted! {
     SchemaVersionOfCopyChanged,
     /// The outcome of a rejected request is not stored under its key.
     RefusalsNotKept,
-    /// An operation is rejected because it was preempted.
-    PreemptionIsOutcome,
     /// A transaction is committed although its statements answer something else than the client saw.
     AnswersNotCompared,
     /// The reads of a transaction are not run again although the database has changed.
     ReadsNotReplayed,
-    /// The durable mark passes entries that are still being applied in the background.
-    MarkPassesBackground,
-    /// Entries for a database do not wait for the postponed change that replaces or drops it.
-    PostponedChangePassed,
+    /// The durable mark passes entries that a job is applying.
+    MarkPassesJob,
+    /// Entries for a database do not wait for the change that replaces or drops it.
+    WaitingChangePassed,
+    /// A change does not wait for the entries of the database that it replaces or drops.
+    ReplacedBeforeItsEntries,
     /// A write without a key is executed again when its replica repeats it.
     SerialsIgnored,
     /// Entries that are taken in again after a restart are judged by all serials that were known before.
@@ -85,9 +85,11 @@ planted! {
     /// The catalogue in a snapshot keeps the serials of its own durable mark.
     SerialsOfSnapshotLeftAsTheyAre,
     /// A read does not wait until the engine has committed what it has applied.
-    HeldNotAwaited,
-    /// The durable mark passes entries whose transaction is held.
-    MarkPassesHeld,
+    OpenTransactionNotAwaited,
+    /// A read does not wait for deferred entries.
+    DeferredNotAwaited,
+    /// The durable mark passes entries that are deferred, or whose transaction is open.
+    MarkPassesPutOff,
     /// A repair takes a copy that lacks entries.
     OldCopyAccepted,
 }

@@ -27,7 +27,7 @@ fn start(work: Box<dyn FnOnce() + Send>) {
 const NICENESS: i32 = 5;
 
 thread_local! {
-    static LOWERED: () = d3b_engine::lower_priority(NICENESS);
+    static LOWERED: () = d3b_engine::ThreadPriority::of_this_thread().lower(NICENESS);
 }
 
 /// Waits for the result of [`blocking`].

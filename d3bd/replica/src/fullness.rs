@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use d3b_driver::{Event, Waits};
-use d3b_engine::RoomWatch;
 
 use crate::disk::Room;
 use crate::events::Events;
@@ -27,19 +26,19 @@ pub(crate) struct Fullness {
     pub(crate) applies_nothing: AtomicBool,
     /// The log repeats a write until there is room. Meanwhile this replica does not vote.
     log_waits: Arc<AtomicBool>,
-    /// Counts databases that wait by themselves.
-    databases: RoomWatch,
+    /// Some databases wait, and the others go on.
+    pub(crate) database_waits: AtomicBool,
 }
 
 impl Fullness {
-    pub(crate) fn new(log_waits: Arc<AtomicBool>, databases: RoomWatch) -> Fullness {
-        Fullness { applies_nothing: AtomicBool::new(false), log_waits, databases }
+    pub(crate) fn new(log_waits: Arc<AtomicBool>) -> Fullness {
+        Fullness { log_waits, ..Fullness::default() }
     }
 
     fn waits(&self) -> Waits {
         if self.applies_nothing.load(Ordering::Relaxed) || self.log_waits.load(Ordering::Relaxed) {
             Waits::Everything
-        } else if self.databases.waiting() > 0 {
+        } else if self.database_waits.load(Ordering::Relaxed) {
             Waits::Databases
         } else {
             Waits::Nothing

@@ -46,8 +46,8 @@ pub use d3b_engine::branch::Answered;
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection};
 
 pub use api::{
-    BackupStream, BlobUpload, Executed, Handle, Level, Measurements, MediaFile, Progress, ReadOptions, Recorded,
-    RestoreAnswer, WriteAnswer, WriteOptions, client,
+    BackupStream, BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, Recorded, RestoreAnswer,
+    WriteAnswer, WriteOptions, client,
 };
 pub use backup::RestorePoint;
 pub use blocking::{BlockingTask, NoResult, blocking};

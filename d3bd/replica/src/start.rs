@@ -3,7 +3,6 @@
 //! One thread runs the driver's timers (`event_loop`), one writes the log (`log`), and one applies entries (`apply`).
 //! Tokio's threads exchange messages and files with the peers.
 
-use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -15,16 +14,15 @@ use std::time::{Duration, Instant};
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::entries::chosen_entry;
 use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, Repair, Stall, Start};
-use d3b_engine::{Engine, RoomWatch};
+use d3b_engine::Engine;
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
 use tokio::sync::{mpsc, watch};
 
 use crate::api::{Handle, Parts};
 use crate::apply::marks::{self, Marks};
-use crate::apply::missing_files::MissingFiles;
 use crate::apply::watchdog::Watchdog;
-use crate::apply::{self, Applier, ApplierRequests, Progress, Retain};
+use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
 use crate::blobs::{self, BlobStore, Fetcher, Forwarder, Prefetcher};
 use crate::copies::OneAtATime;
 use crate::disk::{Room, is_full, sync_directory};
@@ -65,13 +63,8 @@ const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 /// How often a running process takes a new start id. The other replicas recognise a copy of this replica's disk if it
 /// is older than the newest start.
 const START_LIFETIME: Ticks = Ticks(600_000);
-/// How many threads may help the applier to apply entries.
-const APPLY_WORKERS_MAX: usize = 4;
-/// How many databases may be worked on in the background at once, because one of their operations takes long. One client gets
-/// half of these threads.
-const BACKGROUND_MAX: usize = 64;
 /// The most writes in a transaction that stays open after their clients have got answers.
-const HELD_MAX: usize = 64;
+const OPEN_ENTRIES_MAX: usize = 256;
 
 /// What the process provides for its replica.
 pub struct Host<'a> {
@@ -109,8 +102,6 @@ pub struct RunningReplica {
     driver: JoinHandle<Option<EventLoop>>,
     applier: JoinHandle<()>,
     scrubber: Option<JoinHandle<()>>,
-    /// Ends the waiting for room on the disk.
-    room: RoomWatch,
 }
 
 /// How a replica ended.
@@ -144,9 +135,8 @@ impl OpenReplica {
             connections_max,
             readers_max: connections_max,
             memory: settings.database_memory,
-            workers: apply_workers(),
-            background: BACKGROUND_MAX,
-            held_entries: HELD_MAX,
+            open_entries_max: OPEN_ENTRIES_MAX,
+            defers_on: Some(settings.id),
             execution: execution(),
             ..d3b_engine::Options::default()
         };
@@ -273,7 +263,7 @@ impl OpenReplica {
         let driver = Driver::new(start, reader.clone(), clock.now())
             .map_err(|error| ReplicaError::Poisoned(error.to_string()))?;
         let (status, status_watch) = watch::channel(Arc::new(driver.status()));
-        let (progress, progress_watch) = watch::channel(Progress::of(&engine));
+        let (progress, progress_watch) = watch::channel(engine.applied());
         let incarnation = random_u64()?;
         let replies = Arc::new(Replies::default());
         let readers = engine.readers();
@@ -281,11 +271,10 @@ impl OpenReplica {
         let (ask_applier, requests) = sync_channel(APPLIER_REQUESTS_MAX);
         let (damages, damaged) = channel();
         let (marks, watched) = (Arc::new(marks), reader.clone());
-        let (room, given_up) = (engine.room(), engine.room());
         let retained = settings.log_retain_bytes;
         let retained = Room::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
-        let fullness = Arc::new(Fullness::new(log.waits(), engine.room()));
-        let applier = Applier {
+        let fullness = Arc::new(Fullness::new(log.waits()));
+        let applier = ApplierParts {
             engine,
             marks: Arc::clone(&marks),
             log: reader.clone(),
@@ -297,7 +286,6 @@ impl OpenReplica {
             sources: Arc::clone(&sources),
             requests,
             snapshotter,
-            missing_files: MissingFiles::new(),
             grace: settings.blob_grace,
             published,
             retention: driver.retention(),
@@ -307,14 +295,13 @@ impl OpenReplica {
             events: events.clone(),
             status: status_watch.clone(),
             damages: damaged,
-            told_damaged: BTreeSet::new(),
             fullness: Arc::clone(&fullness),
             spare: log::Spare::of(&settings.data_dir),
             stop: Arc::clone(&stop),
         };
         let (applier, applier_thread) =
             apply::spawn(applier).map_err(|source| ReplicaError::System { what: "a thread", source })?;
-        let applier_requests = ApplierRequests { requests: ask_applier, work: Arc::downgrade(&applier) };
+        let applier_requests = ApplierRequests { requests: ask_applier, waker: ApplierWaker(Arc::downgrade(&applier)) };
         let scrubber = Scrubber {
             replica: settings.id,
             bytes_per_second: settings.scrub_bytes_per_second,
@@ -389,7 +376,7 @@ impl OpenReplica {
             runtime: host.runtime.clone(),
             stop: Arc::clone(&stop),
         };
-        let watchdog = Watchdog::new(marks, watched, room);
+        let watchdog = Watchdog::new(marks, watched);
         fullness::watch(&settings.data_dir, fullness, events.clone(), Arc::clone(&stop))
             .map_err(|source| ReplicaError::System { what: "a thread", source })?;
         let event_loop = EventLoop::new(driver, effects, watchdog, clock, status, Arc::clone(&stop), host.alive);
@@ -410,7 +397,6 @@ impl OpenReplica {
             driver,
             applier: applier_thread,
             scrubber,
-            room: given_up,
         })
     }
 }
@@ -467,8 +453,7 @@ impl RunningReplica {
     /// # Errors
     /// The replica had a fatal error.
     pub fn stop(self) -> Result<ReplicaEnd, ReplicaError> {
-        let RunningReplica { data_dir, stop, status, driver, applier: applier_thread, scrubber, room, .. } = self;
-        room.give_up();
+        let RunningReplica { data_dir, stop, status, driver, applier: applier_thread, scrubber, .. } = self;
         // The driver ends first: dropping its effects ends the applier, which syncs the databases.
         stop.ask();
         driver.thread().unpark();
@@ -513,12 +498,6 @@ fn random<const N: usize>() -> Result<[u8; N], ReplicaError> {
 
 fn random_u64() -> Result<u64, ReplicaError> {
     Ok(u64::from_le_bytes(random()?))
-}
-
-/// How many threads help the applier. More of them would be of little use, because the log, HTTP and the peers need
-/// processors too.
-fn apply_workers() -> usize {
-    std::thread::available_parallelism().map_or(0, |cores| (cores.get() - 1).min(APPLY_WORKERS_MAX))
 }
 
 /// The newest execution version that this replica applies. In a build with debug assertions, an environment variable

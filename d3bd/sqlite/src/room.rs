@@ -5,19 +5,14 @@ use std::ffi::CString;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::time_slice::TimeSlice;
 use crate::wal_index::{folded_bytes, log_path};
 
 /// The first and the longest pause before an operation is tried again although the disk has hardly more room.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-
-/// How often a waiting database looks at the disk.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An operation is tried again at once if there is this much more room, in bytes.
 const MORE: u64 = 1 << 20;
@@ -29,68 +24,30 @@ pub fn kept_free() -> u64 {
     KEPT_FREE.load(Ordering::Relaxed)
 }
 
-/// Tells how many databases wait for room. Clones share everything.
-#[derive(Debug, Clone, Default)]
-pub struct RoomWatch {
-    state: Arc<RoomState>,
+/// Sets how many bytes databases leave free on the disk, for the log and the catalogue. It holds for the whole process.
+pub fn keep_free(bytes: u64) {
+    KEPT_FREE.store(bytes, Ordering::Relaxed);
 }
 
-#[derive(Debug, Default)]
-struct RoomState {
-    waiting: AtomicUsize,
-    given_up: AtomicBool,
+/// The back-off of a database that has found the disk full.
+#[derive(Debug)]
+pub struct RoomRetry {
+    path: PathBuf,
+    failed_at: Instant,
+    /// The free bytes at that time.
+    free: u64,
+    pause: Duration,
 }
 
-impl RoomWatch {
-    /// How many databases wait for room on the disk.
-    #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.state.waiting.load(Ordering::Relaxed)
+impl RoomRetry {
+    /// Begins a pause that is twice as long as the last one.
+    pub fn after(last: Option<RoomRetry>, path: PathBuf) -> RoomRetry {
+        let pause = last.map_or(PAUSE.0, |last| (last.pause * 2).min(PAUSE.1));
+        RoomRetry { failed_at: Instant::now(), free: free(&path), path, pause }
     }
 
-    /// Ends all waiting, also that of later operations, because the engine is about to be dropped.
-    pub fn give_up(&self) {
-        self.state.given_up.store(true, Ordering::Relaxed);
-    }
-
-    /// Sets how many bytes databases leave free on the disk, for the log and the catalogue. It holds for all engines of the
-    /// process.
-    pub fn keep_free(&self, bytes: u64) {
-        KEPT_FREE.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Waits before an operation is tried again that found the disk full. `tries` counts them. Returns false if the engine is
-    /// being dropped, or the database.
-    pub fn wait(&self, path: &Path, (slice, is_dropped): (&TimeSlice, &AtomicBool), tries: u32) -> bool {
-        let (began, before) = (Instant::now(), free(path));
-        let pause = (PAUSE.0 * 2_u32.saturating_pow(tries)).min(PAUSE.1);
-        loop {
-            let is_given_up = self.state.given_up.load(Ordering::Relaxed);
-            if slice.is_over() || is_given_up || is_dropped.load(Ordering::Relaxed) {
-                return false;
-            }
-            if began.elapsed() >= pause || free(path) >= before.saturating_add(MORE) {
-                return true;
-            }
-            std::thread::sleep(LOOK_INTERVAL);
-        }
-    }
-
-    /// Counts a database as waiting until the result is dropped.
-    pub fn begin(&self) -> Waiting {
-        self.state.waiting.fetch_add(1, Ordering::Relaxed);
-        Waiting { watch: self.clone() }
-    }
-}
-
-/// A database that waits for room.
-pub struct Waiting {
-    watch: RoomWatch,
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        self.watch.state.waiting.fetch_sub(1, Ordering::Relaxed);
+    pub fn is_due(&self) -> bool {
+        self.failed_at.elapsed() >= self.pause || free(&self.path) >= self.free.saturating_add(MORE)
     }
 }
 

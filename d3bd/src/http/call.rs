@@ -136,7 +136,7 @@ impl Call {
     /// The last slot that this replica has applied. A later read with `level=at-least` and this slot sees no older
     /// state.
     pub(crate) fn applied(&self) -> Slot {
-        self.handle().visible()
+        self.handle().newest_slot()
     }
 
     /// The text of a header.

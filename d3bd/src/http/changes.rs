@@ -45,7 +45,7 @@ pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, Pr
         Some(id) => Some(id.parse().map_err(|_| bad_request("this server did not send that Last-Event-ID"))?),
     };
     let handle = call.handle().clone();
-    let next = from.map_or_else(|| handle.visible().next(), Slot);
+    let next = from.map_or_else(|| handle.newest_slot().next(), Slot);
     // If the changes are not there, the client gets an error status, because nothing was streamed yet.
     handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
     let memory = call.shared.result_memory.clone();

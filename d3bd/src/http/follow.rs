@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use d3b::access::Accounts;
 use d3b::{Problem, Slot};
-use d3b_replica::{Progress, Share};
+use d3b_replica::Share;
 use tokio::sync::watch;
 use warp::reply::Response;
 
@@ -71,7 +71,7 @@ struct Following<L> {
     caller: Caller,
     /// The accounts by which `caller` was admitted last.
     accounts: Option<Arc<Accounts>>,
-    progress: watch::Receiver<Progress>,
+    progress: watch::Receiver<Slot>,
     drain: watch::Receiver<bool>,
     _place: Share,
 }
@@ -81,7 +81,7 @@ impl<L: Lines> Following<L> {
     async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
         let mut is_quiet = false;
         loop {
-            let applied = self.progress.borrow_and_update().applied;
+            let applied = *self.progress.borrow_and_update();
             self.admit(is_quiet).await?;
             match self.lines.read(&self.caller, applied).await? {
                 lines if !lines.is_empty() => return Ok(Some(lines)),

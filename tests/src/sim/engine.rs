@@ -4,21 +4,21 @@
 //! log, and can leave noise in its place. That end is within what was not synced, and can begin in the middle of a
 //! page. Each database loses another part.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::entry::ChosenEntry;
+use d3b::entry::{Applied, ChosenEntry};
 use d3b::{
     Arguments, Counters, DatabaseId, Digest, Rejection, ReplicaId, RowSink, Shown, SinkClosed, Slot, Statement,
     StatementResult, Transaction, ValueRef,
 };
 use d3b_engine::branch::StepStamp;
-use d3b_engine::reader::CancelToken;
+use d3b_engine::reader::{CancelToken, Demand};
 use d3b_engine::scrub::{Pace, Scrubbed};
-use d3b_engine::{ApplyResult, Blobs, Engine, Options, Readers, SnapshotError, SnapshotSource};
+use d3b_engine::{ApplyResult, Blobs, Engine, Fatal, Options, Readers, SnapshotError, SnapshotSource};
 use tempfile::TempDir;
 
 use super::SimBug;
@@ -47,10 +47,12 @@ impl EngineFiles {
 #[derive(Debug)]
 pub struct Real {
     engine: RefCell<Engine>,
+    /// Decides the order of jobs.
+    order: Cell<u64>,
+    /// The results that the driver was not told yet.
+    results: RefCell<Vec<Applied>>,
     directory: PathBuf,
     synced: Synced,
-    /// The last slot that was applied at the last sync.
-    synced_at: Option<Slot>,
     /// The blobs that the databases refer to, with the applied slot for which they were read.
     referenced: RefCell<Option<(Slot, Vec<Digest>)>>,
 }
@@ -78,18 +80,31 @@ impl Machine for Real {
         None
     }
 
-    fn open(image: &mut EngineFiles, execution: u32, lane_order: u64, _: Option<SimBug>) -> Result<Real, String> {
+    fn open(
+        image: &mut EngineFiles,
+        here: ReplicaId,
+        execution: u32,
+        seed: u64,
+        _: Option<SimBug>,
+    ) -> Result<Real, String> {
         let directory = image.current();
         let options = Options {
             connections_max: 2,
-            held_entries: (lane_order >> 20) as usize % 20,
-            lane_order: Some(lane_order),
+            open_entries_max: (seed >> 20) as usize % 20,
+            defers_on: Some(here),
             execution,
             ..Options::default()
         };
         let engine = Engine::open(&directory, options).map_err(|fatal| fatal.to_string())?;
         let synced = std::mem::take(&mut image.synced);
-        Ok(Real { engine: RefCell::new(engine), directory, synced, synced_at: None, referenced: RefCell::default() })
+        Ok(Real {
+            engine: RefCell::new(engine),
+            directory,
+            synced,
+            referenced: RefCell::default(),
+            order: Cell::new(seed),
+            results: RefCell::default(),
+        })
     }
 
     fn resume_after(&self) -> Slot {
@@ -97,7 +112,7 @@ impl Machine for Real {
     }
 
     fn applied(&self) -> Slot {
-        self.engine.borrow().visible()
+        self.engine.borrow().queued()
     }
 
     fn settled(&self) -> Slot {
@@ -110,7 +125,6 @@ impl Machine for Real {
 
     fn stop_serving(&mut self, database: DatabaseId) -> Result<(), String> {
         let stopped = self.engine.get_mut().set_damaged(database, "the driver says so".to_owned());
-        self.synced = logs(&self.directory);
         stopped.map_err(|fatal| fatal.to_string())
     }
 
@@ -139,11 +153,9 @@ impl Machine for Real {
         Ok(repaired.map(|(slot, chain)| (slot, chain.0)))
     }
 
-    fn apply(&mut self, entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<ApplyResult, String> {
-        self.engine
-            .get_mut()
-            .apply(entries, blobs)
-            .map_err(|fatal| format!("{fatal}: {:?}", std::error::Error::source(&fatal)))
+    fn apply(&mut self, entries: &[ChosenEntry<'_>], _: &dyn Blobs) -> Result<ApplyResult, String> {
+        self.work(entries).map_err(|fatal| format!("{fatal}: {:?}", std::error::Error::source(&fatal)))?;
+        Ok(ApplyResult { applied: self.results.take(), needs_blob: None })
     }
 
     fn has_applied(&mut self, entry: &ChosenEntry<'_>) -> bool {
@@ -156,18 +168,20 @@ impl Machine for Real {
     }
 
     fn checkpoint(&mut self) -> Result<(), String> {
-        if self.synced_at == Some(self.engine.borrow().applied()) {
+        if !self.engine.get_mut().needs_checkpoint() {
             return Ok(());
         }
-        self.synced_at = Some(self.engine.borrow().applied());
-        let fatal = |fatal: d3b_engine::Fatal| fatal.to_string();
-        self.engine.get_mut().begin_checkpoint().map_err(fatal)?();
-        self.engine.get_mut().end_checkpoint().map_err(fatal)?;
+        // Otherwise the mark must stay below the work that was put off.
+        if self.below(3) > 0 {
+            self.readers();
+        }
+        self.engine.get_mut().checkpoint().map_err(|fatal| fatal.to_string())?;
         self.synced = logs(&self.directory);
         Ok(())
     }
 
     fn begin_snapshot(&mut self) -> Result<(Slot, SnapshotSource), String> {
+        self.readers();
         let source = self.engine.get_mut().begin_snapshot().map_err(|fatal| fatal.to_string())?;
         self.synced = logs(&self.directory);
         Ok((source.slot(), source))
@@ -269,7 +283,7 @@ impl Machine for Real {
             Register::Row(row) => number(&format!("SELECT v FROM kv WHERE k = {row}"), DATABASE),
             Register::File(file) => {
                 let file_id = workload::file_id(file);
-                let found = self.readers().media(&workload::name(DATABASE), &file_id);
+                let found = self.readers_of(DATABASE).media(&workload::name(DATABASE), &file_id);
                 let found = found.map_err(|rejection| rejection.detail)?;
                 Ok(found.map_or(0, |(_, digest)| file_value(&digest)))
             }
@@ -288,7 +302,7 @@ impl Machine for Real {
     }
 
     fn branch(&self, execution: u32) -> Result<Self::Branch, String> {
-        let branch = self.readers().branch(&workload::name(DATABASE), true, Counters::default(), execution);
+        let branch = self.readers_of(DATABASE).branch(&workload::name(DATABASE), true, Counters::default(), execution);
         branch.map_err(|rejection| rejection.detail)
     }
 
@@ -298,7 +312,7 @@ impl Machine for Real {
             return Ok(digests.clone());
         }
         let mut digests = Vec::new();
-        self.engine.borrow().referenced_blobs(&mut |digest| digests.push(digest)).map_err(|fatal| fatal.to_string())?;
+        self.engine.borrow().media(&mut |file| digests.push(file.digest)).map_err(|fatal| fatal.to_string())?;
         *self.referenced.borrow_mut() = Some((applied, digests.clone()));
         Ok(digests)
     }
@@ -335,12 +349,64 @@ impl BankBranch for d3b_engine::branch::Branch {
     }
 }
 
+/// Uploads of simulated databases have no files.
+struct NoBlobs;
+
+impl Blobs for NoBlobs {
+    fn path(&self, digest: &Digest) -> Option<PathBuf> {
+        panic!("the engine asks for the file {digest}")
+    }
+
+    fn set_aside(&self, _: &Digest) {}
+}
+
 impl Real {
-    /// The readers, after everything that was applied is committed. They would wait for that.
+    fn below(&self, bound: usize) -> usize {
+        let mut state = self.order.get();
+        let number = d3b::splitmix64(&mut state) as usize % bound;
+        self.order.set(state);
+        number
+    }
+
+    /// Plays the pool of threads: queues entries while jobs are out, and ends these in any order.
+    fn work(&self, mut entries: &[ChosenEntry<'_>]) -> Result<(), Fatal> {
+        let (mut engine, mut jobs) = (self.engine.borrow_mut(), Vec::new());
+        loop {
+            let count = engine.queue(entries.iter().copied().take(1 + self.below(8)))?;
+            entries = &entries[count..];
+            while let Some(job) = engine.next_job()? {
+                jobs.push(job);
+            }
+            self.results.borrow_mut().extend(engine.publish().applied);
+            if !jobs.is_empty() {
+                let mut job = jobs.swap_remove(self.below(jobs.len()));
+                job.run(&NoBlobs);
+                engine.end_job(job)?;
+            } else if count == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The readers, after a read has asked for its entries.
+    fn readers_after(&self, demand: Demand<'_>) -> Readers {
+        let readers = self.engine.borrow().readers();
+        if !readers.progress().ask(demand, self.applied()) {
+            self.work(&[]).expect("files in memory can be written");
+            assert!(
+                readers.progress().ask(demand, self.applied()) || !self.damaged().is_empty(),
+                "a read waits for ever"
+            );
+        }
+        readers
+    }
+
     fn readers(&self) -> Readers {
-        let mut engine = self.engine.borrow_mut();
-        engine.commit_held().expect("files in memory can be written");
-        engine.readers()
+        self.readers_after(Demand::All(None))
+    }
+
+    fn readers_of(&self, db: &str) -> Readers {
+        self.readers_after(Demand::All(Some(&workload::name(db))))
     }
 
     /// The rows of a query, each as a line.
@@ -348,7 +414,7 @@ impl Real {
         let statement = Statement { sql: sql.to_owned(), arguments: Arguments::default(), expect: None };
         let wanted = CancelToken::until(Instant::now() + Duration::from_secs(60));
         let mut lines = RowLines(Vec::new());
-        self.readers()
+        self.readers_of(db)
             .query(&workload::name(db), &statement, &wanted, None, &mut lines)
             .map_err(|rejection| rejection.detail)?;
         Ok(lines.0)

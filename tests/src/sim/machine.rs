@@ -62,12 +62,18 @@ pub trait Machine: Sized {
     /// A copy of the files, if that is cheap to make.
     fn copy_of(image: &Self::Image) -> Option<Self::Image>;
 
-    /// Starts on the files of the last process. `lane_order` decides in which order the machine works on different
+    /// Starts on the files of the last process. `seed` decides in which order the machine works on different
     /// databases, which must make no difference.
     ///
     /// # Errors
     /// The files cannot be read.
-    fn open(image: &mut Self::Image, execution: u32, lane_order: u64, planted: Option<SimBug>) -> Result<Self, String>;
+    fn open(
+        image: &mut Self::Image,
+        here: ReplicaId,
+        execution: u32,
+        seed: u64,
+        planted: Option<SimBug>,
+    ) -> Result<Self, String>;
 
     /// Whether this is the shipped engine. Then databases need a schema, uploads of whole databases carry no file, and
     /// no entry kills the process.
@@ -438,9 +444,7 @@ impl StandInData {
         self.applied = entry.slot;
         let mut applied = Applied {
             slot: entry.slot,
-            key: None,
             origin: None,
-            db: None,
             database: None,
             outcome: None,
             executed_at: entry.slot,
@@ -474,7 +478,6 @@ impl StandInData {
         self.fingerprint = mixed.word() ^ u64::from(outcome.is_ok());
         applied.fingerprint = Some(self.chain());
         applied.database = Some(DatabaseId::catalogue());
-        applied.key = Some(keyed.key);
         applied.origin = Some(command.origin);
         applied.outcome = Some(outcome);
         applied
@@ -507,12 +510,13 @@ impl Machine for StandIn {
 
     fn open(
         image: &mut StandInImage,
+        _: ReplicaId,
         execution: u32,
-        lane_order: u64,
+        seed: u64,
         planted: Option<SimBug>,
     ) -> Result<StandIn, String> {
         let StandInImage { state, durable } = image.clone();
-        let replica = lane_order >> 32;
+        let replica = seed >> 32;
         Ok(StandIn { synced: state.clone(), state, applied: durable, execution, planted, replica })
     }
 

@@ -113,6 +113,8 @@ pub struct SimProcess<M: Machine> {
     pub look_up: bool,
     /// Decides which records and files the process keeps for other replicas.
     pub retention: Retention,
+    /// The reads that wait until their read index is applied.
+    pub reads: Vec<(d3b::Ticket, Slot)>,
     /// The end of the range that is being applied.
     pub to_apply: Option<Slot>,
     /// The voided slots of that range.

@@ -47,7 +47,7 @@ impl<M: Machine> World<'_, M> {
         node.starts += 1;
         let start = node.starts;
         let lane_order = u64::from(id.0) << 32 | start;
-        let mut machine = M::open(&mut node.image, node.execution, lane_order, planted).map_err(Violation)?;
+        let mut machine = M::open(&mut node.image, id, node.execution, lane_order, planted).map_err(Violation)?;
         let stall = node.find_stall(&mut machine);
         let settings = CoreSettings {
             id,
@@ -108,6 +108,7 @@ impl<M: Machine> World<'_, M> {
             told_wanting: None,
             look_up: true,
             retention,
+            reads: Vec::new(),
             to_apply: None,
             voided: Vec::new(),
             tick_at: None,

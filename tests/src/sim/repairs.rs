@@ -199,8 +199,7 @@ impl<M: Machine> World<'_, M> {
         let repaired = process.machine.end_repair(database, after, copy.as_ref().ok()).map_err(Violation)?;
         // The results of the entries that have waited.
         let progress = process.machine.apply(&[], &node.disk.blobs).map_err(Violation)?;
-        let (settled, visible) = (process.machine.settled(), process.machine.applied());
-        let report = ApplyReport { visible, ..ApplyReport::new(process.identity, settled, progress.applied, false) };
+        let report = ApplyReport::new(process.identity, process.machine.settled(), progress.applied, false);
         let damaged = process.machine.damaged();
         if repaired.is_some() {
             node.rotten = taints;

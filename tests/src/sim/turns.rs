@@ -355,13 +355,18 @@ impl<M: Machine> World<'_, M> {
         ticket: Ticket,
         result: Result<Slot, Unavailable>,
     ) -> Result<(), Violation> {
+        if let (Ok(slot), Some(process)) = (&result, &mut self.node(id).process)
+            && process.machine.applied() < *slot
+        {
+            process.reads.push((ticket, *slot));
+            return Ok(());
+        }
         let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
         match result {
             Ok(slot) => {
                 demand!(!self.node(id).condemned, "{id} is quarantined and answers a read");
                 let floor = request.floor;
                 let applied = self.node(id).applied();
-                demand!(applied >= slot, "{id} lets a read at {slot} go ahead when it has applied {applied}");
                 demand!(slot >= floor, "{id} reads as of slot {slot}, but slot {floor} was told before it was asked");
                 if request.register == Register::Accounts {
                     return self.accounts_read(id, index, request);

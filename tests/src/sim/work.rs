@@ -108,8 +108,7 @@ impl<M: Machine> World<'_, M> {
             process.to_apply = None;
         }
         let settled = process.machine.settled();
-        let report =
-            ApplyReport { visible: applied, ..ApplyReport::new(process.identity, settled, progress.applied, finished) };
+        let report = ApplyReport::new(process.identity, settled, progress.applied, finished);
         let rotten = node.rotten;
         for (database, slot, chain) in report.fingerprints.iter().filter(|_| !rotten) {
             self.oracle.fingerprint(id, (*database, *slot), *chain)?;
@@ -123,6 +122,11 @@ impl<M: Machine> World<'_, M> {
             self.prefetch(id, reference)?;
         }
         self.event(id, Event::Applied(report))?;
+        let reads = self.node(id).process.as_mut().map(|process| std::mem::take(&mut process.reads));
+        for (ticket, slot) in reads.unwrap_or_default() {
+            let result = if self.node(id).condemned { Err(d3b_driver::Unavailable::NoQuorum) } else { Ok(slot) };
+            self.read_done(id, ticket, result)?;
+        }
         match needs {
             // The engine goes on when the file has been fetched from another replica.
             Some(file) => {

@@ -5,8 +5,8 @@
 
 use d3b::access::{NewToken, PasswordHash, Proof};
 use d3b::{
-    AccessChange, AccountName, Author, CatalogueChange, Code, DatabaseName, Digest, Identity, Operation, Rejection,
-    Rights, Role, StatementResult, Transaction,
+    AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Operation, Rejection, Rights, Role,
+    StatementResult,
 };
 use d3b_sqlite::error::OperationError;
 use rusqlite::types::ToSqlOutput;
@@ -171,16 +171,10 @@ pub(crate) fn refusal(
         }
     };
     let may = match operation {
-        Operation::Sql { db, .. }
-        | Operation::Transaction(Transaction { db, .. })
-        | Operation::KeepChanges { db, .. }
-        | Operation::Catalogue(CatalogueChange::Upload { name: db, .. } | CatalogueChange::Delete { name: db }) => {
-            rights.include(Role::Writer, db)
-        }
-        Operation::Catalogue(
-            CatalogueChange::RawUpload { .. } | CatalogueChange::RawDelete { .. } | CatalogueChange::Restore { .. },
-        ) => rights.include_everywhere(Role::Admin),
+        // It has rules of its own, see `check_author`.
         Operation::Access(_) => true,
+        _ if operation.may_concern_any() => rights.include_everywhere(Role::Admin),
+        _ => rights.include(Role::Writer, &operation.subject()),
     };
     Ok(match (is_valid, may) {
         (false, _) => Some(Refusal::Unknown),

@@ -19,9 +19,11 @@ use rusqlite::{Connection, ErrorCode, params};
 
 use crate::catalogue;
 use crate::catalogue::check::{CheckError, check_admitted, check_copy};
+use crate::database::files::sync_directory;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, Database};
 use crate::database::{changes, media, requests};
+use crate::error::InstallError;
 
 /// How many bytes of a file are hashed at a time.
 const PIECE_BYTES: usize = 1 << 20;
@@ -46,21 +48,6 @@ static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
     let _ = std::thread::Builder::new().name("d3bd-delete".to_owned()).spawn(delete);
     paths
 });
-
-/// Why a file was not created.
-#[derive(Debug)]
-pub(crate) enum InstallError {
-    /// The uploaded file cannot be served. Every replica finds the same.
-    Rejected(Rejection),
-    /// SQLite failed on this replica.
-    Sqlite(rusqlite::Error),
-    /// The file system of this replica failed.
-    Io(PathBuf, io::Error),
-    /// The uploaded file on this replica does not match its digest. Other replicas have the right one.
-    Damaged(BlobReference),
-    /// The new database is in place, but without the keys of the one that it replaces, whose file is damaged.
-    Inherit(String),
-}
 
 impl InstallError {
     /// Converts the error of a check that an entry made of the file `image`.
@@ -260,11 +247,6 @@ fn set_aside(path: &Path, aside: &Path) -> io::Result<()> {
 
 fn allow_missing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
-/// Makes renames and deletions in a directory durable.
-pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }
 
 /// The fingerprint of a new database. It depends on the file that the database was created from.

@@ -7,8 +7,10 @@
 //! that had its name at the entry's slot.
 
 pub(crate) mod access;
+pub(crate) mod change;
 pub(crate) mod check;
 pub(crate) mod install;
+mod restore;
 pub(crate) mod revoked;
 pub(crate) mod serials;
 
@@ -294,7 +296,7 @@ pub(crate) fn restore(
     files: &BTreeMap<DatabaseId, DatabaseName>,
     unique: &str,
     slot: Slot,
-) -> Result<Vec<(DatabaseId, DatabaseId)>, OperationError> {
+) -> Result<BTreeMap<DatabaseId, DatabaseId>, OperationError> {
     check_empty(catalogue)?;
     let foreign = |detail: String| Rejection::new(Code::BadRequest, detail);
     let value = |row: &rusqlite::Row<'_>, column| row.get::<_, rusqlite::types::Value>(column);
@@ -307,7 +309,7 @@ pub(crate) fn restore(
     }
     let mut tables = from.prepare("SELECT id, name, owner, fileid, created FROM tables ORDER BY rowid")?;
     let mut rows = tables.query([])?;
-    let mut made = Vec::new();
+    let mut made = BTreeMap::new();
     while let Some(row) = rows.next()? {
         let (old, name) = (id_of(row, 0), row.get::<_, String>(1));
         let name = name.ok().and_then(|name| DatabaseName::new(name).ok());
@@ -323,7 +325,7 @@ pub(crate) fn restore(
         let (owner, file_id, created) = (value(row, 2)?, value(row, 3)?, value(row, 4)?);
         catalogue.own(sql)?.execute(params![id.to_string(), owner, name.as_str(), file_id, created])?;
         record_made(catalogue, &name, id, None, slot)?;
-        made.push((old, id));
+        made.insert(old, id);
     }
     if made.len() != files.len() {
         return Err(foreign("the backup has a file of a database that its catalogue does not know".to_owned()).into());
@@ -479,17 +481,11 @@ pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, 
         .collect()
 }
 
-/// Stores that this replica does not serve a database, in the open transaction.
-pub(crate) fn set_fenced(catalogue: &Database, id: DatabaseId, slot: Slot, detail: &str) -> rusqlite::Result<()> {
-    catalogue
-        .own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?
-        .execute(params![id.to_string(), slot.0, detail])
-        .map(|_| ())
-}
-
-/// Forgets that this replica did not serve a database, in the open transaction.
-pub(crate) fn clear_fenced(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
-    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()]).map(|_| ())
+/// Stores which databases this replica does not serve, in the open transaction.
+pub(crate) fn set_fenced(catalogue: &Database, slot: Slot, all: &BTreeMap<DatabaseId, String>) -> rusqlite::Result<()> {
+    catalogue.run_own("/*d3b*/DELETE FROM sqlite_d3b_fenced")?;
+    let mut insert = catalogue.own("/*d3b*/INSERT INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?;
+    all.iter().try_for_each(|(id, detail)| insert.execute(params![id.to_string(), slot.0, detail]).map(|_| ()))
 }
 
 /// Whether a database was neither dropped nor replaced.
@@ -529,7 +525,7 @@ pub(crate) fn leave_out(copy: &Connection, id: DatabaseId) -> rusqlite::Result<(
 /// Removes a dropped database whose files are deleted, in the open transaction.
 pub(crate) fn forget(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_history WHERE id = ?")?.execute([id.to_string()])?;
-    clear_fenced(catalogue, id)
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()]).map(|_| ())
 }
 
 /// The next `limit` existing databases after one of them, in the order of ids. With `created_after`, only those that were

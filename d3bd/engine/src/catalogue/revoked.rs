@@ -9,10 +9,11 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{Author, Operation, Slot};
+use d3b::Slot;
 
 use crate::catalogue::access::{self, Refusal};
 use crate::database::Database;
+use crate::entry::Entry;
 
 /// What the engine knows of changes to the accounts.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -26,13 +27,8 @@ pub(crate) struct Revoked {
 impl Revoked {
     /// Decides whether the author of an entry may still do it. The catalogue has applied all changes of the accounts before
     /// the entry.
-    pub fn judge(
-        &mut self,
-        catalogue: &Database,
-        (slot, time_ms): (Slot, u64),
-        author: Option<&Author>,
-        operation: &Operation,
-    ) -> rusqlite::Result<Option<Refusal>> {
+    pub fn judge(&mut self, catalogue: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<Refusal>> {
+        let Entry { slot, time_ms, author, keyed, .. } = entry;
         if author.is_some_and(|author| author.proof.has_expired(time_ms)) {
             return Ok(Some(Refusal::Unknown));
         }
@@ -43,7 +39,7 @@ impl Revoked {
         if author.map_or(Slot::ZERO, |author| author.checked_at) >= self.changed {
             return Ok(None);
         }
-        let refusal = access::refusal(catalogue, author, operation)?;
+        let refusal = access::refusal(catalogue, author, &keyed.operation)?;
         if let Some(refusal) = refusal {
             self.refused.insert(slot, refusal);
         }

@@ -7,7 +7,7 @@
 //! the caller executes the earlier operations again, and stores the rejection after them (see [`Execution::Ended`]).
 
 use d3b::{
-    Answer, BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
+    Answer, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
     StatementResult, Transaction,
 };
 use d3b_sqlite::error::OperationError;
@@ -17,7 +17,6 @@ use d3b_sqlite::rejection::{check_written, greatest_rowid, rejection};
 use d3b_sqlite::{random, text, vfs};
 
 use crate::catalogue;
-use crate::catalogue::Changed;
 use crate::catalogue::access;
 use crate::database::Database;
 use crate::database::changed_rows::Collector;
@@ -32,20 +31,11 @@ use crate::planted::{self, Planted};
 pub(crate) enum Execution {
     /// The entry is applied, in the open transaction.
     Done(Conclusion),
-    /// The entry must wait. Nothing was done.
-    Waits(Wait),
+    /// A change of the catalogue must wait. Nothing was done.
+    Waits,
     /// The operation was rejected, and SQLite has rolled back the open transaction. The caller must execute again what
     /// was in the transaction, and then [`conclude`] this entry with the rejection.
     Ended(Rejection),
-}
-
-/// What an entry waits for.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Wait {
-    /// A blob that is missing.
-    Blob(BlobReference),
-    /// The files of a change of the catalogue. They take so long to make that other databases should not wait.
-    Files(Changed),
 }
 
 /// The answer to an entry.

@@ -8,6 +8,7 @@ pub(crate) mod apply;
 pub(crate) mod changed_rows;
 pub(crate) mod changes;
 pub(crate) mod complaint;
+pub(crate) mod files;
 pub(crate) mod fingerprint;
 pub(crate) mod media;
 pub(crate) mod requests;
@@ -18,7 +19,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use d3b::{Counters, DatabaseId, Slot};
+use d3b::{Counters, DatabaseId, Operation, Slot};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
@@ -281,7 +282,7 @@ impl Database {
         if !self.in_transaction {
             return Ok(());
         }
-        if self.guard.has_preempted() && !planted::breaks(Planted::PreemptionIsOutcome) {
+        if self.guard.has_preempted() {
             return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None));
         }
         let keys_late = planted::breaks(Planted::KeysOutsideTransaction);
@@ -305,6 +306,19 @@ impl Database {
         self.in_transaction = false;
         self.committed = self.state;
         if std::mem::take(&mut self.has_long_tail) { self.trim_log() } else { Ok(()) }
+    }
+
+    /// Writes what belongs to this replica and to no entry, in a transaction of its own.
+    pub fn write_locally(&self, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+        self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
+        write()?;
+        self.run_own("/*d3b*/COMMIT")?;
+        check_syncs()
+    }
+
+    /// Whether an operation only has statements that this connection has run before.
+    pub fn has_run(&self, operation: &Operation) -> bool {
+        operation.only_statements().is_some_and(|mut all| all.all(|statement| self.admission.has_seen(&statement.sql)))
     }
 
     pub fn in_transaction(&self) -> bool {

@@ -36,9 +36,6 @@ const KEPT_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
 /// The longest encoded outcome that is kept, in bytes.
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 
-/// How many keys of a dropped database are read at once, when they are copied.
-const KEPT_AT_ONCE: u32 = 1_024;
-
 /// How many expired keys one operation removes at most. It adds one key.
 const EXPIRED_PER_OPERATION: usize = 8;
 
@@ -317,22 +314,17 @@ pub(crate) fn inherit(from: &Database, to: &rusqlite::Connection) -> rusqlite::R
 }
 
 /// Copies keys of a database that is dropped into the catalogue, for a later database of the same name. Leaves out
-/// expired keys, and replicas' own keys that are not needed any more. `at` is the slot and the log time of the drop.
-///
-/// Looks at the first keys, or at those that follow the one at `after`. Returns where to go on, unless that was the end.
+/// expired keys, and replicas' own keys that are not needed any more.
 pub(crate) fn keep(
     from: &Database,
     catalogue: &Database,
     name: &DatabaseName,
-    (slot, time_ms): (Slot, u64),
-    after: Option<i64>,
-) -> rusqlite::Result<Option<i64>> {
-    let expired_ms = time_ms.saturating_sub(KEPT_MS);
-    if after.is_none() {
-        catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE time_ms < ?")?.execute([expired_ms])?;
-    }
-    let sql = "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests \
-               WHERE slot > ? ORDER BY slot LIMIT ?";
+    drop: Entry<'_>,
+) -> rusqlite::Result<()> {
+    let (slot, expired_ms) = (drop.slot, drop.time_ms.saturating_sub(KEPT_MS));
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE time_ms < ?")?.execute([expired_ms])?;
+    let sql =
+        "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
     let mut read = from.own(sql)?;
     let mut write = catalogue.own(
         "/*d3b*/INSERT OR REPLACE INTO \
@@ -341,11 +333,9 @@ pub(crate) fn keep(
     )?;
     write.raw_bind_parameter(8, name.as_str())?;
     let recent = i64::try_from(slot.0.saturating_sub(REPLICAS_KEY_SLOTS)).unwrap_or(i64::MAX);
-    let (answer, mut count, mut last) = (encode(&StoredAnswer::Dropped), 0, None);
-    let mut rows = read.query(params![after.unwrap_or(i64::MIN), KEPT_AT_ONCE])?;
+    let (answer, mut rows) = (encode(&StoredAnswer::Dropped), read.query([])?);
     while let Some(row) = rows.next()? {
         let used_at: i64 = row.get(0)?;
-        (count, last) = (count + 1, Some(used_at));
         let is_needed = used_at > recent || !row.get_ref(1)?.as_str()?.starts_with(REPLICAS_KEY);
         if is_needed && row.get::<_, u64>(3)? >= expired_ms {
             write.raw_bind_parameter(1, used_at)?;
@@ -354,13 +344,7 @@ pub(crate) fn keep(
             write.raw_execute()?;
         }
     }
-    Ok(last.filter(|_| count == KEPT_AT_ONCE))
-}
-
-/// Whether dropped databases with a name have left too many keys to copy them quickly.
-pub(crate) fn has_many_dropped(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<bool> {
-    let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_dropped_requests WHERE name = ? LIMIT 1 OFFSET ?";
-    catalogue.own(sql)?.exists(params![name.as_str(), KEPT_AT_ONCE])
+    Ok(())
 }
 
 /// Copies the keys of dropped databases with a name into a new database with that name.

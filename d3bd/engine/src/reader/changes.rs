@@ -35,8 +35,7 @@ impl Readers {
     /// `db-not-found`; `precondition` if the database does not keep its changes; `slot-compacted` if it does not keep those
     /// at this slot any more.
     pub fn changes(&self, db: &DatabaseName, from: Slot, bytes_max: usize) -> Result<ChangesPage, Rejection> {
-        let id = self.existing(db)?;
-        let applied = self.shared.applied.of(id);
+        let (applied, id) = (self.progress().committed(db), self.existing(db)?);
         self.on_database(id, deadline(), |connection| {
             connection.snapshot(|connection| {
                 let applied = connection.state()?.0.max(applied);

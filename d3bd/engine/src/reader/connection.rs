@@ -30,8 +30,6 @@ pub(super) struct ReadConnection {
     connection: Connection,
     guard: Guard,
     admission: Admission,
-    /// Whether it has run a query, and not only looked at statements.
-    pub has_queried: bool,
     /// Which cached statements may run on a thread that must not block.
     pub quick: QuickStatements,
 }
@@ -40,14 +38,7 @@ impl ReadConnection {
     pub fn open(path: &Path, id: DatabaseId) -> rusqlite::Result<ReadConnection> {
         let (connection, guard) = connection::open_reader(path)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-        Ok(ReadConnection {
-            id,
-            connection,
-            guard,
-            admission: Admission::default(),
-            has_queried: false,
-            quick: QuickStatements::default(),
-        })
+        Ok(ReadConnection { id, connection, guard, admission: Admission::default(), quick: QuickStatements::default() })
     }
 
     /// The connection itself, with d3b's rights.

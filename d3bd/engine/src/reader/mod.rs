@@ -1,7 +1,7 @@
 //! Reads beside the engine: from snapshots of the databases, on any thread.
 //!
 //! A read never waits for a write, and never delays one. It sees its database as of some applied slot. A caller that
-//! needs a certain slot waits until [`Readers::database_has_applied`] is true for it.
+//! needs a certain slot waits until [`CommitProgress::ask`] is true for it.
 //!
 //! * `query` runs users' statements, `describe` reads what d3b knows about databases, `accounts` who may use them,
 //!   `changes` which rows entries have changed, and `outcomes` how the last entries ended. `export` copies a database for
@@ -10,7 +10,6 @@
 //! * `quick` decides which statements may run on threads that must not block.
 
 mod accounts;
-mod applied;
 pub mod branch;
 mod cache;
 mod cancel_token;
@@ -21,6 +20,7 @@ mod export;
 mod inspect;
 mod outcomes;
 mod pool;
+pub(crate) mod progress;
 mod query;
 mod quick;
 pub mod scrub;
@@ -28,7 +28,7 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -44,8 +44,7 @@ use rusqlite::OptionalExtension;
 use crate::catalogue::not_found;
 use crate::database;
 use crate::database::complaint::Complaints;
-use crate::databases::{self, fenced_rejection};
-use applied::AppliedSlots;
+use crate::database::files::{self, fenced_rejection};
 use cache::Cache;
 use connection::ReadConnection;
 use outcomes::LastOutcomes;
@@ -58,9 +57,13 @@ pub use describe::{DatabasePage, StoredRequest};
 pub use inspect::Inspection;
 pub(crate) use pool::failed;
 pub use pool::timed_out;
+pub use progress::{CommitProgress, Demand};
 
 /// How long a read without a deadline waits for a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a check or a copy waits for the entries of a database.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The largest result of a read on a thread that must not block, in bytes of values.
 const QUICK_BYTES: u64 = 64 << 10;
@@ -74,14 +77,14 @@ pub struct Readers {
 struct ReadersState {
     pool: Pool,
     cache: Cache,
-    applied: AppliedSlots,
+    progress: CommitProgress,
     outcomes: LastOutcomes,
     complaints: Mutex<Complaints>,
 }
 
 impl std::fmt::Debug for Readers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Readers").field("visible", &self.visible()).finish_non_exhaustive()
+        f.debug_struct("Readers").finish_non_exhaustive()
     }
 }
 
@@ -89,50 +92,8 @@ impl std::fmt::Debug for Readers {
 impl Readers {
     pub(crate) fn new(directory: &Path, connections_max: usize) -> Readers {
         let pool = Pool::new(directory, connections_max);
-        let (cache, applied, outcomes) = (Cache::default(), AppliedSlots::default(), LastOutcomes::default());
-        Readers { shared: Arc::new(ReadersState { pool, cache, applied, outcomes, complaints: Mutex::default() }) }
-    }
-
-    /// Every database is committed up to a slot, except for those that are worked on in the background: they are
-    /// committed up to slots of their own. `changing` are the names that may soon mean other databases. `is_crowded` says
-    /// whether much waits in the background.
-    pub(crate) fn publish(
-        &self,
-        visible: Slot,
-        background: BTreeMap<DatabaseId, Slot>,
-        changing: &BTreeSet<DatabaseName>,
-        is_crowded: bool,
-    ) {
-        self.shared.applied.publish(visible, background, changing, is_crowded);
-    }
-
-    /// Chooses the databases whose next transactions the engine may hold: those that no client has queried for some time.
-    /// Removes the others from `databases`.
-    pub(crate) fn hold(&self, databases: &mut BTreeSet<DatabaseId>) {
-        self.shared.pool.hold(databases);
-    }
-
-    /// The databases for whose commit a read waits.
-    pub(crate) fn awaited(&self) -> Vec<DatabaseId> {
-        self.shared.pool.awaited()
-    }
-
-    /// The transactions of these databases are committed.
-    pub(crate) fn committed(&self, databases: &[DatabaseId]) {
-        self.shared.pool.committed(databases);
-    }
-
-    /// Sets the callback that runs when a read waits for a commit.
-    pub(crate) fn set_on_waiting(&self, on_waiting: Arc<dyn Fn() + Send + Sync>) {
-        self.shared.pool.set_on_waiting(on_waiting);
-    }
-
-    /// Waits until the engine has committed what it has applied to a database.
-    ///
-    /// # Errors
-    /// `request-timeout`.
-    pub(crate) fn wait_committed(&self, id: DatabaseId) -> Result<(), Rejection> {
-        self.shared.pool.lock_committed(id, deadline()).map(drop)
+        let (cache, progress, outcomes) = (Cache::default(), CommitProgress::default(), LastOutcomes::default());
+        Readers { shared: Arc::new(ReadersState { pool, cache, progress, outcomes, complaints: Mutex::default() }) }
     }
 
     /// Adds the results of entries. Called before their slots are published.
@@ -170,44 +131,15 @@ impl Readers {
         self.shared.pool.directory()
     }
 
-    /// Every database is applied up to this slot, except for those that are worked on in the background.
     #[must_use]
-    pub fn visible(&self) -> Slot {
-        self.shared.applied.visible()
+    pub fn progress(&self) -> &CommitProgress {
+        &self.shared.progress
     }
 
-    /// The slot up to which a database is applied.
-    ///
-    /// # Errors
-    /// `db-not-found`, or the catalogue cannot be read.
-    pub fn applied_to(&self, db: &DatabaseName) -> Result<Slot, Rejection> {
-        Ok(self.shared.applied.of(self.existing(db)?))
-    }
-
-    /// Whether all changes up to a slot are applied that decide which database has a name. The slot is not above
-    /// [`Readers::visible`].
-    #[must_use]
-    pub fn has_settled(&self, name: &DatabaseName, slot: Slot) -> bool {
-        !self.shared.applied.may_change(name) || self.database_has_applied(DatabaseId::catalogue(), slot)
-    }
-
-    /// Whether a database is applied up to a slot that is not above [`Readers::visible`].
-    #[must_use]
-    pub fn database_has_applied(&self, id: DatabaseId, slot: Slot) -> bool {
-        self.shared.applied.of(id) >= slot
-    }
-
-    /// Whether a database is worked on in the background while too much waits there. Further writes to it should wait before
-    /// they are proposed, or else all databases would wait in the end.
-    #[must_use]
-    pub fn is_crowded(&self, db: &DatabaseName) -> bool {
-        self.shared.applied.is_crowded() && self.known_id(db).is_some_and(|id| self.shared.applied.is_in_background(id))
-    }
-
-    /// Whether every database is applied up to a slot.
-    #[must_use]
-    pub fn all_have_applied(&self, slot: Slot) -> bool {
-        self.shared.applied.of_all() >= slot
+    /// Waits until an existing database has committed its entries up to a slot. Returns its name; `None` if that takes too long.
+    pub(crate) fn wait_committed(&self, id: DatabaseId, slot: Slot) -> Option<DatabaseName> {
+        let name = DatabaseName::new(self.name_of(id).ok()??).ok()?;
+        self.progress().wait(Demand::All(Some(&name)), slot, Instant::now() + COMMIT_PATIENCE).then_some(name)
     }
 
     /// The damage of a database that this replica does not serve.
@@ -302,7 +234,7 @@ impl Readers {
     /// The database cannot be written.
     pub fn fold_log(&self, db: &DatabaseName) -> Result<(), Rejection> {
         let id = self.existing(db)?;
-        databases::fold_beside(&database::path(self.directory(), id), true).map_err(|error| failed(&error))
+        files::fold_beside(&database::path(self.directory(), id), true).map_err(|error| failed(&error))
     }
 
     /// Whether a statement reads or writes, without running it. Does not look for errors in what begins like a write: the
@@ -347,10 +279,8 @@ impl Readers {
         result_bytes_max: Option<u64>,
         sink: &mut dyn RowSink,
     ) -> Result<Slot, Rejection> {
-        let id = self.existing(db)?;
-        let applied = self.shared.applied.of(id);
+        let (applied, id) = (self.progress().committed(db), self.existing(db)?);
         self.on_database(id, token.deadline(), |connection| {
-            connection.has_queried = true;
             let query = |connection: &mut _| query::query(connection, statement, applied, result_bytes_max, sink);
             connection.run_cancellable(token, query)
         })
@@ -361,11 +291,10 @@ impl Readers {
     /// in the sink are invalid, and the caller uses [`Readers::query`].
     #[must_use]
     pub fn query_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut dyn RowSink) -> Option<Slot> {
-        let id = self.known_id(db)?;
+        let (applied, id) = (self.progress().committed(db), self.known_id(db)?);
         if self.shared.cache.is_slow(id, &statement.sql) {
             return None;
         }
-        let applied = self.shared.applied.of(id);
         let mut lease = self.shared.pool.take_idle(id)?;
         let connection = lease.connection();
         let answer = if connection.quick.contains(&statement.sql) {

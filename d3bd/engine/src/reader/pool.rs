@@ -1,8 +1,8 @@
 //! The connections of all reads. Idle connections stay open for the next read, and their number is bounded.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Rejection};
@@ -11,8 +11,7 @@ use rusqlite::ErrorCode;
 
 use super::connection::ReadConnection;
 use crate::database;
-use crate::databases::fenced_rejection;
-use crate::planted::{self, Planted};
+use crate::database::files::fenced_rejection;
 
 /// How long an idle connection stays open.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -24,16 +23,12 @@ pub(super) struct Pool {
     directory: PathBuf,
     /// How many connections may be open, idle ones included. Each has three files open.
     connections_max: usize,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     /// Notified when a connection becomes idle or is closed.
     freed: Condvar,
-    /// Notified when the engine has committed transactions while reads wait for that.
-    committed: Condvar,
-    /// Called when a read waits for a commit.
-    on_waiting: OnceLock<Arc<dyn Fn() + Send + Sync>>,
 }
 
-pub(super) struct State {
+struct PoolState {
     /// Idle connections, for each database the longest idle one first.
     idle: HashMap<DatabaseId, Vec<Idle>>,
     /// How many connections are open, in use or idle.
@@ -44,10 +39,6 @@ pub(super) struct State {
     fenced_at: Option<Instant>,
     /// Those of them of which clients can read what is left, see [`Readers::serve_remains`](super::Readers::serve_remains).
     remains: HashSet<DatabaseId>,
-    /// Databases of which the engine has applied more than it has committed.
-    held: HashSet<DatabaseId>,
-    /// Those for whose commit reads wait, and how many.
-    awaited: HashMap<DatabaseId, usize>,
     /// When a read last looked for connections that were idle for too long.
     closed_at: Instant,
 }
@@ -62,19 +53,15 @@ impl Pool {
         Pool {
             directory: directory.to_owned(),
             connections_max: connections_max.max(1),
-            state: Mutex::new(State {
+            state: Mutex::new(PoolState {
                 idle: HashMap::new(),
                 open: 0,
                 fenced: BTreeMap::new(),
                 fenced_at: None,
                 remains: HashSet::new(),
-                held: HashSet::new(),
-                awaited: HashMap::new(),
                 closed_at: Instant::now(),
             }),
             freed: Condvar::new(),
-            committed: Condvar::new(),
-            on_waiting: OnceLock::new(),
         }
     }
 
@@ -88,8 +75,6 @@ impl Pool {
         state.fenced.insert(id, problem.to_owned());
         state.fenced_at = Some(Instant::now());
         state.close_all(id);
-        state.held.remove(&id);
-        self.committed.notify_all();
         self.freed.notify_all();
     }
 
@@ -98,60 +83,6 @@ impl Pool {
         if state.fenced.contains_key(&id) {
             state.remains.insert(id);
         }
-    }
-
-    pub fn set_on_waiting(&self, on_waiting: Arc<dyn Fn() + Send + Sync>) {
-        // An engine has one owner, which sets it once.
-        let _ = self.on_waiting.set(on_waiting);
-    }
-
-    /// Notes that the next transactions of some databases will be held: those that had no query for some time. Removes the
-    /// others from `databases`.
-    pub fn hold(&self, databases: &mut BTreeSet<DatabaseId>) {
-        if databases.is_empty() {
-            return;
-        }
-        let mut state = self.lock();
-        databases.retain(|id| !state.is_queried(*id) && !state.awaited.contains_key(id));
-        state.held.extend(databases.iter());
-    }
-
-    /// The databases for whose commit reads wait.
-    pub fn awaited(&self) -> Vec<DatabaseId> {
-        self.lock().awaited.keys().copied().collect()
-    }
-
-    /// Notes that these databases have no held transaction any more.
-    pub fn committed(&self, databases: &[DatabaseId]) {
-        let mut state = self.lock();
-        if !state.held.is_empty() {
-            databases.iter().for_each(|id| _ = state.held.remove(id));
-        }
-        if !state.awaited.is_empty() {
-            self.committed.notify_all();
-        }
-    }
-
-    /// Waits until everything is committed that the engine has applied to a database.
-    pub fn lock_committed(&self, id: DatabaseId, deadline: Instant) -> Result<MutexGuard<'_, State>, Rejection> {
-        let mut state = self.lock();
-        if !state.held.contains(&id) || planted::breaks(Planted::HeldNotAwaited) {
-            return Ok(state);
-        }
-        *state.awaited.entry(id).or_default() += 1;
-        drop(state);
-        if let Some(on_waiting) = self.on_waiting.get() {
-            on_waiting();
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let is_held = |state: &mut State| state.held.contains(&id);
-        let waited = self.committed.wait_timeout_while(self.lock(), left, is_held);
-        let (mut state, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-        match state.awaited.get_mut(&id) {
-            Some(others @ 2..) => *others -= 1,
-            _ => _ = state.awaited.remove(&id),
-        }
-        if timeout.timed_out() { Err(timed_out()) } else { Ok(state) }
     }
 
     pub fn fenced(&self, id: DatabaseId) -> Option<String> {
@@ -180,13 +111,13 @@ impl Pool {
         self.lock().close_stale(Instant::now());
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes an idle connection or opens one. Waits until the deadline if all connections are in use.
     pub fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
-        let mut state = self.lock_committed(id, deadline)?;
+        let mut state = self.lock();
         loop {
             if let Some(problem) = state.fenced.get(&id).filter(|_| !state.remains.contains(&id)) {
                 return Err(fenced_rejection(problem));
@@ -217,7 +148,7 @@ impl Pool {
     /// Takes an idle connection, if there is one. Does not block.
     pub fn take_idle(&self, id: DatabaseId) -> Option<Lease<'_>> {
         let mut state = self.lock();
-        if state.fenced.contains_key(&id) || state.held.contains(&id) {
+        if state.fenced.contains_key(&id) {
             return None;
         }
         let idle = state.idle.get_mut(&id).and_then(Vec::pop)?;
@@ -225,12 +156,7 @@ impl Pool {
     }
 }
 
-impl State {
-    /// Whether a database has a connection that has run a query. If all its connections are in use, probably one has.
-    fn is_queried(&self, id: DatabaseId) -> bool {
-        self.idle.get(&id).is_some_and(|idle| idle.is_empty() || idle.iter().any(|idle| idle.connection.has_queried))
-    }
-
+impl PoolState {
     /// Closes all idle connections to a database.
     fn close_all(&mut self, id: DatabaseId) {
         self.open -= self.idle.remove(&id).map_or(0, |idle| idle.len());

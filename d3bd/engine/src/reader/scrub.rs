@@ -74,9 +74,8 @@ impl Readers {
         if self.fenced(id).is_some() {
             return Scrubbed::Unread("it is not served".to_owned());
         }
-        if let Err(rejection) = self.wait_committed(id) {
-            return Scrubbed::Unread(rejection.detail);
-        }
+        // Replicas can only compare the same slot. If the database is busy, its older state is still checked.
+        self.wait_committed(id, self.progress().reported());
         let (reached, complained) = (Cell::new(Slot::ZERO), Cell::new(None));
         let read = || -> rusqlite::Result<Scrubbed> {
             let (mut connection, guard) = connection::open_reader(&path)?;

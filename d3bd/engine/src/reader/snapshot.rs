@@ -245,11 +245,7 @@ impl Readers {
     /// # Errors
     /// See [`SnapshotError`]. An incomplete file stays.
     pub fn copy_database(&self, id: DatabaseId, after: Slot, to: &Path, pace: Pace<'_>) -> Result<(), SnapshotError> {
-        let name = self.name_of(id).ok().flatten().and_then(|name| DatabaseName::new(name).ok());
-        let is_applied = after <= self.visible() && self.database_has_applied(id, after);
-        let Some(name) = name.filter(|_| is_applied && self.wait_committed(id).is_ok()) else {
-            return Err(SnapshotError::NotReady(id));
-        };
+        let name = self.wait_committed(id, after).ok_or(SnapshotError::NotReady(id))?;
         let source = SnapshotSource::new(self.directory(), after, Vec::new(), self.clone(), Arc::default());
         source.copy(&Listed { id, name }, to, |_| false, pace).map(|_| ())
     }

@@ -55,7 +55,7 @@ fn a_read_sees_what_was_applied() {
     let (mut lab, readers) = shop();
     let (slot, kept) = query(&readers, "SELECT id, x FROM t ORDER BY id").unwrap();
     assert_eq!(slot, Slot(3));
-    assert_eq!(readers.visible(), Slot(3));
+    assert_eq!(readers.progress().queued(), Slot(3));
     assert_eq!(
         (kept.names, kept.types),
         (vec!["id".to_owned(), "x".to_owned()], vec!["INTEGER".to_owned(), "TEXT".to_owned()])

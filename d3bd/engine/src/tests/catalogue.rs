@@ -91,7 +91,7 @@ fn the_file_of_a_dropped_database_goes_when_its_end_is_durable() {
     let (made_again, _) = made(&lab.one(create("shop")));
     assert_ne!(dropped, made_again);
     results(&lab.one(sql("shop", &["CREATE TABLE t(x)"])));
-    assert!(lab.engine().fingerprints().iter().all(|(id, ..)| *id != dropped));
+    assert!(lab.fingerprints().iter().all(|(id, ..)| *id != dropped));
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn page(lab: &mut Lab, from: Slot) -> Result<crate::reader::ChangesPage, Rejecti
 
 /// What the last entry has changed, as text: `t: - [1] + [2]`.
 fn last_changes(lab: &mut Lab) -> Vec<String> {
-    let last = lab.engine().visible();
+    let last = lab.engine().queued();
     let page = page(lab, last).unwrap();
     assert_eq!(page.next, last.next());
     page.entries.iter().flat_map(|entry| describe(&entry.changes)).collect()
@@ -130,7 +130,7 @@ fn columns_are_named_as_they_were() {
         "shop",
         &["INSERT INTO t VALUES(1)", alter, "ALTER TABLE t ADD COLUMN c", "INSERT INTO t VALUES(2, 3)"],
     ));
-    let last = lab.engine().visible();
+    let last = lab.engine().queued();
     let changes = page(&mut lab, last).unwrap().entries.remove(0).changes;
     let columns_of = |changes: &Changes, row: usize| {
         let row = &changes.rows[row];
@@ -160,7 +160,7 @@ fn columns_are_named_as_they_were() {
         answered.result.unwrap();
     }
     results(&lab.one(Operation::Transaction(branch.into_transaction())));
-    let last = lab.engine().visible();
+    let last = lab.engine().queued();
     let changes = page(&mut lab, last).unwrap().entries.remove(0).changes;
     assert_eq!((changes.rows.len(), &*columns_of(&changes, 0)), (1, "b=Integer(5) s=Integer(6) c=Integer(6)"));
 }
@@ -174,7 +174,7 @@ fn old_changes_are_removed() {
     }
     let problem = page(&mut lab, began.next()).unwrap_err();
     assert_eq!(problem.code, Code::SlotCompacted);
-    let last = lab.engine().visible();
+    let last = lab.engine().queued();
     assert_eq!(page(&mut lab, Slot(last.0 - 1)).unwrap().entries.len(), 2);
     lab.one(sql("shop", &["UPDATE t SET x = x || 'a'"]));
     assert_eq!(last_changes(&mut lab), ["left out"], "too many are not kept at all");
@@ -223,7 +223,7 @@ impl Mirror {
                 if rejection.code == Code::Precondition {
                     lab.one(Operation::KeepChanges { db: name(db), keep: true });
                 }
-                self.next = lab.engine().visible().next();
+                self.next = lab.engine().queued().next();
             }
         }
         let tables = read(lab, db);

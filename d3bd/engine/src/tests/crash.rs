@@ -257,15 +257,15 @@ fn the_mark_does_not_pass_unsynced_entries_of_an_earlier_process() {
     let mut lab = Lab::with_database("shop");
     let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
     lab.engine().checkpoint().unwrap();
-    assert!(!lab.engine().awaits_sync(id));
+    assert!(!lab.engine().dirty.contains_key(&id));
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
-    assert!(lab.engine().awaits_sync(id));
+    assert!(lab.engine().dirty.contains_key(&id));
     // The process is killed, but not the machine: the entry is in the write-ahead log, and is not synced.
     lab.restart();
     lab.catch_up(10);
-    assert!(lab.engine().awaits_sync(id), "the mark would pass an entry that a power cut can take away");
+    assert!(lab.engine().dirty.contains_key(&id), "the mark would pass an entry that a power cut can take away");
     lab.engine().checkpoint().unwrap();
-    assert!(!lab.engine().awaits_sync(id));
+    assert!(!lab.engine().dirty.contains_key(&id));
 }
 
 #[test]
@@ -273,17 +273,19 @@ fn a_checkpoint_covers_what_was_applied_at_its_beginning() {
     let mut lab = Lab::with_database("shop");
     let id = lab.one(sql("shop", &["CREATE TABLE t(x)"])).database.unwrap();
     let begun_at = lab.engine().applied();
-    let work = lab.engine().begin_checkpoint().unwrap();
+    let mut work = lab.engine().begin_checkpoint();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
-    work();
-    assert_eq!(lab.engine().end_checkpoint().unwrap(), begun_at, "a power cut could take the later entry away");
-    assert!(lab.engine().awaits_sync(id));
+    work.run();
+    assert_eq!(lab.engine().end_checkpoint(work).unwrap(), begun_at, "a power cut could take the later entry away");
+    assert!(lab.engine().dirty.contains_key(&id));
     assert_eq!(lab.engine().resume_after(), begun_at);
     // Work that never ran has synced nothing.
-    drop(lab.engine().begin_checkpoint().unwrap());
+    drop(lab.engine().begin_checkpoint());
+    assert!(lab.engine().dirty.contains_key(&id));
+    let work = lab.engine().begin_checkpoint();
     let applied = lab.engine().applied();
-    assert_eq!(lab.engine().end_checkpoint().unwrap(), applied);
-    assert!(!lab.engine().awaits_sync(id));
+    assert_eq!(lab.engine().end_checkpoint(work).unwrap(), applied);
+    assert!(!lab.engine().dirty.contains_key(&id));
 }
 
 /// SQLite folds a write-ahead log into its database after a commit, and ignores a failed sync. The next sync succeeds,
@@ -293,7 +295,7 @@ fn a_sync_that_fails_once_stops_the_replica() {
     let mut lab = Lab::with_database("shop");
     let made = lab.one(sql("shop", &["CREATE TABLE t(x)"]));
     let id = made.database.unwrap();
-    lab.engine().database(id).fold_at_every_commit().unwrap();
+    lab.open_database(id).fold_at_every_commit().unwrap();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
     d3b_sqlite::testing::fail_next_sync();
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));

@@ -89,7 +89,7 @@ fn cached_statements_do_not_change_the_count_of_steps() {
         let mut counts = Vec::new();
         for texts in [&[wide.as_str()][..], &[fill], &["DELETE FROM f"]] {
             let id = lab.one(sql("shop", texts)).database.unwrap();
-            counts.push(lab.engine().calls_counted(id));
+            counts.push(lab.open_database(id).guard.calls());
         }
         counts
     });
@@ -103,7 +103,7 @@ fn a_cached_statement_counts_its_steps_from_zero() {
         "SELECT count(*) FROM (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 777) SELECT i FROM n)";
     let counts = [(); 8].map(|()| {
         let id = lab.one(sql("shop", &[count])).database.unwrap();
-        lab.engine().calls_counted(id)
+        lab.open_database(id).guard.calls()
     });
     assert!(counts.iter().all(|count| *count == counts[0]), "{counts:?}");
 }

@@ -186,7 +186,7 @@ fn a_database_that_replaces_another_inherits_its_media() {
         assert_eq!(readers.media(&name("shop"), &file_id("cat")).unwrap(), before);
     }
     let mut named = Vec::new();
-    lab.engine().referenced_blobs(&mut |digest| named.push(digest)).unwrap();
+    lab.engine().media(&mut |file| named.push(file.digest)).unwrap();
     assert_eq!(named, [picture.digest], "the file is kept");
 
     // A dropped database loses its media.

@@ -1,6 +1,5 @@
 //! The engine as a whole, on real files.
 
-mod background;
 mod catalogue;
 mod changes;
 mod check;
@@ -10,20 +9,21 @@ mod determinism;
 mod functions;
 mod generated;
 mod guard;
-mod held;
 mod hostile;
 mod keys;
-mod lanes;
 mod limits;
 mod operations;
+mod order;
 mod own_sql;
 mod planted;
+mod put_off;
 mod repair;
 mod restore;
 mod revoked;
 mod sameness;
 mod scrub;
 mod serials;
+mod slow;
 mod snapshot;
 mod transactions;
 mod voided;
@@ -40,7 +40,10 @@ use d3b::{
 };
 use tempfile::TempDir;
 
-use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Options};
+use crate::database::Database;
+use crate::reader::Demand;
+use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Job, Options};
+use generated::dice::Dice;
 
 /// Lowers the limits before the first test begins, so that ordinary statements reach them.
 #[used]
@@ -103,8 +106,16 @@ pub(crate) struct Lab {
     pub clock_ms: u64,
     /// The execution version of new entries.
     pub execution: u32,
+    /// The replica that answers new entries with a key.
+    pub origin: ReplicaId,
     /// What new entries may write.
     pub budget: Option<WriteBudget>,
+    /// The jobs on this database take long: they only run in [`Lab::finish`].
+    pub slow: Option<DatabaseId>,
+    /// With it, jobs run and end in a random order, and some stay out for a while.
+    pub order: Option<Dice>,
+    /// The jobs that are out, and whether each has run.
+    jobs: Vec<(Job, bool)>,
     options: Options,
     keys: u64,
 }
@@ -127,7 +138,21 @@ impl Lab {
         let engine = Engine::open(&directory.path().join("databases"), options).unwrap();
         let (log, files) = (Vec::new(), Files::default());
         let (clock_ms, execution) = (START_MS, EXECUTION);
-        Lab { directory, engine: Some(engine), log, files, clock_ms, execution, budget: None, options, keys: 0 }
+        Lab {
+            directory,
+            engine: Some(engine),
+            log,
+            files,
+            clock_ms,
+            execution,
+            budget: None,
+            origin: ReplicaId(1),
+            slow: None,
+            order: None,
+            jobs: Vec::new(),
+            options,
+            keys: 0,
+        }
     }
 
     /// A lab with two databases, each with a table `t(x)`. Everything is durable up to slot 4.
@@ -168,7 +193,7 @@ impl Lab {
     pub fn append_keyed(&mut self, key: &str, operation: Operation) {
         let request = Digest::of(format!("{operation:?}").as_bytes());
         let keyed = KeyedOperation { key: IdempotencyKey::new(key).unwrap(), request, operation };
-        let origin = Origin { replica: ReplicaId(1), incarnation: 1, ticket: Ticket(self.log.len() as u64) };
+        let origin = Origin { replica: self.origin, incarnation: 1, ticket: Ticket(self.log.len() as u64) };
         self.append_bytes(Some(command::encode(&Command {
             origin,
             author: None,
@@ -203,7 +228,7 @@ impl Lab {
     /// Applies all entries of the log that the engine lacks, `batch` entries at a time.
     pub fn catch_up(&mut self, batch: usize) -> Vec<Applied> {
         let mut all = Vec::new();
-        while self.engine().visible().0 < self.log.len() as u64 {
+        while self.engine().queued().0 < self.log.len() as u64 {
             let ApplyResult { applied, needs_blob } = self.pull(batch);
             assert_eq!(needs_blob, None);
             all.extend(applied);
@@ -213,12 +238,33 @@ impl Lab {
         all
     }
 
-    /// Waits for the end of all work in the background, and returns its results.
+    /// Ends all jobs, does the work that was put off, and returns the results.
     pub fn finish(&mut self) -> Vec<Applied> {
-        let engine = self.engine.as_mut().expect("the engine is running");
-        let ApplyResult { applied, needs_blob } = engine.finish(&self.files).unwrap();
-        assert_eq!(needs_blob, None);
-        applied
+        let (queued, order, mut all) = (self.engine().queued(), self.order.take(), Vec::new());
+        self.slow = None;
+        self.engine().ask_for_all(queued);
+        loop {
+            let ApplyResult { applied, needs_blob } = self.pull(0);
+            assert_eq!(needs_blob, None);
+            if applied.is_empty() {
+                self.order = order;
+                return all;
+            }
+            all.extend(applied);
+        }
+    }
+
+    pub fn id(&mut self, database: &str) -> DatabaseId {
+        self.engine().readers().resolve(&name(database)).unwrap().unwrap()
+    }
+
+    /// Whether a read of a database would see every entry up to a slot. If not, asks for them.
+    pub fn ask(&mut self, database: &str, slot: u64) -> bool {
+        self.engine().readers().progress().ask(Demand::All(Some(&name(database))), Slot(slot))
+    }
+
+    pub fn open_database(&mut self, id: DatabaseId) -> &Database {
+        self.engine().scheduler.record(id).unwrap().backlog.database.as_ref().unwrap()
     }
 
     /// Applies one batch.
@@ -229,9 +275,30 @@ impl Lab {
     /// Applies one batch. The replica may stop.
     pub fn try_pull(&mut self, batch: usize) -> Result<ApplyResult, Fatal> {
         let engine = self.engine.as_mut().expect("the engine is running");
-        let from = usize::try_from(engine.visible().0).unwrap();
-        let entries: Vec<ChosenEntry<'_>> = self.log[from..].iter().take(batch).map(Entry::borrow).collect();
-        engine.apply(&entries, &self.files)
+        let from = usize::try_from(engine.queued().0).unwrap();
+        let end = self.log.len().min(from + batch);
+        let mut below = |bound: usize| self.order.as_mut().map_or(0, |dice| dice.below(bound as u64) as usize);
+        engine.retry(&self.files);
+        loop {
+            engine.queue(self.log[engine.queued().0 as usize..end].iter().map(Entry::borrow))?;
+            while let Some(job) = engine.next_job()? {
+                if Some(job.database()) == self.slow || below(20) == 1 {
+                    engine.set_slow(job.database());
+                }
+                self.jobs.push((job, false));
+            }
+            let quick: Vec<usize> =
+                (0..self.jobs.len()).filter(|at| Some(self.jobs[*at].0.database()) != self.slow).collect();
+            if quick.is_empty() || below(20) == 1 {
+                return Ok(engine.publish());
+            }
+            let at = quick[below(quick.len())];
+            if std::mem::replace(&mut self.jobs[at].1, true) {
+                engine.end_job(self.jobs.remove(at).0)?;
+            } else {
+                self.jobs[at].0.run(&self.files);
+            }
+        }
     }
 
     /// Appends one operation and applies it alone.
@@ -247,13 +314,13 @@ impl Lab {
 
     /// Stops without a checkpoint and starts again.
     pub fn restart(&mut self) {
-        self.engine = None;
+        (self.engine, self.jobs) = (None, Vec::new());
         self.engine = Some(Engine::open(&self.databases(), self.options).unwrap());
     }
 
     /// Restarts with a copy of the directory, as after a crash.
     pub fn restart_from(&mut self, copy: &Path) {
-        self.engine = None;
+        (self.engine, self.jobs) = (None, Vec::new());
         fs::remove_dir_all(self.databases()).unwrap();
         copy_directory(copy, &self.databases());
         self.engine = Some(Engine::open(&self.databases(), self.options).unwrap());
@@ -295,7 +362,15 @@ impl Lab {
 
     /// The fingerprints of all databases.
     pub fn fingerprints(&mut self) -> Vec<(DatabaseId, Slot, Fingerprint)> {
-        self.engine().fingerprints()
+        let (mut ids, directory) = (self.engine().readers().ids().unwrap(), self.databases());
+        ids.retain(|id| !self.engine().damaged().contains_key(id));
+        ids.sort();
+        let read = |id| {
+            let (connection, _) = d3b_sqlite::connection::open_reader(&crate::database::path(&directory, id)).unwrap();
+            let state = crate::database::read_state(&connection, id).unwrap();
+            (id, state.slot, state.fingerprint)
+        };
+        ids.into_iter().map(read).collect()
     }
 
     /// The file names in the directory, without those that SQLite keeps beside a database, and those of files that are

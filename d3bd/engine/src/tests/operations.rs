@@ -12,7 +12,7 @@ fn a_statement_returns_its_result() {
     assert_eq!(result.rows.len(), 2);
     assert_eq!((result.rows_affected, result.counters.last_insert_rowid), (2, 2));
     assert_eq!(applied.slot, applied.executed_at);
-    assert_eq!(applied.key.unwrap().as_str(), "key 3");
+    assert_eq!(applied.origin.unwrap().ticket, Ticket(2));
     assert!(applied.fingerprint.is_some());
     let read = results(&lab.one(sql("shop", &["SELECT x FROM t ORDER BY id"]))).pop().unwrap();
     assert_eq!(read.rows, [[Value::Integer(5)], [Value::Integer(6)]]);
@@ -207,11 +207,11 @@ fn media_changes_with_the_sql_or_not_at_all() {
     check_code(&applied, Code::MediaNotFound);
     assert_eq!(count(&mut lab), Value::Integer(1));
     let mut found = Vec::new();
-    lab.engine().referenced_blobs(&mut |digest| found.push(digest)).unwrap();
+    lab.engine().media(&mut |file| found.push(file.digest)).unwrap();
     assert_eq!(found, [blob.digest]);
     let cat = MediaChange::Delete { file_id: file_id("cat") };
     results(&lab.one(with_media(sql("shop", &["DELETE FROM t"]), cat)));
-    lab.engine().referenced_blobs(&mut |digest| panic!("{digest} is referred to by nothing")).unwrap();
+    lab.engine().media(&mut |file| panic!("{file:?} is referred to by nothing")).unwrap();
     let huge = BlobReference { digest: blob.digest, size: u64::MAX };
     let change = MediaChange::Upload { file_id: file_id("cat"), blob: huge, media_type: String::new() };
     check_code(&lab.one(with_media(sql("shop", &[]), change)), Code::TooLarge);
@@ -333,11 +333,12 @@ fn the_long_log_of_a_database_that_is_not_open_is_emptied_ahead_of_a_checkpoint(
         std::fs::metadata(path.with_extension("sqlite3-wal")).unwrap().len()
     };
     assert!(log_bytes(&lab, &applied[1]) > 0);
-    lab.engine().begin_checkpoint().unwrap()();
+    let mut work = lab.engine().begin_checkpoint();
+    work.run();
     assert_eq!(log_bytes(&lab, &applied[1]), 0);
     assert!(log_bytes(&lab, &applied[3]) > 0, "it is not worth the time");
     assert!(log_bytes(&lab, &applied[5]) > 0, "its writer goes on with it");
-    lab.engine().end_checkpoint().unwrap();
+    lab.engine().end_checkpoint(work).unwrap();
     for database in ["closed", "short", "open"] {
         assert_eq!(lab.value(database, "SELECT count(*) FROM t"), Value::Integer(1));
     }

@@ -39,23 +39,23 @@ fn finder(planted: Planted) -> &'static str {
         Planted::DroppedFilesRemovedUnderSnapshot
         | Planted::MarkOfSnapshotLeftAsItIs
         | Planted::SchemaVersionOfCopyChanged => "tests::snapshot::a_replica_from_a_snapshot_comes_to_the_same_state",
-        Planted::PreemptionIsOutcome => "tests::background::the_step_limit_is_an_outcome_and_preemption_is_none",
-        Planted::MarkPassesBackground => {
-            "tests::background::a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing"
+        Planted::MarkPassesJob => "tests::slow::a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing",
+        Planted::WaitingChangePassed | Planted::ReplacedBeforeItsEntries => {
+            "tests::slow::a_busy_database_is_dropped_and_replaced"
         }
-        Planted::PostponedChangePassed => "tests::background::a_busy_database_is_dropped_and_replaced",
         Planted::AnswersNotCompared | Planted::ReadsNotReplayed => {
             "tests::transactions::only_what_the_client_saw_can_conflict"
         }
         Planted::SerialsIgnored => "tests::serials::a_repeated_write_without_a_key_is_executed_once",
         Planted::SerialsJudgedAgain => {
-            "tests::background::a_write_without_a_key_that_was_under_way_is_executed_after_a_crash"
+            "tests::slow::a_write_without_a_key_that_was_under_way_is_executed_after_a_crash"
         }
         Planted::SerialsOfSnapshotLeftAsTheyAre => {
             "tests::snapshot::a_write_that_was_repeated_during_a_snapshot_is_executed_once"
         }
-        Planted::HeldNotAwaited => "tests::held::a_read_waits_for_the_commit",
-        Planted::MarkPassesHeld => "tests::held::a_crash_loses_nothing",
+        Planted::DeferredNotAwaited => "tests::order::readers_see_what_they_are_told",
+        Planted::OpenTransactionNotAwaited => "tests::put_off::a_read_waits_for_the_commit",
+        Planted::MarkPassesPutOff => "tests::put_off::a_crash_loses_nothing",
         Planted::OldCopyAccepted => "tests::repair::a_copy_takes_the_place_of_a_damaged_database_while_entries_wait",
         Planted::RefusalsNotKept => "tests::keys::a_refusal_is_stored_as_well",
     }
@@ -63,13 +63,13 @@ fn finder(planted: Planted) -> &'static str {
 
 /// All groups of tests, for `D3B_PLANTED_ALL`.
 const LAYERS: &[&str] = &[
-    "tests::background",
+    "tests::slow",
     "tests::crash",
     "tests::keys",
     "tests::sameness",
     "tests::operations",
     "tests::catalogue",
-    "tests::held",
+    "tests::put_off",
     "tests::hostile",
     "tests::snapshot",
     "tests::generated",

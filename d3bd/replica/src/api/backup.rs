@@ -183,7 +183,7 @@ impl BackupApi<'_> {
                 fetch: &|reference| {
                     runtime.block_on(parts.fetcher.fetch(reference, &others)).map_err(|error| error.to_string())
                 },
-                applied: &|| parts.progress.borrow().visible,
+                applied: &|| parts.readers.progress().queued(),
                 abandoned: &|| abandoned.is_closed(),
             };
             backup::prepare(source, about, &context)

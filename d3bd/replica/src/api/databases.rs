@@ -103,7 +103,7 @@ impl DatabaseApi<'_> {
                 blobs.room().and_then(|room| room.for_file(size)).map_err(io_problem)?;
                 let directory = blobs.temporary_directory();
                 let copy = tempfile::Builder::new().prefix("export-").tempfile_in(directory).map_err(io_problem)?;
-                let slot = readers.applied_to(db).map_err(|rejection| about(db, rejection))?;
+                let slot = readers.progress().committed(db);
                 readers.export(db, copy.path(), token).map_err(|rejection| about(db, rejection))?;
                 // The file is deleted when `copy` is dropped. The open handle keeps its bytes until the download ends.
                 let file = std::fs::File::open(copy.path()).map_err(io_problem)?;

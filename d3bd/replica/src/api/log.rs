@@ -29,7 +29,7 @@ impl LogApi<'_> {
         select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
     ) -> Result<LogPage, Problem> {
         let place = place(&self.handle.inner.limits.reads, None).await?;
-        let (log, readers, status) = self.log_parts();
+        let (log, readers, status) = self.log_parts().await;
         blocking(move || {
             let _place = place;
             let query = LogQuery { range, limit, since_ms, select: &select };
@@ -44,7 +44,7 @@ impl LogApi<'_> {
     /// `not-found` above the last slot, `slot-compacted` below the log base.
     pub async fn entry(self, slot: u64) -> Result<LogEntryInfo, Problem> {
         let _place = place(&self.handle.inner.limits.reads, None).await?;
-        let (log, readers, status) = self.log_parts();
+        let (log, readers, status) = self.log_parts().await;
         let mut entry = blocking(move || crate::describe::entry(&log, &readers, &status, Slot(slot))).await??;
         entry.steps = Some(self.handle.parts().steps.lock().expect("no panic while held").of(Slot(slot)));
         Ok(entry)
@@ -53,10 +53,12 @@ impl LogApi<'_> {
     /// Returns what it takes to describe log entries. The driver publishes its status a little after entries are
     /// applied, but a client that follows the log is woken when they are applied. So this raises the status to the
     /// applied slot: the client sees the outcomes of the new entries.
-    fn log_parts(self) -> (LogReader, Readers, DriverStatus) {
+    async fn log_parts(self) -> (LogReader, Readers, DriverStatus) {
         let parts = self.handle.parts();
         let mut status = DriverStatus::clone(&self.handle.status());
-        status.applied = status.applied.max(parts.progress.borrow().applied);
+        status.applied = status.applied.max(*parts.progress.borrow());
+        // Deferred entries have no outcome yet.
+        self.handle.wait_for_recent(None).await;
         status.commit = status.commit.max(status.applied);
         (parts.log.clone(), parts.readers.clone(), status)
     }

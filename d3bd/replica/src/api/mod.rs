@@ -34,7 +34,6 @@ use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 
-pub use crate::apply::Progress;
 use crate::blobs::{BlobStore, Fetcher, Forwarder, Kept};
 use crate::blocking::blocking;
 use crate::events::Events;
@@ -139,7 +138,7 @@ pub(crate) struct Parts {
     pub(crate) events: Events,
     pub(crate) replies: Arc<Replies>,
     pub(crate) status: watch::Receiver<Arc<DriverStatus>>,
-    pub(crate) progress: watch::Receiver<Progress>,
+    pub(crate) progress: watch::Receiver<Slot>,
     pub(crate) readers: Readers,
     pub(crate) log: LogReader,
     pub(crate) steps: Arc<Mutex<Steps>>,
@@ -343,8 +342,8 @@ impl Handle {
         deadline: Instant,
     ) -> Result<Option<Share>, Problem> {
         let readers = &self.parts().readers;
-        if readers.is_crowded(db) {
-            self.wait_applied(deadline, || !readers.is_crowded(db)).await?;
+        if readers.progress().is_crowded(db) {
+            self.wait_for_engine(deadline, || !readers.progress().is_crowded(db)).await?;
         }
         if bytes <= SMALL_WRITE {
             return Ok(None);
@@ -371,15 +370,15 @@ impl Handle {
         }
     }
 
-    /// The last slot that this replica has applied, except to databases that the engine works on in the background. A
+    /// The last slot that this replica has given to its engine. A
     /// later read at [`Level::AtLeast`] this slot sees at least what a read sees now.
     #[must_use]
-    pub fn visible(&self) -> Slot {
-        self.parts().progress.borrow().visible
+    pub fn newest_slot(&self) -> Slot {
+        self.parts().readers.progress().queued()
     }
 
     /// Changes whenever this replica has applied more entries.
-    pub fn progress(&self) -> watch::Receiver<Progress> {
+    pub fn progress(&self) -> watch::Receiver<Slot> {
         self.parts().progress.clone()
     }
 }

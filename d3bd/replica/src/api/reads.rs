@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseName, Operation, Problem, Rejection, RowSink, Slot, Statement};
-use d3b_engine::reader::{CancelToken, Inspection, Kind, Readers, timed_out};
+use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
 use super::running::{Counted, StatementKind};
 use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, client, place, stopping, unavailable};
@@ -14,6 +14,9 @@ use d3b_driver::{Event, ReadRequest};
 
 /// How long a streamed read waits for its place.
 const STREAM_PATIENCE: Duration = Duration::from_secs(10);
+
+/// How long a stale read waits for work that the engine has put off.
+const RECENT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// How long a request waits for its cancelled read to end.
 const CANCEL_PATIENCE: Duration = Duration::from_millis(100);
@@ -73,13 +76,13 @@ impl Handle {
         read: ReadOptions,
         write: &WriteOptions,
     ) -> Result<Kind, Problem> {
-        let is_final = matches!(rejection.code, Code::StatementDenied | Code::Overloaded);
-        if matches!(read.level, Level::Stale { .. }) || is_final {
+        if matches!(rejection.code, Code::StatementDenied | Code::Overloaded) {
             return Err(about(db, rejection));
         }
         self.wait_until_fresh(read, Some(db)).await?;
         match self.classify(db, statement, read.deadline).await {
             Ok(kind) => Ok(kind),
+            Err(rejection) if matches!(read.level, Level::Stale { .. }) => Err(about(db, rejection)),
             // An earlier request with this key may have succeeded, or may still be under way. Only its outcome in the
             // log counts.
             Err(rejection) if write.key.is_some() && rejection.code == Code::SqlError => Ok(Kind::Write),
@@ -213,55 +216,47 @@ impl Handle {
         self.check_quarantine()?;
         let slot = match options.level {
             Level::Linearizable => self.read_index(options.deadline).await?,
+            Level::AtLeast(slot) => slot,
             Level::Stale { max_staleness } => {
                 max_staleness.map_or(Ok(()), |bound| self.check_staleness(bound))?;
+                self.wait_for_recent(db).await;
                 return Ok(options.level);
-            }
-            Level::AtLeast(slot) => {
-                self.wait_visible(slot, options.deadline).await?;
-                slot
             }
         };
         if let Some(db) = db {
             self.check_served(db, options.deadline).await?;
         }
-        self.wait_background(slot, db, options.deadline).await?;
+        self.wait(Demand::All(db), slot, options.deadline).await?;
         Ok(Level::AtLeast(slot))
     }
 
-    /// Waits until the engine's work in the background on a database is finished up to a slot, or on every database
-    /// without `db`.
-    async fn wait_background(&self, slot: Slot, db: Option<&DatabaseName>, deadline: Instant) -> Result<(), Problem> {
-        let readers = &self.parts().readers;
-        if readers.all_have_applied(slot) {
-            return Ok(());
+    /// Has the engine do the work that it has put off, for a stale read. If that takes long, the read sees an older state.
+    pub(super) async fn wait_for_recent(&self, db: Option<&DatabaseName>) {
+        let progress = self.parts().readers.progress();
+        let (demand, slot) = (Demand::Quick(db), progress.reported());
+        if !progress.ask(demand, slot) && !self.has_full_disk() {
+            let _ = self.wait(demand, slot, Instant::now() + RECENT_PATIENCE).await;
         }
-        if let Some(db) = db {
-            self.wait_applied(deadline, || readers.has_settled(db, slot)).await?;
-        }
-        let id = match db {
-            None => None,
-            Some(db) => match readers.known_id(db) {
-                Some(id) => Some(id),
-                None => {
-                    let (readers, db) = (readers.clone(), db.clone());
-                    match blocking(move || readers.resolve(&db)).await?? {
-                        Some(id) => Some(id),
-                        // There is no such database. The read that follows reports that.
-                        None => return Ok(()),
-                    }
-                }
-            },
-        };
-        let has_applied = || match id {
-            Some(id) => readers.database_has_applied(id, slot),
-            None => readers.all_have_applied(slot),
-        };
-        self.wait_applied(deadline, has_applied).await
     }
 
-    /// Waits until a condition holds that depends on what the engine has applied.
-    pub(super) async fn wait_applied(&self, deadline: Instant, holds: impl Fn() -> bool) -> Result<(), Problem> {
+    /// The one place in which a read waits for entries.
+    async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), Problem> {
+        let progress = self.parts().readers.progress();
+        if progress.ask(demand, slot) {
+            return Ok(());
+        }
+        let waited = self.wait_for_engine(deadline, || progress.ask(demand, slot)).await;
+        self.check_quarantine()?;
+        let here = progress.reported();
+        if waited.is_err() && here < slot {
+            let detail = format!("slot {slot} is not applied here yet; this replica is at slot {here}");
+            return Err(Problem::new(Code::NotReady, detail).with_hint("try again, or ask another replica"));
+        }
+        waited
+    }
+
+    /// Waits until a condition holds that depends on what the engine has done.
+    pub(super) async fn wait_for_engine(&self, deadline: Instant, holds: impl Fn() -> bool) -> Result<(), Problem> {
         let mut progress = self.parts().progress.clone();
         let done = progress.wait_for(|_| holds());
         match tokio::time::timeout_at(deadline.into(), done).await {
@@ -300,21 +295,7 @@ impl Handle {
         }
     }
 
-    /// Waits until this replica has applied a slot, except to databases that the engine works on in the background.
-    async fn wait_visible(&self, slot: Slot, deadline: Instant) -> Result<(), Problem> {
-        let mut progress = self.parts().progress.clone();
-        let reached = progress.wait_for(|progress| progress.visible >= slot);
-        match tokio::time::timeout_at(tokio::time::Instant::from_std(deadline), reached).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(stopping()),
-            Err(_) => {
-                let detail = format!("slot {slot} is not applied here yet; this replica is at slot {}", self.visible());
-                Err(Problem::new(Code::NotReady, detail).with_hint("try again, or ask another replica"))
-            }
-        }
-    }
-
-    /// Asks the leader for a read index and waits until this replica has applied it.
+    /// Asks the leader for a read index and waits until the engine has the entries up to there.
     ///
     /// # Errors
     /// `no-quorum`, `not-ready` or `overloaded`; `unauthorized` or `forbidden` if the client has lost its rights meanwhile.
@@ -323,6 +304,7 @@ impl Handle {
         let answer = self.parts().replies.reads.expect(ticket);
         self.parts().send(Event::Read(ReadRequest { ticket, deadline: self.parts().ticks(deadline) }))?;
         let slot = answer.await.map_or_else(|| Err(stopping()), |result| result.map_err(unavailable))?;
+        self.wait(Demand::Accounts, slot, deadline).await?;
         // This replica may have been behind when it let the request in.
         client::check_rights(client::current().as_deref(), &*self.accounts().await?)?;
         Ok(slot)

@@ -2,8 +2,11 @@
 //! died while they applied entries ([`Deaths`]), and how far this replica's log must reach at least.
 //!
 //! The mark is two numbers in a page of the file that is mapped into memory: the first and the last slot. While nothing is
-//! being applied, the last is 0, and the first is the last slot that was applied. To set it takes two stores and no system
+//! being applied, the last is 0, and the first is the last slot that the engine has taken. To set it takes two stores and no system
 //! call. The kernel keeps the page however the process dies. A power cut may lose it.
+//!
+//! Databases do not wait for each other, so entries after the first one of the mark may have been answered. `DATA/answered` has a
+//! bit for each of the last entries that says so. The cluster never voids such an entry by itself.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -24,6 +27,11 @@ const FILE: &str = "applying";
 /// The name of the file until it is complete. Each process leaves one for the next, which may find the disk full: to write into
 /// a file that is long enough needs no room.
 const TEMPORARY: &str = "applying.new";
+/// The file with the bits. Each of its numbers has them for a block of 32 slots, and in its upper half how often the
+/// file was filled before.
+const ANSWERED: &str = "answered";
+/// How many numbers that file has. A later block takes the place of an earlier one, whose entries then count as answered.
+const BLOCKS: usize = 8 << 10;
 /// The number of bits of a slot in the mark. The others hold a checksum.
 const SLOT_BITS: u32 = 48;
 /// The length of the mark, in bytes.
@@ -51,13 +59,14 @@ pub(crate) fn reached(data_dir: &Path) -> io::Result<Slot> {
 
 /// Forgets all of it. The replica has become a new cluster, whose log goes on where the old one ends here.
 pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
-    crate::disk::remove_file(&data_dir.join(FILE))
+    [FILE, ANSWERED].iter().try_for_each(|file| crate::disk::remove_file(&data_dir.join(file)))
 }
 
 /// The mapped file of this process.
 #[derive(Debug)]
 pub(crate) struct Marks {
     map: MmapRaw,
+    answered: MmapRaw,
     deaths: Deaths,
 }
 
@@ -66,6 +75,16 @@ impl Marks {
     /// is durable when this returns.
     pub(crate) fn open(data_dir: &Path, durable: Slot, last: Slot) -> io::Result<Marks> {
         let Left { mark, answered, deaths, reached } = read(data_dir)?;
+        let mut file = OpenOptions::new().read(true).append(true).create(true).open(data_dir.join(ANSWERED))?;
+        // Written, so that no later store finds the disk full.
+        file.write_all(&vec![0; (8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize)])?;
+        let bits = MmapRaw::map_raw(&file)?;
+        let was_answered = |slot: &Slot| {
+            let (cell, block, bit) = place(&bits, *slot);
+            let found = cell.load(Ordering::Relaxed);
+            found >> 32 > block || found >> 32 == block && found & bit != 0
+        };
+        let answered = mark.as_ref().map(|mark| *mark.start()).filter(was_answered).unwrap_or(answered);
         let deaths = deaths.after(Found { mark, answered, boot: boot(), durable, last });
         let body = postcard::to_allocvec(&(&deaths, reached)).map_err(io::Error::other)?;
         let mut bytes = vec![0; MARK];
@@ -87,7 +106,7 @@ impl Marks {
         }
         sync_directory(data_dir)?;
         let file = OpenOptions::new().read(true).write(true).open(data_dir.join(FILE))?;
-        Ok(Marks { map: MmapRaw::map_raw(&file)?, deaths })
+        Ok(Marks { map: MmapRaw::map_raw(&file)?, answered: bits, deaths })
     }
 
     pub(crate) fn deaths(&self) -> &Deaths {
@@ -107,11 +126,17 @@ impl Marks {
         end.store(seal(*range.end()), Ordering::Release);
     }
 
-    /// Notes that the engine is applying nothing, and has applied everything up to a slot.
+    /// Notes that the engine is applying nothing, and may have answered everything up to a slot.
     pub(crate) fn clear(&self, applied: Slot) {
         let [first, end] = self.cells();
         end.store(seal(Slot::ZERO), Ordering::Release);
         first.store(seal(applied), Ordering::Release);
+    }
+
+    /// Notes that an entry has a result, before any client learns it. Only one thread at a time calls this.
+    pub(crate) fn set_answered(&self, slot: Slot) {
+        let (cell, block, bit) = place(&self.answered, slot);
+        cell.store(cell.load(Ordering::Relaxed).max(block << 32) | bit, Ordering::Release);
     }
 
     fn cells(&self) -> [&AtomicU64; 2] {
@@ -120,6 +145,14 @@ impl Marks {
         // truncates it, and it is mapped as long as `self` lives. Only these atomics touch the mark.
         unsafe { [AtomicU64::from_ptr(start), AtomicU64::from_ptr(start.add(1))] }
     }
+}
+
+/// Where [`ANSWERED`] has a slot: the number in the file, its upper half, and the bit.
+fn place(answered: &MmapRaw, slot: Slot) -> (&AtomicU64, u64, u64) {
+    let block = slot.0 / 32;
+    // SAFETY: a mapping begins at a page, and has at least `BLOCKS` numbers. Only these atomics touch them.
+    let cell = unsafe { AtomicU64::from_ptr(answered.as_mut_ptr().cast::<u64>().add(block as usize % BLOCKS)) };
+    (cell, block / BLOCKS as u64, 1 << (slot.0 % 32))
 }
 
 /// Reads the file. A damaged part counts as empty.
@@ -205,6 +238,18 @@ mod tests {
             open(path, 3).set(&(Slot(slot)..=Slot(slot)));
             let stall = open(path, 3).deaths().stall().unwrap();
             assert_eq!((stall.slot, stall.certain), (Slot(slot), certain));
+        }
+    }
+
+    #[test]
+    fn what_was_answered_beside_a_long_entry_is_not_certain() {
+        for (answered, certain) in [(30, false), (31, true), (30 + 32 * BLOCKS as u64, false)] {
+            let directory = tempfile::tempdir().unwrap();
+            let first = open(directory.path(), 3);
+            first.set(&(Slot(25)..=Slot(answered)));
+            first.set_answered(Slot(answered));
+            (0..2).for_each(|_| open(directory.path(), 3).set(&(Slot(30)..=Slot(30))));
+            assert_eq!(open(directory.path(), 3).deaths().stall().unwrap().certain, certain, "{answered}");
         }
     }
 

@@ -14,13 +14,34 @@ use d3b::{BlobReference, DatabaseId, Digest, Slot};
 use d3b_engine::{Engine, Fatal};
 use d3b_paxos::types::Record;
 
+use super::ApplierParts;
 use super::missing_files::{PART, SWEEP_PAUSE};
-use super::{Applier, CHECKPOINT_INTERVAL, Upkeep};
 use crate::entry_files::blobs_of;
 use crate::error::Failure;
 
 /// The pause after a part of a sweep is this many times as long as the part took.
 const PART_PAUSE: u32 = 9;
+/// The shortest pause between two sweeps.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// How often the blob store is swept even if nothing was deleted.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// When the blob store is swept.
+pub(super) struct Sweeps {
+    pub(super) sweep: Option<Sweep>,
+    /// When the last sweep began.
+    swept: Instant,
+    /// No sweep begins or goes on before this time, so that it takes a small part of the time only.
+    sweep_after: Instant,
+    /// The last slot that may have left a blob without a reference since the last sweep.
+    pub(super) deleted_at: Option<Slot>,
+}
+
+impl Sweeps {
+    pub(super) fn new() -> Sweeps {
+        Sweeps { sweep: None, swept: Instant::now(), sweep_after: Instant::now(), deleted_at: None }
+    }
+}
 
 /// A sweep that is under way.
 #[derive(Debug)]
@@ -58,7 +79,7 @@ impl Sweep {
             if self.after.is_some() {
                 return Ok(false);
             }
-            self.seen.get_or_insert(engine.visible());
+            self.seen.get_or_insert(engine.queued());
             // The next search reads the databases that were created during this one, or later.
             self.created_after = Some(std::mem::replace(&mut self.began_at, engine.applied()));
             if begins {
@@ -69,14 +90,23 @@ impl Sweep {
     }
 }
 
-impl Applier {
-    /// Begins a sweep, or goes on with it.
-    pub(super) fn sweep(&mut self, upkeep: &mut Upkeep) -> Result<(), Failure> {
+impl ApplierParts {
+    /// Begins a sweep or goes on with it, if that is due.
+    pub(super) fn sweep(&mut self, sweeps: &mut Sweeps) -> Result<(), Failure> {
         let began = Instant::now();
-        upkeep.sweep_after = began + CHECKPOINT_INTERVAL;
-        let mut sweep = match upkeep.sweep.take() {
+        // A blob may only be deleted once the operation that removed its last reference is durable. Uploads whose
+        // operation never came are found by the regular sweep.
+        let deletion_is_durable = sweeps.deleted_at.is_some_and(|slot| slot <= self.retention.durable());
+        let is_due =
+            deletion_is_durable || sweeps.sweep.is_some() || began - sweeps.swept >= self.grace.min(SWEEP_INTERVAL);
+        // While this replica may not delete files, a sweep would be useless.
+        if !is_due || began < sweeps.sweep_after || !self.status.borrow().is_settled(self.clock.now().ticks) {
+            return Ok(());
+        }
+        sweeps.sweep_after = began + PAUSE_MIN;
+        let mut sweep = match sweeps.sweep.take() {
             Some(sweep) => sweep,
-            None => match self.begin_sweep(upkeep)? {
+            None => match self.begin_sweep(sweeps)? {
                 Some(sweep) => sweep,
                 None => return Ok(()),
             },
@@ -88,23 +118,23 @@ impl Applier {
         let may_delete = is_durable(&sweep) && sweep.read(&self.engine)? && is_durable(&sweep);
         if !may_delete || !self.delete_unused(&mut sweep)? {
             sweep.took += began.elapsed();
-            upkeep.sweep_after = Instant::now() + began.elapsed() * PART_PAUSE;
-            upkeep.sweep = Some(sweep);
+            sweeps.sweep_after = Instant::now() + began.elapsed() * PART_PAUSE;
+            sweeps.sweep = Some(sweep);
             return Ok(());
         }
         let took = sweep.took + began.elapsed();
-        upkeep.sweep_after = upkeep.sweep_after.max(Instant::now() + took * SWEEP_PAUSE);
+        sweeps.sweep_after = sweeps.sweep_after.max(Instant::now() + took * SWEEP_PAUSE);
         Ok(())
     }
 
     /// Returns `None` if the blob store is empty, or if no blob may be deleted now.
-    fn begin_sweep(&mut self, upkeep: &mut Upkeep) -> Result<Option<Sweep>, Failure> {
+    fn begin_sweep(&mut self, sweeps: &mut Sweeps) -> Result<Option<Sweep>, Failure> {
         // If the store cannot be listed, the end of the sweep logs why.
         let is_empty = self.blobs.is_empty().unwrap_or(false);
         let referenced = if is_empty { Some(HashSet::new()) } else { self.files_of_entries()? };
         let Some(referenced) = referenced else { return Ok(None) };
-        upkeep.swept = Instant::now();
-        upkeep.deleted_at = upkeep.deleted_at.filter(|slot| *slot > self.retention.durable());
+        sweeps.swept = Instant::now();
+        sweeps.deleted_at = sweeps.deleted_at.filter(|slot| *slot > self.retention.durable());
         let began_at = self.engine.applied();
         let sweep = Sweep { referenced, created_after: None, after: None, began_at, seen: None, took: Duration::ZERO };
         Ok(Some(sweep).filter(|_| !is_empty))

@@ -9,7 +9,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use d3b::Slot;
-use d3b_engine::RoomWatch;
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
 
@@ -27,21 +26,19 @@ const FILE_BYTES: u64 = 1 << 10;
 pub(crate) struct Watchdog {
     marks: Arc<Marks>,
     log: LogReader,
-    room: RoomWatch,
     limit: Ticks,
     /// The first entry of the mark at the last check, and the time of the first check that found it there.
     seen: Option<(Slot, Ticks)>,
 }
 
 impl Watchdog {
-    pub(crate) fn new(marks: Arc<Marks>, log: LogReader, room: RoomWatch) -> Watchdog {
-        Watchdog { marks, log, room, limit: limit(), seen: None }
+    pub(crate) fn new(marks: Arc<Marks>, log: LogReader) -> Watchdog {
+        Watchdog { marks, log, limit: limit(), seen: None }
     }
 
     /// Checks whether the engine makes progress. If it does not, this ends the process and does not return.
     pub(crate) fn check(&mut self, now: Ticks) {
-        // An entry that waits for room on the disk may take for ever.
-        let Some(mark) = self.marks.get().filter(|_| self.room.waiting() == 0) else {
+        let Some(mark) = self.marks.get() else {
             self.seen = None;
             return;
         };

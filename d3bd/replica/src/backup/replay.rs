@@ -97,11 +97,15 @@ fn unusable(fatal: Fatal) -> Problem {
 fn apply(engine: &mut Engine, records: &[Record], voided: &Voided, unpacked: &Unpacked) -> Result<(), Problem> {
     let last = records.last().map_or(engine.applied(), |record| record.slot);
     while engine.applied() < last {
-        let applied = engine.applied();
-        let rest = records.iter().filter(|record| record.slot > applied);
+        let queued = engine.queued();
+        let rest = records.iter().filter(|record| record.slot > queued);
         let entries: Vec<ChosenEntry<'_>> =
             rest.map(|record| chosen_entry(record, voided.contains(record.slot))).collect();
         let progress = engine.apply(&entries, unpacked).map_err(unusable)?;
+        if engine.load().without_room > 0 {
+            return Err(Problem::new(Code::DiskFull, "the disk has no room for the databases of the backup")
+                .with_hint("nothing was restored; free space here, see d3b-recovery(7)"));
+        }
         if let Some((slot, blob)) = progress.needs_blob {
             let detail = format!(
                 "slot {slot} needs a file that is in no archive, with {} bytes and SHA-256 {}",

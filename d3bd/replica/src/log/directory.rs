@@ -52,7 +52,8 @@ impl Directory {
 
 /// Refuses a directory that has no log but other files than those that an interrupted first start leaves behind.
 fn refuse_foreign(path: &Path) -> Result<(), LogError> {
-    const OURS: &[&str] = &["lock", "applying", "applying.new", "databases", "blobs", "spare", "lost+found"];
+    const OURS: &[&str] =
+        &["lock", "answered", "applying", "applying.new", "databases", "blobs", "spare", "lost+found"];
     let failed = &io(path, "listing it");
     for entry in std::fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();

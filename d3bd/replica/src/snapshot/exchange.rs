@@ -84,14 +84,14 @@ impl Snapshotter {
     ///
     /// # Errors
     /// A fatal error, after which the replica must stop.
-    pub(crate) fn begin_copy(&mut self, purpose: CopyPurpose, engine: &mut Engine) -> Result<(), Failure> {
+    pub(crate) fn begin_copy(&mut self, purpose: CopyPurpose, engine: &Engine) -> Result<(), Failure> {
         let (to, configuration, above) = match purpose {
             CopyPurpose::Snapshot { to, configuration, above } => (to, configuration, above),
             CopyPurpose::Backup(reply) => {
                 // The backup also contains the log from its base on, so that it can be restored to an earlier slot.
                 // This needs the files to which that part of the log refers.
                 let reservation = self.published.reserve(self.log.base());
-                let source = engine.begin_snapshot()?;
+                let source = engine.snapshot_at_mark();
                 // The client may have gone away.
                 drop(reply.send(BackupSource { source, _reservation: reservation }));
                 return Ok(());
@@ -106,7 +106,7 @@ impl Snapshotter {
             self.answer(to, Err("another snapshot is being taken".to_owned()));
             return Ok(());
         };
-        let mut source = engine.begin_snapshot()?;
+        let mut source = engine.snapshot_at_mark();
         if self.refused.lock().expect("no panic while held").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
             source.accept_damaged();
         }

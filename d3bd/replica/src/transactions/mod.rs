@@ -361,7 +361,7 @@ impl Transactions {
         let open = self.find(id, db)?;
         let mut stage = open.lock_stage(Instant::now() + time_max).await?;
         let branch = match std::mem::replace(&mut *stage, TransactionStage::Ended) {
-            TransactionStage::New => return Ok(Finished::Reads(self.host()?.readers()?.0.visible())),
+            TransactionStage::New => return Ok(Finished::Reads(self.host()?.readers()?.0.progress().queued())),
             TransactionStage::Open { branch, took } => match branch.check_commit() {
                 Ok(()) => branch,
                 Err(rejection) => {

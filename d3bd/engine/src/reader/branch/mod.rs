@@ -20,9 +20,9 @@ use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{connection, text};
 
 use crate::Readers;
+use crate::database::files::fenced_rejection;
 use crate::database::{self, Database};
 use crate::database::{apply, transaction};
-use crate::databases::fenced_rejection;
 use crate::error::DatabaseError;
 use crate::reader::{failed, timed_out};
 use pages::Pages;
@@ -91,7 +91,6 @@ impl Readers {
         execution: u32,
     ) -> Result<Branch, Rejection> {
         let id = self.check_branches(db)?;
-        self.wait_committed(id)?;
         let path = database::path(self.directory(), id);
         let open = open(&path, id, foreign_keys).and_then(|mut database| {
             database.set_counters(counters)?;

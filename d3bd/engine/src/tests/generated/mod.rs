@@ -6,7 +6,8 @@
 //! * `ways` applies the log in other ways, also in another process. `promises` is a model of idempotency keys. `oracle`
 //!   compares logs without time and randomness with plain SQLite.
 //!
-//! `D3B_FUZZ_SEED` runs one seed, to replay a failure. `D3B_FUZZ_MINUTES` runs new seeds for some minutes.
+//! `D3B_FUZZ_SEED` runs one seed, to replay a failure. `D3B_FUZZ_MINUTES` runs new seeds for some minutes. `D3B_FUZZ_OTHER`
+//! names the test program of another build, whose engine must give the same results.
 
 mod applications;
 mod definitions;

@@ -1,5 +1,5 @@
-//! Other ways to apply the same log: in other batches, with fewer connections, databases in another order and on other
-//! threads, with restarts, with crashes at any write, and in a process with another time zone. Outcomes, fingerprints
+//! Other ways to apply the same log: in other batches, with fewer connections, databases in another order, with work that is
+//! put off, with restarts, with crashes at any write, and in a process with another time zone. Outcomes, fingerprints
 //! and content must be the same.
 
 use std::env;
@@ -131,14 +131,13 @@ pub(crate) enum Way {
 pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way: Way) -> Result<Results, String> {
     let mut lab = Lab::in_memory(Options {
         connections_max: 1 + dice.below(3) as usize,
-        // Only writes on this thread fail.
-        workers: if way == Way::Crashes { 0 } else { dice.below(3) as usize },
-        lane_order: Some(dice.below(u64::MAX)),
-        held_entries: dice.below(30) as usize,
+        open_entries_max: dice.below(30) as usize,
+        defers_on: Some(ReplicaId(1 + dice.below(2) as u32)),
         ..Options::default()
     });
     lab.log = log.to_vec();
     lab.files = files;
+    lab.order = Some(Dice::new(dice.below(u64::MAX)));
     let batch_max = 1 + dice.below(40);
     let mut results = Results::default();
     while (lab.engine().applied().0 as usize) < lab.log.len() {
@@ -147,21 +146,27 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way:
             d3b_sqlite::testing::fail_writes_after(Some(dice.below(30)));
         }
         let batch = 1 + dice.below(batch_max) as usize;
+        let (marks, end) = (dice.one_in(3), Slot(lab.engine().queued().0 + batch as u64));
+        if marks && !dice.one_in(4) {
+            lab.engine().ask_for_all(end);
+        }
         let result = lab.try_pull(batch);
-        let marks = result.is_ok() && dice.one_in(3);
-        let crashed = result.is_err() || (marks && lab.engine().checkpoint().is_err());
+        // A job that is still out may have met the failing writes.
+        let may_have_failed = crashes && lab.jobs.iter().any(|(_, has_run)| *has_run);
+        let crashed = result.is_err() || may_have_failed || (marks && lab.engine().checkpoint().is_err());
         if let Ok(progress) = result {
             progress.applied.iter().try_for_each(|applied| results.add(applied))?;
         } else if !crashes {
             return Err(format!("the replica stopped: {:?}", result.err()));
         }
         if crashed || dice.one_in(6) {
-            lab.engine = None;
+            (lab.engine, lab.jobs) = (None, Vec::new());
             d3b_sqlite::testing::fail_writes_after(None);
             lab.restart();
         }
         d3b_sqlite::testing::fail_writes_after(None);
     }
+    lab.finish().iter().try_for_each(|applied| results.add(applied))?;
     lab.engine().checkpoint().unwrap();
     results.content = content(&lab);
     Ok(results)
@@ -173,7 +178,7 @@ pub(crate) fn apply_elsewhere(lab: &Lab, seed: u64) -> Result<Results, String> {
         lab.log.iter().map(|entry| (entry.time_ms, entry.command.clone())).collect();
     fs::write(lab.directory.path().join("log"), postcard::to_stdvec(&entries).unwrap()).unwrap();
     let zone = other_dice(seed, 99).one_of(&["XYZ-9:30", "ABC7", "UTC0", "Pacific/Apia"]).to_owned();
-    let child = Process::new(env::current_exe().unwrap())
+    let child = Process::new(env::var_os("D3B_FUZZ_OTHER").map_or_else(|| env::current_exe().unwrap(), PathBuf::from))
         .args(["--exact", "tests::generated::ways::elsewhere", "--nocapture"])
         .env(DIRECTORY, lab.directory.path())
         .env(CHOICES, seed.to_string())

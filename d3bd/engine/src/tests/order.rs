@@ -1,4 +1,4 @@
-//! The databases of a run are applied in parallel. The results do not depend on the order or the number of threads.
+//! The results do not depend on the order of jobs, nor on which work is put off.
 
 use super::crash::content;
 use super::generated::dice::Dice;
@@ -38,6 +38,9 @@ fn busy(lab: &mut Lab, seed: u64) {
     }
     for _ in 0..400 {
         let database = dice.one_of(&DATABASES);
+        lab.origin = ReplicaId(1 + dice.below(3) as u32);
+        // Databases that were read are only eager for a while.
+        lab.clock_ms += dice.below(500);
         match dice.below(40) {
             0 => lab.append(upload(database, Some(image), InsertMode::Replace)),
             1 => lab.append(delete(database)),
@@ -56,6 +59,19 @@ fn busy(lab: &mut Lab, seed: u64) {
     }
 }
 
+/// A lab with the log of another one, random options, and a random order of jobs.
+fn shuffled(other: &Lab, seed: u64) -> Lab {
+    let mut dice = Dice::new(seed);
+    let options = Options {
+        connections_max: 1 << dice.below(6),
+        jobs_max: 1 << dice.below(6),
+        open_entries_max: dice.below(3) as usize * 20,
+        defers_on: Some(ReplicaId(1)),
+        ..Options::default()
+    };
+    Lab { order: Some(dice), ..Lab::in_memory(options).with_log_of(other) }
+}
+
 /// All results, fingerprints and rows of a replica.
 fn all_of(lab: &mut Lab, batch: usize) -> (Vec<Applied>, Vec<(DatabaseId, Slot, Fingerprint)>, Vec<String>) {
     let applied = lab.catch_up(batch);
@@ -65,26 +81,16 @@ fn all_of(lab: &mut Lab, batch: usize) -> (Vec<Applied>, Vec<(DatabaseId, Slot, 
 }
 
 #[test]
-fn results_do_not_depend_on_order_or_threads() {
+fn results_do_not_depend_on_the_order_of_jobs() {
     for seed in 0..4 {
         let mut lab = Lab::in_memory(Options::default());
         busy(&mut lab, seed);
         let expected = all_of(&mut lab, 1);
         let refused = expected.0.iter().filter(|applied| matches!(applied.outcome, Some(Err(_)))).count();
         assert!((50..350).contains(&refused), "{refused}");
-        for (workers, background, lane_order, connections_max, held_entries, batch) in [
-            (0, 0, None, 64, 0, 1000),
-            (0, 0, Some(seed), 64, 0, 1000),
-            (0, 0, Some(seed + 100), 2, 5, 17),
-            (1, 0, None, 64, 100, 1000),
-            (3, 0, Some(seed), 64, 0, 1000),
-            (3, 0, Some(seed + 100), 4, 50, 60),
-            (0, 2, Some(seed), 64, 20, 17),
-            (3, 1, Some(seed + 100), 2, 100, 60),
-        ] {
-            let options =
-                Options { workers, background, lane_order, connections_max, held_entries, ..Options::default() };
-            let mut other = Lab::in_memory(options).with_log_of(&lab);
+        for (way, batch) in [1000, 1000, 17, 60, 5, 60].into_iter().enumerate() {
+            let mut other = shuffled(&lab, 10 * seed + way as u64);
+            let options = other.options;
             let found = all_of(&mut other, batch);
             for (found, expected) in found.0.iter().zip(&expected.0) {
                 assert_eq!(found, expected, "seed {seed}, {options:?}, {batch} at a time");
@@ -94,9 +100,9 @@ fn results_do_not_depend_on_order_or_threads() {
     }
 }
 
-/// A lab that shares even little work with other threads, with three databases.
+/// A lab with three databases.
 fn beside_each_other() -> Lab {
-    let mut lab = Lab::with_options(Options { workers: 3, lane_order: Some(1), ..Options::default() });
+    let mut lab = Lab::new();
     for database in ["a", "b", "c"] {
         lab.append(create(database));
         lab.append(sql(database, &["CREATE TABLE t(x UNIQUE)"]));
@@ -106,7 +112,7 @@ fn beside_each_other() -> Lab {
 }
 
 #[test]
-fn a_rollback_in_one_lane_does_not_affect_others() {
+fn a_rollback_in_one_job_does_not_affect_others() {
     let mut lab = beside_each_other();
     lab.append(sql(
         "b",
@@ -127,7 +133,7 @@ fn a_rollback_in_one_lane_does_not_affect_others() {
 }
 
 #[test]
-fn damage_in_one_lane_fences_its_database_and_the_others_go_on() {
+fn damage_in_one_job_fences_its_database_and_the_others_go_on() {
     let mut lab = beside_each_other();
     let id = lab.one(sql("b", &["SELECT 1"])).database.unwrap();
     lab.engine().checkpoint().unwrap();
@@ -163,15 +169,14 @@ fn a_database_that_replaces_another_finds_the_keys_of_the_same_run() {
 }
 
 #[test]
-fn a_crash_with_work_in_the_background_changes_nothing() {
+fn a_crash_while_jobs_are_out_changes_nothing() {
     let mut reference = Lab::in_memory(Options::default());
     busy(&mut reference, 7);
     reference.catch_up(1000);
     reference.engine().checkpoint().unwrap();
     let whole = content(&reference);
     for seed in 0..6 {
-        let options = Options { background: 3, held_entries: 30, lane_order: Some(seed), ..Options::default() };
-        let mut lab = Lab::in_memory(options).with_log_of(&reference);
+        let mut lab = shuffled(&reference, seed);
         for step in 1..30 {
             lab.pull(40);
             if step % 2 == 0 {
@@ -188,7 +193,7 @@ fn a_crash_with_work_in_the_background_changes_nothing() {
 }
 
 #[test]
-fn large_answers_end_a_run_early() {
+fn large_answers_end_a_job_early() {
     let mut lab = beside_each_other();
     for _ in 0..10 {
         for database in ["a", "b", "c"] {
@@ -197,6 +202,59 @@ fn large_answers_end_a_run_early() {
     }
     let pulls = std::iter::repeat_with(|| lab.pull(100).applied.len());
     let sizes: Vec<usize> = pulls.take_while(|some| *some > 0).collect();
-    // Each of four threads may add one answer to those that are too large together.
-    assert!(sizes.iter().all(|size| (1..=6).contains(size)) && sizes.iter().sum::<usize>() == 30, "{sizes:?}");
+    // Each of three jobs ends when its own answers are too large.
+    assert!(sizes.iter().all(|size| (1..=9).contains(size)) && sizes.iter().sum::<usize>() == 30, "{sizes:?}");
+}
+
+#[test]
+fn readers_see_what_they_are_told() {
+    for seed in 0..4 {
+        let mut reference = Lab::in_memory(Options::default());
+        busy(&mut reference, seed);
+        // After each slot, the last slot that has changed each database.
+        let last_slots = |lab: &mut Lab| {
+            let readers = lab.engine().readers();
+            DATABASES.map(|database| {
+                let id = readers.resolve(&name(database)).unwrap()?;
+                let path = crate::database::path(&lab.databases(), id);
+                let (connection, _) = d3b_sqlite::connection::open_reader(&path).unwrap();
+                Some(crate::database::read_state(&connection, id).unwrap().slot)
+            })
+        };
+        let mut history = vec![last_slots(&mut reference)];
+        while !reference.pull(1).applied.is_empty() {
+            history.push(last_slots(&mut reference));
+        }
+        let (mut lab, mut dice) = (shuffled(&reference, seed), Dice::new(seed));
+        while (lab.engine().queued().0 as usize) < lab.log.len() {
+            lab.pull(dice.below(12) as usize);
+            if dice.one_in(3) {
+                let (database, slot) = (dice.one_of(&DATABASES), lab.engine().queued().0);
+                assert!(
+                    (0..200).any(|_| lab.pull(0).needs_blob.is_none() && lab.ask(database, slot)),
+                    "a read waits for ever"
+                );
+            }
+            for (at, seen) in last_slots(&mut lab).into_iter().enumerate() {
+                let told = lab.engine().readers().progress().committed(&name(DATABASES[at]));
+                let possible = &history[told.0 as usize..=lab.engine().queued().0 as usize];
+                assert!(
+                    possible.iter().any(|then| then[at] == seen),
+                    "seed {seed}: {seen:?} is older than slot {told}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_checkpoint_fails_if_its_sync_has_failed() {
+    let mut lab = beside_each_other();
+    let mut checkpoint = lab.engine().begin_checkpoint();
+    // A link to itself cannot be opened as a write-ahead log.
+    let log = d3b_sqlite::wal_index::log_path(&crate::database::path(&lab.databases(), lab.id("a")));
+    fs::remove_file(&log).and_then(|()| std::os::unix::fs::symlink(&log, &log)).unwrap();
+    checkpoint.run();
+    fs::remove_file(&log).unwrap();
+    assert!(matches!(lab.engine().end_checkpoint(checkpoint), Err(Fatal::Io { .. })));
 }

@@ -6,16 +6,22 @@ use super::crash::content;
 use super::*;
 use crate::database;
 
-/// A statement with nearly as many steps as an operation may take. It is always preempted.
-pub(super) const LONG: &str = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 700000) \
+/// A statement with nearly as many steps as an operation may take.
+const LONG: &str = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 700000) \
     SELECT i FROM n WHERE i % 70000 = 0";
 
 /// The rows that it inserts.
-pub(super) const LONG_ROWS: i64 = 10;
+const LONG_ROWS: i64 = 10;
 
-/// A lab that continues long operations in the background.
-fn patient() -> Lab {
-    Lab::with_tables(Options { background: 2, ..Options::default() }, ["busy", "shop"])
+fn two_databases() -> Lab {
+    Lab::with_tables(Options::default(), ["busy", "shop"])
+}
+
+/// A lab in which the jobs on a database take long.
+fn slow_on(database: &str) -> Lab {
+    let mut lab = two_databases();
+    lab.slow = Some(lab.id(database));
+    lab
 }
 
 fn slots(applied: &[Applied]) -> Vec<u64> {
@@ -24,21 +30,18 @@ fn slots(applied: &[Applied]) -> Vec<u64> {
 
 #[test]
 fn other_databases_do_not_wait_for_a_long_operation() {
-    let mut lab = patient();
+    let mut lab = slow_on("busy");
     lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
     lab.append(sql("busy", &[LONG]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(sql("busy", &["SELECT count(*) FROM t"]));
     let applied = lab.pull(100).applied;
     assert_eq!(slots(&applied), [7], "only the result of the other database is there");
-    assert_eq!((lab.engine().applied(), lab.engine().visible()), (Slot(4), Slot(8)));
+    assert_eq!((lab.engine().applied(), lab.engine().queued()), (Slot(4), Slot(8)));
+    assert!(lab.ask("shop", 8) && !lab.ask("busy", 5));
     let readers = lab.engine().readers();
-    let (busy, shop) = (readers.resolve(&name("busy")).unwrap().unwrap(), applied[0].database.unwrap());
-    assert!(
-        readers.database_has_applied(shop, Slot(8))
-            && !readers.database_has_applied(busy, Slot(5))
-            && !readers.all_have_applied(Slot(5))
-    );
+    assert!(!readers.progress().ask(Demand::All(None), Slot(5)));
+    assert!(readers.progress().ask(Demand::Quick(Some(&name("busy"))), Slot(8)), "a stale read does not wait");
     // Entries for the busy database are queued, and others are applied.
     lab.append(sql("busy", &["DELETE FROM t"]));
     lab.append(sql("shop", &["SELECT x FROM t"]));
@@ -50,23 +53,20 @@ fn other_databases_do_not_wait_for_a_long_operation() {
     assert_eq!(results(&applied[2])[0].rows, [[Value::Integer(LONG_ROWS + 1)]]);
     assert_eq!(results(&applied[3])[0].rows_affected, LONG_ROWS.unsigned_abs() + 1);
     assert_eq!(lab.engine().applied(), Slot(10));
-    assert!(readers.database_has_applied(busy, Slot(10)) && readers.all_have_applied(Slot(10)));
+    assert!(lab.ask("busy", 10) && readers.progress().ask(Demand::All(None), Slot(10)));
 }
 
 /// So what is dropped elsewhere can make room.
 #[test]
 fn a_database_without_room_waits_alone_and_goes_on_by_itself() {
-    let mut lab = patient();
+    let mut lab = two_databases();
     let busy = lab.engine().readers().resolve(&name("busy")).unwrap().unwrap();
     let full = FullDisk::of(database::path(&lab.databases(), busy));
-    let (woken, wakes) = std::sync::mpsc::channel();
-    lab.engine().set_on_waiting(move || woken.send(()).unwrap());
     lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(sql("busy", &["SELECT count(*) FROM t"]));
     assert_eq!(slots(&lab.pull(100).applied), [6]);
-    wakes.recv().unwrap();
-    assert_eq!(lab.engine().room().waiting(), 1);
+    assert_eq!(lab.engine().load().without_room, 1);
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
     assert_eq!(slots(&lab.pull(100).applied), [8]);
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the mark stays below what waits");
@@ -74,14 +74,14 @@ fn a_database_without_room_waits_alone_and_goes_on_by_itself() {
     let applied = lab.finish();
     assert_eq!(slots(&applied), [5, 7]);
     assert_eq!(results(&applied[1])[0].rows, [[Value::Integer(1)]]);
-    assert_eq!(lab.engine().room().waiting(), 0);
+    assert_eq!(lab.engine().load().without_room, 0);
 }
 
 /// Only so can the drop make room.
 #[test]
 fn a_database_without_room_can_be_dropped() {
     for batch in [1, 100] {
-        let mut lab = patient();
+        let mut lab = two_databases();
         let busy = lab.engine().readers().resolve(&name("busy")).unwrap().unwrap();
         let _full = FullDisk::of(database::path(&lab.databases(), busy));
         lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
@@ -89,39 +89,13 @@ fn a_database_without_room_can_be_dropped() {
         lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
         let applied = lab.catch_up(batch);
         assert!(applied[1..].iter().all(|applied| matches!(applied.outcome, Some(Ok(_)))), "{applied:?}");
-        assert_eq!((lab.engine().room().waiting(), lab.engine().checkpoint().unwrap()), (0, Slot(7)));
+        assert_eq!((lab.engine().load().without_room, lab.engine().checkpoint().unwrap()), (0, Slot(7)));
     }
 }
 
 #[test]
-fn few_steps_that_take_long_are_preempted_too() {
-    let mut lab = patient();
-    lab.append(sql(
-        "busy",
-        &["INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500) \
-           SELECT length(hex(zeroblob(400000 + i))) FROM n"],
-    ));
-    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
-    assert_eq!(slots(&lab.pull(100).applied), [6]);
-    assert_eq!(results(&lab.finish()[0])[0].rows_affected, 500);
-}
-
-#[test]
-fn the_callback_runs_when_the_background_has_ended() {
-    let mut lab = patient();
-    let (ended, ends) = std::sync::mpsc::channel();
-    lab.engine().set_on_waiting(move || ended.send(()).unwrap());
-    lab.append(sql("busy", &[LONG]));
-    assert!(lab.pull(1).applied.is_empty());
-    ends.recv().unwrap();
-    // Without any new entry.
-    assert_eq!(slots(&lab.pull(1).applied), [5]);
-    assert_eq!(lab.engine().applied(), Slot(5));
-}
-
-#[test]
-fn the_step_limit_is_an_outcome_and_preemption_is_none() {
-    let mut lab = patient();
+fn the_step_limit_is_an_outcome() {
+    let mut lab = slow_on("busy");
     lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
     lab.append(sql("busy", &[LONG, LONG, LONG]));
     lab.append(sql("busy", &[LONG]));
@@ -133,14 +107,14 @@ fn the_step_limit_is_an_outcome_and_preemption_is_none() {
 
 #[test]
 fn a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing() {
-    let mut lab = patient();
+    let mut lab = slow_on("busy");
     lab.append_keyed("long", sql("busy", &[LONG]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append_keyed("long", sql("busy", &[LONG]));
     assert_eq!(slots(&lab.pull(100).applied), [6]);
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the mark stays below what is under way");
     lab.restart();
-    assert_eq!((lab.engine().applied(), lab.engine().visible()), (Slot(4), Slot(4)));
+    assert_eq!((lab.engine().applied(), lab.engine().queued()), (Slot(4), Slot(4)));
     let applied = lab.catch_up(100);
     assert_eq!((slots(&applied), applied[2].executed_at), (vec![5, 6, 7], Slot(5)));
     for (database, rows) in [("busy", LONG_ROWS), ("shop", 1)] {
@@ -150,7 +124,7 @@ fn a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing() {
 
 #[test]
 fn a_write_without_a_key_that_was_under_way_is_executed_after_a_crash() {
-    let mut lab = patient();
+    let mut lab = slow_on("busy");
     lab.append_numbered(1, 1, sql("busy", &[LONG]));
     lab.append_numbered(2, 1, sql("shop", &["INSERT INTO t VALUES(1)"]));
     assert_eq!(slots(&lab.pull(100).applied), [6]);
@@ -166,7 +140,7 @@ fn a_write_without_a_key_that_was_under_way_is_executed_after_a_crash() {
 
 #[test]
 fn a_busy_database_is_dropped_and_replaced() {
-    let mut lab = patient();
+    let mut lab = slow_on("busy");
     lab.append_keyed("long", sql("busy", &[LONG]));
     lab.append(upload("busy", None, InsertMode::Replace));
     lab.append_keyed("long", sql("busy", &[LONG]));
@@ -179,11 +153,10 @@ fn a_busy_database_is_dropped_and_replaced() {
     // To replace or drop a database, the engine needs the keys of all its operations. Other databases do not wait.
     let mut applied = lab.pull(100).applied;
     assert_eq!(slots(&applied), [13]);
-    assert_eq!((lab.engine().applied(), lab.engine().visible()), (Slot(4), Slot(13)));
-    let readers = lab.engine().readers();
-    assert!(!readers.has_settled(&name("busy"), Slot(6)) && readers.has_settled(&name("shop"), Slot(13)));
+    assert_eq!((lab.engine().applied(), lab.engine().queued()), (Slot(4), Slot(13)));
+    assert!(!lab.ask("busy", 6) && lab.ask("shop", 13));
     applied = lab.finish();
-    assert!(readers.has_settled(&name("busy"), Slot(13)));
+    assert!(lab.ask("busy", 13));
     assert_eq!(slots(&applied), [5, 6, 7, 8, 9, 10, 11, 12]);
     assert_eq!((applied[2].executed_at, &applied[2].outcome), (Slot(5), &applied[0].outcome));
     assert_eq!(results(&applied[4])[0].rows_affected, LONG_ROWS.unsigned_abs());
@@ -193,23 +166,8 @@ fn a_busy_database_is_dropped_and_replaced() {
 }
 
 #[test]
-fn the_queue_of_a_busy_database_is_bounded() {
-    let mut lab = patient();
-    lab.append(sql("busy", &[LONG]));
-    lab.pull(1);
-    let text = format!("INSERT INTO t VALUES('{}')", "x".repeat(10_000));
-    for _ in 0..20 {
-        lab.append(sql("busy", &[&text]));
-    }
-    // The engine has waited for the operation.
-    assert!(slots(&lab.pull(100).applied).contains(&5));
-    lab.catch_up(100);
-    assert_eq!(lab.value("busy", "SELECT count(*) FROM t"), Value::Integer(LONG_ROWS + 20));
-}
-
-#[test]
 fn a_snapshot_during_a_long_operation_is_continued_by_the_log() {
-    let mut lab = patient();
+    let mut lab = slow_on("busy");
     lab.append(sql("busy", &[LONG]));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(create("late"));
@@ -236,7 +194,7 @@ fn a_snapshot_during_a_long_operation_is_continued_by_the_log() {
 
 #[test]
 fn other_databases_do_not_wait_while_a_large_file_is_copied() {
-    let mut lab = patient();
+    let mut lab = slow_on("schemas");
     let image = lab.blob(&database_file("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS x"));
     lab.append(upload("large", Some(image), InsertMode::CreateOnly));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
@@ -252,7 +210,7 @@ fn other_databases_do_not_wait_while_a_large_file_is_copied() {
 
 #[test]
 fn a_crash_while_a_large_file_is_copied_changes_nothing() {
-    let mut lab = patient();
+    let mut lab = slow_on("schemas");
     let image = lab.blob(&database_file("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS x"));
     lab.append_keyed("once", upload("large", Some(image), InsertMode::CreateOnly));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
@@ -266,27 +224,25 @@ fn a_crash_while_a_large_file_is_copied_changes_nothing() {
 }
 
 #[test]
-fn a_postponed_upload_waits_for_a_damaged_file() {
-    let mut lab = patient();
+fn an_upload_waits_alone_for_a_missing_or_damaged_file() {
+    let mut lab = two_databases();
     let bytes = database_file("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS x");
     let image = lab.blob(&bytes);
     let path = lab.files.0.remove(&image.digest).unwrap();
     lab.append(upload("large", Some(image), InsertMode::CreateOnly));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
-    // Without the file, the upload is not taken in, and neither is what follows.
-    assert_eq!((lab.pull(100).needs_blob, lab.engine().visible()), (Some((Slot(5), image)), Slot(4)));
+    let first = lab.pull(100);
+    assert_eq!((first.needs_blob, slots(&first.applied)), (Some((Slot(5), image)), vec![6]));
     lab.files.0.insert(image.digest, path.clone());
     fs::write(&path, vec![7; bytes.len()]).unwrap();
-    assert_eq!(slots(&lab.pull(100).applied), [6]);
-    let finished = lab.engine.as_mut().unwrap().finish(&lab.files).unwrap();
-    assert_eq!(finished.needs_blob, Some((Slot(5), image)));
+    assert_eq!(lab.pull(0).needs_blob, Some((Slot(5), image)));
     fs::write(&path, bytes).unwrap();
     made(&lab.finish()[0]);
 }
 
 #[test]
 fn all_keys_of_a_dropped_database_are_kept() {
-    let mut lab = patient();
+    let mut lab = two_databases();
     for number in 0..3_000 {
         lab.append_keyed(&format!("insert {number}"), sql("shop", &["INSERT INTO t VALUES(1)"]));
     }
@@ -299,4 +255,56 @@ fn all_keys_of_a_dropped_database_are_kept() {
     }
     lab.catch_up(10_000);
     assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(0));
+}
+
+#[test]
+fn the_queue_of_a_busy_database_is_bounded() {
+    let mut lab = slow_on("busy");
+    let text = format!("INSERT INTO t VALUES('{}')", "x".repeat(10_000));
+    (0..200).for_each(|_| lab.append(sql("busy", &[&text])));
+    (0..3).for_each(|_| _ = lab.pull(200));
+    assert!((90..110).contains(&lab.engine().queued().0), "{:?}", lab.engine());
+    let readers = lab.engine().readers();
+    assert!(readers.progress().is_crowded(&name("busy")) && !readers.progress().is_crowded(&name("shop")));
+    lab.finish();
+    assert_eq!(lab.value("busy", "SELECT count(*) FROM t"), Value::Integer(200));
+}
+
+#[test]
+fn the_stop_of_a_replica_is_no_outcome() {
+    let mut lab = slow_on("busy");
+    lab.append(sql("busy", &["INSERT INTO t VALUES(0)"]));
+    lab.append(sql("busy", &[LONG]));
+    lab.pull(2);
+    let (mut job, _) = lab.jobs.pop().unwrap();
+    lab.engine().interrupt();
+    job.run(&lab.files);
+    lab.engine().end_job(job).unwrap();
+    assert_eq!((lab.engine().publish().applied, lab.engine().checkpoint().unwrap()), (vec![], Slot(4)));
+    lab.restart();
+    assert_eq!(lab.value("busy", "SELECT count(*) FROM t"), Value::Integer(LONG_ROWS + 1));
+}
+
+#[test]
+fn a_client_with_many_long_operations_leaves_threads_for_others() {
+    let mut lab = Lab::with_options(Options { jobs_max: 2, ..Options::default() });
+    let ids = ["a", "b", "c"].map(|database| made(&lab.one(create(database))).0);
+    for (database, host) in [("a", 1), ("b", 1), ("c", 2)] {
+        lab.append(sql(database, &["CREATE TABLE t(x)"]));
+        let bytes = lab.log.last_mut().unwrap().command.as_mut().unwrap();
+        let author = Some(d3b::Author {
+            identity: d3b::Identity::Anyone,
+            address: Some([10, 0, 0, host].into()),
+            proof: d3b::access::Proof::None,
+            checked_at: Slot::ZERO,
+        });
+        *bytes = command::encode(&Command { author, ..command::decode(bytes).unwrap() });
+    }
+    let engine = lab.engine.as_mut().unwrap();
+    engine.queue(lab.log[3..].iter().map(Entry::borrow)).unwrap();
+    let mut jobs: Vec<Job> = std::iter::from_fn(|| engine.next_job().unwrap()).collect();
+    assert_eq!(jobs.iter().map(Job::database).collect::<Vec<_>>(), [ids[0], ids[2]]);
+    jobs[0].run(&lab.files);
+    engine.end_job(jobs.remove(0)).unwrap();
+    assert_eq!(engine.next_job().unwrap().map(|job| job.database()), Some(ids[1]));
 }

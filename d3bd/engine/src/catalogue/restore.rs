@@ -5,106 +5,67 @@
 //! has another id.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use d3b::restore::{BYTES_MAX, RestoreManifest};
-use d3b::{Answer, BlobReference, Code, DatabaseId, DatabaseName, Rejection};
+use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Rejection, Slot};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::OperationError;
+use rusqlite::Connection;
 
-use super::Engine;
-use super::error::ApplyError;
-use crate::catalogue::check::{check_catalogue, check_copy};
-use crate::catalogue::install::{self, InstallError};
-use crate::database::apply::{self, Execution, Wait};
+use super::check::{check_catalogue, check_copy};
+use super::install;
+use crate::Blobs;
 use crate::database::{self, Database};
-use crate::entry::Entry;
-use crate::{Blobs, catalogue};
+use crate::error::{ApplyError, InstallError};
 
 /// A backup whose files are all on this replica.
-struct LocalBackup {
+pub(super) struct LocalBackup {
     manifest: RestoreManifest,
     catalogue: PathBuf,
     /// By the old ids.
     databases: BTreeMap<DatabaseId, (BlobReference, PathBuf)>,
 }
 
-enum Gathered {
+pub(super) enum Gathered {
     Complete(LocalBackup),
     Missing(BlobReference),
     Refused(Rejection),
 }
 
-impl Engine {
-    /// Restores a backup, if the catalogue is empty.
-    pub(super) fn restore(
-        &mut self,
-        entry: Entry<'_>,
-        manifest: BlobReference,
-        blobs: &dyn Blobs,
-    ) -> Result<Execution, ApplyError> {
-        if let Some(conclusion) = apply::conclude_by_key(&mut self.catalogue, entry)? {
-            return Ok(Execution::Done(conclusion));
-        }
-        // If the catalogue is not empty, the files are not even fetched.
-        let gathered = match catalogue::check_empty(&self.catalogue) {
-            Ok(()) => gather(manifest, blobs)?,
-            Err(OperationError::Rejected(rejection)) => Gathered::Refused(rejection),
-            Err(OperationError::Failed(error)) => return Err(error.into()),
-        };
-        let backup = match gathered {
-            Gathered::Complete(backup) => backup,
-            Gathered::Missing(blob) => return Ok(Execution::Waits(Wait::Blob(blob))),
-            Gathered::Refused(rejection) => return self.conclude_restore(entry, Err(rejection), manifest),
-        };
-        match check(&backup) {
-            Err(InstallError::Rejected(rejection)) => return self.conclude_restore(entry, Err(rejection), manifest),
-            checked => checked.map_err(ApplyError::Install)?,
-        }
-        let from = open_immutable(&backup.catalogue)?;
-        let names: BTreeMap<DatabaseId, DatabaseName> =
-            backup.manifest.databases.iter().map(|database| (database.id, database.name.clone())).collect();
-        let unique = entry.keyed.key.as_str();
-        let rows = |catalogue: &mut Database| catalogue::restore(catalogue, &from, &names, unique, entry.slot);
-        let files =
-            |engine: &mut Engine, made: &Vec<_>| engine.install_files(entry, &backup, made).map(ControlFlow::Continue);
-        match self.change_rows_and_files(entry, blobs, rows, files)? {
-            ControlFlow::Continue(restored) => self.conclude_restore(entry, restored.map(|_| ()), manifest),
-            ControlFlow::Break(execution) => Ok(execution),
+impl LocalBackup {
+    /// Finds and checks the files of a backup. If the catalogue is not empty, they are not even fetched.
+    pub fn gather(catalogue: &Database, manifest: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, ApplyError> {
+        match super::check_empty(catalogue) {
+            Ok(()) => gather(manifest, blobs),
+            Err(OperationError::Rejected(rejection)) => Ok(Gathered::Refused(rejection)),
+            Err(OperationError::Failed(error)) => Err(error.into()),
         }
     }
 
-    fn conclude_restore(
-        &mut self,
-        entry: Entry<'_>,
-        restored: Result<(), Rejection>,
-        manifest: BlobReference,
-    ) -> Result<Execution, ApplyError> {
-        let (id, name) = (DatabaseId::catalogue(), DatabaseName::catalogue());
-        let outcome = restored.map(|()| Answer::Catalogue { id, name, replaced: false });
-        let change = format!("restore {}", manifest.digest);
-        Ok(Execution::Done(apply::conclude(&mut self.catalogue, entry, outcome, &change)?))
+    /// Opens the catalogue of the backup. Also returns the names of its databases, by their old ids.
+    pub fn open(&self) -> rusqlite::Result<(Connection, BTreeMap<DatabaseId, DatabaseName>)> {
+        let names = self.manifest.databases.iter().map(|database| (database.id, database.name.clone())).collect();
+        Ok((open_immutable(&self.catalogue)?, names))
     }
 
-    /// Creates the files of all databases, or none.
-    fn install_files(
-        &mut self,
-        entry: Entry<'_>,
-        backup: &LocalBackup,
-        made: &[(DatabaseId, DatabaseId)],
+    /// Creates the files of all databases, or none. `made` has the new id for each old one.
+    pub fn install(
+        &self,
+        directory: &Path,
+        slot: Slot,
+        made: &BTreeMap<DatabaseId, DatabaseId>,
     ) -> Result<(), ApplyError> {
-        let directory = self.databases.directory().to_owned();
         for (old, id) in made {
-            let Some((blob, path)) = backup.databases.get(old) else {
+            let Some((blob, path)) = self.databases.get(old) else {
                 return Err(ApplyError::Contradiction("a database of a backup has no file"));
             };
-            let Err(error) = install::install_copy(&directory, *id, entry.slot, (*blob, path)) else {
+            let Err(error) = install::install_copy(directory, *id, slot, (*blob, path)) else {
                 continue;
             };
             if let InstallError::Rejected(_) = error {
-                for (_, id) in made {
-                    let path = database::path(&directory, *id);
+                for id in made.values() {
+                    let path = database::path(directory, *id);
                     install::remove(&path).map_err(|source| ApplyError::Install(InstallError::Io(path, source)))?;
                 }
             }
@@ -139,7 +100,11 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
     if databases.len() != manifest.databases.len() || databases.contains_key(&DatabaseId::catalogue()) {
         return refused("the list of a backup's files names a database twice".to_owned());
     }
-    Ok(Gathered::Complete(LocalBackup { manifest, catalogue, databases }))
+    let backup = LocalBackup { manifest, catalogue, databases };
+    match check(&backup) {
+        Err(InstallError::Rejected(rejection)) => Ok(Gathered::Refused(rejection)),
+        checked => checked.map(|()| Gathered::Complete(backup)).map_err(ApplyError::Install),
+    }
 }
 
 /// Checks all files before one is installed.

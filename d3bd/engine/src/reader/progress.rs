@@ -1,0 +1,214 @@
+//! How far each database is committed. Every read that needs a certain state waits for [`CommitProgress::ask`] to be true.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Instant;
+
+use d3b::{DatabaseId, DatabaseName, Slot};
+
+/// What the engine and its readers tell each other. No call blocks, unless it says so.
+#[derive(Default)]
+pub struct CommitProgress {
+    /// The last entry that the engine has taken. No database is ahead of it.
+    queued: AtomicU64,
+    /// A copy of [`Overview::committed`], so that most reads need no lock.
+    committed: AtomicU64,
+    lags: Mutex<Lags>,
+    published: Condvar,
+    /// Called when a read asks for work that was put off.
+    on_asked: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+/// What a read needs of the entries up to some slot.
+#[derive(Debug, Clone, Copy)]
+pub enum Demand<'a> {
+    /// The changes of accounts and tokens.
+    Accounts,
+    /// All entries for a database, or for every database.
+    All(Option<&'a DatabaseName>),
+    /// The same, except for those that take long and were not answered.
+    Quick(Option<&'a DatabaseName>),
+}
+
+/// How far all databases are.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Overview {
+    /// The lags cover the entries up to this slot.
+    pub routed: Slot,
+    /// Every database is committed up to this slot.
+    pub committed: Slot,
+    /// The same without the databases under repair.
+    pub served: Slot,
+    /// The same without all databases that take long.
+    pub soon: Slot,
+    /// Whether the queues of the engine are long.
+    pub is_crowded: bool,
+}
+
+/// A database with entries that are not committed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Lag {
+    committed: Slot,
+    /// The last entry with a result, if the next one takes long.
+    slow_after: Option<Slot>,
+    /// Whether a read has asked for the entries.
+    is_asked: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Lags {
+    overview: Overview,
+    /// After a restart, a replaced database and its successor may both lag.
+    by_name: HashMap<DatabaseName, Vec<(DatabaseId, Lag)>>,
+    /// How far the catalogue is committed, if it lags.
+    catalogue: Option<Slot>,
+    /// For each name, the last entry in the queue of the catalogue that concerns it.
+    in_catalogue: HashMap<DatabaseName, Slot>,
+    /// The databases for which reads have asked since the engine last looked.
+    asked: Vec<DatabaseId>,
+    /// Reads have asked for all databases up to this slot.
+    asked_all: Slot,
+    /// How many threads wait.
+    blocked: usize,
+}
+
+impl CommitProgress {
+    /// The last entry that the engine has taken. A later read that waits for it sees at least what any read has seen by now.
+    pub fn queued(&self) -> Slot {
+        Slot(self.queued.load(Ordering::Acquire))
+    }
+
+    /// The last entry that the engine has reported on. No answer of this replica was for a later one.
+    pub fn reported(&self) -> Slot {
+        self.lock().overview.routed
+    }
+
+    /// A read of a database that begins now sees every entry up to this slot.
+    pub fn committed(&self, db: &DatabaseName) -> Slot {
+        self.lock().committed(db)
+    }
+
+    /// Whether a read that begins now sees what it demands of the entries up to a slot. If not, asks the engine for them. The
+    /// caller asks again after each [`Engine::publish`](crate::Engine::publish).
+    pub fn ask(&self, demand: Demand<'_>, slot: Slot) -> bool {
+        self.committed.load(Ordering::Acquire) >= slot.0 || self.ask_locked(&mut self.lock(), demand, slot)
+    }
+
+    /// Blocks until [`CommitProgress::ask`] is true. Returns false at the deadline, or if no thread would do the work.
+    pub(crate) fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> bool {
+        let (mut lags, mut is_met) = (self.lock(), false);
+        lags.blocked += 1;
+        let left = deadline.saturating_duration_since(Instant::now());
+        let waited = self.published.wait_timeout_while(lags, left, |lags| {
+            is_met = self.ask_locked(lags, demand, slot);
+            !is_met && self.on_asked.get().is_some()
+        });
+        waited.unwrap_or_else(PoisonError::into_inner).0.blocked -= 1;
+        is_met
+    }
+
+    fn ask_locked(&self, lags: &mut Lags, demand: Demand<'_>, slot: Slot) -> bool {
+        let (Demand::All(db) | Demand::Quick(db)) = demand else { return lags.overview.routed >= slot };
+        let (is_quick, before) = (matches!(demand, Demand::Quick(_)), (lags.asked.len(), lags.asked_all));
+        let mut is_met = lags.overview.routed >= slot;
+        if let Some(db) = db {
+            is_met &= is_quick || lags.committed(db) >= slot;
+            for (id, lag) in lags.by_name.get_mut(db).into_iter().flatten().filter(|(_, lag)| lag.committed < slot) {
+                is_met &= lag.slow_after.is_some_and(|answered| answered <= lag.committed);
+                if !std::mem::replace(&mut lag.is_asked, true) {
+                    lags.asked.push(*id);
+                }
+            }
+        } else if is_met {
+            is_met = slot <= if is_quick { lags.overview.soon } else { lags.overview.served };
+            lags.asked_all = lags.asked_all.max(slot);
+        }
+        if before != (lags.asked.len(), lags.asked_all) {
+            self.on_asked.get().inspect(|on_asked| on_asked());
+        }
+        is_met
+    }
+
+    /// Whether a database takes long while the queues are long. Writes to it should wait before they are proposed, or else all
+    /// databases would wait in the end.
+    pub fn is_crowded(&self, db: &DatabaseName) -> bool {
+        let lags = self.lock();
+        let is_slow = |lags: &Vec<(DatabaseId, Lag)>| lags.iter().any(|(_, lag)| lag.slow_after.is_some());
+        lags.overview.is_crowded && (lags.by_name.get(db).is_some_and(is_slow) || lags.in_catalogue.contains_key(db))
+    }
+
+    /// Sets the callback that runs when a read asks for work. The owner of the engine then calls
+    /// [`Engine::next_job`](crate::Engine::next_job). The callback must not block.
+    pub fn set_on_asked(&self, on_asked: impl Fn() + Send + Sync + 'static) {
+        self.on_asked.get_or_init(|| Box::new(on_asked));
+    }
+
+    pub(crate) fn set_queued(&self, slot: Slot) {
+        self.queued.store(slot.0, Ordering::Release);
+    }
+
+    /// Notes that an entry in the queue of the catalogue concerns a name.
+    pub(crate) fn set_in_catalogue(&self, db: DatabaseName, slot: Slot) {
+        self.lock().in_catalogue.insert(db, slot);
+    }
+
+    /// The last entry that was noted for a name. The catalogue may have applied it since.
+    pub(crate) fn last_in_catalogue(&self, db: &DatabaseName) -> Option<Slot> {
+        self.lock().in_catalogue.get(db).copied()
+    }
+
+    /// The databases for which reads have asked, and the slot up to which they have asked for all.
+    pub(crate) fn take_asked(&self) -> (Vec<DatabaseId>, Slot) {
+        let mut lags = self.lock();
+        (std::mem::take(&mut lags.asked), lags.asked_all)
+    }
+
+    pub(crate) fn publish(&self, overview: Overview, update: impl FnOnce(&mut Lags)) {
+        let mut lags = self.lock();
+        debug_assert!(lags.overview.committed <= overview.committed, "what is committed stays committed");
+        update(&mut lags);
+        lags.overview = overview;
+        self.committed.store(overview.committed.0, Ordering::Release);
+        if lags.blocked > 0 {
+            self.published.notify_all();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Lags> {
+        self.lags.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Lag {
+    pub fn new(committed: Slot, slow_after: Option<Slot>) -> Lag {
+        Lag { committed, slow_after, is_asked: false }
+    }
+}
+
+impl Lags {
+    /// Sets the lag of a database; `None` if it has committed all its entries.
+    pub fn set(&mut self, db: &DatabaseName, id: DatabaseId, mut lag: Option<Lag>) {
+        if db.is_catalogue() {
+            self.catalogue = lag.map(|lag| lag.committed);
+            self.in_catalogue.retain(|_, last| self.catalogue.is_some_and(|committed| committed < *last));
+        }
+        let Some(lags) = self.by_name.get_mut(db) else {
+            return self.by_name.extend(lag.map(|lag| (db.clone(), vec![(id, lag)])));
+        };
+        let before = lags.iter().position(|(known, _)| *known == id).map(|at| lags.swap_remove(at).1);
+        if let (Some(lag), Some(before)) = (&mut lag, before) {
+            // A question holds until the next commit.
+            lag.is_asked = before.is_asked && before.committed == lag.committed;
+        }
+        lags.extend(lag.map(|lag| (id, lag)));
+        if lags.is_empty() {
+            self.by_name.remove(db);
+        }
+    }
+
+    fn committed(&self, db: &DatabaseName) -> Slot {
+        let own = self.by_name.get(db).into_iter().flatten().map(|(_, lag)| lag.committed);
+        own.chain(self.catalogue.filter(|_| self.in_catalogue.contains_key(db))).fold(self.overview.routed, Slot::min)
+    }
+}

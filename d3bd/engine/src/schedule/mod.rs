@@ -1,0 +1,427 @@
+//! The scheduler decides which database is worked on next. It starts no thread, and touches no database.
+//!
+//! Each database in use has one [`DatabaseRecord`]: its queue, its connection, its state, and how far it is committed. A [`Job`]
+//! takes the queue and the connection out of the record, runs on any thread, and brings back what is left. Jobs of different
+//! databases do not affect each other, so they can run in any order, and for any time.
+//!
+//! The log is durable, so work can be put off in two ways:
+//!
+//! * An entry is *deferred* if no client of this replica waits for it. It stays in the queue, and the database may stay closed.
+//! * A transaction *stays open* after its entries are answered, and the next entries join it. A commit costs more than a small write.
+//!
+//! A read ends both for its database ([`Scheduler::hurry`]), and a checkpoint for all ([`Scheduler::ask_for_all`]).
+
+pub(crate) mod job;
+pub(crate) mod record;
+pub(crate) mod router;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use d3b::entry::Applied;
+use d3b::shares::may_take;
+use d3b::{Client, DatabaseId, DatabaseName, Slot};
+use d3b_sqlite::room::RoomRetry;
+use d3b_sqlite::time_slice::TimeSlice;
+
+use crate::Options;
+use crate::database::files::fenced_rejection;
+use crate::error::{ApplyError, DatabaseError, Fatal};
+use crate::planted::{self, Planted};
+use crate::reader::Readers;
+use crate::reader::progress::Overview;
+use job::{Ending, Job};
+use record::{DatabaseRecord, QueuedEntry, RecordState};
+
+/// About how much memory the entries of all records may take, in bytes. Then the engine takes no more entries.
+const QUEUED_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
+
+/// From this many bytes on, clients hold back writes to slow databases. The queues have room for the writes that are under way.
+const CROWDED_BYTES: usize = QUEUED_BYTES_MAX / 4;
+
+/// From this many bytes on, no entry is deferred, and no transaction stays open.
+const PUT_OFF_BYTES_MAX: usize = QUEUED_BYTES_MAX / 6;
+
+/// The most deferred entries of one database. The next read or write of the database waits for them.
+const DEFERRED_MAX: usize = 16;
+
+/// For how long no work on a database is put off after a read has waited for it, in milliseconds of log time.
+const EAGER_AFTER_READ_MS: u64 = 1_000;
+
+/// The same after a slow job. More slow jobs are likely to follow, and no read should wait for several of them.
+const EAGER_AFTER_SLOW_MS: u64 = 10_000;
+
+/// The records of all databases in use, and indexes over them.
+pub(crate) struct Scheduler {
+    options: Options,
+    directory: Arc<Path>,
+    readers: Readers,
+    /// The databases that are open, have entries, or are under repair.
+    records: HashMap<DatabaseId, DatabaseRecord>,
+    /// The databases that this replica does not serve, with the damage of their files.
+    pub fenced: BTreeMap<DatabaseId, String>,
+    /// The databases whose last job found the disk full.
+    pub without_room: BTreeMap<DatabaseId, RoomRetry>,
+    /// The records that became [`RecordState::Ready`], in that order. Some may have left that state since.
+    ready: VecDeque<DatabaseId>,
+    /// The jobs that are out, each with the client and the slot of the first entry that it executes.
+    running: Vec<(DatabaseId, Option<(Client, Slot)>)>,
+    /// The records with entries, by [`DatabaseRecord::first`].
+    uncommitted: BTreeMap<Slot, DatabaseId>,
+    /// The records that have an open connection and no job, by [`DatabaseRecord::used`].
+    open: BTreeMap<u64, DatabaseId>,
+    /// The records of which readers have old news.
+    changed: Vec<DatabaseId>,
+    /// The entries without a result that were not deferred.
+    awaited: BTreeSet<Slot>,
+    /// The results since the last [`Scheduler::publish`].
+    pub results: Vec<Applied>,
+    /// About how much memory the entries of all records take, in bytes.
+    bytes: usize,
+    /// Every database is to commit its entries up to this slot.
+    asked: Slot,
+    /// The log time of the newest entry, in milliseconds.
+    now_ms: u64,
+    /// How many jobs have ended.
+    jobs: u64,
+    /// The values of `jobs` at the last two calls of [`Scheduler::close_unused`].
+    unused: std::ops::Range<u64>,
+    /// Ends all jobs when the engine stops.
+    pub slice: Arc<TimeSlice>,
+}
+
+impl Scheduler {
+    pub fn new(directory: &Path, options: Options, readers: Readers) -> Scheduler {
+        Scheduler {
+            options,
+            directory: directory.into(),
+            readers,
+            records: HashMap::new(),
+            fenced: BTreeMap::new(),
+            without_room: BTreeMap::new(),
+            ready: VecDeque::new(),
+            running: Vec::new(),
+            uncommitted: BTreeMap::new(),
+            open: BTreeMap::new(),
+            changed: Vec::new(),
+            awaited: BTreeSet::new(),
+            results: Vec::new(),
+            bytes: 0,
+            asked: Slot::ZERO,
+            now_ms: 0,
+            jobs: 0,
+            unused: 0..0,
+            slice: Arc::default(),
+        }
+    }
+
+    pub fn record(&self, id: DatabaseId) -> Option<&DatabaseRecord> {
+        self.records.get(&id)
+    }
+
+    /// Changes a record, and brings the indexes up to date. Every change of a record goes through here.
+    pub fn change<T>(&mut self, id: DatabaseId, change: impl FnOnce(&mut DatabaseRecord) -> T) -> T {
+        let record = self.records.entry(id).or_default();
+        let (first, bytes, open) = (record.first(), record.bytes, record.open_since());
+        let result = change(record);
+        if record.state == RecordState::Idle
+            && let Some(problem) = self.fenced.get(&id)
+        {
+            for applied in record.reject_all(&fenced_rejection(problem)) {
+                self.awaited.remove(&applied.slot);
+                self.results.push(applied);
+            }
+        }
+        if record.state == RecordState::Idle && std::mem::take(&mut record.is_due) && record.first().is_some() {
+            record.state = RecordState::Ready;
+            self.ready.push_back(id);
+        }
+        move_key(&mut self.uncommitted, first..record.first(), id);
+        // The catalogue is never closed.
+        if id != DatabaseId::catalogue() {
+            move_key(&mut self.open, open..record.open_since(), id);
+        }
+        self.bytes = self.bytes - bytes + record.bytes;
+        if !std::mem::replace(&mut record.is_changed, true) {
+            self.changed.push(id);
+        }
+        if record.first().is_none() && !record.is_running() {
+            record.is_slow.store(false, Ordering::Relaxed);
+        }
+        record.check();
+        result
+    }
+
+    /// Appends an entry to the queue of a database.
+    pub fn push(&mut self, id: DatabaseId, entry: Box<QueuedEntry>) {
+        self.now_ms = self.now_ms.max(entry.time_ms);
+        let (slot, now_ms, is_catalogue) = (entry.slot, self.now_ms, id == DatabaseId::catalogue());
+        let is_of_other = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
+        // An entry with a budget counts on the room that the disk has now.
+        let may_wait = is_of_other && !is_catalogue && entry.is_plain && entry.budget.is_none();
+        let may_wait = may_wait && self.bytes < PUT_OFF_BYTES_MAX && !self.awaited.contains(&slot);
+        let is_due = self.change(id, |record| {
+            let name = || if is_catalogue { DatabaseName::catalogue() } else { entry.operation().database() };
+            record.name.get_or_insert_with(name);
+            let is_due = !may_wait || record.is_eager(now_ms) || record.backlog.waiting() >= DEFERRED_MAX;
+            // The engine decides when the catalogue can go on.
+            record.is_due |= is_due && !is_catalogue;
+            record.push(entry);
+            is_due
+        });
+        // The entry has a result already if its database is not served.
+        if is_due && self.results.last().is_none_or(|last| last.slot != slot) {
+            self.awaited.insert(slot);
+        }
+    }
+
+    /// Has a database apply and commit its entries, now and for some time.
+    pub fn hurry(&mut self, id: DatabaseId) {
+        let until_ms = self.now_ms + EAGER_AFTER_READ_MS;
+        self.change(id, |record| {
+            record.eager_until_ms = record.eager_until_ms.max(until_ms);
+            (record.is_due, record.must_commit) = (id != DatabaseId::catalogue(), record.first().is_some());
+        });
+    }
+
+    /// Has every database apply and commit its entries up to a slot.
+    pub fn ask_for_all(&mut self, upto: Slot) {
+        self.asked = self.asked.max(upto);
+    }
+
+    /// Has the databases closed that had no job since the last call.
+    pub fn close_unused(&mut self) {
+        self.unused = self.unused.end..self.jobs;
+    }
+
+    /// The next job on a database other than the catalogue.
+    pub fn next_job(&mut self) -> Option<Job> {
+        while self.ready.front().is_some_and(|id| !self.has_state(*id, RecordState::Ready)) {
+            self.ready.pop_front();
+        }
+        let idlest = || self.open.iter().find(|(_, id)| self.may_start(**id));
+        if self.open.len() > self.options.connections_max
+            && let Some((_, id)) = idlest()
+        {
+            return Some(self.start(*id, Ending::Close));
+        }
+        let ready = || {
+            let id = self.ready.iter().find(|id| self.has_state(**id, RecordState::Ready) && self.may_start(**id))?;
+            Some((*id, Ending::StayOpen { entries_max: self.options.open_entries_max }))
+        };
+        let upkeep = || match self.uncommitted.range(..=self.asked).find(|(_, id)| self.may_start(**id)) {
+            Some((_, id)) => Some((*id, Ending::Commit)),
+            None => idlest().filter(|(used, _)| **used <= self.unused.start).map(|(_, id)| (*id, Ending::Close)),
+        };
+        // The two kinds take turns, so that neither starves.
+        let (id, ending) = if self.jobs.is_multiple_of(2) { ready().or_else(upkeep) } else { upkeep().or_else(ready) }?;
+        Some(self.start(id, ending))
+    }
+
+    pub fn has_state(&self, id: DatabaseId, state: RecordState) -> bool {
+        self.record(id).is_some_and(|record| record.state == state)
+    }
+
+    /// Whether a record can have a job now. Clients share the jobs, see [`d3b::shares`].
+    fn may_start(&self, id: DatabaseId) -> bool {
+        let record = &self.records[&id];
+        let has_share = |entry: &QueuedEntry| {
+            let client = entry.client();
+            let held = self.running.iter().filter(|(_, job)| job.as_ref().is_some_and(|job| job.0 == client)).count();
+            may_take(held as u64, 1, self.options.jobs_max.saturating_sub(self.running.len()) as u64)
+        };
+        matches!(record.state, RecordState::Idle | RecordState::Ready)
+            && id != DatabaseId::catalogue()
+            && self.running.len() < self.options.jobs_max
+            && (self.running.is_empty() || record.backlog.next().is_none_or(has_share))
+    }
+
+    /// Makes a job of a record.
+    pub fn start(&mut self, id: DatabaseId, mut ending: Ending) -> Job {
+        let record = &self.records[&id];
+        let must_commit = record.is_eager(self.now_ms) || record.first() <= Some(self.asked);
+        if ending != Ending::Close && (must_commit || self.bytes >= PUT_OFF_BYTES_MAX) {
+            ending = Ending::Commit;
+        }
+        self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
+        let is_slow = Arc::clone(&record.is_slow);
+        let backlog = self.change(id, DatabaseRecord::lend);
+        Job::new(id, Arc::clone(&self.directory), backlog, ending, is_slow, Arc::clone(&self.slice))
+    }
+
+    /// Takes back what a job has done.
+    pub fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
+        let id = job.id;
+        let (is_catalogue, retry) = (id == DatabaseId::catalogue(), self.without_room.remove(&id));
+        let mut state = RecordState::Idle;
+        match job.failure.take() {
+            None => {}
+            Some((_, ApplyError::Database(DatabaseError::Damaged(problem)))) if !is_catalogue => {
+                self.fence(id, problem)
+            }
+            Some((_, error)) if error.is_full() && self.fenced.contains_key(&id) => {}
+            Some((_, error)) if error.is_full() && !is_catalogue => {
+                self.without_room.insert(id, RoomRetry::after(retry, job.path()));
+                state = RecordState::WithoutRoom;
+            }
+            Some((slot, error)) => return Err(error.into_fatal(slot, id)),
+        }
+        self.running.retain(|(running, _)| *running != id);
+        self.jobs += 1;
+        let (used, now_ms, answered) = (self.jobs, self.now_ms, job.results.last().map(|last| last.slot));
+        for mut applied in job.results {
+            // The damage may have been found while the job ran.
+            if let Some(problem) = self.fenced.get(&id) {
+                (applied.outcome, applied.fingerprint) = (Some(Err(fenced_rejection(problem))), None);
+            }
+            self.awaited.remove(&applied.slot);
+            self.results.push(applied);
+        }
+        self.change(id, |record| {
+            record.is_due |= job.backlog.waiting() > 0 && !is_catalogue;
+            // A database stays slow until a job has come to the end of its queue.
+            if record.is_slow.fetch_and(job.backlog.waiting() > 0, Ordering::Relaxed) {
+                record.eager_until_ms = now_ms + EAGER_AFTER_SLOW_MS;
+            }
+            record.take_back(job.backlog);
+            record.bytes -= job.committed_bytes;
+            (record.state, record.used, record.applied) = (state, used, answered.unwrap_or(record.applied));
+        });
+        Ok(())
+    }
+
+    /// Lets the databases without room try again, if the disk has more room or their pause is over.
+    pub fn retry_without_room(&mut self) {
+        let waits = |id: &DatabaseId| self.has_state(*id, RecordState::WithoutRoom);
+        let due = self.without_room.iter().filter(|(id, retry)| waits(id) && retry.is_due());
+        for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.change(id, |record| record.state = RecordState::Idle);
+            self.hurry(id);
+        }
+    }
+
+    /// Stops serving a damaged database. Its entries are rejected until a repair begins.
+    pub fn fence(&mut self, id: DatabaseId, problem: String) {
+        tracing::error!(database = %id, problem, "a database is damaged and is not served by this replica any more");
+        self.readers.fence(id, &problem);
+        self.fenced.entry(id).or_insert(problem);
+        self.without_room.remove(&id);
+        self.change(id, |record| {
+            if matches!(record.state, RecordState::Ready | RecordState::WithoutRoom) {
+                record.state = RecordState::Idle;
+            }
+        });
+    }
+
+    /// Ends the repair of a database, if there is one. If the database is still fenced, the entries that have waited are rejected.
+    pub fn end_repair(&mut self, id: DatabaseId) {
+        self.change(id, |record| {
+            if let RecordState::Repairing { .. } = record.state {
+                (record.state, record.is_due) = (RecordState::Idle, true);
+            }
+        });
+    }
+
+    /// Whether the queues have room for another entry. They only grow long for a slow database, for which the others must not
+    /// wait. If they are full, repairs are given up.
+    pub fn has_room(&mut self) -> bool {
+        if self.bytes >= QUEUED_BYTES_MAX {
+            self.fenced.clone().into_keys().for_each(|id| self.end_repair(id));
+        }
+        let is_slow = |id| self.record(id).is_some_and(DatabaseRecord::takes_long);
+        let busy = self.running.iter().map(|(id, _)| id).chain(self.without_room.keys()).chain(self.fenced.keys());
+        self.bytes < CROWDED_BYTES
+            || self.bytes < QUEUED_BYTES_MAX && busy.copied().chain([DatabaseId::catalogue()]).any(is_slow)
+    }
+
+    /// The slot up to which the chosen records have committed their entries; `last` at most.
+    pub fn committed(&self, last: Slot, chosen: impl Fn(DatabaseId, &DatabaseRecord) -> bool) -> Slot {
+        let first = self.uncommitted.range(..=last).find(|(_, id)| chosen(**id, &self.records[id]));
+        first.map_or(last, |(first, _)| first.previous())
+    }
+
+    /// The same for all records that can commit soon.
+    pub fn committed_soon(&self, last: Slot) -> Slot {
+        self.committed(last, |id, record| !record.takes_long() && (record.is_running() || self.may_start(id)))
+    }
+
+    /// The slot up to which every entry has a result or was deferred; `last` at most.
+    pub fn applied(&self, last: Slot) -> Slot {
+        self.awaited.first().map_or(last, |first| first.previous())
+    }
+
+    pub fn load(&self) -> EngineLoad {
+        EngineLoad {
+            results: self.results.len(),
+            has_changes: !self.changed.is_empty(),
+            ready: self.ready.len(),
+            running: self.running.len(),
+            first_running: self.running.iter().filter_map(|(_, job)| Some(job.as_ref()?.1)).min(),
+            open: self.open.len() + self.running.len(),
+            without_room: self.without_room.len(),
+            is_changing_catalogue: self.running.iter().any(|(id, _)| *id == DatabaseId::catalogue()),
+        }
+    }
+
+    /// Tells readers how far the databases are, and returns the new results in the order of slots. The records know of every
+    /// entry up to `routed` that concerns them.
+    pub fn publish(&mut self, routed: Slot) -> Vec<Applied> {
+        let mut results = std::mem::take(&mut self.results);
+        results.sort_unstable_by_key(|applied| applied.slot);
+        self.readers.add_outcomes(&results);
+        let overview = Overview {
+            routed,
+            committed: self.committed(routed, |_, _| true),
+            served: self.committed(routed, |id, _| !self.fenced.contains_key(&id)),
+            soon: self.committed_soon(routed),
+            is_crowded: self.bytes >= CROWDED_BYTES,
+        };
+        self.readers.progress().publish(overview, |lags| {
+            for id in self.changed.drain(..) {
+                let record = self.records.get_mut(&id).expect("only this loop removes records");
+                record.is_changed = false;
+                let is_hidden = planted::breaks(Planted::OpenTransactionNotAwaited) && record.backlog.waiting() == 0
+                    || planted::breaks(Planted::DeferredNotAwaited) && record.backlog.executed == 0;
+                record.name.iter().for_each(|name| lags.set(name, id, record.lag().filter(|_| !is_hidden)));
+                if record.state == RecordState::Idle && record.first().is_none() && record.open_since().is_none() {
+                    self.records.remove(&id);
+                }
+            }
+        });
+        debug_assert!(self.bytes == 0 || !self.uncommitted.is_empty(), "only entries take memory");
+        debug_assert!(overview.committed <= self.applied(routed), "a committed entry has a result");
+        results
+    }
+}
+
+/// What an engine is busy with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EngineLoad {
+    /// How many results wait for [`Engine::publish`](crate::Engine::publish).
+    pub results: usize,
+    /// Whether that call has other news for readers.
+    pub has_changes: bool,
+    /// About how many databases wait for a thread.
+    pub ready: usize,
+    /// How many jobs are out.
+    pub running: usize,
+    /// The first entry that one of them executes.
+    pub first_running: Option<Slot>,
+    /// How many databases are open for writing.
+    pub open: usize,
+    /// How many databases wait for room on the disk.
+    pub without_room: usize,
+    /// Whether a job writes to the catalogue.
+    pub is_changing_catalogue: bool,
+}
+
+/// Moves a database in an index from one key to another.
+fn move_key<K: Ord>(index: &mut BTreeMap<K, DatabaseId>, keys: std::ops::Range<Option<K>>, id: DatabaseId) {
+    if keys.start != keys.end {
+        keys.start.and_then(|key| index.remove(&key));
+        let other = keys.end.and_then(|key| index.insert(key, id));
+        debug_assert_eq!(other, None, "a key belongs to one database");
+    }
+}

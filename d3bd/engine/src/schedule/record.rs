@@ -1,0 +1,233 @@
+//! All that the engine has in memory for one database.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use d3b::entry::{Applied, ChosenEntry, WriteBudget};
+use d3b::{BlobReference, Client, Command, DatabaseId, DatabaseName, Operation, Rejection, Slot};
+use d3b_sqlite::text::Kind;
+
+use crate::catalogue::access::Refusal;
+use crate::database::Database;
+use crate::database::fingerprint::Fingerprint;
+use crate::entry::Entry;
+use crate::reader::progress::Lag;
+
+/// About how much memory a queued entry takes beside its encoded command, in bytes.
+const ENTRY_OVERHEAD: usize = 512;
+
+/// No work is put off for a longer command, in bytes.
+const PLAIN_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Default)]
+pub(crate) struct DatabaseRecord {
+    /// The name under which readers ask for the database; `None` until its first entry.
+    pub name: Option<DatabaseName>,
+    pub state: RecordState,
+    /// While a job is out, this only has the entries that came since.
+    pub backlog: Backlog,
+    /// The last entry that has a result.
+    pub applied: Slot,
+    /// About how much memory the entries take, with those of the job, in bytes.
+    pub bytes: usize,
+    /// Whether the record needs a job as soon as it is idle.
+    pub is_due: bool,
+    /// Whether a read or the catalogue waits for the next job to commit.
+    pub must_commit: bool,
+    /// Whether its job takes long. The job then ends after the current entry.
+    pub is_slow: Arc<AtomicBool>,
+    /// Until this log time in milliseconds, no work is put off.
+    pub eager_until_ms: u64,
+    /// The number of its last job among those of all databases.
+    pub used: u64,
+    /// Whether readers have old news of it.
+    pub is_changed: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum RecordState {
+    /// Nothing is due. Entries may be deferred, and a transaction may be open.
+    #[default]
+    Idle,
+    /// It waits for a thread.
+    Ready,
+    /// A job has its backlog, which begins with the entry `first`.
+    Running { first: Option<Slot> },
+    /// It waits for room on the disk.
+    WithoutRoom,
+    /// It waits for a copy from another replica, which must contain every entry up to `after`.
+    Repairing { after: Slot },
+    /// The catalogue waits for the file of its first entry.
+    WithoutFile(BlobReference),
+}
+
+/// The entries of a database that are not committed, and the connection that applies them.
+#[derive(Default)]
+pub(crate) struct Backlog {
+    pub database: Option<Box<Database>>,
+    /// In the order of slots.
+    pub entries: VecDeque<Box<QueuedEntry>>,
+    /// How many of the first entries are in the open transaction. They are kept, because SQLite may roll it back.
+    pub executed: usize,
+}
+
+impl DatabaseRecord {
+    /// The first entry that is not committed.
+    pub fn first(&self) -> Option<Slot> {
+        let lent = if let RecordState::Running { first } = self.state { first } else { None };
+        lent.or_else(|| Some(self.backlog.entries.front()?.slot))
+    }
+
+    /// [`DatabaseRecord::used`], if the record has a connection.
+    pub fn open_since(&self) -> Option<u64> {
+        self.backlog.database.as_ref().map(|_| self.used)
+    }
+
+    pub fn is_running(&self) -> bool {
+        matches!(self.state, RecordState::Running { .. })
+    }
+
+    /// Whether its entries may wait for seconds or longer.
+    pub fn takes_long(&self) -> bool {
+        match self.state {
+            RecordState::Idle | RecordState::Ready | RecordState::Running { .. } => {
+                self.is_slow.load(Ordering::Relaxed)
+            }
+            RecordState::WithoutRoom | RecordState::Repairing { .. } | RecordState::WithoutFile(_) => true,
+        }
+    }
+
+    pub fn set_slow(&mut self) {
+        self.is_slow.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_eager(&self, now_ms: u64) -> bool {
+        now_ms < self.eager_until_ms || self.must_commit || self.takes_long()
+    }
+
+    /// What readers must know; `None` if all entries are committed.
+    pub fn lag(&self) -> Option<Lag> {
+        Some(Lag::new(self.first()?.previous(), self.takes_long().then_some(self.applied)))
+    }
+
+    pub fn push(&mut self, entry: Box<QueuedEntry>) {
+        let last = self.backlog.entries.back().map_or(self.applied, |last| last.slot);
+        assert!(last < entry.slot, "a database gets the entry {} after {last}", entry.slot);
+        self.bytes += entry.bytes;
+        self.backlog.entries.push_back(entry);
+    }
+
+    /// Takes out the first entry of a record without a job and without a transaction.
+    pub fn pop(&mut self) -> Option<Box<QueuedEntry>> {
+        self.backlog.entries.pop_front().inspect(|entry| self.bytes -= entry.bytes)
+    }
+
+    /// Gives the backlog to a job.
+    pub fn lend(&mut self) -> Backlog {
+        assert!(matches!(self.state, RecordState::Idle | RecordState::Ready), "one job at a time");
+        (self.state, self.is_due, self.must_commit) = (RecordState::Running { first: self.first() }, false, false);
+        std::mem::take(&mut self.backlog)
+    }
+
+    pub fn take_back(&mut self, mut backlog: Backlog) {
+        backlog.entries.append(&mut self.backlog.entries);
+        self.backlog = backlog;
+    }
+
+    /// Closes the database, and rejects the entries that have no result yet.
+    pub fn reject_all(&mut self, rejection: &Rejection) -> impl Iterator<Item = Applied> {
+        self.bytes = 0;
+        let entries = std::mem::take(&mut self.backlog).entries.into_iter().filter(|entry| entry.effect.is_none());
+        entries.map(|entry| Applied { outcome: Some(Err(rejection.clone())), ..entry.result() })
+    }
+
+    pub fn check(&self) {
+        let Backlog { database, entries, executed } = &self.backlog;
+        let is_open = database.as_ref().is_some_and(|database| database.in_transaction());
+        debug_assert_eq!(is_open, *executed > 0, "the open transaction has the executed entries");
+        debug_assert!(*executed <= entries.len(), "executed entries are kept");
+        debug_assert!(!self.is_running() || database.is_none(), "a job has the connection");
+        debug_assert_eq!(self.first().is_some(), self.bytes > 0, "the entries are counted");
+    }
+}
+
+impl Backlog {
+    /// How many entries are not executed.
+    pub fn waiting(&self) -> usize {
+        self.entries.len() - self.executed
+    }
+
+    /// The entry that is executed next.
+    pub fn next(&self) -> Option<&QueuedEntry> {
+        self.entries.get(self.executed).map(|entry| &**entry)
+    }
+}
+
+/// An entry in a queue. It owns its command.
+pub(crate) struct QueuedEntry {
+    pub slot: Slot,
+    pub time_ms: u64,
+    seed: u64,
+    execution: u32,
+    pub budget: Option<WriteBudget>,
+    /// Whether it is rejected instead of executed.
+    pub voided: bool,
+    pub command: Command,
+    /// About how much memory it takes, in bytes.
+    pub bytes: usize,
+    /// Whether it is short, and only reads and writes rows. Only the work of such entries is put off.
+    pub is_plain: bool,
+    /// The database that its name means; `None` if there is no such database, or if that is not known yet.
+    pub database: Option<DatabaseId>,
+    /// Why its author may not do it any more.
+    pub refusal: Option<Refusal>,
+    /// The rejection for which SQLite has rolled back the whole transaction.
+    pub rollback: Option<Box<Rejection>>,
+    /// The fingerprint after it, once it has a result. A repetition must give the same.
+    pub effect: Option<Fingerprint>,
+}
+
+impl QueuedEntry {
+    pub fn new(chosen: &ChosenEntry<'_>, command: Command) -> Box<QueuedEntry> {
+        let ChosenEntry { slot, time_ms, seed, execution, budget, voided, .. } = *chosen;
+        let length = chosen.command.map_or(0, <[u8]>::len);
+        let is_data =
+            command.keyed.operation.only_statements().map(|mut all| all.all(|it| Kind::of(&it.sql) == Kind::Data));
+        Box::new(QueuedEntry {
+            slot,
+            time_ms,
+            seed,
+            execution,
+            budget,
+            voided,
+            command,
+            bytes: length + ENTRY_OVERHEAD,
+            is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true),
+            database: None,
+            refusal: None,
+            rollback: None,
+            effect: None,
+        })
+    }
+
+    pub fn operation(&self) -> &Operation {
+        &self.command.keyed.operation
+    }
+
+    pub fn client(&self) -> Client {
+        self.command.author.as_ref().map_or(Client::Host, |author| Client::of(&author.identity, author.address))
+    }
+
+    pub fn entry(&self) -> Entry<'_> {
+        let QueuedEntry { slot, time_ms, seed, execution, budget, .. } = *self;
+        let Command { ref author, serial, counters, ref keyed, .. } = self.command;
+        let (author, has_serial) = (author.as_ref(), serial.is_some());
+        Entry { slot, time_ms, seed, execution, budget, author, has_serial, counters, keyed }
+    }
+
+    /// Its result without an outcome.
+    pub fn result(&self) -> Applied {
+        Applied { origin: Some(self.command.origin), database: self.database, ..Applied::nothing(self.slot) }
+    }
+}

@@ -1,0 +1,170 @@
+//! Work that is put off: the engine defers entries, and returns results before it commits. Clients see no difference.
+
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use super::*;
+use crate::reader::CancelToken;
+
+/// A lab that puts work off, with the databases `shop` and `depot`, which have a table `t`.
+fn lazy() -> Lab {
+    Lab::with_tables(
+        Options { open_entries_max: 10, defers_on: Some(ReplicaId(1)), ..Options::default() },
+        ["shop", "depot"],
+    )
+}
+
+/// Inserts a row, and returns with its transaction still open.
+#[track_caller]
+fn insert(lab: &mut Lab, database: &str) {
+    lab.append(sql(database, &["INSERT INTO t VALUES(1)"]));
+    let applied = lab.pull(1).applied;
+    assert_eq!(results(&applied[0])[0].rows_affected, 1);
+    let id = applied[0].database.unwrap();
+    assert!(lab.open_database(id).in_transaction());
+}
+
+/// The number of rows, by a read beside the engine.
+fn read(readers: &crate::Readers, database: &str) -> Value {
+    struct Only(Option<Value>);
+    impl d3b::RowSink for Only {
+        fn columns(&mut self, _: &[String], _: &[String]) -> Result<(), d3b::SinkClosed> {
+            Ok(())
+        }
+
+        fn row(&mut self, values: &[d3b::ValueRef<'_>]) -> Result<(), d3b::SinkClosed> {
+            self.0 = values.first().map(d3b::ValueRef::to_owned);
+            Ok(())
+        }
+    }
+    let (mut only, token) = (Only(None), CancelToken::until(Instant::now() + Duration::from_secs(10)));
+    let count = statement("SELECT count(*) FROM t", vec![]);
+    readers.query(&name(database), &count, &token, None, &mut only).unwrap();
+    only.0.unwrap()
+}
+
+#[test]
+fn a_read_waits_for_the_commit() {
+    let mut lab = lazy();
+    let (waiting, waits) = channel();
+    lab.engine().readers().progress().set_on_asked(move || waiting.send(()).unwrap());
+    insert(&mut lab, "shop");
+    insert(&mut lab, "shop");
+    insert(&mut lab, "depot");
+    assert!(!lab.ask("shop", 7) && !lab.ask("shop", 7));
+    assert_eq!(waits.try_iter().count(), 1, "the engine is woken once");
+    lab.pull(0);
+    assert!(lab.ask("shop", 7));
+    assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(2));
+    // For a while every job commits, so the next read does not wait.
+    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
+    lab.pull(1);
+    assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(3));
+    insert(&mut lab, "depot");
+}
+
+#[test]
+fn a_crash_loses_nothing() {
+    let mut lab = lazy();
+    insert(&mut lab, "shop");
+    insert(&mut lab, "depot");
+    lab.finish();
+    insert(&mut lab, "shop");
+    let mut work = lab.engine().begin_checkpoint();
+    insert(&mut lab, "depot");
+    work.run();
+    assert_eq!(lab.engine().end_checkpoint(work).unwrap(), Slot(6), "the mark stays below what is not committed");
+    lab.restart();
+    lab.catch_up(100);
+    assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(2));
+    assert_eq!(lab.value("depot", "SELECT count(*) FROM t"), Value::Integer(2));
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(10));
+}
+
+#[test]
+fn an_operation_that_ends_the_transaction_fails_alone() {
+    let mut lab = lazy();
+    let trigger = "CREATE TRIGGER r BEFORE INSERT ON t WHEN new.x = 2 BEGIN SELECT RAISE(ROLLBACK, 'no'); END";
+    lab.one(sql("shop", &[trigger]));
+    insert(&mut lab, "shop");
+    insert(&mut lab, "shop");
+    lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
+    assert_eq!(refused(&lab.pull(1).applied[0]).detail, "no");
+    insert(&mut lab, "shop");
+    assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(3));
+}
+
+#[test]
+fn the_search_for_unused_files_sees_all_references() {
+    let mut lab = lazy();
+    insert(&mut lab, "shop");
+    let blob = lab.blob(b"a picture");
+    let change = MediaChange::Upload { file_id: file_id("p"), blob, media_type: "image/png".to_owned() };
+    lab.append(with_media(sql("shop", &["INSERT INTO t VALUES(1)"]), change));
+    results(&lab.pull(1).applied[0]);
+    let mut found = Vec::new();
+    lab.engine().media(&mut |file| found.push(file.digest)).unwrap();
+    assert_eq!(found, [blob.digest]);
+}
+
+#[test]
+fn a_change_of_the_catalogue_only_concerns_the_database_that_it_names() {
+    let mut lab = lazy();
+    insert(&mut lab, "shop");
+    insert(&mut lab, "depot");
+    let id = lab.engine().readers().resolve(&name("shop")).unwrap().unwrap();
+    for change in [create("new"), delete("depot")] {
+        lab.append(change);
+        made(&lab.pull(1).applied[0]);
+        assert!(lab.open_database(id).in_transaction());
+    }
+}
+
+#[test]
+fn what_was_answered_is_committed_before_a_new_statement_runs() {
+    let mut lab = lazy();
+    insert(&mut lab, "shop");
+    insert(&mut lab, "shop");
+    assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(0));
+    lab.append(sql("shop", &["INSERT INTO t SELECT x FROM t"]));
+    lab.pull(1);
+    assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(2));
+}
+
+#[test]
+fn what_was_answered_outlasts_a_full_disk() {
+    let mut lab = lazy();
+    insert(&mut lab, "shop");
+    let full = d3b_sqlite::testing::FullDisk::of(crate::database::path(&lab.databases(), lab.id("shop")));
+    assert!(lab.finish().is_empty() && !lab.ask("shop", 5));
+    assert_eq!((lab.engine().load().without_room, lab.engine().checkpoint().unwrap()), (1, Slot(4)));
+    drop(full);
+    assert!(lab.finish().is_empty(), "no entry is answered twice");
+    assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(1));
+}
+
+#[test]
+fn entries_of_other_replicas_wait_until_they_are_needed() {
+    for need in ["read", "write", "checkpoint", "bound", "schema", "drop"] {
+        let mut lab = lazy();
+        lab.restart();
+        lab.origin = ReplicaId(2);
+        let append =
+            |lab: &mut Lab, count| (0..count).for_each(|_| lab.append(sql("shop", &["INSERT INTO t VALUES(1)"])));
+        append(&mut lab, 3);
+        assert_eq!((lab.pull(100).applied, lab.engine().load().open), (vec![], 0), "the database is not even opened");
+        assert_eq!((lab.engine().applied(), lab.engine().checkpoint().unwrap()), (Slot(7), Slot(4)));
+        match need {
+            "read" => assert!(lab.ask("depot", 7) && !lab.ask("shop", 7)),
+            "checkpoint" => assert!(!lab.engine().ask_for_all(Slot(7))),
+            "bound" => append(&mut lab, 14),
+            "schema" => lab.append(sql("shop", &["CREATE INDEX i ON t(x)"])),
+            "drop" => lab.append(delete("shop")),
+            _ => {
+                lab.origin = ReplicaId(1);
+                append(&mut lab, 1);
+            }
+        }
+        assert_eq!(lab.pull(100).applied.len(), lab.log.len() - 4, "{need}");
+    }
+}
