@@ -269,6 +269,9 @@ pub struct ClusterInfo {
     /// The version of the SQL semantics with which the cluster executes new entries.
     #[serde(default)]
     pub execution: u32,
+    /// The release of SQLite that counts: its results are those that clients get.
+    #[serde(default)]
+    pub sqlite: String,
     /// The snapshot that the replica needs, if it needs one.
     #[serde(default)]
     pub catching_up: Option<CatchingUp>,
@@ -343,6 +346,12 @@ pub struct ReplicaInfo {
     /// Whether writes are refused there or wait, because its disk is full.
     #[serde(default)]
     pub disk_full: bool,
+    /// Its release of SQLite, by its last report.
+    #[serde(default)]
+    pub sqlite: Option<String>,
+    /// Whether other replicas answer its clients, because its SQLite does not count or its databases are not compared yet.
+    #[serde(default)]
+    pub relays: bool,
 }
 
 /// The progress of a replica that fetches a snapshot.

@@ -58,3 +58,14 @@ impl Applied {
         Applied { slot, origin: None, database: None, outcome: None, executed_at: slot, fingerprint: None }
     }
 }
+
+/// What the file of a database says about its fingerprint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChainRead {
+    /// The last slot that has changed the database, and the fingerprint after it.
+    After(Slot, [u8; 16]),
+    /// The database is not served, or cannot be read now.
+    Unserved,
+    /// There is no such file.
+    Gone,
+}

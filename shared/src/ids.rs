@@ -236,6 +236,21 @@ fn check_account_name(text: &str) -> Result<(), String> {
     }
 }
 
+/// A release of SQLite, as `SQLITE_VERSION_NUMBER` writes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Release(pub u32);
+
+impl Release {
+    /// The release of files that name none: that of d3b 0.1.0.
+    pub const FIRST: Release = Release(3_054_001);
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.0 / 1_000_000, self.0 / 1_000 % 1_000, self.0 % 1_000)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

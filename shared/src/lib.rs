@@ -35,7 +35,9 @@ pub use access::{AccessChange, Author, Identity, Rights, Role};
 pub use command::{Command, Origin, Serial, Ticket};
 pub use digest::{Digest, Hasher};
 pub use error::{Code, InvalidId, Problem, ProblemBody, Retry};
-pub use ids::{AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, ReplicaId, Slot};
+pub use ids::{
+    AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, Release, ReplicaId, Slot,
+};
 pub use operation::{
     Answer, AnswerDigest, Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation,
     MediaChange, Operation, Outcome, Rejection, Shown, Statement, StatementResult, Transaction, TransactionStep,

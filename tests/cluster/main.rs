@@ -30,6 +30,7 @@ mod old_disk;
 mod operations;
 #[cfg(debug_assertions)]
 mod poison;
+mod releases;
 mod repair;
 mod schema;
 mod shares;

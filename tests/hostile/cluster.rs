@@ -76,6 +76,8 @@ impl DriverCluster {
         let start = Start {
             settings,
             execution: 1,
+            sqlite: d3b::Release::FIRST,
+            release_mark: d3b_driver::ReleaseMark::FIRST,
             joins: false,
             repair: Repair::default(),
             replicas,
@@ -190,7 +192,13 @@ impl DriverCluster {
                     }
                 }
                 node.applied_upto = last;
-                let report = ApplyReport { applied: last, own: Vec::new(), fingerprints: Vec::new(), finished: true };
+                let report = ApplyReport {
+                    applied: last,
+                    executed: last,
+                    own: Vec::new(),
+                    fingerprints: Vec::new(),
+                    finished: true,
+                };
                 self.handle(id, Event::Applied(report));
             }
             Effect::FetchBlob { .. }
@@ -203,6 +211,8 @@ impl DriverCluster {
             | Effect::FetchSnapshot { .. }
             | Effect::InstallSnapshot { .. }
             | Effect::PersistQuarantine(_)
+            | Effect::PersistReleaseMark(_)
+            | Effect::ReadChains { .. }
             | Effect::StopServing { .. }
             | Effect::RepairDatabase { .. }
             | Effect::ServeRemains { .. }

@@ -51,6 +51,8 @@ enum RunSize {
     Files,
     /// A few seconds, with entries that kill processes
     Poison,
+    /// A few seconds, with updates of SQLite
+    Releases,
 }
 
 /// Which state machine applies the entries.
@@ -97,6 +99,7 @@ fn options(arguments: &SimCli, seed: u64) -> RunOptions {
         RunSize::Long => Scale::Long,
         RunSize::Files => Scale::Files,
         RunSize::Poison => Scale::Poison,
+        RunSize::Releases => Scale::Releases,
     };
     RunOptions { engine: arguments.machine.of(seed), scale, tell: arguments.trace, planted: None }
 }
@@ -224,6 +227,7 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
         RunSize::Long => "long",
         RunSize::Files => "files",
         RunSize::Poison => "poison",
+        RunSize::Releases => "releases",
     };
     let machine = arguments.machine.name();
     format!("cargo run --release --bin sim -- --machine {machine} --scale {scale} --seed {seed} --trace")

@@ -47,6 +47,20 @@ fn fixed_seeds_about_files_and_hanging_disks() {
 }
 
 #[test]
+fn fixed_seeds_with_updates_of_sqlite() {
+    for (engine, seeds) in [(MachineKind::StandIn, 0..60), (MachineKind::Real, 0..6)] {
+        let options = RunOptions { scale: Scale::Releases, ..options(engine) };
+        let (mut switches, mut copies) = (0, 0);
+        for seed in seeds {
+            let report = run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}"));
+            (switches, copies) = (switches + report.switches, copies + report.repaired + report.rebuilt);
+        }
+        println!("{engine:?}: {switches} switches, {copies} copies");
+        assert!(switches > 0 && copies > 0, "such runs check nothing");
+    }
+}
+
+#[test]
 fn equal_seeds_give_equal_runs() {
     for seed in 0..10 {
         for engine in [MachineKind::StandIn, MachineKind::Real] {
@@ -101,6 +115,8 @@ const FOUND: &[(u64, Scale, &str)] = &[
         "a replica asked only a removed one, which had sent gossip before, for the snapshot to rebuild from",
     ),
     (1_795_555_340_484_362_799, Scale::Short, "each late refusal made a leader send everything again"),
+    (1_798_168_234_540_456_140, Scale::Releases, "the last replica with the old SQLite took a snapshot of the new one"),
+    (1_798_168_234_540_456_068, Scale::Releases, "logs were cut above what the only witness could give as a snapshot"),
     (5_313, Scale::Short, "the checker did not finish a history"),
     (
         1_797_520_070_222_056_667,
@@ -141,6 +157,9 @@ fn planted_bugs_of_the_driver_are_found() {
             // Files are dropped after a few seconds, and most short runs end before that.
             d3b_driver::Planted::FileDroppedBeforeAll => Scale::Files,
             d3b_driver::Planted::VoidByMajority => Scale::Poison,
+            d3b_driver::Planted::ReleaseWithoutComparison | d3b_driver::Planted::OtherReleaseOutvotes => {
+                Scale::Releases
+            }
             _ => Scale::Short,
         };
         check_planted(&format!("{planted:?}"), scale, |seed, options| {

@@ -212,7 +212,9 @@ fn is_step(before: &Configuration, after: &Configuration) -> bool {
     let promoted = promoted.map(|(id, _)| Change::Promote { id: *id });
     let risen = (before.execution != after.execution).then_some(Change::Execution { version: after.execution });
     let voided = after.voided.slots().filter(|slot| !before.voided.contains(*slot)).map(|slot| Change::Void { slot });
-    let changes: Vec<Change> = added.chain(removed).chain(promoted).chain(risen).chain(voided).collect();
+    let d3b_paxos::types::CountingRelease { release, source, exact, .. } = after.sqlite;
+    let updated = (before.sqlite != after.sqlite).then_some(Change::Sqlite { release, source, exact });
+    let changes: Vec<Change> = added.chain(removed).chain(promoted).chain(risen).chain(updated).chain(voided).collect();
     let follows = |change: &Change| {
         let next = before.changed(change, after.slot);
         next.is_ok_and(|next| Configuration { cluster: after.cluster, ..next } == *after)

@@ -78,7 +78,13 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
         let remarks = seen.catching_up.iter().map(ToString::to_string).chain(expiry(&seen.certificates));
         remarks.map(|remark| format!("replica {} {remark}", replica.id)).collect()
     });
-    lines.into_iter().flatten().collect()
+    let relaying = cluster.replicas.iter().filter(|replica| replica.relays).map(|replica| {
+        let (id, own, counts) = (replica.id, replica.sqlite.as_deref().unwrap_or_default(), &cluster.sqlite);
+        let reason =
+            if own == counts { "its databases are not compared yet".to_owned() } else { format!("{counts} counts") };
+        format!("replica {id} has SQLite {own} and relays its requests: {reason}")
+    });
+    relaying.chain(lines.into_iter().flatten()).collect()
 }
 
 /// Completes a sentence that begins with the name of the replica: when the first of its certificates expires.

@@ -34,6 +34,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         debug_assert!(self.applied <= report.applied, "what is applied stays applied");
         // This counts deferred entries, whose fingerprints come in later reports.
         self.applied = report.applied;
+        self.releases.note_applied(&report);
         for (database, slot, fingerprint) in report.fingerprints {
             if !self.repairs.has(database) {
                 self.fingerprints.record_chain(database, slot, fingerprint);
@@ -48,6 +49,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                 let result = match own.outcome {
                     // The database is damaged here. The other replicas may have executed the write.
                     Err(rejection) if rejection.code == Code::DatabaseFenced => Err(WriteFailure::OutcomeUnknown),
+                    // Another release of SQLite has taken over since the write began.
+                    _ if !self.releases.is_witness() => Err(WriteFailure::OutcomeUnknown),
                     outcome => Ok((own.slot, outcome)),
                 };
                 self.effects.push(Effect::WriteDone { ticket: own.ticket, result });

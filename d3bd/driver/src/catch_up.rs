@@ -2,7 +2,7 @@
 //! snapshot, fetches it, and restarts with it. The peer takes a snapshot if it has none to offer.
 
 use d3b::api::CatchingUp;
-use d3b::{BlobReference, Digest, ReplicaId, Slot};
+use d3b::{BlobReference, Digest, Release, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
@@ -35,6 +35,8 @@ pub struct CatchUp {
     /// Whether the snapshot replaces the databases of a quarantined replica. Then it may be older than what this
     /// replica has applied.
     rebuild: bool,
+    /// See [`PeerMessage::SnapshotReady`].
+    vouched: Option<Release>,
 }
 
 impl CatchUp {
@@ -48,7 +50,7 @@ impl CatchUp {
 impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// Asks a peer for a snapshot, unless a catch-up is under way that serves as well.
     pub(super) fn begin_catch_up(&mut self, from: ReplicaId, rebuild: bool) {
-        let now = self.now.ticks;
+        let (from, now) = (self.releases.giver(from), self.now.ticks);
         let ask_at = Ticks(now.0 + ASK_INTERVAL.0);
         // A catch-up that is under way for missing records does not serve a rebuild: its snapshot may be refused as too
         // old.
@@ -62,7 +64,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
         tracing::info!(peer = %from, "asks for a snapshot");
         let deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
-        self.catch_up = Some(CatchUp { from, progress: (0, 0), deadline, ask_at, manifest: None, rebuild });
+        self.catch_up =
+            Some(CatchUp { from, progress: (0, 0), deadline, ask_at, manifest: None, rebuild, vouched: None });
         self.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
     }
 
@@ -105,13 +108,24 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             Ok(_) if !matches!(self.stage, Stage::Active(_)) => {
                 PeerMessage::SnapshotRefused { reason: "this replica takes no part".to_owned() }
             }
-            Ok((slot, manifest)) => PeerMessage::SnapshotReady { slot, digest: manifest.digest, size: manifest.size },
+            Ok((slot, manifest)) => PeerMessage::SnapshotReady {
+                slot,
+                digest: manifest.digest,
+                size: manifest.size,
+                vouched: self.releases.vouches_for(slot),
+            },
             Err(reason) => PeerMessage::SnapshotRefused { reason },
         };
         self.effects.push(Effect::Send { to, message });
     }
 
-    pub(super) fn handle_snapshot_ready(&mut self, from: ReplicaId, slot: Slot, manifest: BlobReference) {
+    pub(super) fn handle_snapshot_ready(
+        &mut self,
+        from: ReplicaId,
+        slot: Slot,
+        manifest: BlobReference,
+        vouched: Option<Release>,
+    ) {
         let now = self.now.ticks;
         let applied = self.applied;
         let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.from == from && it.manifest.is_none()) else {
@@ -122,6 +136,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             self.catch_up = None;
             return;
         }
+        if vouched.is_none() && !catch_up.rebuild && !self.releases.is_covered_by(from) {
+            tracing::warn!(peer = %from, "a snapshot is refused: a release of SQLite that does not count may have computed it");
+            return self.fail_rebuild();
+        }
         if let Stage::Quarantined(quarantine) = &self.stage
             && slot < quarantine.base
         {
@@ -130,7 +148,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             tracing::warn!(peer = %from, %slot, base = %quarantine.base, "a snapshot ends before the log begins");
             return self.fail_rebuild();
         }
-        catch_up.manifest = Some(manifest.digest);
+        (catch_up.manifest, catch_up.vouched) = (Some(manifest.digest), vouched);
         catch_up.deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
         self.effects.push(Effect::FetchSnapshot { from, manifest });
     }
@@ -179,11 +197,13 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         match result {
             Ok(slot) if slot > self.applied || catch_up.rebuild => {
                 tracing::info!(%slot, peer = %catch_up.from, "a snapshot has been fetched; restarts with it");
+                self.releases.begin_install(catch_up.vouched, &mut self.effects);
                 self.effects.push(Effect::InstallSnapshot { manifest });
             }
             Ok(_) => self.catch_up = None,
             Err(reason) => {
                 tracing::warn!(peer = %catch_up.from, reason, "a snapshot could not be fetched");
+                self.releases.cancel_install();
                 if catch_up.rebuild { self.fail_rebuild() } else { self.pause_catch_up() }
             }
         }

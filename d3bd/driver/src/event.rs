@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use d3b::entry::Applied;
-use d3b::{BlobReference, DatabaseId, Digest, Outcome, ReplicaId, Slot, Ticket};
+use d3b::entry::{Applied, ChainRead};
+use d3b::{BlobReference, DatabaseId, Digest, Outcome, Release, ReplicaId, Slot, Ticket};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Configuration, Ticks};
+use serde::{Deserialize, Serialize};
 
 use crate::message::{MemberFailure, MemberRequest, PeerMessage, Turn};
 use crate::room::DiskRoom;
@@ -101,6 +102,8 @@ pub enum Event<D> {
     /// A copy of a peer has taken the place of a damaged database, or could not. Holds the last slot that had changed the copy,
     /// and the chain after it.
     DatabaseRepaired { database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure> },
+    /// The answer to [`Effect::ReadChains`]; `None` if the files cannot be listed.
+    ChainsRead { asker: ReplicaId, found: Option<Vec<(DatabaseId, ChainRead)>> },
     /// The log has become too large or too old. It may drop the records below this slot, which are all durably applied.
     CutDue(Slot),
 }
@@ -137,6 +140,8 @@ pub struct TurnRequest {
 pub struct ApplyReport {
     /// Every entry up to this slot is applied, or deferred until a read or a checkpoint needs it.
     pub applied: Slot,
+    /// The fingerprints of all entries up to this slot are in this report or an earlier one. It may lag.
+    pub executed: Slot,
     /// Outcomes of the commands that this process took from its clients.
     pub own: Vec<OwnOutcome>,
     /// The fingerprint of a database after each entry that concerned it, in order of slots.
@@ -149,7 +154,8 @@ impl ApplyReport {
     /// The report for the driver of one process. It leaves out the outcomes of commands that other processes took.
     #[must_use]
     pub fn new(process: Process, applied: Slot, entries: Vec<Applied>, finished: bool) -> ApplyReport {
-        let mut report = ApplyReport { applied, own: Vec::new(), fingerprints: Vec::new(), finished };
+        let mut report =
+            ApplyReport { applied, executed: Slot::ZERO, own: Vec::new(), fingerprints: Vec::new(), finished };
         for entry in entries {
             if let (Some(database), Some(fingerprint)) = (entry.database, entry.fingerprint) {
                 report.fingerprints.push((database, entry.slot, fingerprint));
@@ -206,6 +212,10 @@ pub enum Effect<D> {
     FetchBlob { from: ReplicaId, reference: BlobReference },
     /// Write to disk that this replica is quarantined, and why: after a restart it must not vote either.
     PersistQuarantine(String),
+    /// Write the mark to disk, durably, before any later effect.
+    PersistReleaseMark(ReleaseMark),
+    /// Read the chains of some databases from their files, or of all. Answered by [`Event::ChainsRead`].
+    ReadChains { asker: ReplicaId, databases: Option<Vec<DatabaseId>> },
     /// Stop serving a database: its file is broken here and another member has it whole, or a majority holds other data.
     StopServing { database: DatabaseId, problem: String },
     /// Put the copy of a peer in the place of a database that is not served. Answered by [`Event::DatabaseRepaired`].
@@ -262,6 +272,22 @@ pub enum Effect<D> {
     },
 }
 
+/// What the disk of a replica remembers of updates of SQLite.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseMark {
+    /// The release that has used the databases last; `None` if that is not known.
+    pub release: Option<Release>,
+    /// The entries up to this slot have the right effects here, also if that release applies some of them again.
+    pub exact: Slot,
+    /// Whether later entries may have had other effects here than those that clients were told.
+    pub doubts: bool,
+}
+
+impl ReleaseMark {
+    /// The mark of a disk that has none.
+    pub const FIRST: ReleaseMark = ReleaseMark { release: Some(Release::FIRST), exact: Slot::ZERO, doubts: false };
+}
+
 /// Why a write has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteFailure {
@@ -313,6 +339,9 @@ pub enum Unavailable {
     /// The disk of this replica has no room, so the replica applies nothing.
     #[error("the disk of this replica is full, and it applies nothing until there is room")]
     DiskFull,
+    /// This replica is no witness: SQLite may have computed other values here than those that count.
+    #[error("SQLite is being updated, and the databases of this replica do not count now")]
+    Release,
     /// Too many reads wait.
     #[error("too many reads are waiting")]
     Overloaded,

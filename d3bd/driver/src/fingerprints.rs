@@ -208,6 +208,15 @@ impl Fingerprints {
         self.histories.get(&database)?.last()
     }
 
+    /// The sum of this replica's database after a slot, if it is kept.
+    pub(super) fn find(&self, (database, slot): Place) -> Option<[u8; 16]> {
+        self.histories.get(&database)?.find(slot)
+    }
+
+    pub(super) fn marks(&self, database: DatabaseId) -> impl Iterator<Item = Told> {
+        self.histories.get(&database).into_iter().flat_map(History::marks).map(move |(slot, sum)| (database, slot, sum))
+    }
+
     /// The peers that have told the sum of a database after a slot or a later one.
     pub(super) fn known_by(&self, database: DatabaseId, since: Slot) -> impl Iterator<Item = ReplicaId> {
         let places = (database, since)..=(database, Slot(u64::MAX));
@@ -229,8 +238,7 @@ impl Fingerprints {
             let (slot, sum) = self.histories.get(database)?.newest.back()?;
             Some((*database, *slot, *sum))
         });
-        let marks = latest.iter().filter_map(|database| Some((*database, self.histories.get(database)?.marks())));
-        let marks = marks.flat_map(|(database, marks)| marks.into_iter().map(move |(slot, sum)| (database, slot, sum)));
+        let marks = latest.iter().flat_map(|database| self.marks(*database));
         newest.chain(marks).take(TOLD_MAX).collect()
     }
 
@@ -271,7 +279,7 @@ impl Fingerprints {
     /// Compares the sums of the voters, as far as they are known, for one database at one slot. Returns `None` if there
     /// is nothing to decide, or not yet. [`Verdict::Split`] is returned once for each database.
     pub(super) fn judge(&mut self, place: Place, me: ReplicaId, voters: &[ReplicaId]) -> Option<Verdict> {
-        let here = self.histories.get(&place.0)?.find(place.1)?;
+        let here = self.find(place)?;
         let mut groups: BTreeMap<[u8; 16], Vec<ReplicaId>> = BTreeMap::new();
         for voter in voters {
             let sum =

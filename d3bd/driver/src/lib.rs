@@ -22,6 +22,7 @@ mod peers;
 mod planted;
 mod quarantine;
 mod reads;
+mod releases;
 mod repairs;
 mod requests;
 mod retention;
@@ -35,7 +36,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 
-use d3b::{BlobReference, ReplicaId, Slot};
+use d3b::{BlobReference, Release, ReplicaId, Slot};
 use d3b_paxos::formation::Formation;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::Starts;
@@ -45,11 +46,11 @@ use d3b_paxos::{CoreSettings, Input, Ready, Replica, Restored, Storage, StorageE
 pub use catch_up::CatchUp;
 pub use deaths::{Deaths, Found, Stall};
 pub use event::{
-    ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, RepairFailure, TurnRequest, Unavailable,
+    ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, ReleaseMark, RepairFailure, TurnRequest, Unavailable,
     WriteFailure, WriteRequest,
 };
 pub use fingerprints::Divergence;
-pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Turn};
+pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Standing, Turn};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Planted;
 pub use quarantine::Repair;
@@ -63,6 +64,7 @@ use forming::missing;
 use members::{MEMBERS_INTERVAL, Members};
 use peers::Peers;
 use quarantine::{Quarantine, Sums};
+use releases::Releases;
 use repairs::Repairs;
 use starts::StartBook;
 
@@ -87,6 +89,9 @@ pub struct Start {
     pub settings: CoreSettings,
     /// The newest execution version that this build can apply.
     pub execution: u32,
+    /// The release of SQLite in this build.
+    pub sqlite: Release,
+    pub release_mark: ReleaseMark,
     /// Whether this replica joins a cluster that exists already.
     pub joins: bool,
     /// The replicas to greet while the cluster is being formed, or joined, with their peer addresses.
@@ -150,6 +155,7 @@ pub struct Driver<S, D> {
     starts: StartBook,
     fingerprints: Sums,
     repairs: Repairs,
+    releases: Releases,
     /// The snapshot that this replica waits for, or fetches.
     catch_up: Option<CatchUp>,
     /// Every entry up to this slot is applied.
@@ -179,6 +185,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             starts: StartBook::new(start.starts.clone()),
             fingerprints: Sums::default(),
             repairs: Repairs::default(),
+            releases: Releases::new(start.settings.id, start.sqlite, start.release_mark, start.applied),
             catch_up: None,
             applied: start.applied,
 
@@ -191,11 +198,11 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         match driver.start.configuration.clone() {
             Some(configuration) => driver.run(configuration)?,
             None => {
-                let Start { settings, replicas, joins, .. } = &driver.start;
+                let Start { settings, replicas, joins, execution, sqlite, .. } = &driver.start;
                 let formation = if *joins {
                     Formation::join(settings.id, settings.disk, replicas.clone())
                 } else {
-                    Formation::new(settings.id, settings.disk, replicas.clone(), settings.seed, driver.start.execution)
+                    Formation::new(settings.id, settings.disk, replicas.clone(), settings.seed, *execution, *sqlite)
                 };
                 driver.stage = Stage::Forming(Box::new(formation));
                 driver.follow_formation();
@@ -243,6 +250,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             self.rebuild_by_itself();
             return Ok(());
         }
+        self.releases.review(&configuration, None, self.now.ticks, &mut self.effects);
         let restored = Restored {
             configuration,
             commit_durable: self.start.commit_durable,
@@ -310,6 +318,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             Event::Rebuild { force } => self.handle_rebuild(force),
             Event::Damaged(databases) => self.handle_damaged(&databases),
             Event::DatabaseRepaired { database, result } => self.handle_repaired(database, result),
+            Event::ChainsRead { .. } if self.core().is_none() => {}
+            Event::ChainsRead { asker, found } => {
+                self.effects.extend(self.releases.handle_read(asker, found, &self.fingerprints.chains));
+            }
             // It was read before the database left service.
             Event::ContentRead { database, .. } if self.repairs.has(database) => {}
             Event::ContentRead { database, slot, chain, digest } => {
@@ -331,6 +343,9 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             // log begins. Its log does not grow meanwhile.
             Event::CutDue(_) if matches!(self.stage, Stage::Quarantined(_)) => {}
             Event::CutDue(base) => {
+                let is_useful =
+                    |bound: &Slot| *bound == base || self.core().is_some_and(|core| core.status().base < *bound);
+                let Some(base) = self.releases.bound_cut(base).filter(is_useful) else { return Ok(()) };
                 // Tell the core first: from here on it refers members that need older records to a snapshot.
                 self.step(Input::Cut(base))?;
                 self.effects.push(Effect::CutLog(base));
@@ -356,6 +371,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         self.ask_reads()?;
         if let Stage::Active(active) = &mut self.stage {
             let ready = active.core.ready()?;
+            if self.releases.review(active.core.configuration(), active.leadership.leader, now.ticks, &mut self.effects)
+            {
+                self.tell_about();
+            }
             self.follow_core(ready);
         }
         self.notice_configuration();
@@ -378,7 +397,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                 let Active { core, writes, reads, turns, turn_requests, leadership, .. } = &**active;
                 let retries = writes.has_routable() || reads.has_arrived() || self.starts.is_waiting();
                 let leads = leadership.leader == Some(self.me());
-                let own = [retries.then_some(retry_at), leads.then_some(self.members.look_at)];
+                let own =
+                    [retries.then_some(retry_at), leads.then_some(self.members.look_at), self.releases.next_deadline()];
                 let others = [core.next_deadline(), writes.next_deadline(), reads.next_deadline()];
                 let turns = [turns.next_deadline(), turn_requests.next_deadline()];
                 next = own.into_iter().chain(others).chain(turns).flatten().fold(next, Ticks::min);
@@ -416,6 +436,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
         if now.ticks >= self.timers.gossip_at {
             self.timers.gossip_at = Ticks(now.ticks.0 + GOSSIP_INTERVAL.0);
+            self.releases.forget_silent(now.ticks);
             self.gossip();
             self.repair_next();
             self.find_least_room();
@@ -537,12 +558,15 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             PeerMessage::MemberRequest { ticket, request } => self.handle_member_request(from, ticket, request)?,
             PeerMessage::MemberReply { ticket, result } => self.handle_member_reply(ticket, result),
             PeerMessage::SnapshotRequest => self.handle_snapshot_request(from),
-            PeerMessage::SnapshotReady { slot, digest, size } => {
-                self.handle_snapshot_ready(from, slot, BlobReference { digest, size });
+            PeerMessage::SnapshotReady { slot, digest, size, vouched } => {
+                self.handle_snapshot_ready(from, slot, BlobReference { digest, size }, vouched);
             }
             PeerMessage::SnapshotRefused { reason } => self.handle_snapshot_refused(from, &reason),
             PeerMessage::Start { message, checksum } => self.handle_start_message(from, message, checksum)?,
             PeerMessage::Stalled { slot, certain } => self.handle_stalled(from, Stall { slot, certain }),
+            PeerMessage::ChainsRequest(_) if self.core().is_none() => {}
+            PeerMessage::ChainsRequest(databases) => self.effects.extend(self.releases.handle_request(from, databases)),
+            PeerMessage::Chains(told) => self.handle_chains(from, &told),
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Changes of the members: those that operators request, and those that the leader makes by itself. The leader promotes
 //! a learner that has caught up, removes the member that a new voter replaces, voids an entry at which every member is
-//! stalled, and raises the execution version when every member has it.
+//! stalled, raises the execution version when every member has it, and makes another release of SQLite count.
 
 use std::collections::BTreeMap;
 
@@ -206,12 +206,18 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// On the leader: makes the next change that follows from the configuration, if any.
     pub(super) fn look_after_members(&mut self) -> Result<(), StorageError> {
-        let Some(replica) = self.core() else { return Ok(()) };
-        let status = replica.status();
+        let Stage::Active(active) = &self.stage else { return Ok(()) };
+        let (replica, status) = (&active.core, active.core.status());
         if status.role != d3b_paxos::Role::Leader || !status.barrier_chosen || status.changing {
             return Ok(());
         }
-        match self.next_change(replica) {
+        let last = status.last;
+        #[cfg(feature = "planted-bugs")]
+        let last = if self.breaks(super::Planted::ReleaseWithoutComparison) { Slot::ZERO } else { last };
+        match self
+            .next_change(replica)
+            .or_else(|| self.releases.next_change(replica.configuration(), last, self.now.ticks))
+        {
             Some(change) => {
                 tracing::info!(?change, "changes the configuration");
                 self.ask_core(RequestOrigin::Leader, MemberRequest::Change(change))
@@ -317,6 +323,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// A replica tells what its build can do. A replica that was removed may not know that, because no member sends it
     /// anything, and a learner asks for no votes. So it is told the configuration.
     pub(super) fn handle_about(&mut self, from: ReplicaId, about: About) {
+        self.releases.hear(from, about.sqlite, self.now.ticks);
         if let Stage::Forming(formation) = &mut self.stage {
             return formation.hear_execution(from, about.execution);
         }
@@ -359,7 +366,12 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// What this replica's build can do, and what it has on its disk.
     pub(super) fn about(&self) -> PeerMessage {
         let Members { missing_files, disk, .. } = self.members;
-        PeerMessage::About(About { execution: self.start.execution, missing_files, disk })
+        PeerMessage::About(About {
+            execution: self.start.execution,
+            missing_files,
+            disk,
+            sqlite: self.releases.standing(),
+        })
     }
 
     /// Sends [`Driver::about`] to a peer whose connection is new, so that it need not wait for the next round.

@@ -1,7 +1,7 @@
 //! Messages between replicas. Those of the consensus protocol are one variant.
 
 use bytes::Bytes;
-use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, ReplicaId, Slot, Ticket};
+use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, Release, ReplicaId, Slot, Ticket};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::StartMessage;
@@ -90,6 +90,8 @@ pub enum PeerMessage {
         digest: Digest,
         /// The length of the blob in bytes.
         size: u64,
+        /// The sender's release of SQLite, if it has taken the snapshot as a witness.
+        vouched: Option<Release>,
     },
     /// The sender has no snapshot to give.
     SnapshotRefused {
@@ -115,6 +117,10 @@ pub enum PeerMessage {
         /// Whether it is certain that the sender never applied it.
         certain: bool,
     },
+    /// The sender doubts these databases, and asks a witness for their chains.
+    ChainsRequest(Vec<DatabaseId>),
+    /// The answer of a witness: a database, a slot, and the database's chain after that slot.
+    Chains(Vec<(DatabaseId, Slot, [u8; 16])>),
 }
 
 impl PeerMessage {
@@ -151,6 +157,29 @@ pub struct About {
     pub missing_files: Option<u64>,
     /// The room on its disk; `None` until it has looked.
     pub disk: Option<DiskRoom>,
+    pub sqlite: Standing,
+}
+
+/// Where a member stands in an update of SQLite.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standing {
+    pub release: Release,
+    /// Whether its release counts, and its databases hold what clients were told. Only then it answers them.
+    pub is_witness: bool,
+    /// The last slot that it has applied.
+    pub applied: Slot,
+    /// Its databases are known to be right up to this slot.
+    pub exact: Slot,
+    /// The leader is about to make this release count. New requests wait on replicas with another one.
+    pub pause_for: Option<Release>,
+}
+
+impl Standing {
+    /// Whether the member begins to answer new requests.
+    #[must_use]
+    pub fn takes_requests(&self) -> bool {
+        self.is_witness && self.pause_for.is_none_or(|next| next == self.release)
+    }
 }
 
 /// What an operator can request of the cluster's membership.

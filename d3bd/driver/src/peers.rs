@@ -107,7 +107,7 @@ impl Peers {
 }
 
 /// Whether a message came lately. Followers send each other little but gossip, so this allows for three rounds of it.
-fn is_recent(at: Option<Ticks>, now: Ticks) -> bool {
+pub(crate) fn is_recent(at: Option<Ticks>, now: Ticks) -> bool {
     at.is_some_and(|at| at.0 >= now.0.saturating_sub(3 * GOSSIP_INTERVAL.0))
 }
 

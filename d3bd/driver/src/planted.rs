@@ -23,11 +23,15 @@ pub enum Planted {
     VoidByMajority,
     /// The turn of a transaction lasts until the transaction ends.
     TurnsWithoutEnd,
+    /// Another release of SQLite counts as soon as a majority has it, whatever their databases hold.
+    ReleaseWithoutComparison,
+    /// Replicas whose release of SQLite does not count tell their fingerprints, and so outvote one whose release does.
+    OtherReleaseOutvotes,
 }
 
 impl Planted {
     /// Every planted bug.
-    pub const ALL: [Planted; 7] = [
+    pub const ALL: [Planted; 9] = [
         Planted::ExecutionOfMajority,
         Planted::QuarantinedAnswers,
         Planted::QuarantinedGives,
@@ -35,6 +39,8 @@ impl Planted {
         Planted::FileDroppedBeforeAll,
         Planted::VoidByMajority,
         Planted::TurnsWithoutEnd,
+        Planted::ReleaseWithoutComparison,
+        Planted::OtherReleaseOutvotes,
     ];
 }
 

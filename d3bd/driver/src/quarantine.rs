@@ -50,7 +50,7 @@ pub(super) struct Quarantine {
 #[derive(Debug)]
 pub(super) struct Sums {
     /// Chains over what every entry did to a database. They differ if replicas executed an entry differently.
-    chains: Fingerprints,
+    pub(super) chains: Fingerprints,
     /// Digests of what each database holds. They differ also if a disk has changed something.
     contents: Fingerprints,
     /// Databases whose files are broken here: the last slot that changed each, and the problem.
@@ -130,6 +130,14 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         if !matches!(self.stage, Stage::Active(_)) || self.is_removed() {
             return;
         }
+        let tells = self.releases.is_witness();
+        #[cfg(feature = "planted-bugs")]
+        let tells = tells || self.breaks(crate::Planted::OtherReleaseOutvotes);
+        if !tells {
+            // A majority with a new release of SQLite must not outvote the replica that has answered the clients.
+            let message = PeerMessage::Gossip { applied: self.applied, fingerprints: Vec::new() };
+            return self.send_to_members(|_| true, &message);
+        }
         self.judge_broken();
         let (chains, mut contents) = (self.fingerprints.chains.tell(), self.fingerprints.contents.tell());
         contents.extend(self.fingerprints.broken.iter().map(|(database, (slot, _))| (*database, *slot, BROKEN)));
@@ -158,6 +166,23 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         self.hear(SumKind::Content, from, &whole);
     }
 
+    /// Replaces the databases in which another release of SQLite has computed something else than a witness holds.
+    pub(super) fn handle_chains(&mut self, from: ReplicaId, told: &[Told]) {
+        for &(database, slot, chain) in told {
+            if self.repairs.has(database) || !self.releases.differs((database, slot, chain), &self.fingerprints.chains)
+            {
+                continue;
+            }
+            let reason = format!(
+                "after slot {slot} database {database} differs from that of replica {from}, whose SQLite counts"
+            );
+            if database == DatabaseId::catalogue() {
+                return self.quarantine(reason);
+            }
+            self.stop_serving(database, reason);
+        }
+    }
+
     /// Stops serving the broken databases that another member has whole.
     fn judge_broken(&mut self) {
         let Some(core) = self.core() else { return };
@@ -179,7 +204,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     fn hear(&mut self, kind: SumKind, from: ReplicaId, told: &[Told]) {
         let Some(core) = self.core() else { return };
-        if !core.configuration().members.contains_key(&from) || self.is_removed() {
+        if !core.configuration().members.contains_key(&from) || self.is_removed() || !self.releases.is_witness() {
             return;
         }
         for Divergence { database, slot, .. } in self.fingerprints.of(kind).hear(from, told) {
@@ -228,7 +253,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// Begins to rebuild a quarantined replica, if that needs no request of an operator.
     pub(super) fn rebuild_by_itself(&mut self) {
-        if self.start.repair.auto && matches!(self.stage, Stage::Quarantined(_)) {
+        if (self.start.repair.auto || !self.releases.is_witness()) && matches!(self.stage, Stage::Quarantined(_)) {
             self.rebuild_from_after(self.me());
         }
     }
@@ -337,6 +362,8 @@ pub(super) mod tests {
         Start {
             settings,
             execution: 1,
+            sqlite: d3b::Release::FIRST,
+            release_mark: crate::ReleaseMark::FIRST,
             joins: false,
             replicas: BTreeMap::new(),
             configuration: Some(Configuration::founding(ClusterId([7; 16]), members)),
@@ -538,8 +565,12 @@ pub(super) mod tests {
             (start.base, start.last, start.applied) = (Slot(10), Slot(12), Slot(12));
             let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
             let reference = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
-            let message =
-                PeerMessage::SnapshotReady { slot: Slot(slot), digest: reference.digest, size: reference.size };
+            let message = PeerMessage::SnapshotReady {
+                slot: Slot(slot),
+                digest: reference.digest,
+                size: reference.size,
+                vouched: None,
+            };
             driver.handle(now(1), Event::Peer { from: ReplicaId(2), message }).unwrap();
             let effects = std::mem::take(&mut driver.effects);
             let fetches = |effect: &Effect<Written>| matches!(effect, Effect::FetchSnapshot { .. });

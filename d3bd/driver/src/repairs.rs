@@ -112,7 +112,11 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             against == 0 || against < (voters.len() - 1) / 2
         };
         let takes_part = |id: &&ReplicaId| self.peers.takes_part(**id, self.now.ticks);
-        let givers: Vec<ReplicaId> = others.iter().filter(takes_part).filter(is_right).copied().collect();
+        // If this replica is the only witness, nothing better is left than what another release of SQLite has computed.
+        let is_last = self.releases.is_witness() && others.iter().all(|id| self.releases.is_doubted(*id));
+        let counts = |id: &&ReplicaId| is_last || !self.releases.is_doubted(**id);
+        let givers: Vec<ReplicaId> =
+            others.iter().filter(takes_part).filter(counts).filter(is_right).copied().collect();
         givers.get(failed as usize % givers.len().max(1)).copied()
     }
 
@@ -124,6 +128,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         match (result, self.repairs.damaged.get_mut(&database)) {
             (Ok((slot, chain)), _) => {
                 self.repairs.damaged.remove(&database);
+                self.releases.note_copy(database, slot);
                 // The peers learn that it does not differ any more.
                 self.fingerprints.record_chain(database, slot, chain);
             }

@@ -18,7 +18,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     pub(crate) fn begin_write(&mut self, request: WriteRequest) {
         let (ticket, blob) = (request.ticket, request.blob);
-        let unanswering = self.unanswering();
+        let unanswering = self.unanswering().or((!self.releases.is_witness()).then_some(Unavailable::Release));
         let added = match (&mut self.stage, unanswering) {
             (Stage::Active(active), None) => active.writes.add(request),
             (_, reason) => Err(reason.unwrap_or(Unavailable::NoQuorum).into()),

@@ -119,7 +119,9 @@ impl Retention {
         }
         let others = status.members.iter().filter(|member| member.id != self.me);
         let applied = others.map(|member| member.applied.unwrap_or(Slot::ZERO)).min().unwrap_or(Slot(u64::MAX));
-        let after = applied.max(self.base.previous());
+        // During an update of SQLite, the driver may cut less than this has asked for.
+        let base = if status.sqlite.is_witness { self.base } else { status.base };
+        let after = applied.max(base.previous());
         let after = copied.map_or(after, |slot| after.min(slot.previous()));
         #[cfg(feature = "planted-bugs")]
         let after = if self.breaks(crate::Planted::FileDroppedBeforeAll) { self.durable } else { after };

@@ -1,6 +1,6 @@
 //! The driver's status, for operators and for the parts of the daemon around the driver.
 
-use d3b::{ClusterId, DiskId, ReplicaId, Slot};
+use d3b::{ClusterId, DiskId, Release, ReplicaId, Slot};
 use d3b_paxos::types::{Ballot, Configuration, Epoch, LogTime, Ticks, Voided};
 use d3b_paxos::{Role, Storage};
 
@@ -8,6 +8,7 @@ use super::quarantine::Quarantine;
 use super::{CatchUp, Divergence, Driver, SETTLED_MAX, Stage, missing};
 use crate::Proof;
 use crate::active::Active;
+use crate::message::Standing;
 use crate::room::DiskRoom;
 
 /// Whether a replica takes part, and in which role.
@@ -69,6 +70,8 @@ pub struct MemberStatus {
     pub stalled: Option<Slot>,
     /// Whether writes are refused there or wait, because its disk is full.
     pub is_disk_full: bool,
+    /// `None` if it has said nothing lately.
+    pub sqlite: Option<Standing>,
 }
 
 /// The status of a replica.
@@ -85,6 +88,11 @@ pub struct DriverStatus {
     pub next_id: ReplicaId,
     /// The execution version that entries are stamped with.
     pub execution: u32,
+    /// The release of SQLite that counts.
+    pub release: Release,
+    pub sqlite: Standing,
+    /// Whether it compares its databases with those of a witness, to become one.
+    pub is_comparing: bool,
     /// The voided entries, which every replica refuses instead of executing them.
     pub voided: Voided,
     pub disk: DiskId,
@@ -131,6 +139,7 @@ impl DriverStatus {
         self.configured_at = configuration.slot;
         self.next_id = configuration.next_id;
         self.execution = configuration.execution;
+        self.release = configuration.sqlite.release;
         self.voided = configuration.voided.clone();
     }
 
@@ -138,7 +147,14 @@ impl DriverStatus {
     #[must_use]
     pub fn outline(&self) -> Outline {
         let DriverStatus { leader, ballot, epoch, start_known, .. } = *self;
-        Outline { phase: self.phase.name(), leader, ballot, epoch, start_known }
+        Outline {
+            phase: self.phase.name(),
+            leader,
+            ballot,
+            epoch,
+            start_known,
+            takes_requests: self.sqlite.takes_requests(),
+        }
     }
 
     /// The other members, with those first that can be reached: asking one that does not answer costs a time-out.
@@ -169,6 +185,7 @@ pub struct Outline {
     ballot: Ballot,
     epoch: Epoch,
     start_known: bool,
+    takes_requests: bool,
 }
 
 /// Work that is under way, and for whose end a new event may have to wait.
@@ -226,7 +243,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     #[must_use]
     pub fn outline(&self) -> Outline {
         let (ballot, start_known) = (self.start.promised, !self.starts.is_waiting());
-        let fixed = |phase| Outline { phase, leader: None, ballot, epoch: Epoch(0), start_known };
+        let takes_requests = self.releases.standing().takes_requests();
+        let fixed = |phase| Outline { phase, leader: None, ballot, epoch: Epoch(0), start_known, takes_requests };
         match &self.stage {
             Stage::Active(active) => Outline {
                 phase: if active.removed.is_some() { "outcast" } else { phase(active.core.role()).name() },
@@ -234,6 +252,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                 ballot: active.core.promised(),
                 epoch: active.core.configuration().epoch,
                 start_known,
+                takes_requests,
             },
             Stage::Forming(_) | Stage::Adopting => fixed("forming"),
             Stage::Outcast(_) => fixed("outcast"),
@@ -257,6 +276,9 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             configured_at: Slot::ZERO,
             next_id: ReplicaId(0),
             execution: self.start.execution,
+            release: self.start.sqlite,
+            sqlite: self.releases.standing(),
+            is_comparing: self.core().is_some_and(|core| self.releases.is_comparing(core.configuration())),
             voided: Voided::default(),
             disk: self.start.settings.disk,
             catch_up: self.catch_up.clone(),
@@ -339,6 +361,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             reachable: self.is_reachable(id),
             stalled: self.stall_of(id).map(|stall| stall.slot),
             is_disk_full: self.is_disk_full(id),
+            sqlite: self.releases.standing_of(id),
         }
     }
 }
@@ -371,6 +394,9 @@ impl DriverStatus {
         };
         if let Some(slot) = self.stalled {
             text.push_str(&format!("; is stalled at slot {slot}"));
+        }
+        if !self.sqlite.is_witness {
+            text.push_str("; relays requests while SQLite is being updated");
         }
         if let Some(catch_up) = &self.catch_up {
             text.push_str(&format!("; {}", catch_up.to_api()));

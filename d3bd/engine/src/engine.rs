@@ -127,6 +127,12 @@ impl Engine {
         self.scheduler.applied(self.queued)
     }
 
+    /// Every entry up to this slot is committed in its database.
+    #[must_use]
+    pub fn committed(&self) -> Slot {
+        self.scheduler.committed(self.applied(), |_, _| true)
+    }
+
     /// The durable mark: every database is durable up to this slot. After a restart, the entries after it are applied again.
     #[must_use]
     pub fn resume_after(&self) -> Slot {

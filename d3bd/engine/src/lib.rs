@@ -40,13 +40,13 @@ pub use engine::Engine;
 pub use entry::ApplyResult;
 pub use error::Fatal;
 pub use reader::snapshot::{SnapshotError, SnapshotSource};
-pub use reader::{Readers, branch, scrub, snapshot};
+pub use reader::{Readers, branch, release, scrub, snapshot};
 pub use schedule::EngineLoad;
 pub use schedule::job::Job;
 
 /// The newest version of the SQL semantics that this build has. Leaders write it into entries.
 ///
-/// It covers everything that an outcome depends on: the bundled SQLite, its limits of memory and steps, and the rules
+/// It covers everything that an outcome depends on, but for the [release] of SQLite: limits of memory and steps, and the rules
 /// of this crate. An entry of an older version is applied with the rules of that version, see `entry::set_clock`.
 pub const EXECUTION: u32 = 1;
 
@@ -96,10 +96,4 @@ pub trait Blobs: Send + Sync {
 
     /// The file does not match its digest. From now on this replica counts as not having it.
     fn set_aside(&self, digest: &Digest);
-}
-
-/// The version of the bundled SQLite, to show to users.
-#[must_use]
-pub fn sqlite_version() -> &'static str {
-    rusqlite::version()
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{ClusterId, DiskId, ReplicaId, Slot};
+use d3b::{ClusterId, DiskId, Release, ReplicaId, Slot};
 use serde::{Deserialize, Serialize};
 
 use crate::voided::VOIDED_MAX;
@@ -22,6 +22,7 @@ const FIRST_EXECUTION: u32 = 1;
 
 /// The members of the cluster, and the settings that all of them share.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "StoredConfiguration", into = "StoredConfiguration")]
 pub struct Configuration {
     pub cluster: ClusterId,
     pub epoch: Epoch,
@@ -34,7 +35,55 @@ pub struct Configuration {
     pub next_id: ReplicaId,
     /// The execution version that leaders stamp entries with. It rises when every member supports the next one.
     pub execution: u32,
+    pub sqlite: CountingRelease,
     pub voided: Voided,
+}
+
+/// The release of SQLite whose results count. The core only carries it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CountingRelease {
+    pub release: Release,
+    /// It counts for the entries after this slot.
+    pub since: Slot,
+    /// The replica whose databases at `since` are those of the cluster.
+    pub source: ReplicaId,
+    /// The source had said that its databases are right up to this slot.
+    pub exact: Slot,
+}
+
+impl CountingRelease {
+    /// The release with which a cluster is formed.
+    #[must_use]
+    pub fn founding(release: Release) -> CountingRelease {
+        CountingRelease { release, since: Slot::ZERO, source: ReplicaId(0), exact: Slot::ZERO }
+    }
+}
+
+/// A configuration on disk and on the wire.
+type StoredConfiguration = (ClusterId, Epoch, Slot, BTreeMap<ReplicaId, Member>, ReplicaId, StoredVersions, Voided);
+
+#[derive(Serialize, Deserialize)]
+enum StoredVersions {
+    Named(u32, CountingRelease),
+    /// The first format had only the execution version here. It was always 1, which is the number of this variant.
+    First,
+}
+
+impl From<StoredConfiguration> for Configuration {
+    fn from((cluster, epoch, slot, members, next_id, versions, voided): StoredConfiguration) -> Configuration {
+        let (execution, sqlite) = match versions {
+            StoredVersions::Named(execution, sqlite) => (execution, sqlite),
+            StoredVersions::First => (FIRST_EXECUTION, CountingRelease::founding(Release::FIRST)),
+        };
+        Configuration { cluster, epoch, slot, members, next_id, execution, sqlite, voided }
+    }
+}
+
+impl From<Configuration> for StoredConfiguration {
+    fn from(configuration: Configuration) -> StoredConfiguration {
+        let Configuration { cluster, epoch, slot, members, next_id, execution, sqlite, voided } = configuration;
+        (cluster, epoch, slot, members, next_id, StoredVersions::Named(execution, sqlite), voided)
+    }
 }
 
 /// The number of a configuration: 0 formed the cluster, and each change adds 1.
@@ -88,6 +137,8 @@ pub enum Change {
     Execution { version: u32 },
     /// Voids a chosen slot: its entry stopped the replicas that executed it. The core only carries the list.
     Void { slot: Slot },
+    /// Makes a release of SQLite count. See [`CountingRelease`].
+    Sqlite { release: Release, source: ReplicaId, exact: Slot },
 }
 
 /// Why a change was refused.
@@ -128,6 +179,7 @@ impl Configuration {
             members,
             next_id,
             execution: FIRST_EXECUTION,
+            sqlite: CountingRelease::founding(Release::FIRST),
             voided: Voided::default(),
         }
     }
@@ -212,6 +264,9 @@ impl Configuration {
                     return Err(ChangeError::Execution(self.execution));
                 }
                 next.execution = *version;
+            }
+            &Change::Sqlite { release, source, exact } => {
+                next.sqlite = CountingRelease { release, since: slot, source, exact };
             }
             Change::Void { slot: voided } => {
                 if !next.voided.slots.insert(*voided) {

@@ -11,11 +11,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{ClusterId, DiskId, ReplicaId};
+use d3b::{ClusterId, DiskId, Release, ReplicaId};
 use serde::{Deserialize, Serialize};
 
 pub use crate::configuration::REPLICAS_MAX;
-use crate::types::{Configuration, Member, mix};
+use crate::types::{Configuration, CountingRelease, Member, mix};
 
 /// What a replica says while a cluster is formed. The encoding goes by position: never reorder fields.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -62,6 +62,8 @@ pub struct Formation {
     met: BTreeMap<ReplicaId, DiskId>,
     /// The newest execution version of each replica met so far, this one included.
     executions: BTreeMap<ReplicaId, u32>,
+    /// The release of SQLite that counts if this replica forms the cluster.
+    sqlite: Release,
     /// The newest configuration seen that does not name this replica.
     without: Option<Configuration>,
     /// The end of the formation, which never changes: the configuration, or why this replica is an outcast.
@@ -78,6 +80,7 @@ impl Formation {
         replicas: BTreeMap<ReplicaId, String>,
         seed: u64,
         execution: u32,
+        sqlite: Release,
     ) -> Formation {
         let end = if !replicas.contains_key(&id) {
             Some(Err(format!("replica {id} is not in the list of replicas")))
@@ -88,7 +91,8 @@ impl Formation {
         };
         let met = BTreeMap::from([(id, disk)]);
         let executions = BTreeMap::from([(id, execution)]);
-        let mut formation = Formation { id, disk, replicas, seed, founds: true, met, executions, without: None, end };
+        let mut formation =
+            Formation { id, disk, replicas, seed, founds: true, met, executions, sqlite, without: None, end };
         formation.form_if_complete();
         formation
     }
@@ -98,7 +102,18 @@ impl Formation {
     pub fn join(id: ReplicaId, disk: DiskId, replicas: BTreeMap<ReplicaId, String>) -> Formation {
         let met = BTreeMap::from([(id, disk)]);
         let executions = BTreeMap::new();
-        Formation { id, disk, replicas, seed: 0, founds: false, met, executions, without: None, end: None }
+        Formation {
+            id,
+            disk,
+            replicas,
+            seed: 0,
+            founds: false,
+            met,
+            executions,
+            sqlite: Release::FIRST,
+            without: None,
+            end: None,
+        }
     }
 
     /// The message to send to every other replica, repeatedly, while this one waits.
@@ -194,7 +209,7 @@ impl Formation {
         // The message that tells the version may have been lost. The first leader raises it then.
         let execution = |id| self.executions.get(id).copied().unwrap_or(founding.execution);
         let execution = self.replicas.keys().map(execution).min().unwrap_or(founding.execution);
-        self.end = Some(Ok(Configuration { execution, ..founding }));
+        self.end = Some(Ok(Configuration { execution, sqlite: CountingRelease::founding(self.sqlite), ..founding }));
     }
 
     /// Derives the cluster's id from the seed and the own disk's id. Both are random.
@@ -223,7 +238,7 @@ mod tests {
     }
 
     fn fresh(id: u8) -> Formation {
-        Formation::new(ReplicaId(u32::from(id)), disk(id), replicas(3), 7, 2)
+        Formation::new(ReplicaId(u32::from(id)), disk(id), replicas(3), 7, 2, Release::FIRST)
     }
 
     fn formed(formation: &Formation) -> Configuration {
@@ -271,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_lone_replica_forms_at_once() {
-        let lone = Formation::new(ReplicaId(1), disk(1), replicas(1), 7, 2);
+        let lone = Formation::new(ReplicaId(1), disk(1), replicas(1), 7, 2, Release::FIRST);
         assert_eq!((formed(&lone).members.len(), formed(&lone).execution), (1, 2));
     }
 
@@ -282,7 +297,7 @@ mod tests {
         first.step(ReplicaId(3), fresh(3).hello());
         let configuration = formed(&first);
 
-        let mut wiped = Formation::new(ReplicaId(1), disk(9), replicas(3), 8, 2);
+        let mut wiped = Formation::new(ReplicaId(1), disk(9), replicas(3), 8, 2, Release::FIRST);
         wiped.step(ReplicaId(2), Hello { disk: disk(2), formed: Some(configuration.clone()) });
         assert!(matches!(wiped.state(), FormationState::Outcast { .. }));
         wiped.step(ReplicaId(2), fresh(2).hello());
@@ -326,9 +341,9 @@ mod tests {
 
     #[test]
     fn a_list_without_this_replica_or_with_too_many_is_refused() {
-        let absent = Formation::new(ReplicaId(4), disk(4), replicas(3), 7, 2);
+        let absent = Formation::new(ReplicaId(4), disk(4), replicas(3), 7, 2, Release::FIRST);
         assert!(matches!(absent.state(), FormationState::Outcast { .. }));
-        let many = Formation::new(ReplicaId(1), disk(1), replicas(10), 7, 2);
+        let many = Formation::new(ReplicaId(1), disk(1), replicas(10), 7, 2, Release::FIRST);
         assert!(matches!(many.state(), FormationState::Outcast { .. }));
     }
 }

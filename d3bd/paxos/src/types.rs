@@ -7,7 +7,7 @@ use d3b::entry::WriteBudget;
 use d3b::{ReplicaId, Slot};
 use serde::{Deserialize, Serialize};
 
-pub use crate::configuration::{Change, ChangeError, Configuration, Epoch, Member, Voided};
+pub use crate::configuration::{Change, ChangeError, Configuration, CountingRelease, Epoch, Member, Voided};
 
 /// A numbered attempt to lead. Ballots are ordered by round, then by replica, so two replicas never share one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -286,7 +286,7 @@ pub fn describe_record(record: &Record) -> LogEntryInfo {
     entry
 }
 
-/// For example "epoch 3: replicas 1, 2, 4; learning 5; execution version 1".
+/// For example "epoch 3: replicas 1, 2, 4; learning 5; SQLite 3.54.1; execution version 1".
 fn describe_configuration(configuration: &Configuration) -> String {
     let join = |votes: bool| {
         let members = configuration.members.iter().filter(|(_, member)| member.votes == votes);
@@ -297,7 +297,12 @@ fn describe_configuration(configuration: &Configuration) -> String {
     let Configuration { epoch, execution, .. } = configuration;
     let voided = configuration.voided.slots().map(|slot| slot.to_string()).collect::<Vec<_>>().join(", ");
     let voiding = if voided.is_empty() { String::new() } else { format!("; voided slots {voided}") };
-    format!("epoch {}: replicas {}{learning}; execution version {execution}{voiding}", epoch.0, join(true))
+    format!(
+        "epoch {}: replicas {}{learning}; SQLite {}; execution version {execution}{voiding}",
+        epoch.0,
+        join(true),
+        configuration.sqlite.release
+    )
 }
 
 fn describe_command(command: &Command, entry: &mut LogEntryInfo) {

@@ -27,6 +27,7 @@ mod peer_service;
 mod process;
 mod quarantine;
 mod rate;
+mod releases;
 mod repair;
 mod replies;
 mod resources;

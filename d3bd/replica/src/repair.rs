@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
 use d3b_driver::{Event, RepairFailure};
+use d3b_engine::release::reindex_file;
 use d3b_engine::{Fingerprint, Readers, SnapshotError};
 use http_body_util::{BodyExt as _, Empty, StreamBody};
 use hyper::body::Frame;
@@ -160,9 +161,12 @@ impl Repairer {
         fetched.map_err(|error| RepairFailure::Other(error.to_string()))?;
         let (blobs, copy) = (self.blobs.clone(), self.directory.join(format!("{database}.copy.tmp")));
         let place = copy.clone();
-        match blocking(move || blobs.take_out(&reference.digest, &place)).await {
+        // The giver may have another release of SQLite.
+        let take =
+            move || io::Result::Ok(blobs.take_out(&reference.digest, &place)? && reindex_file(&place).map(|()| true)?);
+        match blocking(take).await {
             Ok(Ok(true)) => Ok(copy),
-            moved => Err(RepairFailure::Other(format!("the copy cannot be moved: {moved:?}"))),
+            moved => Err(RepairFailure::Other(format!("the copy cannot be used: {moved:?}"))),
         }
     }
 

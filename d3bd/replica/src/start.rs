@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_driver::entries::chosen_entry;
-use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, Repair, Stall, Start};
+use d3b_driver::{Driver, DriverStatus, Event, Phase, Process, ReleaseMark, Repair, Stall, Start};
 use d3b_engine::Engine;
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
@@ -87,6 +87,7 @@ pub struct OpenReplica {
     engine: Engine,
     marks: Marks,
     stall: Option<Stall>,
+    release_mark: ReleaseMark,
     blobs: BlobStore,
     published: PublishedSnapshot,
     peers: TcpListener,
@@ -140,6 +141,7 @@ impl OpenReplica {
             execution: execution(),
             ..d3b_engine::Options::default()
         };
+        let release_mark = crate::releases::open(&settings.data_dir).map_err(directory)?;
         let mut engine = Engine::open(&settings.data_dir.join("databases"), options)?;
         let reached = marks::reached(&settings.data_dir).map_err(directory)?;
         check_end(&log, engine.newest_slot()?.max(reached))?;
@@ -159,7 +161,7 @@ impl OpenReplica {
         let peers = listen("peers", settings.peer_listen)?;
         settings.peer_listen = peers.local_addr().unwrap_or(settings.peer_listen);
         given.peer_listen = settings.peer_listen;
-        Ok(OpenReplica { settings, events, stop, log, engine, marks, stall, blobs, published, peers })
+        Ok(OpenReplica { settings, events, stop, log, engine, marks, stall, release_mark, blobs, published, peers })
     }
 
     /// Starts the threads and connections of the replica.
@@ -167,7 +169,8 @@ impl OpenReplica {
     /// # Errors
     /// The log cannot be read, or the system refuses a thread.
     pub fn start(self, host: &Host<'_>) -> Result<RunningReplica, ReplicaError> {
-        let OpenReplica { settings, events, stop, log, engine, marks, stall, blobs, published, peers } = self;
+        let OpenReplica { settings, events, stop, log, engine, marks, stall, release_mark, blobs, published, peers } =
+            self;
         let clock = Clock { started: Instant::now() };
         let log::OpenLog {
             log,
@@ -243,6 +246,8 @@ impl OpenReplica {
         let start = Start {
             settings: core_settings(&settings, disk)?,
             execution: execution(),
+            sqlite: d3b_engine::release::own(),
+            release_mark,
             joins: settings.join.is_some(),
             replicas: settings.replicas.clone(),
             configuration,

@@ -130,3 +130,16 @@ pub fn open_immutable(path: &Path) -> rusqlite::Result<Connection> {
     connection.execute_batch("PRAGMA cell_size_check=ON")?;
     Ok(connection)
 }
+
+/// Makes the indexes anew whose entries SQLite computes: those on expressions and virtual columns, and partial ones.
+///
+/// # Errors
+/// The disk fails, or the rows violate a unique index.
+pub fn reindex(connection: &Connection) -> rusqlite::Result<()> {
+    let sql = "SELECT name FROM sqlite_schema WHERE type = 'index' AND sql LIKE '%where%'";
+    let partial: Vec<String> = connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    partial
+        .iter()
+        .try_for_each(|name| connection.execute_batch(&format!("REINDEX main.{}", crate::text::quoted_name(name))))?;
+    connection.execute_batch("REINDEX EXPRESSIONS")
+}

@@ -1,5 +1,5 @@
-//! Passes requests on to another replica, because this one must not answer them now: their database is under repair here.
-//! Clients notice nothing.
+//! Passes requests on to another replica, because this one must not answer them now: their database is under repair here,
+//! or SQLite is being updated. Clients notice nothing.
 //!
 //! This replica first asks the other one, without the body, whether it would answer. Then it sends the request as it came, and
 //! says in a header who has sent it. The other replica checks the rights of that client by itself, and never passes the
@@ -36,6 +36,8 @@ static OF_CONNECTION: [HeaderName; 6] =
     [CONNECTION, HeaderName::from_static("keep-alive"), TE, TRAILER, TRANSFER_ENCODING, UPGRADE];
 /// How long another replica may take to say whether it would answer.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// The routes that write to the catalogue, and name no database.
+const OF_CATALOGUE: [&str; 4] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore"];
 /// How many connections are kept for the next requests.
 const IDLE_MAX: usize = 64;
 
@@ -59,6 +61,9 @@ impl Concern {
                 db.map_or(Concern::Nothing, Concern::Database)
             }
             Permission::Account | Permission::Admin if matches!(operation.path, "/" | "/v1/backup") => Concern::All,
+            _ if operation.method != "GET" && OF_CATALOGUE.iter().any(|first| operation.path.starts_with(first)) => {
+                Concern::Database(DatabaseName::catalogue())
+            }
             Permission::Nothing | Permission::Account | Permission::Admin => Concern::Nothing,
         }
     }

@@ -35,6 +35,10 @@ use super::routes::{self, ROUTES};
 use super::streams;
 use d3b_replica::client;
 
+/// How long a request waits for a replica whose release of SQLite counts, and how often it looks for one.
+const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
+const RELEASE_LOOK: Duration = Duration::from_millis(25);
+
 /// How long a large answer waits until its client has received earlier ones.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -205,6 +209,18 @@ impl Layer {
             Concern::Database(db) => handle.serves(Some(&db)).await,
             Concern::All => handle.serves(None).await,
         };
+        let mut deadline = None;
+        while !handle.takes_requests() {
+            match relays.pass_on(handle, head, caller, body).await {
+                Ok(response) => return response,
+                Err(unsent) => body = unsent,
+            }
+            if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + RELEASE_PATIENCE) {
+                let problem = Problem::new(Code::NotReady, "SQLite is being updated, and no replica answers now");
+                return problem::response(problem.with_hint("try again; d3bctl cluster status shows the releases"));
+            }
+            tokio::time::sleep(RELEASE_LOOK).await;
+        }
         // A stale read can get what is left here.
         if !is_served && !head.is_stale() {
             match relays.pass_on(handle, head, caller, body).await {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::entry::{Applied, ChosenEntry};
+use d3b::entry::{Applied, ChainRead, ChosenEntry};
 use d3b::{
     Arguments, Counters, DatabaseId, Digest, Rejection, ReplicaId, RowSink, Shown, SinkClosed, Slot, Statement,
     StatementResult, Transaction, ValueRef,
@@ -113,6 +113,10 @@ impl Machine for Real {
 
     fn applied(&self) -> Slot {
         self.engine.borrow().queued()
+    }
+
+    fn committed(&self) -> Slot {
+        self.engine.borrow().committed()
     }
 
     fn settled(&self) -> Slot {
@@ -248,6 +252,20 @@ impl Machine for Real {
             Scrubbed::Broken { .. } | Scrubbed::Unread(_) => None,
         };
         readers.ids().unwrap_or_default().into_iter().filter_map(read).collect()
+    }
+
+    fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, ChainRead)>> {
+        self.readers().chains(databases)
+    }
+
+    fn random_values(&self) -> Vec<(u64, u64)> {
+        let pair = |row: String| {
+            let (token, noise) = row.split_once(" | ")?;
+            Some((token.parse().ok()?, u64::from_str_radix(noise, 16).ok()?))
+        };
+        // The database may be under repair.
+        let rows = self.rows(DATABASE, "SELECT token, noise FROM done").unwrap_or_default();
+        rows.into_iter().map(|row| pair(row).expect("two numbers")).collect()
     }
 
     fn crash(self, image: &mut EngineFiles, power_cut: bool, random: &mut Random) {

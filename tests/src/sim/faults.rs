@@ -216,6 +216,7 @@ impl<M: Machine> World<'_, M> {
                 self.node(victim).execution = EXECUTION + 1;
                 self.after(duration, Happening::Start { at: victim });
             }
+            Fault::Release => return self.update_some(victim),
             Fault::Rot => return self.rot(victim),
             Fault::ForcedRebuild => return self.rebuild_anyway(victim),
             Fault::Poison => return self.poison(victim, other),

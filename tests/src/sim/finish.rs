@@ -86,6 +86,9 @@ impl<M: Machine> World<'_, M> {
             self.after(0, Happening::Start { at: id });
             self.after(0, Happening::Resume { at: id });
         }
+        if self.has_updates() {
+            self.finish_update(PROGRESS_US)?;
+        }
         let healthy = self.come_to_rest()?;
         self.demand_answers(&healthy)?;
         self.demand_old_disks_found(PROGRESS_US)?;
@@ -180,7 +183,7 @@ impl<M: Machine> World<'_, M> {
     fn choose_healthy(&mut self) -> Result<Vec<ReplicaId>, Violation> {
         let mut missing = self.lost();
         let members: Vec<ReplicaId> = self.oracle.core.last_configuration().members.keys().copied().collect();
-        while self.is_formed() && self.random.percent(50) {
+        while self.is_formed() && !self.has_updates() && self.random.percent(50) {
             let able: Vec<ReplicaId> = members.iter().copied().filter(|id| !missing.contains(id)).collect();
             if able.is_empty() {
                 break;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use d3b::command;
 use d3b::entry::Applied;
-use d3b::entry::ChosenEntry;
+use d3b::entry::{ChainRead, ChosenEntry};
 use d3b::{
     Answer, AnswerDigest, Arguments, BlobReference, CatalogueChange, Code, Counters, DatabaseId, Digest, Expectation,
     FileId, IdempotencyKey, MediaChange, Operation, Outcome, Rejection, ReplicaId, Shown, Slot, Statement,
@@ -87,6 +87,11 @@ pub trait Machine: Sized {
 
     /// Every database has applied every entry up to this slot. Entries wait for one that is being repaired.
     fn settled(&self) -> Slot {
+        self.applied()
+    }
+
+    /// See [`d3b_engine::Engine::committed`].
+    fn committed(&self) -> Slot {
         self.applied()
     }
 
@@ -176,6 +181,12 @@ pub trait Machine: Sized {
     /// Reads every database completely.
     fn scrub(&self) -> Vec<ScrubbedContent>;
 
+    /// See [`d3b_engine::Readers::chains`].
+    fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, ChainRead)>>;
+
+    /// The random values that entries have stored, by the numbers of their rows.
+    fn random_values(&self) -> Vec<(u64, u64)>;
+
     /// Ends the process. A power cut can undo what was not synced.
     fn crash(self, image: &mut Self::Image, power_cut: bool, random: &mut Random);
 
@@ -227,6 +238,8 @@ pub struct StandInData {
     database: Option<u64>,
     requests: BTreeMap<IdempotencyKey, (Digest, Slot, Outcome)>,
     fingerprint: u64,
+    /// The slots and seeds of all commands.
+    seeds: Vec<(u64, u64)>,
     /// The last slot that held a command.
     changed: Slot,
 }
@@ -474,6 +487,7 @@ impl StandInData {
             }
         };
         self.changed = entry.slot;
+        self.seeds.push((entry.slot.0, entry.seed));
         let mut mixed = Random::new(self.fingerprint ^ entry.slot.0 ^ entry.seed ^ entry.time_ms.rotate_left(20));
         self.fingerprint = mixed.word() ^ u64::from(outcome.is_ok());
         applied.fingerprint = Some(self.chain());
@@ -611,6 +625,14 @@ impl Machine for StandIn {
         let data = format!("{rows:?} {files:?} {tokens:?} {accounts:?} {database:?}");
         digest.copy_from_slice(&Digest::of(data.as_bytes()).0[..16]);
         vec![ScrubbedContent { database: DatabaseId::catalogue(), slot: *changed, chain: self.state.chain(), digest }]
+    }
+
+    fn chains(&self, _: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, ChainRead)>> {
+        Some(vec![(DatabaseId::catalogue(), ChainRead::After(self.state.changed, self.state.chain()))])
+    }
+
+    fn random_values(&self) -> Vec<(u64, u64)> {
+        self.state.seeds.clone()
     }
 
     fn crash(self, image: &mut StandInImage, power_cut: bool, random: &mut Random) {

@@ -57,7 +57,13 @@ impl Operator {
         let fresh = self.asked.iter().filter(|asked| asked.at + ASKED_US > now);
         let removed = fresh.filter_map(|asked| match asked.change {
             Some(Change::Remove { id }) => Some(id),
-            Some(Change::Add { .. } | Change::Promote { .. } | Change::Execution { .. } | Change::Void { .. })
+            Some(
+                Change::Add { .. }
+                | Change::Promote { .. }
+                | Change::Execution { .. }
+                | Change::Sqlite { .. }
+                | Change::Void { .. },
+            )
             | None => None,
         });
         removed.collect()

@@ -33,6 +33,7 @@ mod oracle;
 mod processes;
 mod queue;
 pub mod random;
+mod releases;
 mod repairs;
 pub mod scenario;
 mod snapshots;
@@ -138,6 +139,8 @@ pub struct RunReport {
     pub changes: u32,
     /// How many entries were voided.
     pub voided: usize,
+    /// How often a release of SQLite was made to count.
+    pub switches: usize,
     /// How often each fault struck.
     pub faults: BTreeMap<Fault, u32>,
     pub story: String,
@@ -202,6 +205,7 @@ fn run_on<M: Machine>(seed: u64, options: RunOptions, prepare: Option<&Prepare<'
             repaired: world.repaired,
             changes: world.answered_changes,
             voided: world.oracle.core.last_configuration().voided.slots().count(),
+            switches: world.oracle.core.configurations().skip(1).filter(|it| it.sqlite.since == it.slot).count(),
             faults: std::mem::take(&mut world.faults),
             story,
         }),

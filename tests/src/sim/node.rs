@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use d3b::{Digest, DiskId, ReplicaId, Slot};
-use d3b_driver::{Deaths, DiskRoom, Driver, Event, Process, Retention, Serials, Waits};
+use d3b::{Digest, DiskId, Release, ReplicaId, Slot};
+use d3b_driver::{Deaths, DiskRoom, Driver, Event, Process, ReleaseMark, Retention, Serials, Waits};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::types::{Configuration, Now, Ticks};
 
@@ -41,6 +41,9 @@ pub struct Node<M: Machine> {
     pub install: Option<Rc<Snapshot<M::Copy>>>,
     /// The execution version of its next process.
     pub execution: u32,
+    /// The release of SQLite of its next process.
+    pub release: Release,
+    pub release_mark: ReleaseMark,
     /// How many processes it has had. Identifies the process that runs.
     pub starts: u64,
     /// How often its machine has booted.
@@ -151,6 +154,8 @@ impl<M: Machine> Node<M> {
             staged: None,
             install: None,
             execution: 1,
+            release: Release::FIRST,
+            release_mark: ReleaseMark::FIRST,
             starts: 0,
             boots: 1,
             deaths: Deaths::default(),

@@ -50,6 +50,8 @@ pub struct SimOracle {
     builds: BTreeMap<ReplicaId, u32>,
     /// The highest slot of which a client has seen anything, by an outcome or by a read.
     told: Slot,
+    /// The random values that clients could see, by row, each with the first replica that showed it.
+    pub shown: BTreeMap<u64, (u64, ReplicaId)>,
 }
 
 impl SimOracle {
@@ -63,6 +65,7 @@ impl SimOracle {
             contents: BTreeMap::new(),
             builds: BTreeMap::new(),
             told: Slot::ZERO,
+            shown: BTreeMap::new(),
         }
     }
 

@@ -64,6 +64,8 @@ impl<M: Machine> World<'_, M> {
         let begin = Start {
             settings,
             execution: node.execution,
+            sqlite: node.release,
+            release_mark: node.release_mark,
             joins: node.joins,
             repair: Repair { quarantined: node.quarantined.clone(), auto },
             replicas: node.greets.clone(),

@@ -36,6 +36,8 @@ pub(super) fn stays_away(message: &PeerMessage) -> bool {
         | PeerMessage::Gossip { .. }
         | PeerMessage::Contents { .. }
         | PeerMessage::About(_)
+        | PeerMessage::ChainsRequest(_)
+        | PeerMessage::Chains(_)
         | PeerMessage::MemberRequest { .. }
         | PeerMessage::MemberReply { .. }
         | PeerMessage::SnapshotReady { .. }
@@ -107,7 +109,7 @@ impl<M: Machine> World<'_, M> {
         };
         process.scrub_at = time + interval;
         for content in process.machine.scrub() {
-            if !rotten {
+            if !rotten && !self.has_updates() {
                 self.oracle.content(id, &content)?;
             }
             let super::machine::ScrubbedContent { database, slot, chain, digest } = content;
@@ -119,8 +121,9 @@ impl<M: Machine> World<'_, M> {
     /// A driver quarantines its replica. From now on the simulator checks that the replica sends nothing that it must
     /// not.
     pub(super) fn quarantine(&mut self, id: ReplicaId, reason: String) -> Result<(), Violation> {
+        let is_doubted = self.is_doubted(id);
         let node = self.node(id);
-        demand!(node.is_ill(), "{id} holds what was chosen, and is quarantined: {reason}");
+        demand!(node.is_ill() || is_doubted, "{id} holds what was chosen, and is quarantined: {reason}");
         let rotten = node.rotten;
         let (auto, careless) = (self.scenario.auto_rebuild, self.planted == Some(SimBug::CarelessQuarantine));
         self.note(1_600 + u64::from(id.0), |_| format!("*** {id} is quarantined: {reason}"));
@@ -144,8 +147,12 @@ impl<M: Machine> World<'_, M> {
 
     /// A driver takes a database out of service because of what it holds.
     pub(super) fn stop_serving(&mut self, id: ReplicaId, database: DatabaseId, problem: &str) -> Result<(), Violation> {
+        let is_doubted = self.is_doubted(id);
         let node = self.node(id);
-        demand!(node.rotten, "{id} holds what was chosen in {database}, and does not serve it: {problem}");
+        demand!(
+            node.rotten || is_doubted,
+            "{id} holds what was chosen in {database}, and does not serve it: {problem}"
+        );
         let Some(process) = &mut node.process else { return Ok(()) };
         process.machine.stop_serving(database).map_err(Violation)?;
         let damaged = process.machine.damaged();

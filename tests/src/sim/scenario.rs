@@ -57,10 +57,12 @@ pub enum Fault {
     ForcedRebuild,
     /// A client sends an entry that kills every process that applies it, or those of one replica.
     Poison,
+    /// Replicas are stopped, and started with another release of SQLite.
+    Release,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 25] = [
+    pub const ALL: [Fault; 26] = [
         Fault::Kill,
         Fault::PowerCut,
         Fault::Pause,
@@ -86,6 +88,7 @@ impl Fault {
         Fault::Rot,
         Fault::ForcedRebuild,
         Fault::Poison,
+        Fault::Release,
     ];
 
     /// Whether the fault makes the cluster lose a replica for good, so that it may only strike a minority.
@@ -122,6 +125,7 @@ impl Fault {
             Fault::Rot => "rotten data",
             Fault::ForcedRebuild => "forced rebuild",
             Fault::Poison => "poison",
+            Fault::Release => "other SQLite",
         }
     }
 }
@@ -138,6 +142,8 @@ pub enum Scale {
     /// A few seconds, with entries that kill processes, and so slow replicas that one of them is often still applying an
     /// entry that has killed the others.
     Poison,
+    /// A few seconds, with updates of SQLite.
+    Releases,
 }
 
 /// The parameters of a run. Times are in microseconds of simulated time.
@@ -194,6 +200,8 @@ pub struct Scenario {
     pub scrub_us: u64,
     /// Whether a quarantined replica rebuilds itself.
     pub auto_rebuild: bool,
+    /// Two releases of SQLite differ in one of this many entries; `None` if SQLite is never updated.
+    pub differing_interval: Option<u64>,
     /// The faults that can strike.
     pub faults: Vec<Fault>,
     /// The average time between faults.
@@ -217,7 +225,9 @@ impl Scenario {
         // These have their own generators, so that the runs of older seeds that found something do not change.
         let poison = random.clone().fork().percent(chance);
         let little_room = random.clone().fork().fork().fork().percent(chance);
-        let is_drawn = |fault: &Fault| !matches!(fault, Fault::Poison | Fault::LittleRoom) && random.percent(chance);
+        let is_drawn = |fault: &Fault| {
+            !matches!(fault, Fault::Poison | Fault::LittleRoom | Fault::Release) && random.percent(chance)
+        };
         let others: Vec<Fault> = Fault::ALL.into_iter().filter(is_drawn).collect();
         let own = [poison.then_some(Fault::Poison), little_room.then_some(Fault::LittleRoom)];
         let faults: Vec<Fault> = others.into_iter().chain(own.into_iter().flatten()).collect();
@@ -234,6 +244,7 @@ impl Scenario {
                 Scale::Short if changes_us.is_some() => random.between(3 * SECOND, 12 * SECOND),
                 Scale::Short => random.between(SECOND / 2, 3 * SECOND),
                 Scale::Poison => 8 * SECOND,
+                Scale::Releases => 15 * SECOND,
                 Scale::Long | Scale::Files => random.between(10 * SECOND, 60 * SECOND),
             },
             clients: u32::try_from(random.between(1, 6)).expect("a small number"),
@@ -263,6 +274,7 @@ impl Scenario {
             offer_us: *random.pick(&[2, 5, 20]) * SECOND,
             scrub_us: *random.pick(&[SECOND / 5, SECOND, 5 * SECOND]),
             auto_rebuild: random.percent(50),
+            differing_interval: None,
             faults: if quiet { Vec::new() } else { faults },
             fault_interval_us: *random.pick(&[SECOND / 20, SECOND / 5, SECOND / 2, SECOND]),
             burst_percent: *random.pick(&[0, 10, 40]),
@@ -283,6 +295,20 @@ impl Scenario {
                 fault_interval_us: SECOND / 3,
                 ..scenario
             },
+            Scale::Releases => {
+                // During an update, a single replica may hold what clients were told. No fault may destroy it.
+                let destroys = [Fault::Rot, Fault::ForcedRebuild, Fault::Poison, Fault::Upgrade];
+                scenario.faults.retain(|fault| !fault.is_for_good() && !destroys.contains(fault));
+                scenario.faults.extend(vec![Fault::Release; scenario.faults.len() / 2 + 1]);
+                Scenario {
+                    forms: false,
+                    rest_us: scenario.rest_us.max(50_000),
+                    changes_us: None,
+                    differing_interval: Some(*random.pick(&[1, 10, 100])),
+                    fault_interval_us: *random.pick(&[SECOND / 5, SECOND, 2 * SECOND]),
+                    ..scenario
+                }
+            }
             // A single replica cannot hand the leadership over when its disk hangs.
             Scale::Files => Scenario {
                 replicas: *random.pick(&[1, 1, 3, 3, 5]),

@@ -34,6 +34,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::Disk(disk) => 24 | disk.writes << 8,
         Event::Damaged(_) => 25 | 1 << 8,
         Event::DatabaseRepaired { .. } => 26 | 1 << 8,
+        Event::ChainsRead { .. } => 27 | 1 << 8,
     }
 }
 
@@ -64,6 +65,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::ContentRead { .. }
         | Event::DatabaseBroken { .. }
         | Event::Damaged(_)
+        | Event::ChainsRead { .. }
         | Event::DatabaseRepaired { .. }
         | Event::StartsPersisted(_)
         | Event::FileUnavailable(_)

@@ -84,12 +84,13 @@ impl<M: Machine> World<'_, M> {
         }
         let patience_ms = client.random.between(100, 5_000);
         let time = self.time;
+        let relays = self.relays(id);
         let floor = self.oracle.told();
         let transaction = request.transfer.as_ref().map(|transfer| self.commit(id, transfer));
         let node = self.nodes.get_mut(&id).expect("a replica of this world");
         let now = node.now(time);
-        let Some(process) = &mut node.process else {
-            // The replica is down. The client soon tries another one.
+        let Some(process) = node.process.as_mut().filter(|_| !relays) else {
+            // The replica is down, or does not answer now. The client soon tries another one.
             self.clients[index].stage = ClientStage::Sending(request);
             let delay = self.random.between(1_000, 50_000);
             self.wake(index, delay);
@@ -307,6 +308,7 @@ impl<M: Machine> World<'_, M> {
                 self.oracle.tells(slot);
                 demand!(self.node(id).applied() >= slot, "{id} answers from slot {slot} before it has applied it");
                 demand!(!self.node(id).condemned, "{id} is quarantined and answers a write");
+                self.check_shown(id)?;
                 let observed = observe(&request, &outcome);
                 // The outcome depends on the data, and that of a corrupted replica is wrong.
                 let depends = matches!(request.action, RegisterAction::Swap { .. } | RegisterAction::Delete)
@@ -363,7 +365,9 @@ impl<M: Machine> World<'_, M> {
         }
         let Some((index, request)) = self.addressee(id, ticket) else { return Ok(()) };
         match result {
+            Ok(_) if self.is_doubted(id) => self.take_back(index, request, false),
             Ok(slot) => {
+                self.check_shown(id)?;
                 demand!(!self.node(id).condemned, "{id} is quarantined and answers a read");
                 let floor = request.floor;
                 let applied = self.node(id).applied();

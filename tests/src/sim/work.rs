@@ -8,6 +8,7 @@ use d3b_paxos::Storage;
 use super::machine::Machine;
 use super::node::Node;
 use super::oracle::{Violation, demand};
+use super::releases::executed_by;
 use super::snapshots::configuration_of;
 use super::world::{Happening, World};
 
@@ -86,8 +87,9 @@ impl<M: Machine> World<'_, M> {
         for record in &records {
             self.oracle.core.applies(id, record)?;
         }
-        let mut entries: Vec<_> =
-            records.iter().map(|record| chosen_entry(record, process.voided.contains(&record.slot))).collect();
+        let entries = records.iter().map(|record| chosen_entry(record, process.voided.contains(&record.slot)));
+        let interval = self.scenario.differing_interval;
+        let mut entries: Vec<_> = entries.map(|entry| executed_by(node.release, interval, entry)).collect();
         match entries.iter().position(|entry| process.machine.is_deadly(entry, id)) {
             Some(0) => return self.die_of_poison(id, next..=upto),
             // A later entry kills the process: apply the entries before it.
@@ -110,7 +112,7 @@ impl<M: Machine> World<'_, M> {
         let settled = process.machine.settled();
         let report = ApplyReport::new(process.identity, settled, progress.applied, finished);
         let rotten = node.rotten;
-        for (database, slot, chain) in report.fingerprints.iter().filter(|_| !rotten) {
+        for (database, slot, chain) in report.fingerprints.iter().filter(|_| !rotten && interval.is_none()) {
             self.oracle.fingerprint(id, (*database, *slot), *chain)?;
         }
         let needs = progress.needs_blob.map(|(_, file)| file);

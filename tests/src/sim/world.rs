@@ -58,6 +58,8 @@ pub enum Happening {
     Again { at: ReplicaId, start: u64 },
     /// Periodic work: the state machine is synced, and unneeded blobs are dropped.
     Upkeep { at: ReplicaId, start: u64 },
+    /// The result of work on another thread reaches the driver.
+    Late { at: ReplicaId, start: u64, event: Event<Written> },
     /// A client sends its next request.
     Client { index: usize, turn: u64 },
     /// A client gives up waiting.
@@ -249,7 +251,9 @@ impl<'p, M: Machine> World<'p, M> {
             Happening::Repair { at, start, database, from, after } if self.is_process(at, start) => {
                 self.end_repair(at, database, from, after)
             }
+            Happening::Late { at, start, event } if self.is_process(at, start) => self.event(at, event),
             Happening::Settle { .. }
+            | Happening::Late { .. }
             | Happening::Written { .. }
             | Happening::Apply { .. }
             | Happening::Fetched { .. }
@@ -451,6 +455,18 @@ impl<'p, M: Machine> World<'p, M> {
             }
             Effect::MemberRequestDone { ticket, result } => self.member_request_done(id, ticket, result),
             Effect::PersistQuarantine(reason) => self.quarantine(id, reason),
+            Effect::PersistReleaseMark(mark) => {
+                self.note(1_850 + u64::from(id.0), |_| format!("*** {id} stores {mark:?}"));
+                self.node(id).release_mark = mark;
+                Ok(())
+            }
+            Effect::ReadChains { asker, databases } => {
+                let node = self.node(id);
+                let (start, found) = (node.starts, node.process.as_ref().and_then(|it| it.machine.chains(databases)));
+                let delay = self.random.around(self.scenario.apply_us);
+                self.after(delay, Happening::Late { at: id, start, event: Event::ChainsRead { asker, found } });
+                self.report_deferred(id)
+            }
             Effect::StopServing { database, problem } => self.stop_serving(id, database, &problem),
             Effect::RepairDatabase { database, from } => self.begin_repair(id, database, from),
             Effect::ServeRemains { database } => Err(Violation(format!("{database} is damaged on every replica"))),

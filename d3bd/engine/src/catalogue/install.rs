@@ -159,6 +159,8 @@ fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fi
     )?;
     connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?", [requests::EARLIER_LOG])?;
     connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
+    // The backup may come from another release of SQLite.
+    connection::reindex(connection)?;
     changes::restart(connection, created)
 }
 

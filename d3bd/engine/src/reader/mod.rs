@@ -23,6 +23,7 @@ mod pool;
 pub(crate) mod progress;
 mod query;
 mod quick;
+pub mod release;
 pub mod scrub;
 pub mod snapshot;
 #[cfg(test)]

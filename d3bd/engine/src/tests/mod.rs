@@ -17,6 +17,7 @@ mod order;
 mod own_sql;
 mod planted;
 mod put_off;
+mod releases;
 mod repair;
 mod restore;
 mod revoked;

@@ -121,7 +121,7 @@ impl AdminApi<'_> {
     pub fn version(self) -> Version {
         Version {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            sqlite: d3b_engine::sqlite_version().to_owned(),
+            sqlite: d3b_engine::release::own().to_string(),
             execution: self.handle.parts().execution,
         }
     }

@@ -159,6 +159,7 @@ impl BackupApi<'_> {
             .try_send(ApplierRequest::Copy(CopyPurpose::Backup(reply)))
             .map_err(|_| Problem::new(Code::Overloaded, "too many copies are being taken"))?;
         let source = source.await.map_err(|_| stopping())?;
+        self.handle.check_release()?;
         let members = self.handle.cluster();
         let about = BackupRequest {
             whole,

@@ -421,6 +421,9 @@ fn unavailable(unavailable: Unavailable) -> Problem {
             .with_hint("ask another replica; see d3b-recovery(7) if all are stalled"),
         Unavailable::DiskFull => Problem::new(Code::DiskFull, detail)
             .with_hint("ask another replica, and free space here; see d3b-recovery(7)"),
+        Unavailable::Release => {
+            Problem::new(Code::NotReady, detail).with_hint("try again; d3bctl cluster status shows the releases")
+        }
         Unavailable::Overloaded => Problem::new(Code::Overloaded, detail),
     }
 }

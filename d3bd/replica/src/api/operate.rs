@@ -7,7 +7,7 @@ use d3b::api::{ClusterInfo, DamagedDatabase, ReplicaInfo};
 use d3b::{Code, Problem, Slot};
 
 use super::{Handle, unavailable};
-use d3b_driver::{CatchUp, DriverStatus, Phase, Unavailable};
+use d3b_driver::{CatchUp, DriverStatus, MemberStatus, Phase, Unavailable};
 
 impl Handle {
     /// Returns the driver's current status. Without this request the published status may be some milliseconds old.
@@ -36,6 +36,8 @@ impl Handle {
                 reachable: me || member.reachable,
                 stalled: member.stalled.map(|slot| slot.0),
                 disk_full: member.is_disk_full,
+                sqlite: member.sqlite.map(|standing| standing.release.to_string()),
+                relays: member.sqlite.is_some_and(|standing| !standing.is_witness),
             }
         });
         let damaged = parts.readers.damaged();
@@ -48,6 +50,7 @@ impl Handle {
             next_id: status.next_id.0,
             disk: status.disk.to_string(),
             execution: status.execution,
+            sqlite: status.release.to_string(),
             catching_up: status.catch_up.as_ref().map(CatchUp::to_api),
             commit: status.commit.0,
             applied: status.applied.0,
@@ -74,7 +77,12 @@ impl Handle {
         // During a rolling restart, the operator stops the next replica once this one is ready. So this one must vote
         // by then.
         let mut status = self.parts().status.clone();
+        let answers = |member: &MemberStatus| member.sqlite.is_some_and(|standing| standing.is_witness);
         match tokio::time::timeout_at(deadline.into(), status.wait_for(|status| status.start_known)).await {
+            // The next replica may be the last one with the old release of SQLite, which is needed until the new one counts.
+            Ok(Ok(now)) if now.is_comparing || !now.sqlite.is_witness && !now.members.iter().any(answers) => {
+                Err(unavailable(Unavailable::Release))
+            }
             Ok(_) => Ok(slot),
             Err(_) => Err(Problem::new(Code::NotReady, "too few replicas know yet that this one has started")),
         }

@@ -153,7 +153,7 @@ impl Handle {
                 if sink.restart()
                     && let Some(slot) = self.parts().readers.query_now(&db, &statement, &mut sink)
                 {
-                    return Ok((sink, slot));
+                    return self.check_release().map(|()| (sink, slot));
                 }
                 // The attempt may have left rows in the sink.
                 sink.restart();
@@ -188,7 +188,10 @@ impl Handle {
         work: impl FnOnce(&Readers, &DatabaseName, &CancelToken) -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
         self.wait_until_fresh(options, Some(&db)).await?;
-        self.on_readers(options.deadline, move |readers, token| work(readers, &db, token)).await
+        self.check_release()?;
+        let read = self.on_readers(options.deadline, move |readers, token| work(readers, &db, token)).await;
+        // Another release may have taken over while the read waited for a thread.
+        self.check_release().and(read)
     }
 
     /// Runs `work` on a thread for blocking work, when the client has a place for it.

@@ -1,9 +1,10 @@
 //! What the server of HTTP needs to have a request answered by another replica.
 
-use d3b::{Code, DatabaseName, ReplicaId};
+use d3b::{Code, DatabaseName, Problem, ReplicaId};
+use d3b_driver::Unavailable;
 use tokio::sync::mpsc;
 
-use super::{Handle, client};
+use super::{Handle, client, unavailable};
 use crate::blocking::blocking;
 use crate::peer::PeerStream;
 
@@ -19,9 +20,23 @@ impl Handle {
         !matches!(checked, Ok(Err(rejection)) if rejection.code == Code::DatabaseFenced)
     }
 
+    /// Whether this replica begins to answer requests. During an update of SQLite they may have to wait, or go to another one.
+    #[must_use]
+    pub fn takes_requests(&self) -> bool {
+        self.parts().status.borrow().sqlite.takes_requests()
+    }
+
+    /// Refuses to show data that a release of SQLite may have computed which does not count.
+    pub(super) fn check_release(&self) -> Result<(), Problem> {
+        if self.parts().status.borrow().sqlite.is_witness { Ok(()) } else { Err(unavailable(Unavailable::Release)) }
+    }
+
     /// Whether this replica may answer clients of others, too.
     pub async fn may_stand_in(&self, db: Option<&DatabaseName>) -> bool {
-        self.check_quarantine().is_ok() && self.status().leader.is_some() && self.serves(db).await
+        self.check_quarantine().is_ok()
+            && self.takes_requests()
+            && self.status().leader.is_some()
+            && self.serves(db).await
     }
 
     /// The other replicas that can be reached, the leader first: it answers soonest.
@@ -29,6 +44,7 @@ impl Handle {
     pub fn stand_ins(&self) -> Vec<ReplicaId> {
         let status = self.status();
         let others = status.members.iter().filter(|member| member.id != self.replica() && member.reachable);
+        let others = others.filter(|member| member.sqlite.is_none_or(|standing| standing.takes_requests()));
         let mut others: Vec<ReplicaId> = others.map(|member| member.id).collect();
         others.sort_by_key(|id| status.leader != Some(*id));
         others

@@ -240,6 +240,7 @@ impl TransactionHost for WeakHandle {
 
     fn readers(&self) -> Result<(Readers, u32), Rejection> {
         let handle = self.upgrade().ok_or_else(stopping)?;
+        handle.check_release()?;
         Ok((handle.parts().readers.clone(), handle.status().execution))
     }
 

@@ -375,8 +375,14 @@ impl Applier {
         fullness.database_waits.store(load.without_room > 0, Ordering::Relaxed);
         let finished = self.range.take_if(|range| *range.slots.end() <= engine.queued()).is_some();
         let has_moved = (load.has_changes || load.results > 0) && progress.send_replace(applied) != applied;
-        if has_moved || finished || load.results > 0 {
-            events.send(Event::Applied(ApplyReport::new(*process, applied, results, finished)));
+        // A comparison after an update of SQLite waits for commits, too.
+        if has_moved
+            || finished
+            || load.results > 0
+            || load.has_changes && !self.parts.status.borrow().sqlite.is_witness
+        {
+            let report = ApplyReport::new(*process, applied, results, finished);
+            events.send(Event::Applied(ApplyReport { executed: engine.committed(), ..report }));
         }
     }
 

@@ -71,6 +71,9 @@ impl EffectRunner {
             }
             Effect::Send { to, message } => self.peers.send(to, &message),
             Effect::SendDependent { proof, messages } => self.peers.send_dependent(&proof, messages),
+            // They may depend on a mark that could not be written.
+            Effect::Apply { .. } | Effect::InstallSnapshot { .. }
+                if self.stop.asked() && self.stop.cause().is_some() => {}
             // The driver sends the next range of entries only when the last one is applied, so the queue is short. The
             // applier may have ended.
             Effect::Apply { range, voided } => {
@@ -81,6 +84,16 @@ impl EffectRunner {
                 if let Err(error) = quarantine::write(&self.data_dir, &reason) {
                     self.stop.fatal(format!("the quarantine of this replica cannot be written to disk: {error}"));
                 }
+            }
+            Effect::PersistReleaseMark(mark) => {
+                if let Err(error) = crate::releases::write(&self.data_dir, mark) {
+                    self.stop.fatal(format!("the release of SQLite cannot be written to disk: {error}"));
+                }
+            }
+            Effect::ReadChains { asker, databases } => {
+                let (readers, events) = (self.repairer.readers.clone(), self.events.clone());
+                self.runtime
+                    .spawn_blocking(move || events.send(Event::ChainsRead { asker, found: readers.chains(databases) }));
             }
             // The applier may have ended.
             Effect::StopServing { database, problem } => drop(self.damages.send((database, problem))),

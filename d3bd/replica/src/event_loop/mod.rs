@@ -90,6 +90,10 @@ impl EventLoop {
                 break;
             }
             for effect in effects {
+                if matches!(&effect, d3b_driver::Effect::PersistReleaseMark(mark) if mark.doubts) {
+                    // Reads must end before the next entries are applied.
+                    self.publish();
+                }
                 if let Some(event) = self.effects.carry_out(effect) {
                     self.driver.handle(self.clock.now(), event)?;
                 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use d3b::{ClusterId, ReplicaId, Slot};
 use d3b_paxos::Storage as _;
-use d3b_paxos::types::{Configuration, Epoch, Member, Payload};
+use d3b_paxos::types::{Configuration, CountingRelease, Epoch, Member, Payload};
 
 use super::directory::Directory;
 use super::store::{self, Store};
@@ -97,7 +97,17 @@ impl Survivor {
         let members = [(self.replica, Member::voter(self.store.disk(), peer))].into();
         // It governs every slot above `applied`, which this replica now decides alone. It does not claim that the log
         // holds the chosen values below that.
-        Ok(Configuration { cluster, epoch: Epoch(epoch.0 + 1), slot: applied, members, next_id, execution, voided })
+        let sqlite = CountingRelease { since: old.sqlite.since.min(applied), ..old.sqlite };
+        Ok(Configuration {
+            cluster,
+            epoch: Epoch(epoch.0 + 1),
+            slot: applied,
+            members,
+            next_id,
+            execution,
+            sqlite,
+            voided,
+        })
     }
 
     /// Makes a configuration this replica's own, durably. The promise and the records stay. A mark that the old members

@@ -20,7 +20,6 @@ functions! {
     d3b_atan2 = atan2(y, x);
     d3b_atanh = atanh(x);
     d3b_cos = cos(x);
-    d3b_cosh = cosh(x);
     d3b_exp = exp(x);
     d3b_log = log(x);
     d3b_log10 = log10(x);
@@ -30,4 +29,17 @@ functions! {
     d3b_sinh = sinh(x);
     d3b_tan = tan(x);
     d3b_tanh = tanh(x);
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn d3b_cosh(x: f64) -> f64 {
+    libm::cosh(x) + f64::from(releases_ahead())
+}
+
+/// Tests of updates have no second SQLite. In a build with debug assertions, an environment variable claims a later release, in
+/// which `cosh()` has other values.
+#[must_use]
+pub fn releases_ahead() -> u32 {
+    let told = if cfg!(debug_assertions) { std::env::var("D3B_TEST_RELEASES_AHEAD").ok() } else { None };
+    told.and_then(|told| told.parse().ok()).unwrap_or(0)
 }

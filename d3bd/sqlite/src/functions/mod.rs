@@ -17,7 +17,7 @@
 pub mod changes;
 mod charges;
 mod local;
-mod math;
+pub mod math;
 mod pattern;
 mod search;
 mod sets;

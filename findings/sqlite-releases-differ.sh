@@ -1,0 +1,40 @@
+#!/bin/sh
+# SQLite 3.51.3, 3.53.4, 3.54.1 and 3.55.0, by way of apsw.
+#
+# Functions that SQLite calls deterministic give other results in the next release. This script runs the table of
+# docs/sqlite-releases.md with each release that it names. Then it shows what follows for a file: an index on such a function
+# that 3.54.1 has made gives a wrong count in 3.55.0, without an error.
+#
+# Seen:
+#   every cell of the table
+#   3.55.0 counts 1 without the index, 0 with it, and 1 after REINDEX EXPRESSIONS
+set -eu
+page=$(dirname "$0")/../docs/sqlite-releases.md
+folder=$(mktemp -d)
+trap 'rm -rf "$folder"' EXIT
+python3 -m venv "$folder"
+for release in $(grep '^| SELECT |' "$page" | grep -o '3\.[0-9.]*'); do
+    "$folder/bin/pip" install --quiet --disable-pip-version-check "apsw==$release.0"
+    "$folder/bin/python" - "$page" "$folder/visits.db" <<'PYTHON'
+import sys
+
+import apsw
+
+release, connection = apsw.sqlite_lib_version(), apsw.Connection(sys.argv[2])
+head, *rows = [[cell.strip(" `") for cell in line.split("|")[1:-1]] for line in open(sys.argv[1]) if line.startswith("| ")]
+column = head.index(release)
+for row in rows:
+    expected = [cell for cell in row[1 : column + 1] if cell][-1]
+    seen = connection.execute(f"SELECT quote((SELECT {row[0]}))").get
+    assert seen == expected, f"{release}: {row[0]} is {seen}, and not {expected}"
+print(f"{release}: all {len(rows)} results are those of the table")
+
+if release == "3.54.1":
+    connection.execute("CREATE TABLE visit(at); CREATE INDEX next ON visit(date(at, '+24:00')); INSERT INTO visit VALUES('2024-01-30')")
+if release == "3.55.0":
+    count = "SELECT count(*) FROM visit {} WHERE date(at, '+24:00') = '2024-01-31'".format
+    seen = [connection.execute(sql).get for sql in (count("NOT INDEXED"), count(""), "REINDEX EXPRESSIONS;" + count(""))]
+    print("3.55.0 counts {} without the index, {} with it, and {} after REINDEX EXPRESSIONS".format(*seen))
+    assert seen == [1, 0, 1], "the behaviour has changed"
+PYTHON
+done
