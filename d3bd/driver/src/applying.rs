@@ -10,8 +10,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// Gives the next range of entries to the engine, unless the engine is still applying one. The range ends before
     /// the entry at which this replica is stalled.
     pub(crate) fn apply_next(&mut self) {
-        let stalled = self.stalled();
-        let Stage::Active(active) = &mut self.stage else { return };
+        let stalled = self.local.stalled();
+        let Stage::Active(active) = &mut self.local.stage else { return };
         if active.taken < active.handed {
             return;
         }
@@ -26,21 +26,21 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let voided = in_range(&active.core.configuration().voided);
         debug_assert!(start > active.handed, "the engine gets each entry once");
         active.handed = end;
-        self.effects.push(Effect::Apply { range: start..=end, voided });
+        self.local.effects.push(Effect::Apply { range: start..=end, voided });
     }
 
     /// The engine has applied entries: answers the clients whose writes are done.
     pub(crate) fn handle_applied(&mut self, report: ApplyReport) -> Result<(), StorageError> {
-        debug_assert!(self.applied <= report.applied, "what is applied stays applied");
+        debug_assert!(self.local.applied <= report.applied, "what is applied stays applied");
         // This counts deferred entries, whose fingerprints come in later reports.
-        self.applied = report.applied;
-        self.releases.note_applied(&report);
+        self.local.applied = report.applied;
+        self.local.releases.note_applied(&report);
         for (database, slot, fingerprint) in report.fingerprints {
             if !self.repairs.has(database) {
                 self.fingerprints.record_chain(database, slot, fingerprint);
             }
         }
-        let Stage::Active(active) = &mut self.stage else { return Ok(()) };
+        let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
         if report.finished {
             active.taken = active.handed;
         }
@@ -50,13 +50,13 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                     // The database is damaged here. The other replicas may have executed the write.
                     Err(rejection) if rejection.code == Code::DatabaseFenced => Err(WriteFailure::OutcomeUnknown),
                     // Another release of SQLite has taken over since the write began.
-                    _ if !self.releases.is_witness() => Err(WriteFailure::OutcomeUnknown),
+                    _ if !self.local.releases.is_witness() => Err(WriteFailure::OutcomeUnknown),
                     outcome => Ok((own.slot, outcome)),
                 };
-                self.effects.push(Effect::WriteDone { ticket: own.ticket, result });
+                self.local.effects.push(Effect::WriteDone { ticket: own.ticket, result });
             }
         }
-        self.step(Input::Applied(report.applied))?;
+        self.local.step(Input::Applied(report.applied))?;
         self.apply_next();
         Ok(())
     }

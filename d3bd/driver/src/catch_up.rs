@@ -6,7 +6,7 @@ use d3b::{BlobReference, Digest, Release, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
-use super::{Driver, Effect, Stage};
+use super::{Effect, Local, Stage};
 use crate::Proof;
 use crate::message::PeerMessage;
 
@@ -47,10 +47,16 @@ impl CatchUp {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+/// Gives snapshots to peers, and gets one for this replica.
+pub(crate) struct Snapshots<'a, S, D> {
+    pub(crate) local: &'a mut Local<S, D>,
+    pub(crate) catch_up: &'a mut Option<CatchUp>,
+}
+
+impl<S: Storage + Clone, D: Proof> Snapshots<'_, S, D> {
     /// Asks a peer for a snapshot, unless a catch-up is under way that serves as well.
     pub(super) fn begin_catch_up(&mut self, from: ReplicaId, rebuild: bool) {
-        let (from, now) = (self.releases.giver(from), self.now.ticks);
+        let (from, now) = (self.local.releases.giver(from), self.local.now.ticks);
         let ask_at = Ticks(now.0 + ASK_INTERVAL.0);
         // A catch-up that is under way for missing records does not serve a rebuild: its snapshot may be refused as too
         // old.
@@ -58,23 +64,23 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             let waits = under_way.from == from && under_way.manifest.is_none() && now >= under_way.ask_at;
             if waits {
                 under_way.ask_at = ask_at;
-                self.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
+                self.local.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
             }
             return;
         }
         tracing::info!(peer = %from, "asks for a snapshot");
         let deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
-        self.catch_up =
+        *self.catch_up =
             Some(CatchUp { from, progress: (0, 0), deadline, ask_at, manifest: None, rebuild, vouched: None });
-        self.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
+        self.local.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
     }
 
     /// Skips an entry that this replica cannot apply: asks a member that has applied the entry for a snapshot. Either
     /// the entry has stalled this replica, or no member has its file any more. Members drop such a file when all of
     /// them have applied the entry, and a replica that joins later still finds the entry in the log.
     pub(super) fn skip_by_snapshot(&mut self, slot: Slot) {
-        let has_applied = |id: &ReplicaId| self.is_reachable(*id) && self.peers.applied(*id) >= Some(slot);
-        let giver = self.core().and_then(|core| core.configuration().members.keys().copied().find(has_applied));
+        let has_applied = |id: &ReplicaId| self.local.is_reachable(*id) && self.local.peers.applied(*id) >= Some(slot);
+        let giver = self.local.core().and_then(|core| core.configuration().members.keys().copied().find(has_applied));
         if let Some(giver) = giver {
             self.begin_catch_up(giver, false);
         }
@@ -82,41 +88,42 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     pub(super) fn handle_snapshot_request(&mut self, from: ReplicaId) {
         #[cfg(feature = "planted-bugs")]
-        if let Stage::Quarantined(quarantine) = &self.stage
-            && self.breaks(super::Planted::QuarantinedGives)
+        if let Stage::Quarantined(quarantine) = &self.local.stage
+            && self.local.breaks(super::Planted::QuarantinedGives)
         {
             let configuration = quarantine.configuration.clone();
-            return self.effects.push(Effect::TakeSnapshot { to: from, configuration, above: Slot::ZERO });
+            return self.local.effects.push(Effect::TakeSnapshot { to: from, configuration, above: Slot::ZERO });
         }
-        let Some(core) = self.core().filter(|_| !self.is_removed()) else {
+        let Some(core) = self.local.core().filter(|_| !self.local.is_removed()) else {
             let message = PeerMessage::SnapshotRefused { reason: "this replica takes no part".to_owned() };
-            self.effects.push(Effect::Send { to: from, message });
+            self.local.effects.push(Effect::Send { to: from, message });
             return;
         };
         let configuration = core.configuration().clone();
         // If the peer takes part, its applied slot is known. A snapshot that does not go beyond that slot is useless to
         // it.
-        let applied = self.peers.applied(from).filter(|_| self.peers.takes_part(from, self.now.ticks));
-        let above = self.stall_of(from).map(|stall| stall.slot.previous()).max(applied).unwrap_or(Slot::ZERO);
-        self.effects.push(Effect::TakeSnapshot { to: from, configuration, above });
+        let applied =
+            self.local.peers.applied(from).filter(|_| self.local.peers.takes_part(from, self.local.now.ticks));
+        let above = self.local.stall_of(from).map(|stall| stall.slot.previous()).max(applied).unwrap_or(Slot::ZERO);
+        self.local.effects.push(Effect::TakeSnapshot { to: from, configuration, above });
     }
 
     /// The snapshot that a peer asked for has been taken, or could not be: tells the peer.
     pub(super) fn answer_snapshot_request(&mut self, to: ReplicaId, result: Result<(Slot, BlobReference), String>) {
         let message = match result {
             // This replica was quarantined while the snapshot was taken, so the copies are as wrong as its databases.
-            Ok(_) if !matches!(self.stage, Stage::Active(_)) => {
+            Ok(_) if !matches!(self.local.stage, Stage::Active(_)) => {
                 PeerMessage::SnapshotRefused { reason: "this replica takes no part".to_owned() }
             }
             Ok((slot, manifest)) => PeerMessage::SnapshotReady {
                 slot,
                 digest: manifest.digest,
                 size: manifest.size,
-                vouched: self.releases.vouches_for(slot),
+                vouched: self.local.releases.vouches_for(slot),
             },
             Err(reason) => PeerMessage::SnapshotRefused { reason },
         };
-        self.effects.push(Effect::Send { to, message });
+        self.local.effects.push(Effect::Send { to, message });
     }
 
     pub(super) fn handle_snapshot_ready(
@@ -126,21 +133,21 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         manifest: BlobReference,
         vouched: Option<Release>,
     ) {
-        let now = self.now.ticks;
-        let applied = self.applied;
+        let now = self.local.now.ticks;
+        let applied = self.local.applied;
         let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.from == from && it.manifest.is_none()) else {
             return;
         };
         if slot <= applied && !catch_up.rebuild {
             // This replica has caught up by the log meanwhile.
-            self.catch_up = None;
+            *self.catch_up = None;
             return;
         }
-        if vouched.is_none() && !catch_up.rebuild && !self.releases.is_covered_by(from) {
+        if vouched.is_none() && !catch_up.rebuild && !self.local.releases.is_covered_by(from) {
             tracing::warn!(peer = %from, "a snapshot is refused: a release of SQLite that does not count may have computed it");
             return self.fail_rebuild();
         }
-        if let Stage::Quarantined(quarantine) = &self.stage
+        if let Stage::Quarantined(quarantine) = &self.local.stage
             && slot < quarantine.base
         {
             // Between such a snapshot and the log, records would be missing. The peer takes a later snapshot when no
@@ -150,7 +157,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
         (catch_up.manifest, catch_up.vouched) = (Some(manifest.digest), vouched);
         catch_up.deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
-        self.effects.push(Effect::FetchSnapshot { from, manifest });
+        self.local.effects.push(Effect::FetchSnapshot { from, manifest });
     }
 
     pub(super) fn handle_snapshot_refused(&mut self, from: ReplicaId, reason: &str) {
@@ -161,7 +168,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         // A replica that is behind hears so from the leader again and again, and asks again at intervals.
         if refused.rebuild {
             // The peer may have been removed. If it is still a member, its next gossip sets this again.
-            self.peers.entry(from).applied = None;
+            self.local.peers.entry(from).applied = None;
             self.fail_rebuild();
         }
     }
@@ -177,14 +184,14 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// Gives up a snapshot that could not be fetched. The disk may be too small for it, and then the next one fails as well.
     fn pause_catch_up(&mut self) {
-        let until = Ticks(self.now.ticks.0 + RETRY_INTERVAL.0);
+        let until = Ticks(self.local.now.ticks.0 + RETRY_INTERVAL.0);
         if let Some(catch_up) = &mut self.catch_up {
             (catch_up.deadline, catch_up.ask_at) = (until, until);
         }
     }
 
     pub(super) fn handle_snapshot_progress(&mut self, manifest: Digest, progress: (u64, u64)) {
-        let now = self.now.ticks;
+        let now = self.local.now.ticks;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
             catch_up.progress = progress;
             catch_up.deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
@@ -195,15 +202,15 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub(super) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, String>) {
         let Some(catch_up) = self.catch_up.as_ref().filter(|it| it.manifest == Some(manifest)) else { return };
         match result {
-            Ok(slot) if slot > self.applied || catch_up.rebuild => {
+            Ok(slot) if slot > self.local.applied || catch_up.rebuild => {
                 tracing::info!(%slot, peer = %catch_up.from, "a snapshot has been fetched; restarts with it");
-                self.releases.begin_install(catch_up.vouched, &mut self.effects);
-                self.effects.push(Effect::InstallSnapshot { manifest });
+                self.local.releases.begin_install(catch_up.vouched, &mut self.local.effects);
+                self.local.effects.push(Effect::InstallSnapshot { manifest });
             }
-            Ok(_) => self.catch_up = None,
+            Ok(_) => *self.catch_up = None,
             Err(reason) => {
                 tracing::warn!(peer = %catch_up.from, reason, "a snapshot could not be fetched");
-                self.releases.cancel_install();
+                self.local.releases.cancel_install();
                 if catch_up.rebuild { self.fail_rebuild() } else { self.pause_catch_up() }
             }
         }
@@ -229,7 +236,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// Gives up a catch-up that makes no progress.
     pub(super) fn expire_catch_up(&mut self) {
-        if self.catch_up.as_ref().is_some_and(|it| self.now.ticks >= it.deadline) {
+        if self.catch_up.as_ref().is_some_and(|it| self.local.now.ticks >= it.deadline) {
             self.end_catch_up();
         }
     }

@@ -11,45 +11,45 @@ use crate::message::PeerMessage;
 impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub(super) fn handle_formation(&mut self, from: ReplicaId, hello: Hello) {
         #[cfg(feature = "planted-bugs")]
-        if self.planted == Some(d3b_paxos::CoreBug::WipedDiskVotes)
-            && let (Stage::Forming(_), Some(formed)) = (&self.stage, &hello.formed)
+        if self.local.planted == Some(d3b_paxos::CoreBug::WipedDiskVotes)
+            && let (Stage::Forming(_), Some(formed)) = (&self.local.stage, &hello.formed)
         {
-            self.effects.push(Effect::PersistConfiguration(formed.clone()));
-            self.stage = Stage::Adopting;
+            self.local.effects.push(Effect::PersistConfiguration(formed.clone()));
+            self.local.stage = Stage::Adopting;
             return;
         }
-        match &mut self.stage {
+        match &mut self.local.stage {
             Stage::Forming(formation) => {
                 formation.step(from, hello);
                 self.follow_formation();
             }
             Stage::Active(_) => match hello.formed {
-                None => self.tell_configuration(from),
-                Some(configuration) => self.hear_configuration(from, hello.disk, &configuration),
+                None => self.local.tell_configuration(from),
+                Some(configuration) => self.membership().hear_configuration(from, hello.disk, &configuration),
             },
             Stage::Adopting | Stage::Outcast(_) | Stage::Quarantined(_) => {}
         }
     }
 
     pub(super) fn follow_formation(&mut self) {
-        let Stage::Forming(formation) = &self.stage else { return };
+        let Stage::Forming(formation) = &self.local.stage else { return };
         match formation.state() {
             FormationState::Waiting { .. } | FormationState::Spare { .. } => {}
             FormationState::Formed(configuration) => {
-                self.stage = Stage::Adopting;
-                self.effects.push(Effect::PersistConfiguration(configuration));
+                self.local.stage = Stage::Adopting;
+                self.local.effects.push(Effect::PersistConfiguration(configuration));
             }
-            FormationState::Outcast { reason } => self.stage = Stage::Outcast(reason),
+            FormationState::Outcast { reason } => self.local.stage = Stage::Outcast(reason),
         }
     }
 
     pub(super) fn say_hello(&mut self) {
-        let Stage::Forming(formation) = &self.stage else { return };
-        for to in self.start.replicas.keys().filter(|id| **id != self.start.settings.id) {
+        let Stage::Forming(formation) = &self.local.stage else { return };
+        for to in self.local.start.replicas.keys().filter(|id| **id != self.local.start.settings.id) {
             // The order matters: a replica that has every hello forms the cluster at once, with the execution version
             // that all replicas have told by then.
-            for message in [self.about(), PeerMessage::Formation(formation.hello())] {
-                self.effects.push(Effect::Send { to: *to, message });
+            for message in [self.local.about(), PeerMessage::Formation(formation.hello())] {
+                self.local.effects.push(Effect::Send { to: *to, message });
             }
         }
     }

@@ -14,6 +14,7 @@ mod event;
 mod fingerprints;
 mod forming;
 mod leadership;
+mod local;
 mod members;
 mod message;
 mod offers;
@@ -40,8 +41,8 @@ use d3b::{BlobReference, Release, ReplicaId, Slot};
 use d3b_paxos::formation::Formation;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::Starts;
-use d3b_paxos::types::{Ballot, Configuration, Now, PersistId, Ticks};
-use d3b_paxos::{CoreSettings, Input, Ready, Replica, Restored, Storage, StorageError};
+use d3b_paxos::types::{Ballot, ChangeError, Configuration, Now, PersistId, Ticks};
+use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, StorageError};
 
 pub use catch_up::CatchUp;
 pub use deaths::{Deaths, Found, Stall};
@@ -60,13 +61,17 @@ pub use serials::Serials;
 pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};
 
 use active::Active;
+use catch_up::Snapshots;
 use forming::missing;
-use members::{MEMBERS_INTERVAL, Members};
+use local::Local;
+use members::{MEMBERS_INTERVAL, Members, Membership};
 use peers::Peers;
-use quarantine::{Quarantine, Sums};
+use quarantine::{Health, Quarantine, Sums};
 use releases::Releases;
 use repairs::Repairs;
-use starts::StartBook;
+use requests::Requests;
+use room::Disks;
+use starts::{StartBook, StartExchange};
 
 /// How often a forming replica says hello.
 const HELLO_INTERVAL: Ticks = Ticks(200);
@@ -144,28 +149,15 @@ struct Timers {
 /// The owner passes events to [`Driver::handle`]. Then it calls [`Driver::decide`] and carries out the effects, again
 /// and again until there are none.
 pub struct Driver<S, D> {
-    start: Start,
+    local: Local<S, D>,
     storage: S,
-    stage: Stage<S>,
-    now: Now,
-    effects: Vec<Effect<D>>,
     timers: Timers,
-    peers: Peers,
     members: Members,
     starts: StartBook,
     fingerprints: Sums,
     repairs: Repairs,
-    releases: Releases,
     /// The snapshot that this replica waits for, or fetches.
     catch_up: Option<CatchUp>,
-    /// Every entry up to this slot is applied.
-    applied: Slot,
-    /// The rule of the core that a mutation test breaks.
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<d3b_paxos::CoreBug>,
-    /// The rule of the driver that a mutation test breaks.
-    #[cfg(feature = "planted-bugs")]
-    misled: Option<Planted>,
 }
 
 impl<S: Storage + Clone, D: Proof> Driver<S, D> {
@@ -175,36 +167,39 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// The log cannot be read.
     pub fn new(start: Start, storage: S, now: Now) -> Result<Driver<S, D>, StorageError> {
         let mut driver = Driver {
-            stage: Stage::Adopting,
             storage,
-            now,
-            effects: Vec::new(),
             timers: Timers { hello_at: now.ticks, gossip_at: now.ticks, retry_at: now.ticks },
-            peers: Peers::default(),
             members: Members::default(),
             starts: StartBook::new(start.starts.clone()),
             fingerprints: Sums::default(),
             repairs: Repairs::default(),
-            releases: Releases::new(start.settings.id, start.sqlite, start.release_mark, start.applied),
             catch_up: None,
-            applied: start.applied,
+            local: Local {
+                stage: Stage::Adopting,
+                now,
+                effects: Vec::new(),
+                peers: Peers::default(),
+                disks: Disks::default(),
+                releases: Releases::new(start.settings.id, start.sqlite, start.release_mark, start.applied),
+                applied: start.applied,
 
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
-            #[cfg(feature = "planted-bugs")]
-            misled: None,
-            start,
+                #[cfg(feature = "planted-bugs")]
+                planted: None,
+                #[cfg(feature = "planted-bugs")]
+                misled: None,
+                start,
+            },
         };
-        match driver.start.configuration.clone() {
+        match driver.local.start.configuration.clone() {
             Some(configuration) => driver.run(configuration)?,
             None => {
-                let Start { settings, replicas, joins, execution, sqlite, .. } = &driver.start;
+                let Start { settings, replicas, joins, execution, sqlite, .. } = &driver.local.start;
                 let formation = if *joins {
                     Formation::join(settings.id, settings.disk, replicas.clone())
                 } else {
                     Formation::new(settings.id, settings.disk, replicas.clone(), settings.seed, *execution, *sqlite)
                 };
-                driver.stage = Stage::Forming(Box::new(formation));
+                driver.local.stage = Stage::Forming(Box::new(formation));
                 driver.follow_formation();
             }
         }
@@ -215,9 +210,9 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     #[must_use]
     pub fn retention(&self) -> Retention {
         #[cfg_attr(not(feature = "planted-bugs"), expect(unused_mut, reason = "only a plant changes it here"))]
-        let mut retention = Retention::new(self.me(), self.start.base, self.start.applied);
+        let mut retention = Retention::new(self.local.me(), self.local.start.base, self.local.start.applied);
         #[cfg(feature = "planted-bugs")]
-        retention.mislead(self.misled);
+        retention.mislead(self.local.misled);
         retention
     }
 
@@ -225,62 +220,64 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// replica that was removed starts its core as well: it may be the only one that can tell others of the new
     /// configuration.
     fn run(&mut self, configuration: Configuration) -> Result<(), StorageError> {
-        let me = self.me();
+        let me = self.local.me();
         if let Some(reason) = self.starts.outdated().cloned() {
             tracing::error!(reason, "this replica takes no part");
-            self.stage = Stage::Outcast(reason);
+            self.local.stage = Stage::Outcast(reason);
             return Ok(());
         }
         let own_disk = configuration.members.get(&me).map(|member| member.disk);
-        let quarantined = self.start.repair.quarantined.is_some();
-        let foreign = own_disk.map_or(quarantined, |disk| disk != self.start.settings.disk);
+        let quarantined = self.local.start.repair.quarantined.is_some();
+        let foreign = own_disk.map_or(quarantined, |disk| disk != self.local.start.settings.disk);
         #[cfg(feature = "planted-bugs")]
-        let foreign = foreign && self.planted != Some(d3b_paxos::CoreBug::WipedDiskVotes);
+        let foreign = foreign && self.local.planted != Some(d3b_paxos::CoreBug::WipedDiskVotes);
         if foreign {
             let reason = match own_disk {
                 Some(_) => format!("the cluster knows replica {me} with another disk than this one, so it never votes"),
                 None => format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0),
             };
-            self.stage = Stage::Outcast(reason);
+            self.local.stage = Stage::Outcast(reason);
             return Ok(());
         }
-        if let Some(reason) = self.start.repair.quarantined.clone() {
+        if let Some(reason) = self.local.start.repair.quarantined.clone() {
             tracing::error!(reason, "this replica is quarantined: it does not vote or answer (see d3b-recovery(7))");
-            self.stage = Stage::Quarantined(Box::new(Quarantine { reason, configuration, base: self.start.base }));
-            self.rebuild_by_itself();
+            self.local.stage =
+                Stage::Quarantined(Box::new(Quarantine { reason, configuration, base: self.local.start.base }));
+            self.snapshots().rebuild_by_itself();
             return Ok(());
         }
-        self.releases.review(&configuration, None, self.now.ticks, &mut self.effects);
+        self.local.releases.review(&configuration, None, self.local.now.ticks, &mut self.local.effects);
         let restored = Restored {
             configuration,
-            commit_durable: self.start.commit_durable,
-            promised: self.start.promised,
-            base: self.start.base,
-            last: self.start.last,
-            applied: self.applied,
+            commit_durable: self.local.start.commit_durable,
+            promised: self.local.start.promised,
+            base: self.local.start.base,
+            last: self.local.start.last,
+            applied: self.local.applied,
         };
         #[cfg_attr(not(feature = "planted-bugs"), expect(unused_mut, reason = "only a plant changes it here"))]
-        let mut replica = Replica::new(self.start.settings.clone(), restored, self.storage.clone(), self.now);
+        let mut replica =
+            Replica::new(self.local.start.settings.clone(), restored, self.storage.clone(), self.local.now);
         #[cfg(feature = "planted-bugs")]
-        if let Some(planted) = self.planted {
+        if let Some(planted) = self.local.planted {
             replica.plant(planted);
         }
-        self.stage = Stage::Active(Box::new(Active::new(replica, self.applied)));
-        if let Some(Stall { slot, .. }) = self.stalled() {
+        self.local.stage = Stage::Active(Box::new(Active::new(replica, self.local.applied)));
+        if let Some(Stall { slot, .. }) = self.local.stalled() {
             tracing::error!(
                 %slot,
                 "this replica is stalled: the entry at this slot ended its processes, and it applies nothing from there on (see \
                  d3b-recovery(7))"
             );
         }
-        self.begin_start()
+        self.start_exchange().begin_start()
     }
 
     /// Breaks one rule of the protocol, for a mutation test.
     #[cfg(feature = "planted-bugs")]
     pub fn plant(&mut self, planted: d3b_paxos::CoreBug) {
-        self.planted = Some(planted);
-        if let Stage::Active(active) = &mut self.stage {
+        self.local.planted = Some(planted);
+        if let Stage::Active(active) = &mut self.local.stage {
             active.core.plant(planted);
         }
     }
@@ -291,36 +288,36 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// # Errors
     /// The log cannot be read: the replica must stop.
     pub fn handle(&mut self, now: Now, event: Event<D>) -> Result<(), StorageError> {
-        self.now = now;
+        self.local.now = now;
         match event {
             Event::Peer { from, message } => self.handle_peer(from, message)?,
             Event::ConnectionReset(peer) => {
-                self.peers.lose(peer);
+                self.local.peers.lose(peer);
                 self.starts.lose(peer);
-                self.lose_turns(peer);
-                self.step(Input::ConnectionReset(peer))?;
+                self.requests().lose_turns(peer);
+                self.local.step(Input::ConnectionReset(peer))?;
             }
             Event::Durable(proof) => self.handle_durable(proof)?,
             Event::ConfigurationPersisted(configuration) => self.run(configuration)?,
-            Event::StartsPersisted(starts) => self.handle_starts_persisted(*starts)?,
+            Event::StartsPersisted(starts) => self.start_exchange().handle_starts_persisted(*starts)?,
             Event::Applied(report) => self.handle_applied(report)?,
-            Event::FileUnavailable(slot) => self.skip_by_snapshot(slot),
-            Event::BlobFetched { from, reference, result } => self.answer_offer(from, reference, result),
+            Event::FileUnavailable(slot) => self.snapshots().skip_by_snapshot(slot),
+            Event::BlobFetched { from, reference, result } => self.requests().answer_offer(from, reference, result),
             Event::BlobUnderWay { from, reference } => {
                 let message = PeerMessage::BlobUnderWay { digest: reference.digest };
-                self.effects.push(Effect::Send { to: from, message });
+                self.local.effects.push(Effect::Send { to: from, message });
             }
-            Event::Write(request) => self.begin_write(request),
-            Event::Read(request) => self.begin_read(&request),
-            Event::Turn(request) => self.ask_turn(request),
-            Event::TurnEnd { turn, committed } => self.end_turn(turn, committed),
-            Event::HandOver => self.step(Input::Transfer(None))?,
-            Event::Rebuild { force } => self.handle_rebuild(force),
-            Event::Damaged(databases) => self.handle_damaged(&databases),
-            Event::DatabaseRepaired { database, result } => self.handle_repaired(database, result),
-            Event::ChainsRead { .. } if self.core().is_none() => {}
+            Event::Write(request) => self.requests().begin_write(request),
+            Event::Read(request) => self.requests().begin_read(&request),
+            Event::Turn(request) => self.requests().ask_turn(request),
+            Event::TurnEnd { turn, committed } => self.requests().end_turn(turn, committed),
+            Event::HandOver => self.local.step(Input::Transfer(None))?,
+            Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
+            Event::Damaged(databases) => self.health().handle_damaged(&databases),
+            Event::DatabaseRepaired { database, result } => self.health().handle_repaired(database, result),
+            Event::ChainsRead { .. } if self.local.core().is_none() => {}
             Event::ChainsRead { asker, found } => {
-                self.effects.extend(self.releases.handle_read(asker, found, &self.fingerprints.chains));
+                self.local.effects.extend(self.local.releases.handle_read(asker, found, &self.fingerprints.chains));
             }
             // It was read before the database left service.
             Event::ContentRead { database, .. } if self.repairs.has(database) => {}
@@ -332,23 +329,25 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                 self.fingerprints.record_broken(database, slot, problem);
             }
             Event::MemberRequest { ticket, request, deadline } => {
-                self.begin_member_request(ticket, request, deadline)?
+                self.membership().begin_member_request(ticket, request, deadline)?
             }
-            Event::MissingFiles(count) => self.members.missing_files = count,
-            Event::Disk(disk) => self.handle_disk(disk),
-            Event::SnapshotTaken { to, result } => self.answer_snapshot_request(to, result),
-            Event::SnapshotProgress { manifest, here, of } => self.handle_snapshot_progress(manifest, (here, of)),
-            Event::SnapshotStaged { manifest, result } => self.handle_snapshot_staged(manifest, result),
+            Event::MissingFiles(count) => self.local.disks.missing_files = count,
+            Event::Disk(disk) => self.local.handle_disk(disk),
+            Event::SnapshotTaken { to, result } => self.snapshots().answer_snapshot_request(to, result),
+            Event::SnapshotProgress { manifest, here, of } => {
+                self.snapshots().handle_snapshot_progress(manifest, (here, of))
+            }
+            Event::SnapshotStaged { manifest, result } => self.snapshots().handle_snapshot_staged(manifest, result),
             // A quarantined replica does not cut its log: the snapshot that it is rebuilt from must not end before the
             // log begins. Its log does not grow meanwhile.
-            Event::CutDue(_) if matches!(self.stage, Stage::Quarantined(_)) => {}
+            Event::CutDue(_) if matches!(self.local.stage, Stage::Quarantined(_)) => {}
             Event::CutDue(base) => {
                 let is_useful =
-                    |bound: &Slot| *bound == base || self.core().is_some_and(|core| core.status().base < *bound);
-                let Some(base) = self.releases.bound_cut(base).filter(is_useful) else { return Ok(()) };
+                    |bound: &Slot| *bound == base || self.local.core().is_some_and(|core| core.status().base < *bound);
+                let Some(base) = self.local.releases.bound_cut(base).filter(is_useful) else { return Ok(()) };
                 // Tell the core first: from here on it refers members that need older records to a snapshot.
-                self.step(Input::Cut(base))?;
-                self.effects.push(Effect::CutLog(base));
+                self.local.step(Input::Cut(base))?;
+                self.local.effects.push(Effect::CutLog(base));
             }
         }
         Ok(())
@@ -360,31 +359,35 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// # Errors
     /// The log cannot be read: the replica must stop.
     pub fn decide(&mut self, now: Now) -> Result<Vec<Effect<D>>, StorageError> {
-        self.now = now;
+        self.local.now = now;
         if now.ticks >= self.next_deadline() {
             self.tick()?;
         }
         self.update_leadership();
-        self.route_writes()?;
-        self.route_turns();
-        self.run_turns()?;
-        self.ask_reads()?;
-        if let Stage::Active(active) = &mut self.stage {
+        self.requests().route_writes()?;
+        self.requests().route_turns();
+        self.requests().run_turns()?;
+        self.requests().ask_reads()?;
+        if let Stage::Active(active) = &mut self.local.stage {
             let ready = active.core.ready()?;
-            if self.releases.review(active.core.configuration(), active.leadership.leader, now.ticks, &mut self.effects)
-            {
-                self.tell_about();
+            if self.local.releases.review(
+                active.core.configuration(),
+                active.leadership.leader,
+                now.ticks,
+                &mut self.local.effects,
+            ) {
+                self.local.tell_about();
             }
             self.follow_core(ready);
         }
-        self.notice_configuration();
+        self.membership().notice_configuration();
         self.update_leadership();
-        if let Stage::Active(active) = &mut self.stage {
+        if let Stage::Active(active) = &mut self.local.stage {
             active.leadership.settle(&active.core, active.writing_since, now.ticks);
         }
         // The engine stops before a stalled entry. If the cluster has voided that entry since, it can go on.
         self.apply_next();
-        Ok(std::mem::take(&mut self.effects))
+        Ok(std::mem::take(&mut self.local.effects))
     }
 
     /// When to call [`Driver::decide`] next if no event comes before.
@@ -392,13 +395,16 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub fn next_deadline(&self) -> Ticks {
         let Timers { hello_at, gossip_at, retry_at } = self.timers;
         let mut next = self.members.next_deadline().map_or(gossip_at, |at| gossip_at.min(at));
-        match &self.stage {
+        match &self.local.stage {
             Stage::Active(active) => {
                 let Active { core, writes, reads, turns, turn_requests, leadership, .. } = &**active;
                 let retries = writes.has_routable() || reads.has_arrived() || self.starts.is_waiting();
-                let leads = leadership.leader == Some(self.me());
-                let own =
-                    [retries.then_some(retry_at), leads.then_some(self.members.look_at), self.releases.next_deadline()];
+                let leads = leadership.leader == Some(self.local.me());
+                let own = [
+                    retries.then_some(retry_at),
+                    leads.then_some(self.members.look_at),
+                    self.local.releases.next_deadline(),
+                ];
                 let others = [core.next_deadline(), writes.next_deadline(), reads.next_deadline()];
                 let turns = [turns.next_deadline(), turn_requests.next_deadline()];
                 next = own.into_iter().chain(others).chain(turns).flatten().fold(next, Ticks::min);
@@ -410,24 +416,24 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     }
 
     fn tick(&mut self) -> Result<(), StorageError> {
-        let now = self.now;
-        if let Stage::Active(active) = &mut self.stage {
+        let now = self.local.now;
+        if let Stage::Active(active) = &mut self.local.stage {
             active.core.tick(now)?;
         }
-        self.expire_requests();
-        self.expire_member_requests();
-        self.expire_catch_up();
+        self.requests().expire_requests();
+        self.membership().expire_member_requests();
+        self.snapshots().expire_catch_up();
         if now.ticks >= self.members.look_at {
             self.members.look_at = Ticks(now.ticks.0 + MEMBERS_INTERVAL.0);
-            self.tell_silent_members();
-            self.look_after_members()?;
+            self.membership().tell_silent_members();
+            self.membership().look_after_members()?;
         }
         if now.ticks >= self.timers.retry_at {
             self.timers.retry_at = Ticks(now.ticks.0 + RETRY_INTERVAL.0);
-            self.retry_writes();
+            self.requests().retry_writes();
             if self.starts.is_waiting() {
-                self.tell_start();
-                self.review_start()?;
+                self.start_exchange().tell_start();
+                self.start_exchange().review_start()?;
             }
         }
         if now.ticks >= self.timers.hello_at {
@@ -436,25 +442,16 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
         if now.ticks >= self.timers.gossip_at {
             self.timers.gossip_at = Ticks(now.ticks.0 + GOSSIP_INTERVAL.0);
-            self.releases.forget_silent(now.ticks);
-            self.gossip();
-            self.repair_next();
-            self.find_least_room();
-            self.tell_about();
-            self.renew_start();
-            self.tell_start();
+            self.local.releases.forget_silent(now.ticks);
+            self.health().gossip();
+            self.health().repair_next();
+            self.local.find_least_room();
+            self.local.tell_about();
+            self.start_exchange().renew_start();
+            self.start_exchange().tell_start();
             self.tell_stalled();
         }
         Ok(())
-    }
-
-    // The core.
-
-    fn step(&mut self, input: Input) -> Result<(), StorageError> {
-        match &mut self.stage {
-            Stage::Active(active) => active.core.step(self.now, input),
-            Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) | Stage::Quarantined(_) => Ok(()),
-        }
     }
 
     /// Turns what the core wants done into effects.
@@ -462,19 +459,19 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         if let Some(chosen) = ready.persist.as_ref().and_then(|batch| batch.configuration.as_ref()) {
             self.check_voided(chosen);
         }
-        let Stage::Active(active) = &mut self.stage else { return };
+        let Stage::Active(active) = &mut self.local.stage else { return };
         let Ready { persist, send_now, send_after_persist, apply, reads, replies } = ready;
         for envelope in send_now {
-            self.effects.push(Effect::Send { to: envelope.to, message: PeerMessage::Paxos(envelope) });
+            self.local.effects.push(Effect::Send { to: envelope.to, message: PeerMessage::Paxos(envelope) });
         }
         if let Some(batch) = persist {
             active.dependent.insert(batch.id, send_after_persist);
-            active.writing_since = Some(self.now.ticks);
-            self.effects.push(Effect::Persist(batch));
+            active.writing_since = Some(self.local.now.ticks);
+            self.local.effects.push(Effect::Persist(batch));
         }
         for read in reads {
             let done = |ticket| Effect::ReadDone { ticket, result: Ok(read.index) };
-            self.effects.extend(active.reads.confirm(read.id).into_iter().map(done));
+            self.local.effects.extend(active.reads.confirm(read.id).into_iter().map(done));
         }
         if let Some(range) = apply {
             let start = active.to_apply.as_ref().map_or(*range.start(), |waiting| {
@@ -490,26 +487,26 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     }
 
     fn handle_durable(&mut self, proof: D) -> Result<(), StorageError> {
-        let Stage::Active(active) = &mut self.stage else { return Ok(()) };
+        let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
         let id = proof.id();
         active.writing_since = None;
         let envelopes = active.dependent.remove(&id).unwrap_or_default();
         if !envelopes.is_empty() {
             let messages = envelopes.into_iter().map(|envelope| (envelope.to, PeerMessage::Paxos(envelope))).collect();
-            self.effects.push(Effect::SendDependent { proof, messages });
+            self.local.effects.push(Effect::SendDependent { proof, messages });
         }
         let epoch = active.core.configuration().epoch;
-        active.core.step(self.now, Input::Persisted(id))?;
+        active.core.step(self.local.now, Input::Persisted(id))?;
         // A new configuration can have members that must know of this start, too.
-        if active.core.configuration().epoch == epoch { Ok(()) } else { self.review_start() }
+        if active.core.configuration().epoch == epoch { Ok(()) } else { self.start_exchange().review_start() }
     }
 
     /// Follows the core's view of the leader. When the leader changes, writes that the last one was given are handed
     /// over again.
     fn update_leadership(&mut self) {
-        let me = self.me();
-        if let Stage::Active(active) = &mut self.stage
-            && active.leadership.update(&active.core, me, self.now.ticks)
+        let me = self.local.me();
+        if let Stage::Active(active) = &mut self.local.stage
+            && active.leadership.update(&active.core, me, self.local.now.ticks)
         {
             active.writes.leader_changed();
             active.turn_requests.send_again();
@@ -519,119 +516,134 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     // Peers.
 
     fn handle_peer(&mut self, from: ReplicaId, message: PeerMessage) -> Result<(), StorageError> {
-        if self.peers.hear(from, self.now.ticks) {
-            self.tell_about_to(from);
+        if self.local.peers.hear(from, self.local.now.ticks) {
+            self.local.tell_about_to(from);
             self.starts.meet(from);
-            self.tell_start();
+            self.start_exchange().tell_start();
         }
-        if let Stage::Active(active) = &mut self.stage
+        if let Stage::Active(active) = &mut self.local.stage
             && active.leadership.leader == Some(from)
             && active.removed.is_none()
         {
-            active.leadership.heard_at = Some(self.now.ticks);
+            active.leadership.heard_at = Some(self.local.now.ticks);
         }
         match message {
             PeerMessage::Paxos(envelope) => self.handle_paxos(from, envelope)?,
             PeerMessage::Formation(message) => self.handle_formation(from, message),
-            PeerMessage::Forward { ticket, command } => self.propose_for_peer(from, ticket, command)?,
-            PeerMessage::ForwardReply { ticket, result } => self.handle_forward_reply(from, ticket, result),
+            PeerMessage::Forward { ticket, command } => self.requests().propose_for_peer(from, ticket, command)?,
+            PeerMessage::ForwardReply { ticket, result } => self.requests().handle_forward_reply(from, ticket, result),
             PeerMessage::TurnRequest { ticket, turn, patience_ms } => {
-                self.queue_turn((from, ticket), turn, patience_ms)
+                self.requests().queue_turn((from, ticket), turn, patience_ms)
             }
-            PeerMessage::TurnReply { ticket, slot } => self.handle_turn_reply(ticket, slot),
-            PeerMessage::TurnEnd { turn, committed } => self.handle_turn_end(&turn, committed),
+            PeerMessage::TurnReply { ticket, slot } => self.requests().handle_turn_reply(ticket, slot),
+            PeerMessage::TurnEnd { turn, committed } => self.requests().handle_turn_end(&turn, committed),
             PeerMessage::BlobOffer { digest, size } => {
-                self.effects.push(Effect::FetchBlob { from, reference: BlobReference { digest, size } });
+                self.local.effects.push(Effect::FetchBlob { from, reference: BlobReference { digest, size } });
             }
-            PeerMessage::BlobHeld { digest } => self.handle_blob_held(from, &digest),
+            PeerMessage::BlobHeld { digest } => self.requests().handle_blob_held(from, &digest),
             PeerMessage::BlobUnderWay { digest } => {
-                if let Stage::Active(active) = &mut self.stage {
-                    active.writes.blob_under_way(&digest, self.now.ticks);
+                if let Stage::Active(active) = &mut self.local.stage {
+                    active.writes.blob_under_way(&digest, self.local.now.ticks);
                 }
             }
             PeerMessage::BlobRefused { digest, reason } => {
                 tracing::warn!(peer = %from, %digest, reason, "a peer could not fetch a blob");
             }
-            PeerMessage::Gossip { applied, fingerprints } => self.handle_gossip(from, applied, &fingerprints),
-            PeerMessage::Contents { digests } => self.handle_contents(from, &digests),
-            PeerMessage::About(about) => self.handle_about(from, about),
-            PeerMessage::MemberRequest { ticket, request } => self.handle_member_request(from, ticket, request)?,
-            PeerMessage::MemberReply { ticket, result } => self.handle_member_reply(ticket, result),
-            PeerMessage::SnapshotRequest => self.handle_snapshot_request(from),
-            PeerMessage::SnapshotReady { slot, digest, size, vouched } => {
-                self.handle_snapshot_ready(from, slot, BlobReference { digest, size }, vouched);
+            PeerMessage::Gossip { applied, fingerprints } => self.health().handle_gossip(from, applied, &fingerprints),
+            PeerMessage::Contents { digests } => self.health().handle_contents(from, &digests),
+            PeerMessage::About(about) => self.membership().handle_about(from, about),
+            PeerMessage::MemberRequest { ticket, request } => {
+                self.membership().handle_member_request(from, ticket, request)?
             }
-            PeerMessage::SnapshotRefused { reason } => self.handle_snapshot_refused(from, &reason),
-            PeerMessage::Start { message, checksum } => self.handle_start_message(from, message, checksum)?,
-            PeerMessage::Stalled { slot, certain } => self.handle_stalled(from, Stall { slot, certain }),
-            PeerMessage::ChainsRequest(_) if self.core().is_none() => {}
-            PeerMessage::ChainsRequest(databases) => self.effects.extend(self.releases.handle_request(from, databases)),
-            PeerMessage::Chains(told) => self.handle_chains(from, &told),
+            PeerMessage::MemberReply { ticket, result } => self.membership().handle_member_reply(ticket, result),
+            PeerMessage::SnapshotRequest => self.snapshots().handle_snapshot_request(from),
+            PeerMessage::SnapshotReady { slot, digest, size, vouched } => {
+                self.snapshots().handle_snapshot_ready(from, slot, BlobReference { digest, size }, vouched);
+            }
+            PeerMessage::SnapshotRefused { reason } => self.snapshots().handle_snapshot_refused(from, &reason),
+            PeerMessage::Start { message, checksum } => {
+                self.start_exchange().handle_start_message(from, message, checksum)?
+            }
+            PeerMessage::Stalled { slot, certain } => self.local.handle_stalled(from, Stall { slot, certain }),
+            PeerMessage::ChainsRequest(_) if self.local.core().is_none() => {}
+            PeerMessage::ChainsRequest(databases) => {
+                self.local.effects.extend(self.local.releases.handle_request(from, databases))
+            }
+            PeerMessage::Chains(told) => self.health().handle_chains(from, &told),
         }
         Ok(())
     }
 
     /// Passes a message to the core, unless its sender claims to be another replica.
     fn handle_paxos(&mut self, from: ReplicaId, envelope: Envelope) -> Result<(), StorageError> {
-        let Stage::Active(active) = &mut self.stage else { return Ok(()) };
+        let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
         let dropped = active.core.dropped();
         let speaks_for_itself = envelope.from == from;
         if speaks_for_itself {
-            active.core.step(self.now, Input::Message(envelope))?;
+            active.core.step(self.local.now, Input::Message(envelope))?;
         }
         let makes_sense = speaks_for_itself && active.core.dropped() == dropped;
-        if !makes_sense && self.peers.may_complain(from, self.now.ticks) {
+        if !makes_sense && self.local.peers.may_complain(from, self.local.now.ticks) {
             tracing::warn!(peer = %from, "dropped a consensus message that makes no sense");
         }
         Ok(())
     }
 
-    fn send_to_members(&mut self, to: impl Fn(ReplicaId) -> bool, message: &PeerMessage) {
-        let Stage::Active(active) = &self.stage else { return };
-        for id in active.core.configuration().members.keys() {
-            if *id != self.start.settings.id && to(*id) {
-                self.effects.push(Effect::Send { to: *id, message: message.clone() });
+    /// The core has answered a proposal, a change of the configuration or a read, or has news for the driver.
+    pub(crate) fn handle_reply(&mut self, reply: Reply) {
+        let (id, result) = match reply {
+            Reply::Proposed { id, slot, .. } if self.members.is_ours(id) => {
+                return self.membership().end_change(id, Ok(slot));
             }
+            Reply::NotLeader { id, .. } | Reply::Overloaded { id } if self.members.is_ours(id) => {
+                return self.membership().end_change(id, Err(MemberFailure::NoLeader));
+            }
+            Reply::Refused { id, error: ChangeError::UnderWay } => {
+                return self.membership().end_change(id, Err(MemberFailure::UnderWay));
+            }
+            Reply::Refused { id, error } => {
+                return self.membership().end_change(id, Err(MemberFailure::Refused(error)));
+            }
+            Reply::Behind { peer, .. } => return self.snapshots().begin_catch_up(peer, false),
+            Reply::Superseded { configuration } => return self.membership().handle_superseded(&configuration),
+            Reply::Proposed { id, slot, .. } => (id, ForwardResult::Proposed { slot }),
+            Reply::NotLeader { id, leader } => (id, ForwardResult::NotLeader { leader }),
+            Reply::Overloaded { id } => (id, ForwardResult::Overloaded),
+            Reply::ReadFailed { id } => {
+                if let Stage::Active(active) = &mut self.local.stage {
+                    active.reads.fail(id);
+                }
+                return;
+            }
+            Reply::TransferEnded { .. } => return,
+        };
+        self.requests().end_proposal(id, result);
+    }
+
+    // The parts. Each borrows only the state that it may change.
+
+    fn snapshots(&mut self) -> Snapshots<'_, S, D> {
+        Snapshots { local: &mut self.local, catch_up: &mut self.catch_up }
+    }
+
+    fn membership(&mut self) -> Membership<'_, S, D> {
+        Membership { local: &mut self.local, members: &mut self.members, starts: &mut self.starts }
+    }
+
+    fn health(&mut self) -> Health<'_, S, D> {
+        Health {
+            local: &mut self.local,
+            fingerprints: &mut self.fingerprints,
+            repairs: &mut self.repairs,
+            catch_up: &mut self.catch_up,
         }
     }
 
-    // Shorthands.
-
-    fn me(&self) -> ReplicaId {
-        self.start.settings.id
+    fn requests(&mut self) -> Requests<'_, S, D> {
+        Requests { local: &mut self.local }
     }
 
-    fn core(&self) -> Option<&Replica<S>> {
-        match &self.stage {
-            Stage::Active(active) => Some(&active.core),
-            _ => None,
-        }
-    }
-
-    fn leader(&self) -> Option<ReplicaId> {
-        match &self.stage {
-            Stage::Active(active) => active.leadership.leader,
-            _ => None,
-        }
-    }
-
-    fn is_removed(&self) -> bool {
-        matches!(&self.stage, Stage::Active(active) if active.removed.is_some())
-    }
-
-    /// Whether this replica has heard from another one lately.
-    fn is_reachable(&self, id: ReplicaId) -> bool {
-        self.peers.is_reachable(id, self.now.ticks)
-    }
-
-    /// Why this replica takes no requests; `None` if it does.
-    fn unavailable(&self) -> Option<Unavailable> {
-        match &self.stage {
-            Stage::Active(active) => active.removed.clone().map(|reason| Unavailable::Outcast { reason }),
-            Stage::Forming(formation) => Some(Unavailable::Forming { missing: missing(formation) }),
-            Stage::Adopting => Some(Unavailable::Forming { missing: Vec::new() }),
-            Stage::Outcast(reason) => Some(Unavailable::Outcast { reason: reason.clone() }),
-            Stage::Quarantined(quarantine) => Some(Unavailable::Quarantined { reason: quarantine.reason.clone() }),
-        }
+    fn start_exchange(&mut self) -> StartExchange<'_, S, D> {
+        StartExchange { local: &mut self.local, starts: &mut self.starts }
     }
 }

@@ -5,14 +5,12 @@
 use std::collections::BTreeMap;
 
 use d3b::{DiskId, ReplicaId, Slot, Ticket};
-use d3b_paxos::formation::Hello;
 use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
-use super::{Driver, Effect, Stage};
+use super::{Effect, Local, Stage, StartBook};
 use crate::Proof;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
-use crate::room::DiskRoom;
 
 /// How many requests may wait for an answer from the leader.
 const ASKED_MAX: usize = 64;
@@ -37,16 +35,6 @@ pub(super) struct Members {
     proposed: BTreeMap<ProposalId, RequestOrigin>,
     /// Requests that were sent to the leader, and when each times out.
     asked: BTreeMap<Ticket, Ticks>,
-    /// How many files this replica has yet to fetch; `None` while it does not know.
-    pub(super) missing_files: Option<u64>,
-    /// The room on this replica's disk; `None` until the replica has looked.
-    pub(super) disk: Option<DiskRoom>,
-    /// Whether writes are refused or wait because of it.
-    pub(super) is_disk_full: bool,
-    /// What the other members were last told of it.
-    pub(super) disk_told: Option<DiskRoom>,
-    /// The disk that limits writes, and its replica.
-    pub(super) least_room: Option<(ReplicaId, DiskRoom)>,
     /// When the leader next looks for a change to make.
     pub(super) look_at: Ticks,
     /// The configuration of the last [`Effect::Connect`].
@@ -70,7 +58,14 @@ impl Members {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+/// Changes the configuration, and follows its changes.
+pub(crate) struct Membership<'a, S, D> {
+    pub(crate) local: &'a mut Local<S, D>,
+    pub(crate) members: &'a mut Members,
+    pub(crate) starts: &'a mut StartBook,
+}
+
+impl<S: Storage + Clone, D: Proof> Membership<'_, S, D> {
     /// Takes a request from an operator. If another replica leads, it is sent there.
     pub(super) fn begin_member_request(
         &mut self,
@@ -78,17 +73,17 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         request: MemberRequest,
         deadline: Ticks,
     ) -> Result<(), StorageError> {
-        let leader = self.leader().filter(|_| self.unavailable().is_none());
+        let leader = self.local.leader().filter(|_| self.local.unavailable().is_none());
         match leader {
             None => self.end_member_request(RequestOrigin::Client(ticket), Err(MemberFailure::NoLeader)),
-            Some(leader) if leader == self.me() => self.ask_core(RequestOrigin::Client(ticket), request)?,
+            Some(leader) if leader == self.local.me() => self.ask_core(RequestOrigin::Client(ticket), request)?,
             Some(_) if self.members.asked.len() >= ASKED_MAX => {
                 self.end_member_request(RequestOrigin::Client(ticket), Err(MemberFailure::Overloaded));
             }
             Some(leader) => {
                 self.members.asked.insert(ticket, deadline);
                 let message = PeerMessage::MemberRequest { ticket, request };
-                self.effects.push(Effect::Send { to: leader, message });
+                self.local.effects.push(Effect::Send { to: leader, message });
             }
         }
         Ok(())
@@ -102,7 +97,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         request: MemberRequest,
     ) -> Result<(), StorageError> {
         let asker = RequestOrigin::Peer(from, ticket);
-        if self.leader() != Some(self.me()) {
+        if self.local.leader() != Some(self.local.me()) {
             self.end_member_request(asker, Err(MemberFailure::NoLeader));
             return Ok(());
         }
@@ -116,7 +111,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// The leader has answered a request that this replica forwarded.
     pub(super) fn handle_member_reply(&mut self, ticket: Ticket, result: Result<Slot, MemberFailure>) {
         if self.members.asked.remove(&ticket).is_some() {
-            self.effects.push(Effect::MemberRequestDone { ticket, result });
+            self.local.effects.push(Effect::MemberRequestDone { ticket, result });
         }
     }
 
@@ -124,17 +119,17 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     fn ask_core(&mut self, asker: RequestOrigin, request: MemberRequest) -> Result<(), StorageError> {
         let change = match request {
             MemberRequest::Transfer(to) => {
-                self.step(Input::Transfer(to))?;
-                let commit = self.core().map_or(Slot::ZERO, |replica| replica.status().commit);
+                self.local.step(Input::Transfer(to))?;
+                let commit = self.local.core().map_or(Slot::ZERO, |replica| replica.status().commit);
                 self.end_member_request(asker, Ok(commit));
                 return Ok(());
             }
             MemberRequest::Change(change) => change,
         };
-        if change == (Change::Remove { id: self.me() })
-            && self.core().is_some_and(|it| it.configuration().voters().count() > 1)
+        if change == (Change::Remove { id: self.local.me() })
+            && self.local.core().is_some_and(|it| it.configuration().voters().count() > 1)
         {
-            self.step(Input::Transfer(None))?;
+            self.local.step(Input::Transfer(None))?;
             self.end_member_request(asker, Err(MemberFailure::HandingOver));
             return Ok(());
         }
@@ -142,10 +137,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             self.end_member_request(asker, Err(failure));
             return Ok(());
         }
-        let Stage::Active(active) = &mut self.stage else { return Ok(()) };
+        let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
         let id = active.next_proposal();
         self.members.proposed.insert(id, asker);
-        self.step(Input::Reconfigure { id, change })
+        self.local.step(Input::Reconfigure { id, change })
     }
 
     /// The core has answered a change.
@@ -157,10 +152,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     fn end_member_request(&mut self, asker: RequestOrigin, result: Result<Slot, MemberFailure>) {
         match asker {
-            RequestOrigin::Client(ticket) => self.effects.push(Effect::MemberRequestDone { ticket, result }),
+            RequestOrigin::Client(ticket) => self.local.effects.push(Effect::MemberRequestDone { ticket, result }),
             RequestOrigin::Peer(to, ticket) => {
                 let message = PeerMessage::MemberReply { ticket, result };
-                self.effects.push(Effect::Send { to, message });
+                self.local.effects.push(Effect::Send { to, message });
             }
             RequestOrigin::Leader => {
                 if let Err(failure) = result {
@@ -172,13 +167,13 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// Checks what the core cannot know: which members are reachable, and which files they have.
     fn check_change(&self, change: &Change) -> Result<(), MemberFailure> {
-        let Some(replica) = self.core() else { return Err(MemberFailure::NoLeader) };
+        let Some(replica) = self.local.core() else { return Err(MemberFailure::NoLeader) };
         let configuration = replica.configuration();
         let next = configuration.changed(change, Slot::ZERO).map_err(MemberFailure::Refused)?;
         if let Change::Void { slot } = change {
-            return self.check_void(configuration, *slot);
+            return self.local.check_void(configuration, *slot);
         }
-        let reachable = next.voters().filter(|id| *id == self.me() || self.is_reachable(*id)).count();
+        let reachable = next.voters().filter(|id| *id == self.local.me() || self.local.is_reachable(*id)).count();
         let (voters, needed) = (next.voters().count(), next.majority());
         // Adding a learner does not change who votes.
         let votes_change = !matches!(change, Change::Add { .. } | Change::Execution { .. });
@@ -188,14 +183,14 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         // If all remaining voters are stalled, the leaving member may be the only one that has applied the entry. The
         // others need its snapshot.
         if let Change::Remove { id } = change
-            && self.is_reachable(*id)
-            && self.stall_of(*id).is_none()
-            && next.voters().all(|voter| self.stall_of(voter).is_some())
+            && self.local.is_reachable(*id)
+            && self.local.stall_of(*id).is_none()
+            && next.voters().all(|voter| self.local.stall_of(voter).is_some())
         {
             return Err(MemberFailure::UnderWay);
         }
         if let Change::Remove { id } = change
-            && (*id == self.me() || self.is_reachable(*id))
+            && (*id == self.local.me() || self.local.is_reachable(*id))
             && self.has_all_files(*id, configuration.slot)
             && !next.voters().any(|voter| self.has_all_files(voter, configuration.slot))
         {
@@ -206,17 +201,17 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// On the leader: makes the next change that follows from the configuration, if any.
     pub(super) fn look_after_members(&mut self) -> Result<(), StorageError> {
-        let Stage::Active(active) = &self.stage else { return Ok(()) };
+        let Stage::Active(active) = &self.local.stage else { return Ok(()) };
         let (replica, status) = (&active.core, active.core.status());
         if status.role != d3b_paxos::Role::Leader || !status.barrier_chosen || status.changing {
             return Ok(());
         }
         let last = status.last;
         #[cfg(feature = "planted-bugs")]
-        let last = if self.breaks(super::Planted::ReleaseWithoutComparison) { Slot::ZERO } else { last };
+        let last = if self.local.breaks(super::Planted::ReleaseWithoutComparison) { Slot::ZERO } else { last };
         match self
             .next_change(replica)
-            .or_else(|| self.releases.next_change(replica.configuration(), last, self.now.ticks))
+            .or_else(|| self.local.releases.next_change(replica.configuration(), last, self.local.now.ticks))
         {
             Some(change) => {
                 tracing::info!(?change, "changes the configuration");
@@ -228,7 +223,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     fn next_change(&self, replica: &Replica<S>) -> Option<Change> {
         let (configuration, status) = (replica.configuration(), replica.status());
-        if let Some(void) = self.next_void(replica) {
+        if let Some(void) = self.local.next_void(replica) {
             return Some(void);
         }
         for (id, member) in &configuration.members {
@@ -241,45 +236,46 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             }
             let peer = status.peers.get(id)?;
             let close = |slot: Slot| slot.0 + CLOSE >= status.commit.0;
-            let applied = peer.applied.max(self.peers.applied(*id).unwrap_or(Slot::ZERO));
+            let applied = peer.applied.max(self.local.peers.applied(*id).unwrap_or(Slot::ZERO));
             // In a cluster with few entries, a member that has applied nothing is close as well.
             if peer.reachable && close(peer.upto) && close(applied) && self.has_all_files(*id, configuration.slot) {
                 return Some(Change::Promote { id: *id });
             }
         }
-        let others = configuration.members.keys().filter(|id| **id != self.me());
-        let mut executions = others.map(|id| self.peers.about(*id).map(|about| about.execution));
+        let others = configuration.members.keys().filter(|id| **id != self.local.me());
+        let mut executions = others.map(|id| self.local.peers.about(*id).map(|about| about.execution));
         #[cfg(feature = "planted-bugs")]
-        if self.breaks(super::Planted::ExecutionOfMajority) {
+        if self.local.breaks(super::Planted::ExecutionOfMajority) {
             let newer = executions.clone().flatten().filter(|version| *version > configuration.execution).count();
-            let risen = self.start.execution > configuration.execution && 2 * (newer + 1) > configuration.members.len();
-            return risen.then_some(Change::Execution { version: self.start.execution });
+            let risen =
+                self.local.start.execution > configuration.execution && 2 * (newer + 1) > configuration.members.len();
+            return risen.then_some(Change::Execution { version: self.local.start.execution });
         }
-        let lowest = executions.try_fold(self.start.execution, |lowest, one| Some(lowest.min(one?)))?;
+        let lowest = executions.try_fold(self.local.start.execution, |lowest, one| Some(lowest.min(one?)))?;
         (lowest > configuration.execution).then_some(Change::Execution { version: lowest })
     }
 
     /// Whether a member has applied the log up to a slot and lacks no file. Files of the last entries before it became
     /// a voter may exist only on the member that it replaces.
     fn has_all_files(&self, id: ReplicaId, upto: Slot) -> bool {
-        let (missing_files, applied) = if id == self.me() {
-            (self.members.missing_files, self.applied)
+        let (missing_files, applied) = if id == self.local.me() {
+            (self.local.disks.missing_files, self.local.applied)
         } else {
-            let missing_files = self.peers.about(id).and_then(|about| about.missing_files);
-            (missing_files, self.peers.applied(id).unwrap_or(Slot::ZERO))
+            let missing_files = self.local.peers.about(id).and_then(|about| about.missing_files);
+            (missing_files, self.local.peers.applied(id).unwrap_or(Slot::ZERO))
         };
         missing_files == Some(0) && applied >= upto
     }
 
     /// Reports a newly adopted configuration: logs it, and has the replica connect with its members.
     pub(super) fn notice_configuration(&mut self) {
-        let Some(replica) = self.core() else { return };
+        let Some(replica) = self.local.core() else { return };
         let configuration = replica.configuration();
         if self.members.last_connected.as_ref() == Some(configuration) {
             return;
         }
         let configuration = configuration.clone();
-        let me = self.me();
+        let me = self.local.me();
         if let Some(before) = self.members.last_connected.replace(configuration.clone()) {
             let join = |configuration: &Configuration| {
                 configuration.voters().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
@@ -287,66 +283,59 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             let (voters, before) = (join(&configuration), join(&before));
             tracing::info!(epoch = configuration.epoch.0, voters, before, "the configuration has changed");
         }
-        self.peers.retain_members(&configuration);
+        self.local.peers.retain_members(&configuration);
         if !configuration.members.contains_key(&me) {
             // This replica may be the only one that knows the new configuration: its core keeps running, to tell the
             // others.
             let reason = format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0);
             tracing::error!(reason, "this replica takes no part any more");
-            if let Stage::Active(active) = &mut self.stage {
+            if let Stage::Active(active) = &mut self.local.stage {
                 active.removed = Some(reason);
             }
         }
-        self.effects.push(Effect::Connect(configuration));
+        self.local.effects.push(Effect::Connect(configuration));
     }
 
     /// A member knows a newer configuration. This replica adopts it when the log brings it. If the configuration does
     /// not name this replica, no leader will send it the log any more, so it leaves.
     pub(super) fn handle_superseded(&mut self, configuration: &Configuration) {
-        let me = self.me();
+        let me = self.local.me();
         let named = configuration.members.get(&me).map(|member| member.disk);
-        if named == Some(self.start.settings.disk) {
+        if named == Some(self.local.start.settings.disk) {
             self.starts.learn(configuration);
-            self.effects.push(Effect::Connect(configuration.clone()));
+            self.local.effects.push(Effect::Connect(configuration.clone()));
             // If there is a leader, the log brings the configuration. If there is none, the others may need this
             // replica's vote in that configuration to elect one: it takes the configuration over as a joining replica
             // does.
-            let newer = self.core().is_some_and(|replica| replica.configuration().epoch < configuration.epoch);
-            if newer && self.leader().is_none() {
-                self.effects.push(Effect::StartOver(configuration.clone()));
+            let newer = self.local.core().is_some_and(|replica| replica.configuration().epoch < configuration.epoch);
+            if newer && self.local.leader().is_none() {
+                self.local.effects.push(Effect::StartOver(configuration.clone()));
             }
         } else {
-            self.leave(format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0));
+            self.local.leave(format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0));
         }
     }
 
     /// A replica tells what its build can do. A replica that was removed may not know that, because no member sends it
     /// anything, and a learner asks for no votes. So it is told the configuration.
     pub(super) fn handle_about(&mut self, from: ReplicaId, about: About) {
-        self.releases.hear(from, about.sqlite, self.now.ticks);
-        if let Stage::Forming(formation) = &mut self.stage {
+        self.local.releases.hear(from, about.sqlite, self.local.now.ticks);
+        if let Stage::Forming(formation) = &mut self.local.stage {
             return formation.hear_execution(from, about.execution);
         }
-        let Some(replica) = self.core() else { return };
+        let Some(replica) = self.local.core() else { return };
         let configuration = replica.configuration();
         if configuration.members.contains_key(&from) {
-            self.peers.entry(from).about = Some(about);
-            self.find_least_room();
+            self.local.peers.entry(from).about = Some(about);
+            self.local.find_least_room();
         } else if from < configuration.next_id {
-            self.tell_configuration(from);
+            self.local.tell_configuration(from);
         }
-    }
-
-    /// Tells a replica the configuration in effect.
-    pub(super) fn tell_configuration(&mut self, to: ReplicaId) {
-        let Some(replica) = self.core() else { return };
-        let hello = Hello { disk: self.start.settings.disk, formed: Some(replica.configuration().clone()) };
-        self.effects.push(Effect::Send { to, message: PeerMessage::Formation(hello) });
     }
 
     /// A replica tells the configuration that is in effect there.
     pub(super) fn hear_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: &Configuration) {
-        let Some(replica) = self.core() else { return };
+        let Some(replica) = self.local.core() else { return };
         let known = replica.configuration();
         // All members that this replica knows may have been replaced, so a member of the new configuration counts as
         // well.
@@ -357,56 +346,26 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
     }
 
-    /// Stops taking part, for good.
-    pub(super) fn leave(&mut self, reason: String) {
-        tracing::error!(reason, "this replica takes no part any more");
-        self.end_active(Stage::Outcast(reason));
-    }
-
-    /// What this replica's build can do, and what it has on its disk.
-    pub(super) fn about(&self) -> PeerMessage {
-        let Members { missing_files, disk, .. } = self.members;
-        PeerMessage::About(About {
-            execution: self.start.execution,
-            missing_files,
-            disk,
-            sqlite: self.releases.standing(),
-        })
-    }
-
-    /// Sends [`Driver::about`] to a peer whose connection is new, so that it need not wait for the next round.
-    pub(super) fn tell_about_to(&mut self, to: ReplicaId) {
-        if self.core().is_some_and(|replica| replica.configuration().members.contains_key(&to)) {
-            let message = self.about();
-            self.effects.push(Effect::Send { to, message });
-        }
-    }
-
-    /// Sends [`Driver::about`] to the other members.
-    pub(super) fn tell_about(&mut self) {
-        self.members.disk_told = self.members.disk;
-        let message = self.about();
-        self.send_to_members(|_| true, &message);
-    }
-
     /// On the leader: tells the configuration to the members that are silent. They may know an earlier one, and so no
     /// address of a current member to which they could speak.
     pub(super) fn tell_silent_members(&mut self) {
-        let Some(replica) = self.core().filter(|replica| replica.leader() == Some(self.me())) else { return };
-        let others = replica.configuration().members.keys().copied().filter(|id| *id != self.me());
-        let silent = others.filter(|id| self.peers.about(*id).is_none() || !self.is_reachable(*id));
+        let Some(replica) = self.local.core().filter(|replica| replica.leader() == Some(self.local.me())) else {
+            return;
+        };
+        let others = replica.configuration().members.keys().copied().filter(|id| *id != self.local.me());
+        let silent = others.filter(|id| self.local.peers.about(*id).is_none() || !self.local.is_reachable(*id));
         for id in silent.collect::<Vec<_>>() {
-            self.tell_configuration(id);
+            self.local.tell_configuration(id);
         }
     }
 
     pub(super) fn expire_member_requests(&mut self) {
-        let now = self.now.ticks;
+        let now = self.local.now.ticks;
         let expired: Vec<Ticket> =
             self.members.asked.iter().filter(|(_, deadline)| **deadline <= now).map(|(ticket, _)| *ticket).collect();
         for ticket in expired {
             self.members.asked.remove(&ticket);
-            self.effects.push(Effect::MemberRequestDone { ticket, result: Err(MemberFailure::NoLeader) });
+            self.local.effects.push(Effect::MemberRequestDone { ticket, result: Err(MemberFailure::NoLeader) });
         }
     }
 }

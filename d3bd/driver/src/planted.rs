@@ -2,7 +2,7 @@
 
 use d3b_paxos::Storage;
 
-use super::Driver;
+use super::{Driver, Local};
 use crate::Proof;
 
 /// A rule to break.
@@ -47,9 +47,11 @@ impl Planted {
 impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// Breaks one rule of the driver, for a mutation test.
     pub fn mislead(&mut self, planted: Planted) {
-        self.misled = Some(planted);
+        self.local.misled = Some(planted);
     }
+}
 
+impl<S: Storage + Clone, D: Proof> Local<S, D> {
     pub(super) fn breaks(&self, planted: Planted) -> bool {
         self.misled == Some(planted)
     }

@@ -12,7 +12,7 @@ use d3b_paxos::Storage;
 use d3b_paxos::types::Configuration;
 
 use super::fingerprints::{Divergence, Fingerprints, Place, Told, Verdict};
-use super::{Driver, Effect, Stage};
+use super::{CatchUp, Effect, Local, Repairs, Snapshots, Stage};
 use crate::Proof;
 use crate::message::PeerMessage;
 
@@ -123,29 +123,37 @@ impl Sums {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+/// Compares this replica's databases with those of its peers, and repairs them.
+pub(crate) struct Health<'a, S, D> {
+    pub(crate) local: &'a mut Local<S, D>,
+    pub(crate) fingerprints: &'a mut Sums,
+    pub(crate) repairs: &'a mut Repairs,
+    pub(crate) catch_up: &'a mut Option<CatchUp>,
+}
+
+impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
     /// Sends the other members the last applied slot and the fingerprints of some databases. Compares those with what
     /// the members have sent.
     pub(super) fn gossip(&mut self) {
-        if !matches!(self.stage, Stage::Active(_)) || self.is_removed() {
+        if !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed() {
             return;
         }
-        let tells = self.releases.is_witness();
+        let tells = self.local.releases.is_witness();
         #[cfg(feature = "planted-bugs")]
-        let tells = tells || self.breaks(crate::Planted::OtherReleaseOutvotes);
+        let tells = tells || self.local.breaks(crate::Planted::OtherReleaseOutvotes);
         if !tells {
             // A majority with a new release of SQLite must not outvote the replica that has answered the clients.
-            let message = PeerMessage::Gossip { applied: self.applied, fingerprints: Vec::new() };
-            return self.send_to_members(|_| true, &message);
+            let message = PeerMessage::Gossip { applied: self.local.applied, fingerprints: Vec::new() };
+            return self.local.send_to_members(|_| true, &message);
         }
         self.judge_broken();
         let (chains, mut contents) = (self.fingerprints.chains.tell(), self.fingerprints.contents.tell());
         contents.extend(self.fingerprints.broken.iter().map(|(database, (slot, _))| (*database, *slot, BROKEN)));
         contents.extend(self.repairs.damaged().map(|database| (database, Slot::ZERO, BROKEN)));
-        let message = PeerMessage::Gossip { applied: self.applied, fingerprints: chains.clone() };
-        self.send_to_members(|_| true, &message);
+        let message = PeerMessage::Gossip { applied: self.local.applied, fingerprints: chains.clone() };
+        self.local.send_to_members(|_| true, &message);
         if !contents.is_empty() {
-            self.send_to_members(|_| true, &PeerMessage::Contents { digests: contents.clone() });
+            self.local.send_to_members(|_| true, &PeerMessage::Contents { digests: contents.clone() });
         }
         // A peer may have sent its sum of a slot before this replica had one, so that they were never compared.
         self.judge(SumKind::Chain, &chains);
@@ -153,7 +161,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     }
 
     pub(super) fn handle_gossip(&mut self, from: ReplicaId, applied: Slot, told: &[Told]) {
-        self.peers.gossip(from, applied, self.now.ticks);
+        self.local.peers.gossip(from, applied, self.local.now.ticks);
         self.hear(SumKind::Chain, from, told);
     }
 
@@ -169,7 +177,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// Replaces the databases in which another release of SQLite has computed something else than a witness holds.
     pub(super) fn handle_chains(&mut self, from: ReplicaId, told: &[Told]) {
         for &(database, slot, chain) in told {
-            if self.repairs.has(database) || !self.releases.differs((database, slot, chain), &self.fingerprints.chains)
+            if self.repairs.has(database)
+                || !self.local.releases.differs((database, slot, chain), &self.fingerprints.chains)
             {
                 continue;
             }
@@ -177,7 +186,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                 "after slot {slot} database {database} differs from that of replica {from}, whose SQLite counts"
             );
             if database == DatabaseId::catalogue() {
-                return self.quarantine(reason);
+                return self.snapshots().quarantine(reason);
             }
             self.stop_serving(database, reason);
         }
@@ -185,10 +194,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// Stops serving the broken databases that another member has whole.
     fn judge_broken(&mut self) {
-        let Some(core) = self.core() else { return };
+        let Some(core) = self.local.core() else { return };
         let members = &core.configuration().members;
         let Sums { contents, broken, .. } = &self.fingerprints;
-        let is_present = |peer: &ReplicaId| members.contains_key(peer) && self.is_reachable(*peer);
+        let is_present = |peer: &ReplicaId| members.contains_key(peer) && self.local.is_reachable(*peer);
         let whole_on = |database: DatabaseId, slot: Slot| contents.known_by(database, slot).find(is_present);
         let found = broken.iter().filter_map(|(database, (slot, _))| Some((*database, whole_on(*database, *slot)?)));
         for (database, peer) in found.collect::<Vec<_>>() {
@@ -196,15 +205,18 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             let problem = format!("{problem}; replica {peer} has it whole");
             if database == DatabaseId::catalogue() {
                 // Without it a replica can serve nothing.
-                return self.quarantine(format!("its catalogue is broken: {problem}"));
+                return self.snapshots().quarantine(format!("its catalogue is broken: {problem}"));
             }
             self.stop_serving(database, problem);
         }
     }
 
     fn hear(&mut self, kind: SumKind, from: ReplicaId, told: &[Told]) {
-        let Some(core) = self.core() else { return };
-        if !core.configuration().members.contains_key(&from) || self.is_removed() || !self.releases.is_witness() {
+        let Some(core) = self.local.core() else { return };
+        if !core.configuration().members.contains_key(&from)
+            || self.local.is_removed()
+            || !self.local.releases.is_witness()
+        {
             return;
         }
         for Divergence { database, slot, .. } in self.fingerprints.of(kind).hear(from, told) {
@@ -216,14 +228,14 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// Takes a database out of service if a majority agrees on other data than this replica holds in it.
     fn judge(&mut self, kind: SumKind, told: &[Told]) {
         for &(database, slot, _) in told {
-            let Some(core) = self.core() else { return };
+            let Some(core) = self.local.core() else { return };
             let voters: Vec<ReplicaId> = core.configuration().voters().collect();
-            let me = self.me();
+            let me = self.local.me();
             match self.fingerprints.of(kind).judge((database, slot), me, &voters) {
                 Some(Verdict::Minority { majority, here, there }) => {
                     let reason = reason(kind, (database, slot), &majority, here, there);
                     if database == DatabaseId::catalogue() {
-                        self.quarantine(reason);
+                        self.snapshots().quarantine(reason);
                     } else {
                         self.stop_serving(database, reason);
                     }
@@ -240,31 +252,39 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
     }
 
+    fn snapshots(&mut self) -> Snapshots<'_, S, D> {
+        Snapshots { local: self.local, catch_up: self.catch_up }
+    }
+}
+
+impl<S: Storage + Clone, D: Proof> Snapshots<'_, S, D> {
     /// Quarantines this replica: it answers its clients, writes the reason to disk, and neither votes nor answers any
     /// more.
     pub(super) fn quarantine(&mut self, reason: String) {
-        let Some(core) = self.core() else { return };
+        let Some(core) = self.local.core() else { return };
         tracing::error!(reason, "this replica is quarantined: it votes and answers no more (see d3b-recovery(7))");
         let (configuration, base) = (core.configuration().clone(), core.status().base);
-        self.effects.push(Effect::PersistQuarantine(reason.clone()));
-        self.end_active(Stage::Quarantined(Box::new(Quarantine { reason, configuration, base })));
+        self.local.effects.push(Effect::PersistQuarantine(reason.clone()));
+        self.local.end_active(Stage::Quarantined(Box::new(Quarantine { reason, configuration, base })));
         self.rebuild_by_itself();
     }
 
     /// Begins to rebuild a quarantined replica, if that needs no request of an operator.
     pub(super) fn rebuild_by_itself(&mut self) {
-        if (self.start.repair.auto || !self.releases.is_witness()) && matches!(self.stage, Stage::Quarantined(_)) {
-            self.rebuild_from_after(self.me());
+        if (self.local.start.repair.auto || !self.local.releases.is_witness())
+            && matches!(self.local.stage, Stage::Quarantined(_))
+        {
+            self.rebuild_from_after(self.local.me());
         }
     }
 
     /// An operator wants this replica to be rebuilt. With `force`, a replica that takes part is quarantined first.
     pub(super) fn handle_rebuild(&mut self, force: bool) {
-        if force && !self.is_removed() {
+        if force && !self.local.is_removed() {
             self.quarantine("an operator asked for it to be rebuilt".to_owned());
         }
-        if matches!(self.stage, Stage::Quarantined(_)) {
-            self.rebuild_from_after(self.me());
+        if matches!(self.local.stage, Stage::Quarantined(_)) {
+            self.rebuild_from_after(self.local.me());
         }
     }
 
@@ -275,15 +295,15 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// 3. the voters that can be reached;
     /// 4. the voters.
     pub(super) fn healthy_members(&self) -> Vec<ReplicaId> {
-        let configuration = match &self.stage {
+        let configuration = match &self.local.stage {
             Stage::Active(active) => active.core.configuration(),
             Stage::Quarantined(quarantine) => &quarantine.configuration,
             Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) => return Vec::new(),
         };
-        let others: Vec<ReplicaId> = configuration.voters().filter(|id| *id != self.me()).collect();
-        let is_heard = |id: &ReplicaId| *id != self.me() && self.is_reachable(*id);
+        let others: Vec<ReplicaId> = configuration.voters().filter(|id| *id != self.local.me()).collect();
+        let is_heard = |id: &ReplicaId| *id != self.local.me() && self.local.is_reachable(*id);
         let heard: Vec<ReplicaId> = others.iter().copied().filter(is_heard).collect();
-        let telling: Vec<ReplicaId> = self.peers.gossiping().filter(is_heard).collect();
+        let telling: Vec<ReplicaId> = self.local.peers.gossiping().filter(is_heard).collect();
         let both = telling.iter().copied().filter(|id| others.contains(id)).collect();
         [both, telling, heard, others].into_iter().find(|some| !some.is_empty()).unwrap_or_default()
     }
@@ -313,6 +333,7 @@ pub(super) mod tests {
 
     use super::super::{Event, Phase, ReadRequest, Start, Unavailable};
     use super::*;
+    use crate::Driver;
 
     /// A log without a record.
     #[derive(Debug, Clone)]
@@ -415,7 +436,7 @@ pub(super) mod tests {
         assert!(!is_quarantined(&driver), "one against one decides nothing");
         tell(&mut driver, 3, 2);
         assert!(is_quarantined(&driver));
-        let effects = std::mem::take(&mut driver.effects);
+        let effects = std::mem::take(&mut driver.local.effects);
         assert!(effects.iter().any(|effect| matches!(effect, Effect::PersistQuarantine(_))));
         let told = |effect: &Effect<Written>| {
             matches!(effect, Effect::ReadDone { result: Err(Unavailable::Quarantined { .. }), .. })
@@ -429,7 +450,7 @@ pub(super) mod tests {
         driver
             .handle(now(20_000), Event::Read(ReadRequest { ticket: d3b::Ticket(2), deadline: Ticks(30_000) }))
             .unwrap();
-        assert!(std::mem::take(&mut driver.effects).iter().any(told));
+        assert!(std::mem::take(&mut driver.local.effects).iter().any(told));
     }
 
     #[test]
@@ -451,9 +472,9 @@ pub(super) mod tests {
             let message = PeerMessage::Contents { digests: vec![(shop(), *slot, *digest)] };
             driver.handle(now(1), Event::Peer { from: ReplicaId(*from), message }).unwrap();
         }
-        driver.gossip();
+        driver.health().gossip();
         assert!(!is_quarantined(&driver));
-        let effects = std::mem::take(&mut driver.effects);
+        let effects = std::mem::take(&mut driver.local.effects);
         effects.iter().any(|effect| matches!(effect, Effect::StopServing { database, .. } if *database == shop()))
     }
 
@@ -482,7 +503,7 @@ pub(super) mod tests {
         assert!(!is_quarantined(&driver));
         let stopped =
             |effect: &&Effect<Written>| matches!(effect, Effect::StopServing { database, .. } if *database == shop());
-        assert_eq!(driver.effects.iter().filter(stopped).count(), 1);
+        assert_eq!(driver.local.effects.iter().filter(stopped).count(), 1);
     }
 
     #[test]
@@ -522,7 +543,7 @@ pub(super) mod tests {
     #[test]
     fn a_rebuild_begins_on_request_or_by_itself() {
         let rebuilds = |driver: &mut Driver<Empty, Written>| {
-            std::mem::take(&mut driver.effects).iter().filter(|effect| asks_for_snapshot(effect)).count()
+            std::mem::take(&mut driver.local.effects).iter().filter(|effect| asks_for_snapshot(effect)).count()
         };
         let mut by_itself = driver(3, Repair { quarantined: None, auto: true });
         tell(&mut by_itself, 2, 2);
@@ -572,7 +593,7 @@ pub(super) mod tests {
                 vouched: None,
             };
             driver.handle(now(1), Event::Peer { from: ReplicaId(2), message }).unwrap();
-            let effects = std::mem::take(&mut driver.effects);
+            let effects = std::mem::take(&mut driver.local.effects);
             let fetches = |effect: &Effect<Written>| matches!(effect, Effect::FetchSnapshot { .. });
             assert_eq!(effects.iter().any(fetches), fetched, "of slot {slot}");
         };
@@ -589,10 +610,10 @@ pub(super) mod tests {
                 tell(&mut driver, 2, 2);
                 tell(&mut driver, 3, 2);
             }
-            driver.effects.clear();
+            driver.local.effects.clear();
             driver.handle(now(2), Event::CutDue(Slot(2))).unwrap();
             let cuts = |effect: &Effect<Written>| matches!(effect, Effect::CutLog(Slot(2)));
-            assert_eq!(std::mem::take(&mut driver.effects).iter().any(cuts), !quarantined);
+            assert_eq!(std::mem::take(&mut driver.local.effects).iter().any(cuts), !quarantined);
         };
         check(false);
         check(true);
@@ -607,14 +628,14 @@ pub(super) mod tests {
                 tell(&mut driver, 2, 2);
                 tell(&mut driver, 3, 2);
             }
-            driver.effects.clear();
+            driver.local.effects.clear();
             let manifest = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
             let result = Ok((PLACE_SLOT, manifest));
             driver.handle(now(2), Event::SnapshotTaken { to: ReplicaId(3), result }).unwrap();
             let gives = |effect: &Effect<Written>| {
                 matches!(effect, Effect::Send { message: PeerMessage::SnapshotReady { .. }, .. })
             };
-            assert_eq!(std::mem::take(&mut driver.effects).iter().any(gives), !quarantined);
+            assert_eq!(std::mem::take(&mut driver.local.effects).iter().any(gives), !quarantined);
         };
         check(false);
         check(true);
@@ -623,7 +644,7 @@ pub(super) mod tests {
     #[test]
     fn a_replica_whose_peers_were_all_replaced_asks_the_new_members() {
         let mut driver = driver(3, Repair { quarantined: Some("it differs".to_owned()), auto: true });
-        driver.effects.clear();
+        driver.local.effects.clear();
         let mut asked = Vec::new();
         for ticks in 0..70_000 {
             if ticks % 1_000 == 0 {
@@ -641,10 +662,10 @@ pub(super) mod tests {
     #[test]
     fn an_earlier_catch_up_does_not_keep_a_rebuild_from_beginning() {
         let mut driver = driver(3, Repair { quarantined: None, auto: true });
-        driver.begin_catch_up(ReplicaId(3), false);
-        driver.effects.clear();
+        driver.snapshots().begin_catch_up(ReplicaId(3), false);
+        driver.local.effects.clear();
         tell(&mut driver, 2, 2);
         tell(&mut driver, 3, 2);
-        assert!(std::mem::take(&mut driver.effects).iter().any(asks_for_snapshot));
+        assert!(std::mem::take(&mut driver.local.effects).iter().any(asks_for_snapshot));
     }
 }

@@ -14,7 +14,7 @@ use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
-use super::{Driver, Effect, RepairFailure, Stage};
+use super::{Effect, Health, RepairFailure, Stage};
 use crate::Proof;
 
 /// The first and the longest pause after a failed attempt.
@@ -54,13 +54,13 @@ impl Repairs {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
     /// The engine does not serve these databases, and no others.
     pub(super) fn handle_damaged(&mut self, databases: &BTreeSet<DatabaseId>) {
         let damaged = &mut self.repairs.damaged;
         damaged.retain(|database, attempts| attempts.next_at.is_none() || databases.contains(database));
         for database in databases {
-            damaged.entry(*database).or_default().next_at.get_or_insert(self.now.ticks);
+            damaged.entry(*database).or_default().next_at.get_or_insert(self.local.now.ticks);
             self.fingerprints.forget(*database);
         }
         self.repair_next();
@@ -71,27 +71,28 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         self.fingerprints.forget(database);
         if !self.repairs.has(database) {
             self.repairs.damaged.insert(database, Attempts::default());
-            self.effects.push(Effect::StopServing { database, problem });
+            self.local.effects.push(Effect::StopServing { database, problem });
         }
     }
 
     /// Begins to repair the next database, unless one is being repaired.
     pub(super) fn repair_next(&mut self) {
-        if self.repairs.under_way.is_some() || !matches!(self.stage, Stage::Active(_)) || self.is_removed() {
+        if self.repairs.under_way.is_some() || !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed()
+        {
             return;
         }
         let due = |(database, Attempts { failed, next_at, .. }): (&DatabaseId, &Attempts)| {
-            let next_at = next_at.filter(|at| *at <= self.now.ticks)?;
+            let next_at = next_at.filter(|at| *at <= self.local.now.ticks)?;
             Some((next_at, *database, self.giver(*database, *failed)?))
         };
         if let Some((_, database, from)) = self.repairs.damaged.iter().filter_map(due).min() {
             tracing::info!(%database, peer = %from, "a damaged database is repaired with the copy of a peer");
             self.repairs.under_way = Some((database, from));
-            self.effects.push(Effect::RepairDatabase { database, from });
+            self.local.effects.push(Effect::RepairDatabase { database, from });
             return;
         }
         for (database, attempts) in self.repairs.damaged.iter_mut().filter(|(_, attempts)| !attempts.is_stuck) {
-            if attempts.next_at.is_some_and(|at| at.0 + STUCK.0 <= self.now.ticks.0) {
+            if attempts.next_at.is_some_and(|at| at.0 + STUCK.0 <= self.local.now.ticks.0) {
                 attempts.is_stuck = true;
                 tracing::error!(
                     %database,
@@ -105,16 +106,16 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// The voter that is to give a copy: another one after each failure. A voter whose data differs from that of others gives
     /// none, unless a majority agrees with it.
     fn giver(&self, database: DatabaseId, failed: u32) -> Option<ReplicaId> {
-        let voters: Vec<ReplicaId> = self.core()?.configuration().voters().collect();
-        let others: Vec<ReplicaId> = voters.iter().copied().filter(|id| *id != self.me()).collect();
+        let voters: Vec<ReplicaId> = self.local.core()?.configuration().voters().collect();
+        let others: Vec<ReplicaId> = voters.iter().copied().filter(|id| *id != self.local.me()).collect();
         let is_right = |id: &&ReplicaId| {
             let against = self.fingerprints.opponents(database, **id, &others);
             against == 0 || against < (voters.len() - 1) / 2
         };
-        let takes_part = |id: &&ReplicaId| self.peers.takes_part(**id, self.now.ticks);
+        let takes_part = |id: &&ReplicaId| self.local.peers.takes_part(**id, self.local.now.ticks);
         // If this replica is the only witness, nothing better is left than what another release of SQLite has computed.
-        let is_last = self.releases.is_witness() && others.iter().all(|id| self.releases.is_doubted(*id));
-        let counts = |id: &&ReplicaId| is_last || !self.releases.is_doubted(**id);
+        let is_last = self.local.releases.is_witness() && others.iter().all(|id| self.local.releases.is_doubted(*id));
+        let counts = |id: &&ReplicaId| is_last || !self.local.releases.is_doubted(**id);
         let givers: Vec<ReplicaId> =
             others.iter().filter(takes_part).filter(counts).filter(is_right).copied().collect();
         givers.get(failed as usize % givers.len().max(1)).copied()
@@ -122,13 +123,13 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     pub(super) fn handle_repaired(&mut self, database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure>) {
         let Some((_, from)) = self.repairs.under_way.take_if(|(under_way, _)| *under_way == database) else { return };
-        let (now, me) = (self.now.ticks, self.me());
+        let (now, me) = (self.local.now.ticks, self.local.me());
         let voters: Vec<ReplicaId> =
-            self.core().map(|core| core.configuration().voters().collect()).unwrap_or_default();
+            self.local.core().map(|core| core.configuration().voters().collect()).unwrap_or_default();
         match (result, self.repairs.damaged.get_mut(&database)) {
             (Ok((slot, chain)), _) => {
                 self.repairs.damaged.remove(&database);
-                self.releases.note_copy(database, slot);
+                self.local.releases.note_copy(database, slot);
                 // The peers learn that it does not differ any more.
                 self.fingerprints.record_chain(database, slot, chain);
             }
@@ -140,7 +141,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                 if matches!(failure, RepairFailure::Damaged(_)) {
                     attempts.damaged_on.insert(from);
                     if voters.iter().all(|id| *id == me || attempts.damaged_on.contains(id)) {
-                        self.effects.push(Effect::ServeRemains { database });
+                        self.local.effects.push(Effect::ServeRemains { database });
                     }
                 }
             }
@@ -154,6 +155,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Driver;
     use crate::quarantine::Repair;
     use crate::quarantine::tests::{Empty, Written, now, start};
     use crate::{Event, PeerMessage};
@@ -175,7 +177,7 @@ mod tests {
 
     /// The replica that is asked for a copy.
     fn asked(driver: &mut Driver<Empty, Written>) -> Option<u32> {
-        std::mem::take(&mut driver.effects).into_iter().find_map(|effect| match effect {
+        std::mem::take(&mut driver.local.effects).into_iter().find_map(|effect| match effect {
             Effect::RepairDatabase { from, .. } => Some(from.0),
             _ => None,
         })
@@ -190,11 +192,11 @@ mod tests {
         let mut driver = driver(3, &[1, 1]);
         driver.handle(now(2), Event::Damaged([shop()].into())).unwrap();
         for (ticks, expected) in [(10, false), (2_000, true)] {
-            driver.now = now(ticks);
-            driver.repair_next();
+            driver.local.now = now(ticks);
+            driver.health().repair_next();
             fail(&mut driver, ticks, RepairFailure::Damaged("a page is torn".to_owned()));
             let serves = |effect: &Effect<Written>| matches!(effect, Effect::ServeRemains { .. });
-            assert_eq!(std::mem::take(&mut driver.effects).iter().any(serves), expected);
+            assert_eq!(std::mem::take(&mut driver.local.effects).iter().any(serves), expected);
         }
     }
 
@@ -208,7 +210,7 @@ mod tests {
                 found.extend(asked(&mut driver));
                 fail(&mut driver, 2 + attempt, RepairFailure::Other("it hangs".to_owned()));
                 driver.repairs.damaged.get_mut(&shop()).unwrap().next_at = Some(Ticks(0));
-                driver.repair_next();
+                driver.health().repair_next();
             }
             assert_eq!(found.into_iter().collect::<Vec<_>>(), expected, "{told:?}");
         };

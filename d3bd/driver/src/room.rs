@@ -13,7 +13,7 @@ use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId};
 use d3b_paxos::Storage;
 use serde::{Deserialize, Serialize};
 
-use crate::{Driver, Proof, Stage};
+use crate::{Local, Proof, Stage};
 
 /// A command is written to the log twice: to its write-ahead log, and then to its database.
 const COPIES: u64 = 2;
@@ -125,22 +125,37 @@ fn budget(room: u64, database: u64, under_way: u64) -> Option<WriteBudget> {
     (bytes < AMPLE.saturating_add(database.saturating_mul(2))).then_some(WriteBudget { bytes, database })
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+/// What this replica knows of its disk and of those of the others.
+#[derive(Debug, Default)]
+pub(crate) struct Disks {
+    /// How many files this replica has yet to fetch; `None` while it does not know.
+    pub(super) missing_files: Option<u64>,
+    /// The room on this replica's disk; `None` until the replica has looked.
+    pub(super) disk: Option<DiskRoom>,
+    /// Whether writes are refused or wait because of it.
+    pub(super) is_disk_full: bool,
+    /// What the other members were last told of it.
+    pub(super) disk_told: Option<DiskRoom>,
+    /// The disk that limits writes, and its replica.
+    pub(super) least_room: Option<(ReplicaId, DiskRoom)>,
+}
+
+impl<S: Storage + Clone, D: Proof> Local<S, D> {
     /// This replica has looked at its disk. The others are told at once if that may matter to them soon.
     pub(crate) fn handle_disk(&mut self, disk: DiskRoom) {
         debug_assert!(disk.writes <= disk.deletions, "deletions go on when writes are refused");
-        let was_full = self.members.is_disk_full;
-        self.members.is_disk_full = disk.is_full() || was_full && disk.writes < ROOM_AGAIN;
-        match (was_full, self.members.is_disk_full) {
+        let was_full = self.disks.is_disk_full;
+        self.disks.is_disk_full = disk.is_full() || was_full && disk.writes < ROOM_AGAIN;
+        match (was_full, self.disks.is_disk_full) {
             (false, true) => tracing::error!(
                 "the disk is full: this replica votes, and refuses writes until there is room (see d3b-recovery(7))"
             ),
             (true, false) => tracing::info!("the disk has room again"),
             _ => {}
         }
-        self.members.disk = Some(disk);
+        self.disks.disk = Some(disk);
         self.find_least_room();
-        let told = self.members.disk_told;
+        let told = self.disks.disk_told;
         let has_shrunk = told.is_some_and(|told| disk.writes < told.writes / 8 * 7 || disk.waits != told.waits);
         if has_shrunk && told.is_some_and(|told| budget(told.writes.min(disk.writes), disk.database, 0).is_some()) {
             self.tell_about();
@@ -150,7 +165,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// Whether writes are refused at a member or wait, because its disk is full.
     pub(crate) fn is_disk_full(&self, id: ReplicaId) -> bool {
         if id == self.me() {
-            return self.members.is_disk_full;
+            return self.disks.is_disk_full;
         }
         self.peers.about(id).and_then(|about| about.disk).is_some_and(|disk| disk.is_full())
     }
@@ -161,25 +176,25 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let configuration = core.configuration();
         let members = configuration.members.iter().filter_map(|(id, member)| {
             let disk = if *id == self.me() {
-                self.members.disk
+                self.disks.disk
             } else {
                 self.peers.about(*id).and_then(|about| about.disk).filter(|_| self.is_reachable(*id))
             };
             Some((*id, member.votes, disk?))
         });
-        self.members.least_room = least(members, configuration.majority());
+        self.disks.least_room = least(members, configuration.majority());
     }
 
     /// The disk that limits the writes of this replica's clients, and its replica: the one with the least room, or its own.
     pub(crate) fn room_for_clients(&self) -> Option<(ReplicaId, DiskRoom)> {
-        let own = self.members.disk.map(|disk| (self.me(), disk));
-        self.members.least_room.into_iter().chain(own).min_by_key(|(_, disk)| disk.writes)
+        let own = self.disks.disk.map(|disk| (self.me(), disk));
+        self.disks.least_room.into_iter().chain(own).min_by_key(|(_, disk)| disk.writes)
     }
 
     /// How much room the operation of a command may take.
     pub(crate) fn budget_of(&self, command: &[u8]) -> Option<WriteBudget> {
         let Stage::Active(active) = &self.stage else { return None };
-        let (_, disk) = self.members.least_room?;
+        let (_, disk) = self.disks.least_room?;
         let under_way = active.core.last().0.saturating_sub(active.taken.0);
         budget(disk.writes, disk.database, under_way)?;
         let need = d3b::command::decode(command).map_or(Need::Write, |command| need(&command.keyed.operation));

@@ -17,11 +17,11 @@ use d3b::{ReplicaId, Slot};
 use d3b_paxos::types::{Change, Configuration, Voided};
 use d3b_paxos::{Replica, Storage};
 
-use super::{Driver, Stage, Stall, Unavailable, Waits};
+use super::{Driver, Local, Stage, Stall, Unavailable, Waits};
 use crate::Proof;
 use crate::message::{MemberFailure, PeerMessage};
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: Proof> Local<S, D> {
     /// The entry at which this replica is stalled; `None` once it is applied or voided.
     pub(super) fn stalled(&self) -> Option<Stall> {
         let stall = self.start.stall.filter(|stall| stall.slot > self.applied)?;
@@ -34,11 +34,11 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         self.core().map(|core| &core.configuration().voided)
     }
 
-    /// Why this replica answers no clients; `None` if it does. Unlike [`Driver::unavailable`], this covers a replica
+    /// Why this replica answers no clients; `None` if it does. Unlike [`Local::unavailable`], this covers a replica
     /// that is stalled, or applies nothing because its disk is full.
     pub(super) fn unanswering(&self) -> Option<Unavailable> {
         let stalled = || self.stalled().map(|Stall { slot, .. }| Unavailable::Stalled { slot });
-        let applies_nothing = self.members.disk.is_some_and(|disk| disk.waits == Waits::Everything);
+        let applies_nothing = self.disks.disk.is_some_and(|disk| disk.waits == Waits::Everything);
         self.unavailable().or_else(stalled).or(applies_nothing.then_some(Unavailable::DiskFull))
     }
 
@@ -46,16 +46,6 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     pub(super) fn handle_stalled(&mut self, from: ReplicaId, stall: Stall) {
         if self.peers.entry(from).stall.replace(stall).is_none_or(|before| before.slot != stall.slot) {
             tracing::warn!(peer = %from, slot = %stall.slot, "a peer is stalled: the entry at this slot ended its processes");
-        }
-    }
-
-    /// Tells the other members where this replica is stalled, and asks a member that has applied the entry for a
-    /// snapshot.
-    pub(super) fn tell_stalled(&mut self) {
-        let Some(stall) = self.stalled() else { return };
-        self.send_to_members(|_| true, &PeerMessage::Stalled { slot: stall.slot, certain: stall.certain });
-        if self.applied == stall.slot.previous() {
-            self.skip_by_snapshot(stall.slot);
         }
     }
 
@@ -104,16 +94,28 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         }
         Ok(())
     }
+}
+
+impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+    /// Tells the other members where this replica is stalled, and asks a member that has applied the entry for a
+    /// snapshot.
+    pub(super) fn tell_stalled(&mut self) {
+        let Some(stall) = self.local.stalled() else { return };
+        self.local.send_to_members(|_| true, &PeerMessage::Stalled { slot: stall.slot, certain: stall.certain });
+        if self.local.applied == stall.slot.previous() {
+            self.snapshots().skip_by_snapshot(stall.slot);
+        }
+    }
 
     /// Checks a configuration that was chosen. If it voids an entry that this replica has executed, this replica's data
     /// differs from that of the others, and it is quarantined. Only an operator can have caused that, while this
     /// replica was missing.
     pub(super) fn check_voided(&mut self, chosen: &Configuration) {
-        let Stage::Active(active) = &self.stage else { return };
+        let Stage::Active(active) = &self.local.stage else { return };
         let known = &active.core.configuration().voided;
         let mut executed = chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= active.handed);
         if let Some(slot) = executed.next() {
-            self.quarantine(format!("it has applied slot {slot}, which the cluster has voided"));
+            self.snapshots().quarantine(format!("it has applied slot {slot}, which the cluster has voided"));
         }
     }
 }
@@ -145,7 +147,7 @@ mod tests {
     }
 
     fn is_voided_by_itself(driver: &Driver<Empty, Written>) -> bool {
-        driver.next_void(driver.core().unwrap()) == Some(Change::Void { slot: SLOT })
+        driver.local.next_void(driver.local.core().unwrap()) == Some(Change::Void { slot: SLOT })
     }
 
     #[test]
@@ -173,8 +175,8 @@ mod tests {
         let check = |message: Option<PeerMessage>, slot: Slot, expected: Result<(), MemberFailure>| {
             let mut driver = stalled(&[]);
             message.into_iter().for_each(|message| hear(&mut driver, 2, message));
-            let configuration = driver.core().unwrap().configuration().clone();
-            assert_eq!(driver.check_void(&configuration, slot), expected);
+            let configuration = driver.local.core().unwrap().configuration().clone();
+            assert_eq!(driver.local.check_void(&configuration, slot), expected);
         };
         check(None, SLOT, Ok(()));
         check(None, SLOT.next(), Err(MemberFailure::NotStalled(SLOT.next())));
@@ -190,10 +192,10 @@ mod tests {
     fn nothing_is_applied_from_the_slot_on_until_it_is_voided() {
         let apply = |voided: &[Slot]| {
             let mut driver = stalled(voided);
-            let Stage::Active(active) = &mut driver.stage else { panic!("it takes part") };
+            let Stage::Active(active) = &mut driver.local.stage else { panic!("it takes part") };
             active.to_apply = Some(SLOT..=Slot(7));
             driver.apply_next();
-            std::mem::take(&mut driver.effects).into_iter().find_map(|effect| match effect {
+            std::mem::take(&mut driver.local.effects).into_iter().find_map(|effect| match effect {
                 Effect::Apply { range, voided } => Some((range, voided)),
                 _ => None,
             })
@@ -206,7 +208,7 @@ mod tests {
     fn a_replica_that_has_executed_what_is_voided_is_quarantined() {
         let check = |slot: Slot, expected: bool| {
             let mut driver = stalled(&[]);
-            let chosen = void(driver.core().unwrap().configuration().clone(), &slot);
+            let chosen = void(driver.local.core().unwrap().configuration().clone(), &slot);
             driver.check_voided(&chosen);
             assert_eq!(matches!(driver.status().phase, Phase::Quarantined { .. }), expected, "slot {slot}");
         };

@@ -9,7 +9,7 @@ use d3b_paxos::starts::{Heard, OwnStarts, StartId, StartMessage, Starts, is_know
 use d3b_paxos::types::{Configuration, Epoch, Ticks};
 use d3b_paxos::{CoreSettings, Input, Replica, Storage, StorageError};
 
-use super::{Driver, Effect, Stage};
+use super::{Effect, Local, Stage};
 use crate::Proof;
 use crate::message::PeerMessage;
 
@@ -94,7 +94,13 @@ impl StartBook {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+/// Exchanges starts with the other members.
+pub(crate) struct StartExchange<'a, S, D> {
+    pub(crate) local: &'a mut Local<S, D>,
+    pub(crate) starts: &'a mut StartBook,
+}
+
+impl<S: Storage + Clone, D: Proof> StartExchange<'_, S, D> {
     pub(super) fn handle_start_message(
         &mut self,
         from: ReplicaId,
@@ -124,37 +130,37 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         let id = self.take_start();
         self.starts.current = Some(CurrentStart {
             id,
-            began: self.now.ticks,
+            began: self.local.now.ticks,
             noted_by: BTreeSet::new(),
             newest_noted_by: BTreeSet::new(),
             gone: BTreeSet::new(),
             votes: false,
             has_voted: false,
         });
-        self.step(Input::Vote(false))
+        self.local.step(Input::Vote(false))
     }
 
     /// Takes another start when the last one is old. Members that know an earlier start of this process still count, so
     /// the replica goes on voting.
     pub(super) fn renew_start(&mut self) {
-        let (now, lifetime) = (self.now.ticks.0, self.start.start_lifetime.0);
+        let (now, lifetime) = (self.local.now.ticks.0, self.local.start.start_lifetime.0);
         let is_old = |current: &CurrentStart| current.votes && now >= current.began.0 + lifetime;
         if !self.starts.current.as_ref().is_some_and(is_old) {
             return;
         }
         let id = self.take_start();
         if let Some(current) = &mut self.starts.current {
-            (current.id, current.began) = (id, self.now.ticks);
+            (current.id, current.began) = (id, self.local.now.ticks);
             current.newest_noted_by.clear();
         }
     }
 
     /// Takes a new start and has it written to disk.
     fn take_start(&mut self) -> StartId {
-        let mut seed = self.start.settings.seed ^ self.now.ticks.0;
+        let mut seed = self.local.start.settings.seed ^ self.local.now.ticks.0;
         let id = StartId(d3b::splitmix64(&mut seed));
         self.starts.known.own.begin(id);
-        self.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
+        self.local.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
         id
     }
 
@@ -175,13 +181,13 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         if own.last() != Some(current.id) {
             return;
         }
-        let Stage::Active(active) = &self.stage else { return };
+        let Stage::Active(active) = &self.local.stage else { return };
         let configuration = self.starts.asked_of(active.core.configuration());
-        let (disk, epoch) = (self.start.settings.disk, configuration.epoch);
+        let (disk, epoch) = (self.local.start.settings.disk, configuration.epoch);
         let message = PeerMessage::start(StartMessage::Started { disk, starts: own.clone(), epoch });
-        let me = self.start.settings.id;
+        let me = self.local.start.settings.id;
         for to in configuration.members.keys().filter(|id| **id != me && !current.newest_noted_by.contains(id)) {
-            self.effects.push(Effect::Send { to: *to, message: message.clone() });
+            self.local.effects.push(Effect::Send { to: *to, message: message.clone() });
         }
     }
 
@@ -190,13 +196,13 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// The only voter waits as well: its disk may be a copy from before the others joined, and then their leader tells
     /// it of them. A cluster that was founded by this process has no such copies.
     pub(super) fn review_start(&mut self) -> Result<(), StorageError> {
-        let (me, now) = (self.me(), self.now.ticks);
-        let Some(core) = self.core() else { return Ok(()) };
+        let (me, now) = (self.local.me(), self.local.now.ticks);
+        let Some(core) = self.local.core() else { return Ok(()) };
         let configuration = self.starts.asked_of(core.configuration()).clone();
         let Some(current) = &mut self.starts.current else { return Ok(()) };
         let missing = |id: &ReplicaId| *id != me && !current.noted_by.contains(id) && !current.gone.contains(id);
-        let is_alone = self.start.last > Slot::ZERO && configuration.voters().eq([me]);
-        let CoreSettings { election_timeout_min, election_timeout_max, .. } = &self.start.settings;
+        let is_alone = self.local.start.last > Slot::ZERO && configuration.voters().eq([me]);
+        let CoreSettings { election_timeout_min, election_timeout_max, .. } = &self.local.start.settings;
         let patience = if is_alone { election_timeout_max } else { election_timeout_min };
         let patient = now.0 < current.began.0 + patience.0;
         let waits = !current.has_voted && patient && (is_alone || configuration.members.keys().any(missing));
@@ -206,7 +212,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             return Ok(());
         }
         (current.votes, current.has_voted) = (votes, true);
-        self.step(Input::Vote(votes))
+        self.local.step(Input::Vote(votes))
     }
 
     /// A member has written this replica's start to disk. It also tells up to which slot this replica has held the log,
@@ -218,7 +224,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         start: StartId,
         held: Slot,
     ) -> Result<(), StorageError> {
-        let Some(core) = self.core() else { return Ok(()) };
+        let Some(core) = self.local.core() else { return Ok(()) };
         let configuration = self.starts.asked_of(core.configuration());
         let is_member = configuration.members.get(&from).is_some_and(|member| member.disk == disk);
         let last = core.last();
@@ -237,7 +243,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// A member remembers a start of this replica that this disk does not remember.
     fn handle_start_forgotten(&mut self, from: ReplicaId, start: StartId) -> Result<(), StorageError> {
         let is_member =
-            self.core().is_some_and(|it| self.starts.asked_of(it.configuration()).members.contains_key(&from));
+            self.local.core().is_some_and(|it| self.starts.asked_of(it.configuration()).members.contains_key(&from));
         if is_member && self.starts.current.as_ref().is_some_and(|current| current.id == start) {
             return self.outdate(&format!("replica {from} remembers a later start of this replica"));
         }
@@ -248,17 +254,17 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// for good.
     fn outdate(&mut self, what: &str) -> Result<(), StorageError> {
         #[cfg(feature = "planted-bugs")]
-        if self.planted == Some(d3b_paxos::CoreBug::OldDiskVotes) {
-            return self.step(Input::Vote(true));
+        if self.local.planted == Some(d3b_paxos::CoreBug::OldDiskVotes) {
+            return self.local.step(Input::Vote(true));
         }
         let reason = format!(
             "the disk of replica {} went back in time: {what}; it has forgotten what it promised since, and never votes \
              again; put the newer directory back, or replace the replica (see d3b-recovery(7))",
-            self.me()
+            self.local.me()
         );
         self.starts.known.outdated = Some(reason.clone());
-        self.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
-        self.leave(reason);
+        self.local.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
+        self.local.leave(reason);
         Ok(())
     }
 
@@ -266,23 +272,23 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     /// Tells a replica the configuration in effect if it knows an older one only: the members that it asks may be gone.
     fn tell_newer(&mut self, to: ReplicaId, known: Epoch) {
-        if self.core().is_some_and(|replica| replica.configuration().epoch > known) {
-            self.tell_configuration(to);
+        if self.local.core().is_some_and(|replica| replica.configuration().epoch > known) {
+            self.local.tell_configuration(to);
         }
     }
 
     /// Asks a replica that knows a newer configuration for it. Without a leader no log brings it, and the members of the newer
     /// configuration may wait for this replica to note their starts.
     fn ask_for_newer(&mut self, from: ReplicaId, known: Epoch) {
-        if self.core().is_some_and(|core| core.configuration().epoch < known) && self.leader().is_none() {
-            let hello = Hello { disk: self.start.settings.disk, formed: None };
-            self.effects.push(Effect::Send { to: from, message: PeerMessage::Formation(hello) });
+        if self.local.core().is_some_and(|core| core.configuration().epoch < known) && self.local.leader().is_none() {
+            let hello = Hello { disk: self.local.start.settings.disk, formed: None };
+            self.local.effects.push(Effect::Send { to: from, message: PeerMessage::Formation(hello) });
         }
     }
 
     /// Another replica tells its start: notes it and answers, or tells that the disk is an old copy.
     fn handle_started(&mut self, from: ReplicaId, disk: DiskId, starts: &OwnStarts) {
-        let configuration = match &self.stage {
+        let configuration = match &self.local.stage {
             Stage::Active(active) if active.removed.is_none() => Some(active.core.configuration()),
             Stage::Quarantined(quarantine) => Some(&quarantine.configuration),
             Stage::Forming(_) | Stage::Adopting => None,
@@ -290,7 +296,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
         };
         let is_member = match configuration {
             Some(configuration) => configuration.members.get(&from).is_some_and(|member| member.disk == disk),
-            None => self.start.replicas.contains_key(&from),
+            None => self.local.start.replicas.contains_key(&from),
         };
         let Some(id) = starts.last().filter(|_| is_member) else { return };
         match self.starts.known.hear(from, disk, starts) {
@@ -301,13 +307,13 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
                     self.starts.known.keep(configuration);
                 }
                 self.starts.asked.insert(from, id);
-                self.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
+                self.local.effects.push(Effect::PersistStarts(Box::new(self.starts.known.clone())));
             }
             Heard::Forgotten => {
                 if self.starts.reported.insert(from, id) != Some(id) {
                     tracing::warn!(peer = %from, "a replica does not remember its last start: its disk went back in time");
                 }
-                self.effects.push(Effect::Send {
+                self.local.effects.push(Effect::Send {
                     to: from,
                     message: PeerMessage::start(StartMessage::Forgotten { start: id }),
                 });
@@ -323,14 +329,14 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             self.starts.asked.insert(to, start);
             return;
         }
-        let acknowledged = self.core().and_then(|replica| replica.status().peers.get(&to).map(|peer| peer.upto));
+        let acknowledged = self.local.core().and_then(|replica| replica.status().peers.get(&to).map(|peer| peer.upto));
         // If its disk is an old copy, its last gossip may come from that copy already.
-        let applied = self.peers.held(to);
-        let last = self.core().map_or(Slot::ZERO, Replica::last);
+        let applied = self.local.peers.held(to);
+        let last = self.local.core().map_or(Slot::ZERO, Replica::last);
         // Count no slot beyond the end of this log: this replica cannot know whether it holds anything.
         let held = acknowledged.max(applied).unwrap_or(Slot::ZERO).min(last);
-        let message = StartMessage::Noted { disk: self.start.settings.disk, start, held };
-        self.effects.push(Effect::Send { to, message: PeerMessage::start(message) });
+        let message = StartMessage::Noted { disk: self.local.start.settings.disk, start, held };
+        self.local.effects.push(Effect::Send { to, message: PeerMessage::start(message) });
     }
 }
 
@@ -342,6 +348,7 @@ mod tests {
     use super::super::quarantine::tests::{DISK, Empty, Written, now, start};
     use super::super::{Event, Phase, Repair, Start};
     use super::*;
+    use crate::Driver;
 
     type Tested = Driver<Empty, Written>;
 
@@ -389,7 +396,7 @@ mod tests {
 
     /// A heartbeat of replica 2, the leader.
     fn heartbeat(driver: &Tested, round: u64) -> PeerMessage {
-        let configuration = driver.core().unwrap().configuration();
+        let configuration = driver.local.core().unwrap().configuration();
         let ballot = Ballot { round: 1, replica: ReplicaId(2) };
         let message = Message::Accept {
             ballot,
@@ -446,10 +453,10 @@ mod tests {
     fn the_only_voter_waits_for_others_that_it_may_have_forgotten() {
         let votes = |last: u64, at: u64| {
             let mut driver = driver(1, Starts::default());
-            driver.start.last = Slot(last);
+            driver.local.start.last = Slot(last);
             write_starts(&mut driver, 0);
-            driver.now = now(at);
-            driver.review_start().unwrap();
+            driver.local.now = now(at);
+            driver.start_exchange().review_start().unwrap();
             !driver.starts.is_waiting()
         };
         assert!(votes(0, 0), "the cluster is new");
@@ -464,7 +471,7 @@ mod tests {
             let start = told(&write_starts(&mut tested, 0));
             tested.handle(now(1), Event::Peer { from: ReplicaId(3), message: answer(start) }).unwrap();
             assert!(matches!(tested.status().phase, Phase::Outcast { .. }));
-            let written = std::mem::take(&mut tested.effects).into_iter().find_map(|effect| match effect {
+            let written = std::mem::take(&mut tested.local.effects).into_iter().find_map(|effect| match effect {
                 Effect::PersistStarts(starts) => Some(*starts),
                 _ => None,
             });
@@ -505,7 +512,7 @@ mod tests {
         write_starts(&mut driver, 0);
         assert_eq!(driver.status().phase, Phase::Leader);
         let first = driver.starts.durable.own.last();
-        driver.now = now(20_000);
+        driver.local.now = now(20_000);
         driver.tick().unwrap();
         assert_eq!(driver.status().phase, Phase::Leader);
         write_starts(&mut driver, 20_000);

@@ -220,7 +220,7 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     #[must_use]
     pub fn load(&self) -> Load {
         let members = self.members.len();
-        let Stage::Active(active) = &self.stage else { return Load { members, ..Load::default() } };
+        let Stage::Active(active) = &self.local.stage else { return Load { members, ..Load::default() } };
         let (held, turns) = active.turns.len();
         Load {
             writes: active.writes.len(),
@@ -235,17 +235,17 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
 
     #[must_use]
     pub fn pending(&self) -> Pending {
-        let Stage::Active(active) = &self.stage else { return Pending::default() };
+        let Stage::Active(active) = &self.local.stage else { return Pending::default() };
         Pending { log: active.writing_since.is_some(), round: active.reads.is_asked() }
     }
 
     /// The outline of [`Driver::status`], at less cost.
     #[must_use]
     pub fn outline(&self) -> Outline {
-        let (ballot, start_known) = (self.start.promised, !self.starts.is_waiting());
-        let takes_requests = self.releases.standing().takes_requests();
+        let (ballot, start_known) = (self.local.start.promised, !self.starts.is_waiting());
+        let takes_requests = self.local.releases.standing().takes_requests();
         let fixed = |phase| Outline { phase, leader: None, ballot, epoch: Epoch(0), start_known, takes_requests };
-        match &self.stage {
+        match &self.local.stage {
             Stage::Active(active) => Outline {
                 phase: if active.removed.is_some() { "outcast" } else { phase(active.core.role()).name() },
                 leader: active.core.leader(),
@@ -263,8 +263,8 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     /// The end of the chosen slots that are known here, and the last applied slot.
     #[must_use]
     pub fn progress(&self) -> (Slot, Slot) {
-        let Stage::Active(active) = &self.stage else { return (self.applied, self.applied) };
-        (active.core.commit(), self.applied)
+        let Stage::Active(active) = &self.local.stage else { return (self.local.applied, self.local.applied) };
+        (active.core.commit(), self.local.applied)
     }
 
     #[must_use]
@@ -275,33 +275,33 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             epoch: Epoch(0),
             configured_at: Slot::ZERO,
             next_id: ReplicaId(0),
-            execution: self.start.execution,
-            release: self.start.sqlite,
-            sqlite: self.releases.standing(),
-            is_comparing: self.core().is_some_and(|core| self.releases.is_comparing(core.configuration())),
+            execution: self.local.start.execution,
+            release: self.local.start.sqlite,
+            sqlite: self.local.releases.standing(),
+            is_comparing: self.local.core().is_some_and(|core| self.local.releases.is_comparing(core.configuration())),
             voided: Voided::default(),
-            disk: self.start.settings.disk,
+            disk: self.local.start.settings.disk,
             catch_up: self.catch_up.clone(),
             leader: None,
-            ballot: self.start.promised,
-            commit: self.applied,
-            applied: self.applied,
-            last: self.start.last,
-            base: self.start.base,
+            ballot: self.local.start.promised,
+            commit: self.local.applied,
+            applied: self.local.applied,
+            last: self.local.start.last,
+            base: self.local.start.base,
             log_time: None,
             leader_heard_at: None,
             settled_at: None,
             start_known: !self.starts.is_waiting(),
             members: Vec::new(),
             divergences: self.fingerprints.divergences(),
-            stalled: self.stalled().map(|stall| stall.slot),
-            least_room: self.room_for_clients(),
+            stalled: self.local.stalled().map(|stall| stall.slot),
+            least_room: self.local.room_for_clients(),
         };
-        match &self.stage {
+        match &self.local.stage {
             Stage::Active(active) => self.add_active(active, &mut status),
             Stage::Forming(formation) => {
                 status.phase = Phase::Forming { missing: missing(formation) };
-                let members = self.start.replicas.iter().map(|(id, peer)| self.member(*id, peer));
+                let members = self.local.start.replicas.iter().map(|(id, peer)| self.member(*id, peer));
                 status.members = members.collect();
             }
             Stage::Adopting => {}
@@ -344,10 +344,10 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
     }
 
     fn member(&self, id: ReplicaId, peer: &str) -> MemberStatus {
-        let about = if id == self.me() {
-            self.members.missing_files
+        let about = if id == self.local.me() {
+            self.local.disks.missing_files
         } else {
-            self.peers.about(id).and_then(|it| it.missing_files)
+            self.local.peers.about(id).and_then(|it| it.missing_files)
         };
         MemberStatus {
             id,
@@ -356,12 +356,12 @@ impl<S: Storage + Clone, D: Proof> Driver<S, D> {
             votes: true,
             replaces: None,
             missing_files: about,
-            applied: self.peers.applied(id),
+            applied: self.local.peers.applied(id),
             compared: self.fingerprints.agreed(id),
-            reachable: self.is_reachable(id),
-            stalled: self.stall_of(id).map(|stall| stall.slot),
-            is_disk_full: self.is_disk_full(id),
-            sqlite: self.releases.standing_of(id),
+            reachable: self.local.is_reachable(id),
+            stalled: self.local.stall_of(id).map(|stall| stall.slot),
+            is_disk_full: self.local.is_disk_full(id),
+            sqlite: self.local.releases.standing_of(id),
         }
     }
 }

@@ -1,0 +1,139 @@
+//! What every part of the driver needs: the stage of this replica, the time, what the peers have said, and the effects.
+
+use d3b::{ReplicaId, Slot};
+use d3b_paxos::formation::Hello;
+use d3b_paxos::types::Now;
+use d3b_paxos::{Input, Replica, Storage, StorageError};
+
+use crate::message::About;
+use crate::{Disks, Effect, PeerMessage, Peers, Proof, Releases, Stage, Start, Unavailable, missing};
+
+/// This replica, as all parts of the driver see it.
+pub(crate) struct Local<S, D> {
+    pub(crate) start: Start,
+    pub(crate) stage: Stage<S>,
+    pub(crate) now: Now,
+    pub(crate) effects: Vec<Effect<D>>,
+    pub(crate) peers: Peers,
+    pub(crate) disks: Disks,
+    pub(crate) releases: Releases,
+    /// Every entry up to this slot is applied.
+    pub(crate) applied: Slot,
+    /// The rule of the core that a mutation test breaks.
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) planted: Option<d3b_paxos::CoreBug>,
+    /// The rule of the driver that a mutation test breaks.
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) misled: Option<crate::Planted>,
+}
+
+impl<S: Storage + Clone, D: Proof> Local<S, D> {
+    pub(crate) fn step(&mut self, input: Input) -> Result<(), StorageError> {
+        match &mut self.stage {
+            Stage::Active(active) => active.core.step(self.now, input),
+            Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) | Stage::Quarantined(_) => Ok(()),
+        }
+    }
+
+    pub(crate) fn send_to_members(&mut self, to: impl Fn(ReplicaId) -> bool, message: &PeerMessage) {
+        let Stage::Active(active) = &self.stage else { return };
+        for id in active.core.configuration().members.keys() {
+            if *id != self.start.settings.id && to(*id) {
+                self.effects.push(Effect::Send { to: *id, message: message.clone() });
+            }
+        }
+    }
+
+    pub(crate) fn me(&self) -> ReplicaId {
+        self.start.settings.id
+    }
+
+    pub(crate) fn core(&self) -> Option<&Replica<S>> {
+        match &self.stage {
+            Stage::Active(active) => Some(&active.core),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn leader(&self) -> Option<ReplicaId> {
+        match &self.stage {
+            Stage::Active(active) => active.leadership.leader,
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        matches!(&self.stage, Stage::Active(active) if active.removed.is_some())
+    }
+
+    /// Whether this replica has heard from another one lately.
+    pub(crate) fn is_reachable(&self, id: ReplicaId) -> bool {
+        self.peers.is_reachable(id, self.now.ticks)
+    }
+
+    /// Why this replica takes no requests; `None` if it does.
+    pub(crate) fn unavailable(&self) -> Option<Unavailable> {
+        match &self.stage {
+            Stage::Active(active) => active.removed.clone().map(|reason| Unavailable::Outcast { reason }),
+            Stage::Forming(formation) => Some(Unavailable::Forming { missing: missing(formation) }),
+            Stage::Adopting => Some(Unavailable::Forming { missing: Vec::new() }),
+            Stage::Outcast(reason) => Some(Unavailable::Outcast { reason: reason.clone() }),
+            Stage::Quarantined(quarantine) => Some(Unavailable::Quarantined { reason: quarantine.reason.clone() }),
+        }
+    }
+
+    /// Tells a replica the configuration in effect.
+    pub(crate) fn tell_configuration(&mut self, to: ReplicaId) {
+        let Some(replica) = self.core() else { return };
+        let hello = Hello { disk: self.start.settings.disk, formed: Some(replica.configuration().clone()) };
+        self.effects.push(Effect::Send { to, message: PeerMessage::Formation(hello) });
+    }
+
+    /// Stops taking part, for good.
+    pub(crate) fn leave(&mut self, reason: String) {
+        tracing::error!(reason, "this replica takes no part any more");
+        self.end_active(Stage::Outcast(reason));
+    }
+
+    /// What this replica's build can do, and what it has on its disk.
+    pub(crate) fn about(&self) -> PeerMessage {
+        let Disks { missing_files, disk, .. } = self.disks;
+        PeerMessage::About(About {
+            execution: self.start.execution,
+            missing_files,
+            disk,
+            sqlite: self.releases.standing(),
+        })
+    }
+
+    /// Sends [`Local::about`] to a peer whose connection is new, so that it need not wait for the next round.
+    pub(crate) fn tell_about_to(&mut self, to: ReplicaId) {
+        if self.core().is_some_and(|replica| replica.configuration().members.contains_key(&to)) {
+            let message = self.about();
+            self.effects.push(Effect::Send { to, message });
+        }
+    }
+
+    /// Sends [`Local::about`] to the other members.
+    pub(crate) fn tell_about(&mut self) {
+        self.disks.disk_told = self.disks.disk;
+        let message = self.about();
+        self.send_to_members(|_| true, &message);
+    }
+
+    /// Replaces the active stage by another one. Requests that are under way get an answer, and the state of the active
+    /// stage is dropped.
+    pub(crate) fn end_active(&mut self, next: Stage<S>) {
+        let Stage::Active(mut active) = std::mem::replace(&mut self.stage, next) else { return };
+        let Some(unavailable) = self.unavailable() else { return };
+        for (ticket, failure) in active.writes.take_all(&unavailable) {
+            self.effects.push(Effect::WriteDone { ticket, result: Err(failure) });
+        }
+        for ticket in active.turn_requests.take_all() {
+            self.effects.push(Effect::TurnDone { ticket, result: None });
+        }
+        for ticket in active.reads.take_all() {
+            self.effects.push(Effect::ReadDone { ticket, result: Err(unavailable.clone()) });
+        }
+    }
+}
