@@ -117,6 +117,8 @@ const FOUND: &[(u64, Scale, &str)] = &[
     (1_795_555_340_484_362_799, Scale::Short, "each late refusal made a leader send everything again"),
     (1_798_168_234_540_456_140, Scale::Releases, "the last replica with the old SQLite took a snapshot of the new one"),
     (1_798_168_234_540_456_068, Scale::Releases, "logs were cut above what the only witness could give as a snapshot"),
+    (1_798_169_234_702_117_175, Scale::Releases, "a witness answered while it fetched a doubted snapshot"),
+    (1_798_169_234_702_117_777, Scale::Releases, "the witnesses were before the log of a doubted leader"),
     (5_313, Scale::Short, "the checker did not finish a history"),
     (
         1_797_520_070_222_056_667,

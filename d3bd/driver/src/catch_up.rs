@@ -143,10 +143,6 @@ impl<S: Storage + Clone, D: Proof> Snapshots<'_, S, D> {
             *self.catch_up = None;
             return;
         }
-        if vouched.is_none() && !catch_up.rebuild && !self.local.releases.is_covered_by(from) {
-            tracing::warn!(peer = %from, "a snapshot is refused: a release of SQLite that does not count may have computed it");
-            return self.fail_rebuild();
-        }
         if let Stage::Quarantined(quarantine) = &self.local.stage
             && slot < quarantine.base
         {
@@ -201,7 +197,10 @@ impl<S: Storage + Clone, D: Proof> Snapshots<'_, S, D> {
     /// The snapshot has been fetched and can be installed, or could not be fetched.
     pub(super) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, String>) {
         let Some(catch_up) = self.catch_up.as_ref().filter(|it| it.manifest == Some(manifest)) else { return };
-        match result {
+        let is_safe =
+            catch_up.vouched.is_some() || catch_up.rebuild || self.local.releases.is_covered_by(catch_up.from);
+        let doubted = || "a release of SQLite that does not count may have computed it".to_owned();
+        match result.and_then(|slot| is_safe.then_some(slot).ok_or_else(doubted)) {
             Ok(slot) if slot > self.local.applied || catch_up.rebuild => {
                 tracing::info!(%slot, peer = %catch_up.from, "a snapshot has been fetched; restarts with it");
                 self.local.releases.begin_install(catch_up.vouched, &mut self.local.effects);

@@ -206,6 +206,9 @@ impl<S: Storage + Clone, D: Proof> Membership<'_, S, D> {
         if status.role != d3b_paxos::Role::Leader || !status.barrier_chosen || status.changing {
             return Ok(());
         }
+        if self.local.releases.strands_best(status.base) {
+            return self.local.step(Input::Transfer(None));
+        }
         let last = status.last;
         #[cfg(feature = "planted-bugs")]
         let last = if self.local.breaks(super::Planted::ReleaseWithoutComparison) { Slot::ZERO } else { last };

@@ -371,6 +371,12 @@ impl Releases {
 
     // The leader.
 
+    /// Whether the replica with the best databases needs entries before `base`. It takes no snapshot, so it needs another leader.
+    pub(crate) fn strands_best(&self, base: Slot) -> bool {
+        let best = self.standing_of(self.giver(self.me));
+        best.is_some_and(|best| best.exact > self.standing().exact && best.applied.next() < base)
+    }
+
     /// The change that makes a release count, if it is due. `last` is the slot before the one that it would get.
     pub(crate) fn next_change(&mut self, configuration: &Configuration, last: Slot, now: Ticks) -> Option<Change> {
         let known = configuration.members.keys().filter_map(|id| Some((*id, self.standing_of(*id)?)));
