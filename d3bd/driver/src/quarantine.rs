@@ -176,6 +176,7 @@ impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
 
     /// Replaces the databases in which another release of SQLite has computed something else than a witness holds.
     pub(super) fn handle_chains(&mut self, from: ReplicaId, told: &[Told]) {
+        self.repair_next();
         for &(database, slot, chain) in told {
             if self.repairs.has(database)
                 || !self.local.releases.differs((database, slot, chain), &self.fingerprints.chains)

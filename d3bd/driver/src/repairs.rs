@@ -19,6 +19,8 @@ use crate::Proof;
 
 /// The first and the longest pause after a failed attempt.
 const PAUSE: (Ticks, Ticks) = (Ticks(1_000), Ticks(300_000));
+/// The first pause during an update of SQLite: several replicas ask the same giver, and clients may wait for them.
+const PAUSE_IN_UPDATE: Ticks = Ticks(50);
 
 /// When a repair has been due for so long, the log says why it does not begin.
 const STUCK: Ticks = Ticks(10_000);
@@ -135,7 +137,8 @@ impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
             }
             (Err(failure), Some(attempts)) => {
                 tracing::warn!(%database, peer = %from, %failure, "a damaged database is not repaired yet");
-                let pause = (PAUSE.0.0 << attempts.failed.min(16)).min(PAUSE.1.0);
+                let first = if self.local.releases.is_witness() { PAUSE.0 } else { PAUSE_IN_UPDATE };
+                let pause = (first.0 << attempts.failed.min(16)).min(PAUSE.1.0);
                 attempts.next_at = Some(Ticks(now.0 + pause));
                 (attempts.failed, attempts.is_stuck) = (attempts.failed + 1, false);
                 if matches!(failure, RepairFailure::Damaged(_)) {

@@ -9,6 +9,9 @@ use d3b::{Code, Problem, Slot};
 use super::{Handle, unavailable};
 use d3b_driver::{CatchUp, DriverStatus, MemberStatus, Phase, Unavailable};
 
+/// A replica that has just started hears from all running members within this time.
+const MEETING_MAX: Duration = Duration::from_secs(3);
+
 impl Handle {
     /// Returns the driver's current status. Without this request the published status may be some milliseconds old.
     pub(super) fn status(&self) -> Arc<DriverStatus> {
@@ -78,11 +81,13 @@ impl Handle {
         // by then.
         let mut status = self.parts().status.clone();
         let answers = |member: &MemberStatus| member.sqlite.is_some_and(|standing| standing.is_witness);
+        let is_known = |member: &MemberStatus| member.sqlite.is_some() || self.parts().started.elapsed() > MEETING_MAX;
+        let relays_for_long = |now: &DriverStatus| {
+            !now.is_comparing && now.members.iter().any(answers) && now.members.iter().all(is_known)
+        };
         match tokio::time::timeout_at(deadline.into(), status.wait_for(|status| status.start_known)).await {
             // The next replica may be the last one with the old release of SQLite, which is needed until the new one counts.
-            Ok(Ok(now)) if now.is_comparing || !now.sqlite.is_witness && !now.members.iter().any(answers) => {
-                Err(unavailable(Unavailable::Release))
-            }
+            Ok(Ok(now)) if !now.sqlite.is_witness && !relays_for_long(&now) => Err(unavailable(Unavailable::Release)),
             Ok(_) => Ok(slot),
             Err(_) => Err(Problem::new(Code::NotReady, "too few replicas know yet that this one has started")),
         }
