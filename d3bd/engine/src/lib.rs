@@ -61,8 +61,7 @@ pub struct Options {
     pub connections_max: usize,
     /// How many connections for reads may be open.
     pub readers_max: usize,
-    /// When SQLite has allocated this many bytes in the process, connections cache no more pages. It holds for all engines of the
-    /// process.
+    /// When open databases take about this many bytes, connections cache no more pages. It holds for all engines of the process.
     pub memory: u64,
     /// How many jobs may be out at once, beside that of the catalogue. One client gets half of them.
     pub jobs_max: usize,

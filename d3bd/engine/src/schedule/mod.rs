@@ -47,6 +47,10 @@ const PUT_OFF_BYTES_MAX: usize = QUEUED_BYTES_MAX / 6;
 /// The most deferred entries of one database. The next read or write of the database waits for them.
 const DEFERRED_MAX: usize = 16;
 
+/// When no more databases may be open, most jobs close the one that they have opened (bimodal insertion). That is much cheaper than to
+/// close one whose memory has left the processor's caches. One job in this many keeps it open, so a busy database soon stays.
+const ADMITTED_ONE_IN: u64 = 16;
+
 /// For how long no work on a database is put off after a read has waited for it, in milliseconds of log time.
 const EAGER_AFTER_READ_MS: u64 = 1_000;
 
@@ -244,6 +248,13 @@ impl Scheduler {
         let must_commit = record.is_eager(self.now_ms) || record.first() <= Some(self.asked);
         if ending != Ending::Close && (must_commit || self.bytes >= PUT_OFF_BYTES_MAX) {
             ending = Ending::Commit;
+        }
+        let is_full = self.open.len() >= self.options.connections_max && id != DatabaseId::catalogue();
+        if is_full
+            && record.open_since().is_none()
+            && !d3b::splitmix64(&mut { self.jobs }).is_multiple_of(ADMITTED_ONE_IN)
+        {
+            ending = Ending::Close;
         }
         self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
         let is_slow = Arc::clone(&record.is_slow);

@@ -323,21 +323,21 @@ fn transaction_control_is_refused() {
 #[test]
 fn the_long_log_of_a_database_that_is_not_open_is_emptied_ahead_of_a_checkpoint() {
     let mut lab = Lab::with_options(Options { connections_max: 1, ..Options::default() });
-    for (database, bytes) in [("closed", 100_000), ("short", 1), ("open", 100_000)] {
+    for (database, bytes) in [("open", 100_000), ("short", 1), ("closed", 100_000)] {
         lab.append(create(database));
         lab.append(sql(database, &["CREATE TABLE t(x)", &format!("INSERT INTO t VALUES(zeroblob({bytes}))")]));
     }
-    let applied = lab.catch_up(100);
+    let applied = lab.catch_up(1);
     let log_bytes = |lab: &Lab, applied: &Applied| {
         let path = crate::database::path(&lab.databases(), applied.database.unwrap());
         std::fs::metadata(path.with_extension("sqlite3-wal")).unwrap().len()
     };
-    assert!(log_bytes(&lab, &applied[1]) > 0);
+    assert!(log_bytes(&lab, &applied[5]) > 0);
     let mut work = lab.engine().begin_checkpoint();
     work.run();
-    assert_eq!(log_bytes(&lab, &applied[1]), 0);
+    assert_eq!(log_bytes(&lab, &applied[5]), 0);
     assert!(log_bytes(&lab, &applied[3]) > 0, "it is not worth the time");
-    assert!(log_bytes(&lab, &applied[5]) > 0, "its writer goes on with it");
+    assert!(log_bytes(&lab, &applied[1]) > 0, "its writer goes on with it");
     lab.engine().end_checkpoint(work).unwrap();
     for database in ["closed", "short", "open"] {
         assert_eq!(lab.value(database, "SELECT count(*) FROM t"), Value::Integer(1));

@@ -168,3 +168,13 @@ fn entries_of_other_replicas_wait_until_they_are_needed() {
         assert_eq!(lab.pull(100).applied.len(), lab.log.len() - 4, "{need}");
     }
 }
+
+#[test]
+fn a_busy_database_takes_the_place_of_an_idle_one() {
+    let mut lab = Lab::with_tables(Options { connections_max: 1, ..Options::default() }, ["shop", "depot"]);
+    for database in ["shop", "depot", "shop"] {
+        (0..100).for_each(|_| _ = lab.one(sql(database, &["INSERT INTO t VALUES(1)"])));
+        let id = lab.id(database);
+        assert_eq!((lab.open_database(id).id, lab.engine().load().open), (id, 1));
+    }
+}

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use d3b::{BlobReference, DatabaseId};
+use d3b::{BlobReference, DatabaseId, Slot};
 use d3b_engine::{Engine, Fatal};
 
 use crate::blobs::{BlobStore, Prefetcher};
@@ -16,6 +16,8 @@ pub(crate) const SWEEP_PAUSE: u32 = 20;
 /// How long a search through the databases may go on at once. Entries wait in the meantime. The database that is being
 /// read is always finished.
 pub(crate) const PART: Duration = Duration::from_millis(10);
+/// The pause after such a part is this many times as long as the part took.
+pub(crate) const PART_PAUSE: u32 = 9;
 /// The longest pause before files that are still missing are searched again. It is longer if a search itself takes
 /// long.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -46,7 +48,9 @@ pub(crate) struct MissingFiles {
 #[derive(Debug, Default)]
 struct Look {
     /// The last database that was searched.
-    behind: Option<DatabaseId>,
+    after: Option<DatabaseId>,
+    /// When the pause after the last part ends, and the last entry before it. An idle replica makes no pause.
+    pause: Option<(Instant, Slot)>,
     /// How many files are missing in the databases up to there.
     missing: u64,
     /// The time that the search has taken so far.
@@ -96,7 +100,10 @@ impl MissingFiles {
             self.doubt();
         }
         self.look_up |= !votes;
-        if self.look_up && (self.looks() || self.is_due(waiting)) {
+        let pause = self.look.as_ref().and_then(|look| look.pause);
+        let pauses = pause
+            .is_some_and(|(until, last)| Instant::now() < until && (engine.queued() > last || engine.load().ready > 0));
+        if self.look_up && !pauses && (self.looks() || self.is_due(waiting)) {
             self.look_on(engine, blobs, prefetcher, votes)?;
         }
         let known = if self.look_up { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
@@ -134,10 +141,11 @@ impl MissingFiles {
                 prefetcher.want(reference);
             }
         };
-        let more = engine.media_in_part(None, look.behind, &|| began.elapsed() >= PART, &mut show)?;
+        let more = engine.media_in_part(None, look.after, &|| began.elapsed() >= PART, &mut show)?;
         look.took += began.elapsed();
         if more.is_some() {
-            self.look = Some(Look { behind: more, ..look });
+            let pause = Some((Instant::now() + began.elapsed() * PART_PAUSE, engine.queued()));
+            self.look = Some(Look { after: more, pause, ..look });
             return Ok(());
         }
         let least = look.took * SWEEP_PAUSE;

@@ -15,12 +15,10 @@ use d3b_engine::{Engine, Fatal};
 use d3b_paxos::types::Record;
 
 use super::ApplierParts;
-use super::missing_files::{PART, SWEEP_PAUSE};
+use super::missing_files::{PART, PART_PAUSE, SWEEP_PAUSE};
 use crate::entry_files::blobs_of;
 use crate::error::Failure;
 
-/// The pause after a part of a sweep is this many times as long as the part took.
-const PART_PAUSE: u32 = 9;
 /// The shortest pause between two sweeps.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// How often the blob store is swept even if nothing was deleted.
