@@ -16,6 +16,7 @@ mod connections;
 mod consistency;
 mod console;
 mod data_directory;
+mod deferred;
 mod demo;
 mod examples;
 mod failures;
