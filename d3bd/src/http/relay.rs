@@ -101,12 +101,12 @@ impl Relays {
         let Ok(place) = self.places.take(&caller.client(), 1) else { return Err(body) };
         let client = RelayedFor { sender: caller.sender(), request_id: head.request_id.clone() };
         let client = serde_json::to_vec(&client).expect("plain data is JSON");
-        for to in handle.stand_ins() {
+        for to in handle.relay().stand_ins() {
             let Some(mut connection) = self.find(handle, to, head).await else { continue };
             let mut request = request(head, body);
             *request.headers_mut() = without_connection(head.headers.clone());
             request.headers_mut().insert(&RELAYED_FOR, HeaderValue::from_bytes(&client).expect("JSON is plain text"));
-            let mut lost = Box::pin(handle.lost(to));
+            let mut lost = Box::pin(handle.relay().lost(to));
             let answer = tokio::select! {
                 answer = connection.try_send_request(request) => answer,
                 () = &mut lost => return Ok(problem::response(broken(to))),
@@ -137,7 +137,7 @@ impl Relays {
             let mut connection = match known {
                 Some(connection) => connection,
                 None => {
-                    let stream = handle.open_relay(to).await.ok()?;
+                    let stream = handle.relay().open_relay(to).await.ok()?;
                     let (connection, driven) = http1::handshake(TokioIo::new(stream)).await.ok()?;
                     tokio::spawn(driven);
                     connection

@@ -76,7 +76,7 @@ pub async fn serve(
     options: HttpOptions,
     drain: watch::Receiver<bool>,
 ) {
-    let mut relayed = handle.take_relayed();
+    let mut relayed = handle.relay().take_relayed();
     let shared = Shared {
         gate: Arc::new(Gate::new(handle.clone(), options.insecure)),
         handle,

@@ -140,8 +140,8 @@ impl Layer {
         let Some(client) = headers.remove(&RELAYED_FOR) else {
             let is_stopping = *self.shared.drain.borrow();
             let would = match found.map(|index| Concern::of(&ROUTES[index], uri.path())) {
-                Ok(Concern::Database(db)) => self.shared.handle.may_stand_in(Some(&db)).await,
-                Ok(Concern::All) => self.shared.handle.may_stand_in(None).await,
+                Ok(Concern::Database(db)) => self.shared.handle.relay().may_stand_in(Some(&db)).await,
+                Ok(Concern::All) => self.shared.handle.relay().may_stand_in(None).await,
                 Ok(Concern::Nothing) | Err(_) => false,
             };
             let status = if would && !is_stopping { StatusCode::NO_CONTENT } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -206,8 +206,8 @@ impl Layer {
         let (handle, relays) = (&self.shared.handle, &self.relays);
         let is_served = match Concern::of(operation, head.uri.path()) {
             Concern::Nothing => return self.route(admitted.clone(), body).await,
-            Concern::Database(db) => handle.serves(Some(&db)).await,
-            Concern::All => handle.serves(None).await,
+            Concern::Database(db) => handle.relay().serves(Some(&db)).await,
+            Concern::All => handle.relay().serves(None).await,
         };
         let mut deadline = None;
         while !handle.takes_requests() {

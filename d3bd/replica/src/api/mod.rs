@@ -59,6 +59,7 @@ pub use measurements::Measurements;
 use media::MediaApi;
 pub use media::MediaFile;
 use members::MemberApi;
+use relay::RelayApi;
 use running::{StatementKind, StatementList};
 use transactions::{TransactionApi, WeakHandle};
 pub use upload::BlobUpload;
@@ -266,6 +267,10 @@ impl Handle {
 
     pub fn log(&self) -> LogApi<'_> {
         LogApi { handle: self }
+    }
+
+    pub fn relay(&self) -> RelayApi<'_> {
+        RelayApi { handle: self }
     }
 
     pub fn transactions(&self) -> TransactionApi<'_> {

@@ -8,10 +8,16 @@ use super::{Handle, client, unavailable};
 use crate::blocking::blocking;
 use crate::peer::PeerStream;
 
-impl Handle {
+/// Passes requests on to other replicas, and takes theirs.
+#[derive(Clone, Copy)]
+pub struct RelayApi<'h> {
+    pub(super) handle: &'h Handle,
+}
+
+impl RelayApi<'_> {
     /// Whether this replica serves a database, or all of them without `db`. It does not serve one that is under repair.
-    pub async fn serves(&self, db: Option<&DatabaseName>) -> bool {
-        let readers = self.parts().readers.clone();
+    pub async fn serves(self, db: Option<&DatabaseName>) -> bool {
+        let readers = self.handle.parts().readers.clone();
         if readers.damaged().is_empty() {
             return true;
         }
@@ -20,30 +26,19 @@ impl Handle {
         !matches!(checked, Ok(Err(rejection)) if rejection.code == Code::DatabaseFenced)
     }
 
-    /// Whether this replica begins to answer requests. During an update of SQLite they may have to wait, or go to another one.
-    #[must_use]
-    pub fn takes_requests(&self) -> bool {
-        self.parts().status.borrow().sqlite.takes_requests()
-    }
-
-    /// Refuses to show data that a release of SQLite may have computed which does not count.
-    pub(super) fn check_release(&self) -> Result<(), Problem> {
-        if self.parts().status.borrow().sqlite.is_witness { Ok(()) } else { Err(unavailable(Unavailable::Release)) }
-    }
-
     /// Whether this replica may answer clients of others, too.
-    pub async fn may_stand_in(&self, db: Option<&DatabaseName>) -> bool {
-        self.check_quarantine().is_ok()
-            && self.takes_requests()
-            && self.status().leader.is_some()
+    pub async fn may_stand_in(self, db: Option<&DatabaseName>) -> bool {
+        self.handle.check_quarantine().is_ok()
+            && self.handle.takes_requests()
+            && self.handle.status().leader.is_some()
             && self.serves(db).await
     }
 
     /// The other replicas that can be reached, the leader first: it answers soonest.
     #[must_use]
-    pub fn stand_ins(&self) -> Vec<ReplicaId> {
-        let status = self.status();
-        let others = status.members.iter().filter(|member| member.id != self.replica() && member.reachable);
+    pub fn stand_ins(self) -> Vec<ReplicaId> {
+        let status = self.handle.status();
+        let others = status.members.iter().filter(|member| member.id != self.handle.replica() && member.reachable);
         let others = others.filter(|member| member.sqlite.is_none_or(|standing| standing.takes_requests()));
         let mut others: Vec<ReplicaId> = others.map(|member| member.id).collect();
         others.sort_by_key(|id| status.leader != Some(*id));
@@ -54,13 +49,13 @@ impl Handle {
     ///
     /// # Errors
     /// The other replica cannot be reached.
-    pub async fn open_relay(&self, to: ReplicaId) -> std::io::Result<PeerStream> {
-        self.parts().peers.open_relay(to).await
+    pub async fn open_relay(self, to: ReplicaId) -> std::io::Result<PeerStream> {
+        self.handle.parts().peers.open_relay(to).await
     }
 
     /// Waits until another replica cannot be reached any more, or until the client of this task has gone.
-    pub fn lost(&self, other: ReplicaId) -> impl Future<Output = ()> + Send + 'static {
-        let (mut status, request) = (self.parts().status.clone(), client::current());
+    pub fn lost(self, other: ReplicaId) -> impl Future<Output = ()> + Send + use<> {
+        let (mut status, request) = (self.handle.parts().status.clone(), client::current());
         async move {
             let is_lost =
                 status.wait_for(|now| !now.members.iter().any(|member| member.id == other && member.reachable));
@@ -76,7 +71,20 @@ impl Handle {
     /// # Panics
     /// Another one has them.
     #[must_use]
-    pub fn take_relayed(&self) -> mpsc::Receiver<PeerStream> {
-        self.parts().relayed.lock().expect("no panic while held").take().expect("one server serves a replica")
+    pub fn take_relayed(self) -> mpsc::Receiver<PeerStream> {
+        self.handle.parts().relayed.lock().expect("no panic while held").take().expect("one server serves a replica")
+    }
+}
+
+impl Handle {
+    /// Whether this replica begins to answer requests. During an update of SQLite they may have to wait, or go to another one.
+    #[must_use]
+    pub fn takes_requests(&self) -> bool {
+        self.parts().status.borrow().sqlite.takes_requests()
+    }
+
+    /// Refuses to show data that a release of SQLite may have computed which does not count.
+    pub(super) fn check_release(&self) -> Result<(), Problem> {
+        if self.parts().status.borrow().sqlite.is_witness { Ok(()) } else { Err(unavailable(Unavailable::Release)) }
     }
 }
