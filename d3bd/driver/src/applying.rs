@@ -4,9 +4,9 @@ use d3b::Code;
 use d3b_paxos::types::Voided;
 use d3b_paxos::{Input, Storage, StorageError};
 
-use crate::{ApplyReport, Driver, Effect, Proof, Stage, WriteFailure};
+use crate::{ApplyReport, Driver, DurabilityProof, Effect, Stage, WriteFailure};
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Gives the next range of entries to the engine, unless the engine is still applying one. The range ends before
     /// the entry at which this replica is stalled.
     pub(crate) fn apply_next(&mut self) {

@@ -7,7 +7,7 @@ use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
 use super::{Effect, Local, Stage};
-use crate::Proof;
+use crate::DurabilityProof;
 use crate::message::PeerMessage;
 
 /// How long a catch-up may go without progress before it is given up.
@@ -53,7 +53,7 @@ pub(crate) struct Snapshots<'a, S, D> {
     pub(crate) catch_up: &'a mut Option<CatchUp>,
 }
 
-impl<S: Storage + Clone, D: Proof> Snapshots<'_, S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Asks a peer for a snapshot, unless a catch-up is under way that serves as well.
     pub(super) fn begin_catch_up(&mut self, from: ReplicaId, rebuild: bool) {
         let (from, now) = (self.local.releases.giver(from), self.local.now.ticks);

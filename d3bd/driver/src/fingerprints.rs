@@ -43,7 +43,7 @@ pub struct Divergence {
 
 /// The result of comparing the sums that the voters have for one database at one slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ComparisonVerdict {
     /// A majority agrees on something else than this replica holds.
     Minority {
         /// The voters that agree.
@@ -277,8 +277,8 @@ impl Fingerprints {
     }
 
     /// Compares the sums of the voters, as far as they are known, for one database at one slot. Returns `None` if there
-    /// is nothing to decide, or not yet. [`Verdict::Split`] is returned once for each database.
-    pub(super) fn judge(&mut self, place: Place, me: ReplicaId, voters: &[ReplicaId]) -> Option<Verdict> {
+    /// is nothing to decide, or not yet. [`ComparisonVerdict::Split`] is returned once for each database.
+    pub(super) fn judge(&mut self, place: Place, me: ReplicaId, voters: &[ReplicaId]) -> Option<ComparisonVerdict> {
         let here = self.find(place)?;
         let mut groups: BTreeMap<[u8; 16], Vec<ReplicaId>> = BTreeMap::new();
         for voter in voters {
@@ -292,9 +292,10 @@ impl Fingerprints {
         let silent = voters.len() - groups.values().map(Vec::len).sum::<usize>();
         let largest = groups.values().map(Vec::len).max().unwrap_or(0);
         if let Some((there, group)) = groups.iter().find(|(sum, group)| **sum != here && group.len() >= majority) {
-            return Some(Verdict::Minority { majority: group.clone(), there: *there, here });
+            return Some(ComparisonVerdict::Minority { majority: group.clone(), there: *there, here });
         }
-        (groups.len() > 1 && largest + silent < majority && self.split.insert(place.0)).then_some(Verdict::Split)
+        (groups.len() > 1 && largest + silent < majority && self.split.insert(place.0))
+            .then_some(ComparisonVerdict::Split)
     }
 
     /// How many of `others` have told another sum of a database than `replica`, at the last slot of which both have told one.
@@ -367,8 +368,8 @@ mod tests {
         let count = u32::try_from(others.len() + 1).unwrap();
         let verdict = fingerprints.judge((shop, Slot(5)), ME, &voters(count));
         let word = verdict.map(|verdict| match verdict {
-            Verdict::Minority { .. } => "minority",
-            Verdict::Split => "split",
+            ComparisonVerdict::Minority { .. } => "minority",
+            ComparisonVerdict::Split => "split",
         });
         assert_eq!(word, expected, "{others:?}");
     }
@@ -396,7 +397,7 @@ mod tests {
             fingerprints.hear(ReplicaId(id), &[(shop, Slot(5), [2; 16])]);
         }
         let others = [ReplicaId(2), ReplicaId(3), ReplicaId(4)];
-        assert!(matches!(fingerprints.judge((shop, Slot(5)), ME, &others), Some(Verdict::Minority { .. })));
+        assert!(matches!(fingerprints.judge((shop, Slot(5)), ME, &others), Some(ComparisonVerdict::Minority { .. })));
     }
 
     /// Replicas find a slot that all have sent within a few seconds, at any load and however far apart they speak.

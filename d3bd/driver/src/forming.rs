@@ -5,10 +5,10 @@ use d3b_paxos::Storage;
 use d3b_paxos::formation::{Formation, FormationState, Hello};
 
 use super::{Driver, Effect, Stage};
-use crate::Proof;
+use crate::DurabilityProof;
 use crate::message::PeerMessage;
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     pub(super) fn handle_formation(&mut self, from: ReplicaId, hello: Hello) {
         #[cfg(feature = "planted-bugs")]
         if self.local.planted == Some(d3b_paxos::CoreBug::WipedDiskVotes)

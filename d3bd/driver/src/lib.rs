@@ -57,7 +57,7 @@ pub use planted::Planted;
 pub use quarantine::Repair;
 pub use retention::Retention;
 pub use room::{DiskRoom, Need, Waits, need};
-pub use serials::Serials;
+pub use serials::SerialCounter;
 pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};
 
 use active::Active;
@@ -84,7 +84,7 @@ const RETRY_INTERVAL: Ticks = Ticks(20);
 const SETTLED_MAX: Ticks = Ticks(1_000);
 
 /// Proof that a batch of the log is durable. Only the log that wrote the batch can make one.
-pub trait Proof: std::fmt::Debug {
+pub trait DurabilityProof: std::fmt::Debug {
     fn id(&self) -> PersistId;
 }
 
@@ -160,7 +160,7 @@ pub struct Driver<S, D> {
     catch_up: Option<CatchUp>,
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// The driver of a process that has just started.
     ///
     /// # Errors

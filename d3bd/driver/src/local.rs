@@ -6,7 +6,7 @@ use d3b_paxos::types::Now;
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
 use crate::message::About;
-use crate::{Disks, Effect, PeerMessage, Peers, Proof, Releases, Stage, Start, Unavailable, missing};
+use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, Releases, Stage, Start, Unavailable, missing};
 
 /// This replica, as all parts of the driver see it.
 pub(crate) struct Local<S, D> {
@@ -27,7 +27,7 @@ pub(crate) struct Local<S, D> {
     pub(crate) misled: Option<crate::Planted>,
 }
 
-impl<S: Storage + Clone, D: Proof> Local<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(crate) fn step(&mut self, input: Input) -> Result<(), StorageError> {
         match &mut self.stage {
             Stage::Active(active) => active.core.step(self.now, input),

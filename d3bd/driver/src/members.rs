@@ -9,7 +9,7 @@ use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
 use super::{Effect, Local, Stage, StartBook};
-use crate::Proof;
+use crate::DurabilityProof;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
 
 /// How many requests may wait for an answer from the leader.
@@ -65,7 +65,7 @@ pub(crate) struct Membership<'a, S, D> {
     pub(crate) starts: &'a mut StartBook,
 }
 
-impl<S: Storage + Clone, D: Proof> Membership<'_, S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// Takes a request from an operator. If another replica leads, it is sent there.
     pub(super) fn begin_member_request(
         &mut self,

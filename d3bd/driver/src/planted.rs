@@ -3,7 +3,7 @@
 use d3b_paxos::Storage;
 
 use super::{Driver, Local};
-use crate::Proof;
+use crate::DurabilityProof;
 
 /// A rule to break.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,14 +44,14 @@ impl Planted {
     ];
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Breaks one rule of the driver, for a mutation test.
     pub fn mislead(&mut self, planted: Planted) {
         self.local.misled = Some(planted);
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Local<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(super) fn breaks(&self, planted: Planted) -> bool {
         self.misled == Some(planted)
     }

@@ -11,9 +11,9 @@ use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Configuration;
 
-use super::fingerprints::{Divergence, Fingerprints, Place, Told, Verdict};
+use super::fingerprints::{ComparisonVerdict, Divergence, Fingerprints, Place, Told};
 use super::{CatchUp, Effect, Local, Repairs, Snapshots, Stage};
-use crate::Proof;
+use crate::DurabilityProof;
 use crate::message::PeerMessage;
 
 /// How many databases' chains are kept for comparison.
@@ -131,7 +131,7 @@ pub(crate) struct Health<'a, S, D> {
     pub(crate) catch_up: &'a mut Option<CatchUp>,
 }
 
-impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     /// Sends the other members the last applied slot and the fingerprints of some databases. Compares those with what
     /// the members have sent.
     pub(super) fn gossip(&mut self) {
@@ -233,7 +233,7 @@ impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
             let voters: Vec<ReplicaId> = core.configuration().voters().collect();
             let me = self.local.me();
             match self.fingerprints.of(kind).judge((database, slot), me, &voters) {
-                Some(Verdict::Minority { majority, here, there }) => {
+                Some(ComparisonVerdict::Minority { majority, here, there }) => {
                     let reason = reason(kind, (database, slot), &majority, here, there);
                     if database == DatabaseId::catalogue() {
                         self.snapshots().quarantine(reason);
@@ -241,7 +241,7 @@ impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
                         self.stop_serving(database, reason);
                     }
                 }
-                Some(Verdict::Split) => tracing::error!(
+                Some(ComparisonVerdict::Split) => tracing::error!(
                     %database,
                     %slot,
                     ?kind,
@@ -258,7 +258,7 @@ impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Snapshots<'_, S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Quarantines this replica: it answers its clients, writes the reason to disk, and neither votes nor answers any
     /// more.
     pub(super) fn quarantine(&mut self, reason: String) {
@@ -349,7 +349,7 @@ pub(super) mod tests {
     #[derive(Debug)]
     pub(in super::super) struct Written;
 
-    impl Proof for Written {
+    impl DurabilityProof for Written {
         fn id(&self) -> PersistId {
             PersistId(1)
         }

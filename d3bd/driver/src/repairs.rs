@@ -15,7 +15,7 @@ use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
 use super::{Effect, Health, RepairFailure, Stage};
-use crate::Proof;
+use crate::DurabilityProof;
 
 /// The first and the longest pause after a failed attempt.
 const PAUSE: (Ticks, Ticks) = (Ticks(1_000), Ticks(300_000));
@@ -56,7 +56,7 @@ impl Repairs {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Health<'_, S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     /// The engine does not serve these databases, and no others.
     pub(super) fn handle_damaged(&mut self, databases: &BTreeSet<DatabaseId>) {
         let damaged = &mut self.repairs.damaged;

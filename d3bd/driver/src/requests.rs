@@ -8,7 +8,7 @@ use d3b_paxos::{Input, Proposal, Storage, StorageError};
 use crate::active::Active;
 use crate::message::{ForwardResult, PeerMessage, Turn};
 use crate::writes::Source;
-use crate::{Effect, Local, Proof, ReadRequest, Stage, TurnRequest, Unavailable, WriteRequest};
+use crate::{DurabilityProof, Effect, Local, ReadRequest, Stage, TurnRequest, Unavailable, WriteRequest};
 
 /// How many proposals may wait for a slot before peers' commands are refused.
 const FORWARDED_MAX: usize = 65_536;
@@ -18,7 +18,7 @@ pub(crate) struct Requests<'a, S, D> {
     pub(crate) local: &'a mut Local<S, D>,
 }
 
-impl<S: Storage + Clone, D: Proof> Requests<'_, S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
     // Writes.
 
     pub(crate) fn begin_write(&mut self, request: WriteRequest) {

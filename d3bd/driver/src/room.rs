@@ -13,7 +13,7 @@ use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId};
 use d3b_paxos::Storage;
 use serde::{Deserialize, Serialize};
 
-use crate::{Local, Proof, Stage};
+use crate::{DurabilityProof, Local, Stage};
 
 /// A command is written to the log twice: to its write-ahead log, and then to its database.
 const COPIES: u64 = 2;
@@ -140,7 +140,7 @@ pub(crate) struct Disks {
     pub(super) least_room: Option<(ReplicaId, DiskRoom)>,
 }
 
-impl<S: Storage + Clone, D: Proof> Local<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// This replica has looked at its disk. The others are told at once if that may matter to them soon.
     pub(crate) fn handle_disk(&mut self, disk: DiskRoom) {
         debug_assert!(disk.writes <= disk.deletions, "deletions go on when writes are refused");

@@ -9,15 +9,15 @@ use d3b::{Serial, Ticket};
 
 /// The numbers of one process.
 #[derive(Debug, Default)]
-pub struct Serials {
+pub struct SerialCounter {
     last: u64,
     /// The numbers of writes that have not ended.
     open: BTreeSet<u64>,
     by_ticket: HashMap<Ticket, u64>,
 }
 
-impl Serials {
-    /// Numbers a write. It must not be sent any more after [`Serials::end`].
+impl SerialCounter {
+    /// Numbers a write. It must not be sent any more after [`SerialCounter::end`].
     pub fn begin(&mut self, ticket: Ticket) -> Serial {
         self.last += 1;
         self.open.insert(self.last);
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn a_number_stays_the_oldest_until_its_write_ends() {
-        let mut serials = Serials::default();
+        let mut serials = SerialCounter::default();
         assert_eq!(serials.begin(Ticket(7)), Serial { number: 1, oldest: 1 });
         assert_eq!(serials.begin(Ticket(5)), Serial { number: 2, oldest: 1 });
         serials.end(Ticket(5));

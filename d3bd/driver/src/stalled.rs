@@ -18,10 +18,10 @@ use d3b_paxos::types::{Change, Configuration, Voided};
 use d3b_paxos::{Replica, Storage};
 
 use super::{Driver, Local, Stage, Stall, Unavailable, Waits};
-use crate::Proof;
+use crate::DurabilityProof;
 use crate::message::{MemberFailure, PeerMessage};
 
-impl<S: Storage + Clone, D: Proof> Local<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// The entry at which this replica is stalled; `None` once it is applied or voided.
     pub(super) fn stalled(&self) -> Option<Stall> {
         let stall = self.start.stall.filter(|stall| stall.slot > self.applied)?;
@@ -96,7 +96,7 @@ impl<S: Storage + Clone, D: Proof> Local<S, D> {
     }
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Tells the other members where this replica is stalled, and asks a member that has applied the entry for a
     /// snapshot.
     pub(super) fn tell_stalled(&mut self) {

@@ -10,7 +10,7 @@ use d3b_paxos::types::{Configuration, Epoch, Ticks};
 use d3b_paxos::{CoreSettings, Input, Replica, Storage, StorageError};
 
 use super::{Effect, Local, Stage};
-use crate::Proof;
+use crate::DurabilityProof;
 use crate::message::PeerMessage;
 
 /// The start of this process, and the members that know of it.
@@ -100,7 +100,7 @@ pub(crate) struct StartExchange<'a, S, D> {
     pub(crate) starts: &'a mut StartBook,
 }
 
-impl<S: Storage + Clone, D: Proof> StartExchange<'_, S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     pub(super) fn handle_start_message(
         &mut self,
         from: ReplicaId,

@@ -6,7 +6,7 @@ use d3b_paxos::{Role, Storage};
 
 use super::quarantine::Quarantine;
 use super::{CatchUp, Divergence, Driver, SETTLED_MAX, Stage, missing};
-use crate::Proof;
+use crate::DurabilityProof;
 use crate::active::Active;
 use crate::message::Standing;
 use crate::room::DiskRoom;
@@ -216,7 +216,7 @@ pub struct Load {
     pub batches: usize,
 }
 
-impl<S: Storage + Clone, D: Proof> Driver<S, D> {
+impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     #[must_use]
     pub fn load(&self) -> Load {
         let members = self.members.len();

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::blobs::Kept;
 use crate::shares::Share;
-use d3b_driver::{MemberFailure, Serials, Unavailable, WriteFailure};
+use d3b_driver::{MemberFailure, SerialCounter, Unavailable, WriteFailure};
 
 type WriteResult = Result<(Slot, Outcome), WriteFailure>;
 
@@ -27,7 +27,7 @@ type HeldForWrite = (Option<Kept>, Option<Share>);
 struct PendingWrites {
     closed: bool,
     writes: HashMap<Ticket, ExpectedWrite>,
-    serials: Serials,
+    serials: SerialCounter,
 }
 
 /// The requests that wait for an answer of the driver, by ticket. The driver answers every request, at its deadline at

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use d3b::{BlobReference, Digest, ReplicaId, Slot};
 use d3b_engine::reader::Readers;
-use d3b_engine::scrub::{Pace, Scrubbed};
+use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use tokio::sync::{oneshot, watch};
 
 use crate::apply::{ApplierRequest, ApplierRequests};
@@ -124,7 +124,7 @@ impl ScrubSpeed {
     }
 }
 
-impl Pace for ScrubSpeed {
+impl ScrubPace for ScrubSpeed {
     fn read(&self, bytes: u64) -> bool {
         let mut owed = self.owed();
         owed.bytes += bytes;
@@ -224,7 +224,7 @@ impl ScrubRound {
                 return tracing::warn!(problem = rejection.detail, "the databases could not be listed");
             }
         };
-        let pace: Arc<dyn Pace> = Arc::clone(&self.speed) as Arc<dyn Pace>;
+        let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
         for id in ids {
             match self.scrubber.readers.scrub(id, &pace) {
                 Scrubbed::Sound { slot, chain, digest } => {

@@ -19,11 +19,11 @@ struct SharePool {
     /// What it consists of, in the words of users: "places for reads".
     what: &'static str,
     total: u64,
-    state: Mutex<PoolState>,
+    state: Mutex<ShareQueue>,
 }
 
 #[derive(Debug)]
-struct PoolState {
+struct ShareQueue {
     /// What no client holds.
     free: u64,
     /// The clients that hold or wait for something.
@@ -58,7 +58,7 @@ impl Shares {
     /// `what` names the places in messages, such as "places for reads".
     #[must_use]
     pub fn new(what: &'static str, total: u64) -> Shares {
-        let state = PoolState { free: total, clients: HashMap::new(), waiting: VecDeque::new() };
+        let state = ShareQueue { free: total, clients: HashMap::new(), waiting: VecDeque::new() };
         Shares { pool: Arc::new(SharePool { what, total, state: Mutex::new(state) }) }
     }
 
@@ -142,7 +142,7 @@ impl Drop for Share {
 }
 
 impl SharePool {
-    fn lock(&self) -> MutexGuard<'_, PoolState> {
+    fn lock(&self) -> MutexGuard<'_, ShareQueue> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -157,7 +157,7 @@ impl SharePool {
     }
 }
 
-impl PoolState {
+impl ShareQueue {
     fn take(&mut self, client: &Client, amount: u64) -> bool {
         match self.clients.get_mut(client) {
             Some(holder) if may_take(holder.held, amount, self.free) => holder.held += amount,

@@ -28,7 +28,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rusqlite::ffi;
 
-use crate::wal_index::{self, Connected, Identity};
+use crate::wal_index::{self, Connected, FileIdentity};
 use crate::{has_low_limits, limits, room};
 
 /// The name of the VFS.
@@ -259,7 +259,7 @@ unsafe fn open_database(
     file: *mut ffi::sqlite3_file,
     flags: c_int,
     original: &dyn Fn(*const c_char, c_int) -> c_int,
-) -> (c_int, Option<Identity>) {
+) -> (c_int, Option<FileIdentity>) {
     // SAFETY: the caller guarantees this.
     unsafe {
         // Held until it is known how this process uses the database.
@@ -304,16 +304,16 @@ unsafe fn is_ours(file: *mut ffi::sqlite3_file) -> bool {
 
 /// # Safety
 /// The name must be valid.
-unsafe fn identity(name: ffi::sqlite3_filename) -> Option<Identity> {
+unsafe fn identity(name: ffi::sqlite3_filename) -> Option<FileIdentity> {
     // SAFETY: the caller guarantees this.
     let path = OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes());
     std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
 /// The databases that this process has open: whether each is its own, and by how many connections.
-static USED: LazyLock<Mutex<HashMap<Identity, (bool, usize)>>> = LazyLock::new(Mutex::default);
+static USED: LazyLock<Mutex<HashMap<FileIdentity, (bool, usize)>>> = LazyLock::new(Mutex::default);
 
-fn used() -> MutexGuard<'static, HashMap<Identity, (bool, usize)>> {
+fn used() -> MutexGuard<'static, HashMap<FileIdentity, (bool, usize)>> {
     // Each change is a single call, so a panic leaves nothing half done.
     USED.lock().unwrap_or_else(PoisonError::into_inner)
 }

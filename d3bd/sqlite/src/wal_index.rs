@@ -43,7 +43,7 @@ const LOG_HEADER: u64 = 32;
 const FRAME_HEADER: u64 = 24;
 
 /// The device and the inode of a database file.
-pub type Identity = (u64, u64);
+pub type FileIdentity = (u64, u64);
 
 /// The numbers of an index's only region that are not zero, with their places.
 type KeptNumbers = Vec<(u16, u32)>;
@@ -53,8 +53,8 @@ static INDEXES: LazyLock<Mutex<WalIndexes>> = LazyLock::new(Mutex::default);
 
 #[derive(Debug, Default)]
 struct WalIndexes {
-    open: HashMap<Identity, OpenIndex>,
-    closed: BTreeMap<Identity, KeptNumbers>,
+    open: HashMap<FileIdentity, OpenIndex>,
+    closed: BTreeMap<FileIdentity, KeptNumbers>,
     /// How many numbers `closed` has.
     kept: usize,
 }
@@ -69,7 +69,7 @@ struct OpenIndex {
 }
 
 /// The size that a database has when its write-ahead log is folded into it, in bytes. `None` if its index is not known.
-pub fn folded_bytes(database: Identity) -> Option<u64> {
+pub fn folded_bytes(database: FileIdentity) -> Option<u64> {
     let indexes = INDEXES.lock().unwrap_or_else(PoisonError::into_inner);
     let number = |place: usize| match (indexes.open.get(&database), indexes.closed.get(&database)) {
         (Some(open), _) => {
@@ -93,13 +93,13 @@ fn page_bytes(number: u32) -> u64 {
 }
 
 impl WalIndexes {
-    fn take(&mut self, identity: Identity) -> Option<KeptNumbers> {
+    fn take(&mut self, identity: FileIdentity) -> Option<KeptNumbers> {
         let kept = self.closed.remove(&identity)?;
         self.kept -= kept.len();
         Some(kept)
     }
 
-    fn keep(&mut self, identity: Identity, region: &[u32]) {
+    fn keep(&mut self, identity: FileIdentity, region: &[u32]) {
         self.take(identity);
         if region[FRAMES] > FRAMES_MAX {
             return;
@@ -162,7 +162,7 @@ fn is_of_log(region: &[u32], log: &Path) -> io::Result<bool> {
 #[derive(Debug)]
 pub struct Connected {
     /// `None` for all files but databases.
-    pub database: Option<Identity>,
+    pub database: Option<FileIdentity>,
     /// The path of the file. SQLite keeps it until the file is closed.
     path: *const c_char,
     /// Whether this connection uses the index of the database.
@@ -187,7 +187,7 @@ type Map<'a> = &'a dyn Fn(bool) -> Result<*mut c_void, c_int>;
 
 impl Connected {
     /// For a file that was just opened.
-    pub fn new(database: Option<Identity>, path: *const c_char, yields: bool) -> Connected {
+    pub fn new(database: Option<FileIdentity>, path: *const c_char, yields: bool) -> Connected {
         Connected { database, path, uses: false, yields }
     }
 

@@ -246,11 +246,11 @@ impl ArchiveReader<'_> {
         let bytes = read_all(&mut entry, length)?;
         self.checksum.hasher.update(&bytes);
         #[derive(serde::Deserialize)]
-        struct Version {
+        struct FormatField {
             format: u32,
         }
         let malformed = |error: serde_json::Error| ArchiveError::Damaged(format!("its header is malformed: {error}"));
-        let Version { format } = serde_json::from_slice(&bytes).map_err(malformed)?;
+        let FormatField { format } = serde_json::from_slice(&bytes).map_err(malformed)?;
         if format != FORMAT {
             return Err(ArchiveError::Format(format));
         }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use d3b::{BlobReference, Digest, DiskId, Slot};
-use d3b_driver::Proof;
+use d3b_driver::DurabilityProof;
 use d3b_engine::Blobs;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{PersistId, Record};
@@ -19,7 +19,7 @@ use crate::consensus::MemoryLog;
 #[derive(Debug)]
 pub struct Written(PersistId);
 
-impl Proof for Written {
+impl DurabilityProof for Written {
     fn id(&self) -> PersistId {
         self.0
     }

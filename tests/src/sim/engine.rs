@@ -17,7 +17,7 @@ use d3b::{
 };
 use d3b_engine::branch::StepStamp;
 use d3b_engine::reader::{CancelToken, Demand};
-use d3b_engine::scrub::{Pace, Scrubbed};
+use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use d3b_engine::{ApplyResult, Blobs, Engine, Fatal, Options, Readers, SnapshotError, SnapshotSource};
 use tempfile::TempDir;
 
@@ -245,7 +245,7 @@ impl Machine for Real {
     }
 
     fn scrub(&self) -> Vec<ScrubbedContent> {
-        let pace: Arc<dyn Pace> = Arc::new(Unhurried);
+        let pace: Arc<dyn ScrubPace> = Arc::new(Unhurried);
         let readers = self.readers();
         let read = |database: DatabaseId| match readers.scrub(database, &pace) {
             Scrubbed::Sound { slot, chain, digest } => Some(ScrubbedContent { database, slot, chain: chain.0, digest }),
@@ -442,7 +442,7 @@ impl Real {
 /// A scrubber's pace without limits.
 struct Unhurried;
 
-impl Pace for Unhurried {
+impl ScrubPace for Unhurried {
     fn read(&self, _bytes: u64) -> bool {
         true
     }

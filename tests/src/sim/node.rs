@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use d3b::{Digest, DiskId, Release, ReplicaId, Slot};
-use d3b_driver::{Deaths, DiskRoom, Driver, Event, Process, ReleaseMark, Retention, Serials, Waits};
+use d3b_driver::{Deaths, DiskRoom, Driver, Event, Process, ReleaseMark, Retention, SerialCounter, Waits};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::types::{Configuration, Now, Ticks};
 
@@ -125,7 +125,7 @@ pub struct SimProcess<M: Machine> {
     pub tick_at: Option<u64>,
     /// The last ticket that a request got.
     pub next_ticket: u64,
-    pub serials: Serials,
+    pub serials: SerialCounter,
     /// Whether the driver has taken events on which it has not decided yet.
     pub unsettled: bool,
     /// Blobs that are being fetched, each with its source.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use d3b::ReplicaId;
-use d3b_driver::{Driver, Event, Phase, Process, Repair, Serials, Start};
+use d3b_driver::{Driver, Event, Phase, Process, Repair, SerialCounter, Start};
 use d3b_paxos::CoreSettings;
 use d3b_paxos::types::Ticks;
 
@@ -115,7 +115,7 @@ impl<M: Machine> World<'_, M> {
             voided: Vec::new(),
             tick_at: None,
             next_ticket: 0,
-            serials: Serials::default(),
+            serials: SerialCounter::default(),
             unsettled: false,
             fetching: BTreeSet::new(),
             held: Vec::new(),

@@ -24,7 +24,7 @@ use crate::database::complaint::{self, Cause};
 use crate::database::fingerprint::{Fingerprint, fold_bytes};
 use crate::reader::Readers;
 
-/// After how many steps of SQLite's virtual machine the scrubber asks its [`Pace`] whether to go on.
+/// After how many steps of SQLite's virtual machine the scrubber asks its [`ScrubPace`] whether to go on.
 const STEPS_PER_CALL: i32 = 4_000;
 
 /// How many problems SQLite may report.
@@ -34,7 +34,7 @@ const PROBLEMS_MAX: usize = 100;
 const ROW_BYTES_MIN: u64 = 16;
 
 /// Controls how fast a database is read.
-pub trait Pace: Send + Sync {
+pub trait ScrubPace: Send + Sync {
     /// Called after `bytes` more were read. May block; `false` ends the scrubbing.
     fn read(&self, bytes: u64) -> bool;
 }
@@ -66,7 +66,7 @@ impl Readers {
     /// Scrubs a database, as of one moment. Uses a new connection, because the caches of others say nothing about the
     /// disk. SQLite cannot restart the database's write-ahead log meanwhile.
     #[must_use]
-    pub fn scrub(&self, id: DatabaseId, pace: &Arc<dyn Pace>) -> Scrubbed {
+    pub fn scrub(&self, id: DatabaseId, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
         let path = database::path(self.directory(), id);
         if !path.exists() {
             return Scrubbed::Unread("it was dropped".to_owned());
@@ -132,7 +132,7 @@ impl Readers {
 
 /// The digest of the schema and all rows, table by table, each in the order of its keys; `None` if the pace has ended
 /// it. Leaves out the idempotency keys, and the tables of the catalogue that describe this replica alone.
-fn digest(connection: &Connection, pace: &dyn Pace) -> rusqlite::Result<Option<[u8; 16]>> {
+fn digest(connection: &Connection, pace: &dyn ScrubPace) -> rusqlite::Result<Option<[u8; 16]>> {
     let mut hasher = Xxh3::new();
     // The rows of a virtual table are in ordinary tables beside it.
     let sql = "SELECT s.name, coalesce(s.sql, ''), t.wr FROM sqlite_schema AS s \

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::*;
 use crate::database;
-use crate::reader::scrub::{Pace, Scrubbed};
+use crate::reader::scrub::{ScrubPace, Scrubbed};
 
 /// Reads at full speed, or ends the scrubbing at once.
 struct FixedPace(bool);
 
-impl Pace for FixedPace {
+impl ScrubPace for FixedPace {
     fn read(&self, _: u64) -> bool {
         self.0
     }
@@ -42,7 +42,7 @@ fn lab() -> Lab {
 }
 
 fn scrub(lab: &mut Lab, goes_on: bool) -> Vec<Scrubbed> {
-    let pace: Arc<dyn Pace> = Arc::new(FixedPace(goes_on));
+    let pace: Arc<dyn ScrubPace> = Arc::new(FixedPace(goes_on));
     let readers = lab.engine().readers();
     readers.ids().unwrap().into_iter().map(|id| readers.scrub(id, &pace)).collect()
 }

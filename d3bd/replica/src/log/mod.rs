@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use d3b::{DiskId, ReplicaId, Slot};
-use d3b_driver::Proof;
+use d3b_driver::DurabilityProof;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, Configuration, PersistId};
 
@@ -43,7 +43,7 @@ pub struct Durable {
     id: PersistId,
 }
 
-impl Proof for Durable {
+impl DurabilityProof for Durable {
     fn id(&self) -> PersistId {
         self.id
     }

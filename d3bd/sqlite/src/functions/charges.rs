@@ -5,7 +5,7 @@ use std::ffi::c_int;
 
 use rusqlite::ffi;
 
-use super::{BYTES_PER_TURN, Call};
+use super::{BYTES_PER_TURN, FunctionCall};
 use crate::limits;
 
 /// How many bytes SQLite copies in the time in which it compares two keys of JSON objects.
@@ -25,7 +25,7 @@ unsafe fn length(value: *mut ffi::sqlite3_value) -> u64 {
     }
 }
 
-impl Call<'_> {
+impl FunctionCall<'_> {
     fn length(&self, index: usize) -> u64 {
         // SAFETY: an argument of the call.
         unsafe { length(self.arguments[index]) }
@@ -52,7 +52,7 @@ unsafe extern "C" fn d3b_charge_reads(
     arguments: *mut *mut ffi::sqlite3_value,
 ) -> c_int {
     // SAFETY: the caller guarantees this.
-    let call = unsafe { Call::new(context, count, arguments) };
+    let call = unsafe { FunctionCall::new(context, count, arguments) };
     let length = if call.arguments.is_empty() { 0 } else { call.length(0) };
     call.charge(length.saturating_mul((call.arguments.len() as u64).saturating_sub(1).max(1)))
 }
@@ -68,7 +68,7 @@ unsafe extern "C" fn d3b_charge_patch(
     arguments: *mut *mut ffi::sqlite3_value,
 ) -> c_int {
     // SAFETY: the caller guarantees this.
-    let call = unsafe { Call::new(context, count, arguments) };
+    let call = unsafe { FunctionCall::new(context, count, arguments) };
     let keys = |index| match call.kind(index) {
         ffi::SQLITE_TEXT => call.text(index).map_or(0, |text| memchr::memchr_iter(b':', text).count() as u64),
         // In the binary form a key and its value take three bytes or more.
@@ -92,7 +92,7 @@ unsafe extern "C" fn d3b_charge_snippet(
     // SAFETY: the caller guarantees this.
     let (call, code) = unsafe {
         let count = (*api).xInstCount.map_or(ffi::SQLITE_OK, |count| count(row, &mut matches));
-        (Call::new(context, 0, std::ptr::null_mut()), count)
+        (FunctionCall::new(context, 0, std::ptr::null_mut()), count)
     };
     if code != ffi::SQLITE_OK {
         // The function will report the error itself.

@@ -7,7 +7,7 @@ use std::ffi::c_int;
 
 use rusqlite::ffi;
 
-use super::Call;
+use super::FunctionCall;
 use crate::{limits, random, vfs};
 
 /// `random()`: from the seed of the entry that this thread applies.
@@ -37,7 +37,7 @@ unsafe extern "C" fn d3b_randomblob(
     // SAFETY: the caller guarantees this.
     let (call, length) = unsafe {
         let arguments = std::slice::from_raw_parts(arguments, 1);
-        (Call { context, arguments }, ffi::sqlite3_value_int64(arguments[0]).max(1))
+        (FunctionCall { context, arguments }, ffi::sqlite3_value_int64(arguments[0]).max(1))
     };
     let Some(mut blob) = call.buffer(usize::try_from(length).unwrap_or(usize::MAX)) else { return };
     if !limits::spend_on_random(length.unsigned_abs()) {
@@ -71,7 +71,7 @@ unsafe extern "C" fn d3b_permit_local(
     if !vfs::is_entry() {
         return 1;
     }
-    let call = Call { context, arguments: &[] };
+    let call = FunctionCall { context, arguments: &[] };
     call.fail(c"this function tells of one replica, and a write must not depend on that");
     0
 }

@@ -29,14 +29,14 @@ use rusqlite::ffi;
 use crate::limits;
 
 /// One call of an SQL function.
-struct Call<'c> {
+struct FunctionCall<'c> {
     context: *mut ffi::sqlite3_context,
     arguments: &'c [*mut ffi::sqlite3_value],
 }
 
 type Bytes<'c> = &'c [u8];
 
-impl<'c> Call<'c> {
+impl<'c> FunctionCall<'c> {
     /// Also counts the call as work.
     ///
     /// # Safety
@@ -45,12 +45,12 @@ impl<'c> Call<'c> {
         context: *mut ffi::sqlite3_context,
         count: c_int,
         arguments: *mut *mut ffi::sqlite3_value,
-    ) -> Call<'c> {
+    ) -> FunctionCall<'c> {
         limits::count_call();
         let count = usize::try_from(count).unwrap_or(0);
         // SAFETY: the caller guarantees this.
         let arguments = if count == 0 { &[][..] } else { unsafe { std::slice::from_raw_parts(arguments, count) } };
-        Call { context, arguments }
+        FunctionCall { context, arguments }
     }
 
     fn kind(&self, index: usize) -> c_int {
@@ -176,7 +176,7 @@ impl ResultBuffer {
         self.length += length;
     }
 
-    fn give(self, call: &Call<'_>, is_text: bool) {
+    fn give(self, call: &FunctionCall<'_>, is_text: bool) {
         let (start, length) = (self.start, self.length as u64);
         std::mem::forget(self);
         // SAFETY: the memory comes from SQLite, which takes it over. It is one byte longer than the text.

@@ -7,7 +7,7 @@ use std::ffi::{c_int, c_void};
 
 use rusqlite::ffi;
 
-use super::{Bytes, Call, Meter};
+use super::{Bytes, FunctionCall, Meter};
 
 /// The wildcards of an operator; 0 if it lacks one. The layout is that of SQLite's `struct compareInfo`.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +34,7 @@ unsafe extern "C" fn d3b_like(
         let data: *mut c_void = ffi::sqlite3_user_data(context);
         let connection = ffi::sqlite3_context_db_handle(context);
         let length_max = ffi::sqlite3_limit(connection, ffi::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, -1);
-        (Call::new(context, count, arguments), *data.cast::<Wildcards>(), length_max)
+        (FunctionCall::new(context, count, arguments), *data.cast::<Wildcards>(), length_max)
     };
     let pattern_length = call.text(0).map_or(0, <[u8]>::len);
     if pattern_length > usize::try_from(length_max).unwrap_or(0) {

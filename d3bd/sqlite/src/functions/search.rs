@@ -5,7 +5,7 @@ use std::ffi::c_int;
 use memchr::memmem;
 use rusqlite::ffi;
 
-use super::{Bytes, Call, text_of};
+use super::{Bytes, FunctionCall, text_of};
 use crate::limits;
 
 /// `instr(text, part)`: the first position of the part, counted from 1 in characters, or in bytes if both are blobs.
@@ -19,7 +19,7 @@ unsafe extern "C" fn d3b_instr(
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
     // SAFETY: the caller guarantees this.
-    let call = unsafe { Call::new(context, count, arguments) };
+    let call = unsafe { FunctionCall::new(context, count, arguments) };
     let kinds = [call.kind(0), call.kind(1)];
     if kinds.contains(&ffi::SQLITE_NULL) {
         return;
@@ -49,7 +49,7 @@ unsafe extern "C" fn d3b_instr(
     }
 }
 
-fn find(call: &Call<'_>, text: Bytes<'_>, part: Bytes<'_>) -> Option<usize> {
+fn find(call: &FunctionCall<'_>, text: Bytes<'_>, part: Bytes<'_>) -> Option<usize> {
     if !limits::spend((text.len() + part.len()) as u64) {
         call.interrupt();
     }
@@ -57,7 +57,7 @@ fn find(call: &Call<'_>, text: Bytes<'_>, part: Bytes<'_>) -> Option<usize> {
 }
 
 /// The result of `instr` for texts. A match must begin at the beginning of a character.
-fn position(call: &Call<'_>, text: Bytes<'_>, part: Bytes<'_>) -> i64 {
+fn position(call: &FunctionCall<'_>, text: Bytes<'_>, part: Bytes<'_>) -> i64 {
     let continues = |byte: &u8| byte & 0xc0 == 0x80;
     let found = match part.first() {
         Some(first) if continues(first) => text.starts_with(part).then_some(0),
@@ -81,7 +81,7 @@ unsafe extern "C" fn d3b_replace(
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
     // SAFETY: the caller guarantees this.
-    let call = unsafe { Call::new(context, count, arguments) };
+    let call = unsafe { FunctionCall::new(context, count, arguments) };
     let (Some(text), Some(part)) = (call.text(0), call.text(1)) else { return };
     if part.first().is_none_or(|first| *first == 0) {
         return call.give_text(text);

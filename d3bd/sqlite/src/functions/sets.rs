@@ -6,7 +6,7 @@ use std::ffi::c_int;
 use rusqlite::ffi;
 
 use super::pattern::read;
-use super::{Bytes, Call, Meter};
+use super::{Bytes, FunctionCall, Meter};
 
 /// Which ends of the text a function trims. SQLite's user data for `trim`, `ltrim` and `rtrim` have these bits.
 const LEFT: usize = 1;
@@ -23,7 +23,8 @@ unsafe extern "C" fn d3b_trim(
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
     // SAFETY: the caller guarantees this.
-    let (call, ends) = unsafe { (Call::new(context, count, arguments), ffi::sqlite3_user_data(context) as usize) };
+    let (call, ends) =
+        unsafe { (FunctionCall::new(context, count, arguments), ffi::sqlite3_user_data(context) as usize) };
     let Some(mut text) = call.text(0) else { return };
     let set = if call.arguments.len() == 1 { Some(&b" "[..]) } else { call.text_to_nul(1) };
     let Some(set) = set else { return };
@@ -69,7 +70,7 @@ unsafe extern "C" fn d3b_unhex(
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
     // SAFETY: the caller guarantees this.
-    let call = unsafe { Call::new(context, count, arguments) };
+    let call = unsafe { FunctionCall::new(context, count, arguments) };
     let set = if call.arguments.len() == 1 { Some(&b""[..]) } else { call.text(1) };
     let (Some(text), Some(set)) = (call.text_to_nul(0), set) else { return };
     let Some(mut answer) = call.buffer(text.len() / 2) else { return };

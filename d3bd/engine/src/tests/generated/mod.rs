@@ -75,7 +75,7 @@ impl Generator {
 
 /// Counts for the log of a seed.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct RunTally {
     pub done: usize,
     pub refused: usize,
     pub codes: std::collections::BTreeMap<String, usize>,
@@ -86,14 +86,14 @@ pub(crate) struct Tally {
 ///
 /// # Errors
 /// The first difference.
-pub(crate) fn check(seed: u64) -> Result<Tally, String> {
+pub(crate) fn check(seed: u64) -> Result<RunTally, String> {
     let mut lab = Lab::in_memory(Options::default());
     let mut making = Making::new(&mut lab, seed);
     let mut generator = Generator::new(seed);
     generator.make(&mut making, LENGTH);
     let context = |problem: String| format!("with the {} beside generated statements: {problem}", making.application());
     promises::check(&making).map_err(context)?;
-    let mut tally = Tally::default();
+    let mut tally = RunTally::default();
     if generator.pure {
         let mut oracle = Oracle::new();
         oracle.check(&making).map_err(context)?;
@@ -136,7 +136,7 @@ fn explain(seed: u64) {
 
 /// Checks a seed. A failure says how to replay it.
 #[track_caller]
-fn check_loudly(seed: u64) -> Tally {
+fn check_loudly(seed: u64) -> RunTally {
     let problem = match catch_unwind(AssertUnwindSafe(|| check(seed))) {
         Ok(Ok(tally)) => return tally,
         Ok(Err(problem)) => problem,
