@@ -10,10 +10,10 @@ const LINES_MAX: usize = 700;
 const METHODS_MAX: usize = 44;
 
 /// The types that have yet to be split, with their limits. These only go down.
-const LARGE_TYPES: &[(&str, usize)] = &[("Handle", 46), ("World", 135), ("Generator", 63), ("Readers", 50)];
+const LARGE_TYPES: &[(&str, usize)] = &[("World", 135), ("Generator", 63)];
 
 /// How many types may share their name with another one. This only goes down.
-const NAMESAKES_MAX: usize = 46;
+const NAMESAKES_MAX: usize = 30;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate lies in the workspace")

@@ -115,7 +115,7 @@ fn is_gone(
     let Some(db) = entry.db.as_ref().filter(|db| *db != DatabaseName::CATALOGUE) else { return false };
     if !created.contains_key(db) {
         // If the catalogue cannot be read, no client is shown what may belong to others.
-        created.insert(db.clone(), readers.created(db).ok().flatten());
+        created.insert(db.clone(), readers.describe().created(db).ok().flatten());
     }
     Slot(entry.slot) <= status.applied && created[db].is_none_or(|created| Slot(entry.slot) < created)
 }
@@ -229,7 +229,8 @@ fn complete(mut entry: LogEntryInfo, record: &Record, readers: &Readers, status:
     if record.slot <= status.applied
         && let Payload::Command(bytes) = &record.entry.payload
         && let Ok(command) = command::decode(bytes)
-        && let Ok(Some((code, fingerprint))) = readers.outcome_at(&command.keyed.operation.database(), record.slot)
+        && let Ok(Some((code, fingerprint))) =
+            readers.describe().outcome_at(&command.keyed.operation.database(), record.slot)
     {
         entry.outcome = Some(code);
         entry.fingerprint = Some(fingerprint.to_string());

@@ -301,7 +301,7 @@ impl Machine for Real {
             Register::Row(row) => number(&format!("SELECT v FROM kv WHERE k = {row}"), DATABASE),
             Register::File(file) => {
                 let file_id = workload::file_id(file);
-                let found = self.readers_of(DATABASE).media(&workload::name(DATABASE), &file_id);
+                let found = self.readers_of(DATABASE).describe().media(&workload::name(DATABASE), &file_id);
                 let found = found.map_err(|rejection| rejection.detail)?;
                 Ok(found.map_or(0, |(_, digest)| file_value(&digest)))
             }
@@ -351,7 +351,7 @@ impl Machine for Real {
         ] {
             contents.push_str(&self.rows(db, sql)?.join("\n"));
         }
-        let media = self.readers().media_list(&workload::name(DATABASE), None, 1_000);
+        let media = self.readers().describe().media_list(&workload::name(DATABASE), None, 1_000);
         contents.push_str(&format!("{:?}", media.map_err(|rejection| rejection.detail)?));
         Ok(Audit { tokens, contents })
     }

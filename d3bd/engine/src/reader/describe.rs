@@ -40,60 +40,14 @@ pub struct StoredRequest {
     pub outcome: Outcome,
 }
 
-impl Readers {
-    /// The databases that a page selects, ordered by name. Each of them is opened, so a page is much faster than all.
-    ///
-    /// # Errors
-    /// The catalogue cannot be read.
-    pub fn databases(&self, page: &DatabasePage) -> Result<DatabaseList, Rejection> {
-        // SQLite takes a negative limit as none.
-        let limit = page.limit.map_or(-1, |limit| i64::from(limit) + 1);
-        let only: Vec<&str> = page.only.iter().map(DatabaseName::as_str).collect();
-        let only = serde_json::json!(only).to_string();
-        let mut rows = self.on_catalogue(|catalogue| {
-            catalogue
-                .own(
-                    "/*d3b*/SELECT t.name, h.id, t.owner, t.created FROM tables AS t \
-                     JOIN sqlite_d3b_history AS h ON h.name = t.name AND h.until_slot IS NULL \
-                     WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 \
-                     AND (?4 = '[]' OR t.name IN (SELECT value FROM json_each(?4))) ORDER BY t.name LIMIT ?3",
-                )?
-                .query_map(params![page.after, page.find, limit, only], info_of)?
-                .collect::<rusqlite::Result<Vec<DatabaseInfo>>>()
-        })?;
-        let mut next = None;
-        if let Some(limit) = page.limit.map(|limit| limit as usize)
-            && rows.len() > limit
-        {
-            rows.truncate(limit);
-            next = rows.last().map(|last| last.name.clone());
-        }
-        let mut databases = Vec::with_capacity(rows.len());
-        for info in rows {
-            let Ok(id) = info.id.parse() else { continue };
-            match self.on_database(id, deadline(), |connection| complete(connection, info.clone())) {
-                Ok(info) => databases.push(info),
-                // A damaged database is listed with what the catalogue knows.
-                Err(rejection) if rejection.code == Code::DatabaseFenced => databases.push(info),
-                // The database was dropped after the catalogue was read.
-                Err(rejection) if rejection.code == Code::DatabaseNotFound => {}
-                Err(rejection) => return Err(rejection),
-            }
-        }
-        Ok(DatabaseList { databases, next })
-    }
+/// Reads what d3b itself knows about databases: their tables, media files and idempotency keys.
+#[derive(Debug)]
+pub struct Describer<'r>(&'r Readers);
 
-    /// The slot that created the database which has a name now.
-    ///
-    /// # Errors
-    /// The catalogue cannot be read.
-    pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
-        self.on_catalogue(|catalogue| {
-            catalogue
-                .own("/*d3b*/SELECT from_slot FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL")?
-                .query_row([db], |row| row.get(0).map(Slot))
-                .optional()
-        })
+impl Readers {
+    #[must_use]
+    pub fn describe(&self) -> Describer<'_> {
+        Describer(self)
     }
 
     /// The ids of all databases, with the catalogue.
@@ -123,14 +77,71 @@ impl Readers {
                 .optional()
         })
     }
+}
+
+impl Describer<'_> {
+    /// The databases that a page selects, ordered by name. Each of them is opened, so a page is much faster than all.
+    ///
+    /// # Errors
+    /// The catalogue cannot be read.
+    pub fn databases(&self, page: &DatabasePage) -> Result<DatabaseList, Rejection> {
+        // SQLite takes a negative limit as none.
+        let limit = page.limit.map_or(-1, |limit| i64::from(limit) + 1);
+        let only: Vec<&str> = page.only.iter().map(DatabaseName::as_str).collect();
+        let only = serde_json::json!(only).to_string();
+        let mut rows = self.0.on_catalogue(|catalogue| {
+            catalogue
+                .own(
+                    "/*d3b*/SELECT t.name, h.id, t.owner, t.created FROM tables AS t \
+                     JOIN sqlite_d3b_history AS h ON h.name = t.name AND h.until_slot IS NULL \
+                     WHERE t.name > ?1 AND instr(lower(t.name), lower(?2)) > 0 \
+                     AND (?4 = '[]' OR t.name IN (SELECT value FROM json_each(?4))) ORDER BY t.name LIMIT ?3",
+                )?
+                .query_map(params![page.after, page.find, limit, only], info_of)?
+                .collect::<rusqlite::Result<Vec<DatabaseInfo>>>()
+        })?;
+        let mut next = None;
+        if let Some(limit) = page.limit.map(|limit| limit as usize)
+            && rows.len() > limit
+        {
+            rows.truncate(limit);
+            next = rows.last().map(|last| last.name.clone());
+        }
+        let mut databases = Vec::with_capacity(rows.len());
+        for info in rows {
+            let Ok(id) = info.id.parse() else { continue };
+            match self.0.on_database(id, deadline(), |connection| complete(connection, info.clone())) {
+                Ok(info) => databases.push(info),
+                // A damaged database is listed with what the catalogue knows.
+                Err(rejection) if rejection.code == Code::DatabaseFenced => databases.push(info),
+                // The database was dropped after the catalogue was read.
+                Err(rejection) if rejection.code == Code::DatabaseNotFound => {}
+                Err(rejection) => return Err(rejection),
+            }
+        }
+        Ok(DatabaseList { databases, next })
+    }
+
+    /// The slot that created the database which has a name now.
+    ///
+    /// # Errors
+    /// The catalogue cannot be read.
+    pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
+        self.0.on_catalogue(|catalogue| {
+            catalogue
+                .own("/*d3b*/SELECT from_slot FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL")?
+                .query_row([db], |row| row.get(0).map(Slot))
+                .optional()
+        })
+    }
 
     /// Describes one database.
     ///
     /// # Errors
     /// `db-not-found`, or it cannot be read.
     pub fn database(&self, db: &DatabaseName) -> Result<DatabaseInfo, Rejection> {
-        let id = self.existing(db)?;
-        let info = self.on_catalogue(|catalogue| {
+        let id = self.0.existing(db)?;
+        let info = self.0.on_catalogue(|catalogue| {
             catalogue
                 .own("/*d3b*/SELECT name, id, owner, created FROM tables WHERE name = ?")?
                 .query_row([db.as_str()], info_of)
@@ -141,8 +152,8 @@ impl Readers {
             None if db.is_catalogue() => new_info(db.as_str().to_owned(), id.to_string(), String::new(), String::new()),
             None => return Err(not_found(db)),
         };
-        let complaint = self.complaints().of(id);
-        let info = self.on_database(id, deadline(), |connection| complete(connection, info.clone()))?;
+        let complaint = self.0.complaints().of(id);
+        let info = self.0.on_database(id, deadline(), |connection| complete(connection, info.clone()))?;
         Ok(DatabaseInfo { complaint, ..info })
     }
 
@@ -151,7 +162,7 @@ impl Readers {
     /// # Errors
     /// `db-not-found`, or it cannot be read.
     pub fn schema(&self, db: &DatabaseName) -> Result<Schema, Rejection> {
-        self.on_database(self.existing(db)?, deadline(), |connection| {
+        self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
             let sql = "/*d3b*/SELECT type, name, tbl_name, sql FROM sqlite_schema \
                        WHERE substr(tbl_name, 1, 11) <> 'sqlite_d3b_' ORDER BY rowid";
             let object = |row: &Row<'_>| {
@@ -167,7 +178,7 @@ impl Readers {
     /// # Errors
     /// `db-not-found`, or it cannot be read.
     pub fn media(&self, db: &DatabaseName, file_id: &FileId) -> Result<Option<(MediaInfo, Digest)>, Rejection> {
-        self.on_database(self.existing(db)?, deadline(), |connection| {
+        self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id = ?";
             Ok(connection.own(sql)?.query_row([file_id.as_str()], media_of).optional()?)
         })
@@ -179,7 +190,7 @@ impl Readers {
     /// `db-not-found`, or it cannot be read.
     pub fn media_list(&self, db: &DatabaseName, after: Option<&str>, limit: u32) -> Result<MediaList, Rejection> {
         let limit = limit.clamp(1, MEDIA_PAGE_MAX);
-        self.on_database(self.existing(db)?, deadline(), |connection| {
+        self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id > ? \
                        ORDER BY file_id LIMIT ?";
             let mut media: Vec<MediaInfo> = connection
@@ -223,7 +234,7 @@ impl Readers {
     /// # Errors
     /// A database cannot be read.
     pub fn outcome_at(&self, db: &DatabaseName, slot: Slot) -> Result<Option<(String, Fingerprint)>, Rejection> {
-        if let Some((code, fingerprint)) = self.shared.outcomes.at(slot) {
+        if let Some((code, fingerprint)) = self.0.shared.outcomes.at(slot) {
             return Ok(Some((code.to_owned(), fingerprint)));
         }
         self.find_request(db, |connection| {
@@ -238,8 +249,8 @@ impl Readers {
         db: &DatabaseName,
         find: impl Fn(&ReadConnection) -> Result<Option<T>, OperationError>,
     ) -> Result<Option<T>, Rejection> {
-        for id in [self.resolve(db)?, Some(DatabaseId::catalogue())].into_iter().flatten() {
-            let found = self.on_database(id, deadline(), |connection| find(connection))?;
+        for id in [self.0.resolve(db)?, Some(DatabaseId::catalogue())].into_iter().flatten() {
+            let found = self.0.on_database(id, deadline(), |connection| find(connection))?;
             if found.is_some() {
                 return Ok(found);
             }

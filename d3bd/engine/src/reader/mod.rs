@@ -54,7 +54,7 @@ use pool::Pool;
 pub use cache::Kind;
 pub use cancel_token::CancelToken;
 pub use changes::{ChangedEntry, ChangesPage};
-pub use describe::{DatabasePage, StoredRequest};
+pub use describe::{DatabasePage, Describer, StoredRequest};
 pub use inspect::Inspection;
 pub(crate) use pool::failed;
 pub use pool::timed_out;

@@ -276,23 +276,23 @@ fn databases_are_listed_and_described() {
         let change = MediaChange::Upload { file_id: file_id(id), blob, media_type: "image/jpeg".to_owned() };
         results(&lab.one(with_media(sql("shop", &[]), change)));
     }
-    let databases = readers.databases(&DatabasePage::default()).unwrap().databases;
+    let databases = readers.describe().databases(&DatabasePage::default()).unwrap().databases;
     assert_eq!(databases.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["another", "shop"]);
     assert_eq!(databases[0].id, id.to_string());
-    let info = readers.database(&name("shop")).unwrap();
+    let info = readers.describe().database(&name("shop")).unwrap();
     assert_eq!(info, databases[1]);
     assert_eq!((info.owner.as_str(), info.slot, info.media), ("ann", 7, 3));
     assert_eq!((info.size % 4096, info.fingerprint.len(), info.created.as_str()), (0, 32, "2023-11-14T22:13:20.001Z"));
-    assert_eq!(readers.database(&name("schemas")).unwrap().name, "schemas");
-    assert_eq!(readers.database(&name("nowhere")).unwrap_err().code, Code::DatabaseNotFound);
-    let schema = readers.schema(&name("shop")).unwrap();
+    assert_eq!(readers.describe().database(&name("schemas")).unwrap().name, "schemas");
+    assert_eq!(readers.describe().database(&name("nowhere")).unwrap_err().code, Code::DatabaseNotFound);
+    let schema = readers.describe().schema(&name("shop")).unwrap();
     assert_eq!(schema.objects.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(), ["t"]);
-    let (media, digest) = readers.media(&name("shop"), &file_id("cat")).unwrap().unwrap();
+    let (media, digest) = readers.describe().media(&name("shop"), &file_id("cat")).unwrap().unwrap();
     assert_eq!((media.size, media.slot, digest), (4, 5, blob.digest));
-    assert_eq!(readers.media(&name("shop"), &file_id("cow")).unwrap(), None);
-    let page = readers.media_list(&name("shop"), None, 2).unwrap();
+    assert_eq!(readers.describe().media(&name("shop"), &file_id("cow")).unwrap(), None);
+    let page = readers.describe().media_list(&name("shop"), None, 2).unwrap();
     assert_eq!((page.media.len(), page.next.as_deref()), (2, Some("dog")));
-    let page = readers.media_list(&name("shop"), Some("dog"), 2).unwrap();
+    let page = readers.describe().media_list(&name("shop"), Some("dog"), 2).unwrap();
     assert_eq!((page.media.len(), page.next.as_deref()), (1, None));
 }
 
@@ -304,7 +304,7 @@ fn databases_are_listed_in_pages() {
     }
     let list = |after: &str, find: &str, limit| {
         let page = DatabasePage { after: after.to_owned(), find: find.to_owned(), limit, ..DatabasePage::default() };
-        let list = readers.databases(&page).unwrap();
+        let list = readers.describe().databases(&page).unwrap();
         (list.databases.into_iter().map(|info| info.name).collect::<Vec<_>>().join(" "), list.next)
     };
     assert_eq!(list("", "", None), ("Shoes a b shop workshop".to_owned(), None));
@@ -314,7 +314,7 @@ fn databases_are_listed_in_pages() {
     assert_eq!(list("", "SHO", Some(2)), ("Shoes shop".to_owned(), Some("shop".to_owned())));
     assert_eq!(list("", "%", Some(2)), (String::new(), None));
     let only = DatabasePage { only: vec![name("b"), name("nowhere")], ..DatabasePage::default() };
-    assert_eq!(readers.databases(&only).unwrap().databases.len(), 1);
+    assert_eq!(readers.describe().databases(&only).unwrap().databases.len(), 1);
 }
 
 #[test]
@@ -323,16 +323,16 @@ fn requests_and_outcomes_are_found() {
     let applied = lab.one_keyed("k", sql("shop", &["DELETE FROM t WHERE id = 1"]));
     let lost = lab.one_keyed("l", sql("nowhere", &["DELETE FROM t"]));
     let key = |text| IdempotencyKey::new(text).unwrap();
-    let stored = readers.request(&name("shop"), &key("k")).unwrap().unwrap();
+    let stored = readers.describe().request(&name("shop"), &key("k")).unwrap().unwrap();
     assert_eq!((stored.slot, Some(stored.outcome)), (applied.slot, applied.outcome));
     assert_eq!(stored.time_ms, lab.log[3].time_ms);
-    let stored = readers.request(&name("nowhere"), &key("l")).unwrap().unwrap();
+    let stored = readers.describe().request(&name("nowhere"), &key("l")).unwrap().unwrap();
     assert_eq!((stored.slot, Some(stored.outcome)), (lost.slot, lost.outcome));
-    assert_eq!(readers.request(&name("shop"), &key("never")).unwrap(), None);
-    let (code, fingerprint) = readers.outcome_at(&name("shop"), applied.slot).unwrap().unwrap();
+    assert_eq!(readers.describe().request(&name("shop"), &key("never")).unwrap(), None);
+    let (code, fingerprint) = readers.describe().outcome_at(&name("shop"), applied.slot).unwrap().unwrap();
     assert_eq!((code.as_str(), Some(fingerprint.0)), ("ok", applied.fingerprint));
-    assert_eq!(readers.outcome_at(&name("nowhere"), lost.slot).unwrap().unwrap().0, "db-not-found");
-    assert_eq!(readers.outcome_at(&name("shop"), Slot(99)).unwrap(), None);
+    assert_eq!(readers.describe().outcome_at(&name("nowhere"), lost.slot).unwrap().unwrap().0, "db-not-found");
+    assert_eq!(readers.describe().outcome_at(&name("shop"), Slot(99)).unwrap(), None);
 }
 
 #[test]

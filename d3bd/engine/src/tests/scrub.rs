@@ -106,7 +106,7 @@ fn a_database_with_a_broken_structure_is_fenced() {
     let Scrubbed::Broken { problem, .. } = scrub(&mut lab, true).remove(1) else { panic!("it is broken") };
     lab.engine().set_damaged(id, problem).unwrap();
     for _ in 0..2 {
-        let refused = lab.engine().readers().schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
+        let refused = lab.engine().readers().describe().schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
         assert_eq!(refused.code, Code::DatabaseFenced);
         lab.restart();
     }
@@ -132,7 +132,7 @@ fn what_users_cause_is_reported_and_is_no_damage() {
         lab.engine().checkpoint().unwrap();
         assert!(matches!(scrub(&mut lab, true)[1], Scrubbed::Sound { .. }), "{statements:?}");
         let readers = lab.engine().readers();
-        let complaint = readers.database(&DatabaseName::new("shop").unwrap()).unwrap().complaint;
+        let complaint = readers.describe().database(&DatabaseName::new("shop").unwrap()).unwrap().complaint;
         assert_eq!(readers.all_complaints().get("shop"), complaint.as_ref());
         if !problem.is_empty() {
             let complaint = complaint.expect("SQLite complains");

@@ -35,7 +35,7 @@ impl DatabaseApi<'_> {
     /// The cluster cannot answer.
     pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, Problem> {
         self.handle.wait_until_fresh(options, None).await?;
-        self.handle.on_readers(options.deadline, move |readers, _| Ok(readers.databases(&page)?)).await
+        self.handle.on_readers(options.deadline, move |readers, _| Ok(readers.describe().databases(&page)?)).await
     }
 
     /// Describes one database.
@@ -45,7 +45,7 @@ impl DatabaseApi<'_> {
     pub async fn info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, Problem> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
-                readers.database(db).map_err(|rejection| about(db, rejection))
+                readers.describe().database(db).map_err(|rejection| about(db, rejection))
             })
             .await
     }
@@ -57,7 +57,7 @@ impl DatabaseApi<'_> {
     pub async fn schema(self, db: DatabaseName, options: ReadOptions) -> Result<Schema, Problem> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
-                readers.schema(db).map_err(|rejection| about(db, rejection))
+                readers.describe().schema(db).map_err(|rejection| about(db, rejection))
             })
             .await
     }
@@ -74,7 +74,7 @@ impl DatabaseApi<'_> {
     ) -> Result<Recorded, Problem> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
-                let stored = readers.request(db, &key).map_err(|rejection| about(db, rejection))?;
+                let stored = readers.describe().request(db, &key).map_err(|rejection| about(db, rejection))?;
                 let Some(stored) = stored else {
                     return Err(Problem::new(Code::NotFound, "no request with this key was executed here")
                         .with_hint("it may still be under way, or its key was dropped after 24 hours")
@@ -99,7 +99,7 @@ impl DatabaseApi<'_> {
         let blobs = self.handle.parts().blobs.clone();
         self.handle
             .on_database(db, options, move |readers, db, token| {
-                let size = readers.database(db).map_err(|rejection| about(db, rejection))?.size;
+                let size = readers.describe().database(db).map_err(|rejection| about(db, rejection))?.size;
                 blobs.room().and_then(|room| room.for_file(size)).map_err(io_problem)?;
                 let directory = blobs.temporary_directory();
                 let copy = tempfile::Builder::new().prefix("export-").tempfile_in(directory).map_err(io_problem)?;

@@ -31,7 +31,7 @@ impl MediaApi<'_> {
     ) -> Result<MediaList, Problem> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
-                readers.media_list(db, after.as_deref(), limit).map_err(|rejection| about(db, rejection))
+                readers.describe().media_list(db, after.as_deref(), limit).map_err(|rejection| about(db, rejection))
             })
             .await
     }
@@ -43,7 +43,7 @@ impl MediaApi<'_> {
     pub async fn info(self, db: DatabaseName, file_id: FileId, options: ReadOptions) -> Result<MediaFile, Problem> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
-                let row = readers.media(db, &file_id).map_err(|rejection| about(db, rejection))?;
+                let row = readers.describe().media(db, &file_id).map_err(|rejection| about(db, rejection))?;
                 let Some((info, digest)) = row else {
                     let detail = format!("the database {db} has no media file {:?}", file_id.as_str());
                     return Err(Problem::new(Code::MediaNotFound, detail).with_db(db.as_str()));
