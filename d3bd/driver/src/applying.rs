@@ -7,7 +7,7 @@ use d3b_paxos::{Input, Storage, StorageError};
 use crate::{ApplyReport, Driver, DurabilityProof, Effect, Stage, WriteFailure};
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
-    /// Gives the next range of entries to the engine, unless the engine is still applying one. The range ends before
+    /// Gives the next range of entries to the engine, unless the engine has not taken all of the last one. The range ends before
     /// the entry at which this replica is stalled.
     pub(crate) fn apply_next(&mut self) {
         let stalled = self.local.stalled();

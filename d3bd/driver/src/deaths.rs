@@ -1,7 +1,6 @@
 //! Finds entries that kill the process that applies them. The replica's disk remembers the deaths.
 //!
-//! 1. A process writes a mark with the slots that it gives to the engine. It removes the mark when they are applied,
-//!    before it answers any client.
+//! 1. A process marks the slots that its jobs may be executing. It may answer a marked entry, and notes that first.
 //! 2. If the process dies, the next one finds the mark. It cannot know which of the entries was to blame, so it applies
 //!    each of them alone. It marks only entries whose effects are not in the databases yet.
 //! 3. An entry that was alone in two deaths is not applied a third time: the replica is stalled there (see

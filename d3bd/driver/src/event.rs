@@ -264,7 +264,7 @@ pub enum Effect<D> {
         /// named a slot that does not come for long.
         result: Option<Slot>,
     },
-    /// A client's read may run now, because every entry up to its read index is applied here; or it has failed.
+    /// A client's read has its read index, or has failed. The read then waits for its database, outside of the driver.
     ReadDone {
         ticket: Ticket,
         /// The read index, or why there is none.

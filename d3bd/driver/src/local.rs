@@ -17,7 +17,7 @@ pub(crate) struct Local<S, D> {
     pub(crate) peers: Peers,
     pub(crate) disks: Disks,
     pub(crate) releases: Releases,
-    /// Every entry up to this slot is applied.
+    /// Every entry up to this slot is applied or deferred.
     pub(crate) applied: Slot,
     /// The rule of the core that a mutation test breaks.
     #[cfg(feature = "planted-bugs")]

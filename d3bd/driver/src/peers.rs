@@ -16,7 +16,7 @@ const COMPLAINT_INTERVAL: Ticks = Ticks(10_000);
 pub(crate) struct Peer {
     /// When its last message came; `None` after its connection ended.
     heard_at: Option<Ticks>,
-    /// The last slot that it has applied, by its last gossip.
+    /// The last slot that it has applied or deferred, by its last gossip.
     pub(crate) applied: Option<Slot>,
     /// The highest slot that it has ever said to have applied. Its disk had the log up to there.
     held: Option<Slot>,

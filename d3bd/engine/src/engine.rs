@@ -58,7 +58,7 @@ pub struct Engine {
     pub(crate) dirty: BTreeMap<DatabaseId, u64>,
     /// The number of the next checkpoint.
     checkpoints: u64,
-    /// Whether files of dropped databases may be left, or the catalogue has old news of damaged ones.
+    /// Whether files of dropped databases may be left, or the list of fenced databases is not stored yet.
     has_chores: bool,
     /// Every [`SnapshotSource`] has a clone.
     pin: Arc<()>,

@@ -46,7 +46,7 @@ pub enum ReplicaError {
     Poisoned(String),
 }
 
-/// Why the thread that applies entries cannot go on.
+/// Why the applier cannot go on.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) cause: String,

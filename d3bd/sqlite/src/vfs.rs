@@ -268,7 +268,7 @@ unsafe fn open_database(
         let mut own = known != Some(false);
         let mut code = ffi::SQLITE_BUSY;
         if own {
-            // Only who could write to a file can have it for himself. The caller tells SQLite that it must not write.
+            // An exclusive lock needs a file that is open for writing. The caller tells SQLite that it must not write.
             code = original(c"unix-excl".as_ptr(), flags & !ffi::SQLITE_OPEN_READONLY | ffi::SQLITE_OPEN_READWRITE);
             if code == ffi::SQLITE_OK && known.is_none() && !is_ours(file) {
                 if let Some(close) = (*(*file).pMethods).xClose {

@@ -133,9 +133,9 @@ impl Call {
         statement::read(if body.is_empty() { "{}" } else { utf8(&body)? })
     }
 
-    /// The last slot that this replica has applied. A later read with `level=at-least` and this slot sees no older
+    /// The last slot that this replica has given to its engine. A later read with `level=at-least` and this slot sees no older
     /// state.
-    pub(crate) fn applied(&self) -> Slot {
+    pub(crate) fn newest_slot(&self) -> Slot {
         self.handle().newest_slot()
     }
 

@@ -28,13 +28,13 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
     let limit = call.parameters.limit(PAGE_MAX)?;
     let page = DatabasePage { after, find, limit, only: call.caller.rights().databases.clone() };
     let list = call.handle().databases().list(page, call.read_options()?).await?;
-    Ok(with_slot(json(StatusCode::OK, &list), call.applied()))
+    Ok(with_slot(json(StatusCode::OK, &list), call.newest_slot()))
 }
 
 /// `GET /v1/db/{db}`.
 pub(crate) async fn info(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
     let info = call.handle().databases().info(db, call.read_options()?).await?;
-    Ok(with_slot(json(StatusCode::OK, &info), call.applied()))
+    Ok(with_slot(json(StatusCode::OK, &info), call.newest_slot()))
 }
 
 /// `DELETE /v1/db/{db}`.
@@ -52,7 +52,7 @@ fn changed(status: StatusCode, answer: &WriteAnswer) -> Response {
 /// `GET /v1/db/{db}/schema`.
 pub(crate) async fn schema(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
     let schema = call.handle().databases().schema(db, call.read_options()?).await?;
-    Ok(with_slot(json(StatusCode::OK, &schema), call.applied()))
+    Ok(with_slot(json(StatusCode::OK, &schema), call.newest_slot()))
 }
 
 /// `GET /v1/db/{db}/requests/{key}`.
@@ -64,7 +64,7 @@ pub(crate) async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &Call) 
         Err(rejection) => (rejection.code.to_string(), Problem::from(rejection).to_json()),
     };
     let found = RequestOutcome { key: key.as_str().to_owned(), slot: slot.0, time, outcome, answer };
-    Ok(with_slot(json(StatusCode::OK, &found), call.applied()))
+    Ok(with_slot(json(StatusCode::OK, &found), call.newest_slot()))
 }
 
 /// `GET /v1/db/{db}/file`.
@@ -77,7 +77,7 @@ pub(crate) async fn download(db: DatabaseName, call: &Call) -> Result<Response, 
 /// Answers with a copy of a database in this replica's current state.
 pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response, Problem> {
     let deadline = call.timeout.deadline_or(EXPORT_TIMEOUT);
-    let options = ReadOptions { level: Level::AtLeast(call.applied()), deadline, result_bytes_max: None };
+    let options = ReadOptions { level: Level::AtLeast(call.newest_slot()), deadline, result_bytes_max: None };
     let exported = call.handle().databases().export(db.clone(), options).await?;
     let (size, slot) = (exported.size, exported.slot);
     let mut response = if call.method == Method::HEAD {

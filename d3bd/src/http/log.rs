@@ -87,7 +87,7 @@ pub(crate) async fn entry(slot: String, call: &Call) -> Result<Response, Problem
 pub(crate) async fn follow(call: &Call) -> Result<Response, Problem> {
     let from = call.parameters.number("from")?;
     let filter = Filter::of(call)?;
-    let next = from.unwrap_or_else(|| call.applied().0 + 1);
+    let next = from.unwrap_or_else(|| call.newest_slot().0 + 1);
     // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
     call.handle().log().page(PageAnchor::From(Slot(next)), 1, 0, |_| true).await?;
     let shared = Arc::clone(&call.shared);

@@ -31,7 +31,7 @@ pub(crate) async fn list(db: DatabaseName, call: &Call) -> Result<Response, Prob
     let after = call.parameters.text("after");
     let limit = call.parameters.limit(PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
     let list = call.handle().media().list(db, after, limit, call.read_options()?).await?;
-    Ok(with_slot(json(StatusCode::OK, &list), call.applied()))
+    Ok(with_slot(json(StatusCode::OK, &list), call.newest_slot()))
 }
 
 /// `GET /v1/db/{db}/media/{file_id}`. Without `level`, this replica answers from its own state.

@@ -1,7 +1,7 @@
 //! The catalogue: which databases exist, and which database had which name at which slot.
 //!
 //! The catalogue is itself a database, called `schemas`, and exists in every cluster from the start. Users can read its
-//! tables `users` and `tables`. Only the operations of this module write `tables`. Programs of the original schema service
+//! tables `users` and `tables`. Only the operations of this module write `tables`. Clients of the original API
 //! keep their accounts in `users`, which d3b itself does not use. The catalogue also has the history of
 //! names: after a crash it may be ahead of another database, and an entry that is applied again must find the database
 //! that had its name at the entry's slot.

@@ -182,8 +182,11 @@ fn is_made_up(column: &str, sql: &str, digits_min: usize) -> bool {
 /// Refuses statements whose answer would be different on each replica.
 fn check_answer(prepared: &Prepared<'_>, sql: &str) -> Result<(), Rejection> {
     if prepared.is_explain() == 1 {
-        return Err(Rejection::new(Code::StatementDenied, "a program of SQLite shows addresses of one process")
-            .with_hint("send EXPLAIN as a query of its own, or use EXPLAIN QUERY PLAN"));
+        return Err(Rejection::new(
+            Code::StatementDenied,
+            "EXPLAIN is not allowed in a write: its output differs between replicas",
+        )
+        .with_hint("send EXPLAIN as a query of its own, or use EXPLAIN QUERY PLAN"));
     }
     if prepared.columns().any(|column| is_made_up(column.name(), sql, RANDOM_DIGITS_MIN)) {
         return Err(Rejection::new(Code::StatementDenied, "too many columns with one name get random names")

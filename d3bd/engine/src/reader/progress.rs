@@ -35,7 +35,7 @@ pub enum Demand<'a> {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Overview {
     /// The lags cover the entries up to this slot.
-    pub routed: Slot,
+    pub reported: Slot,
     /// Every database is committed up to this slot.
     pub committed: Slot,
     /// The same without the databases under repair.
@@ -81,7 +81,7 @@ impl CommitProgress {
 
     /// The last entry that the engine has reported on. No answer of this replica was for a later one.
     pub fn reported(&self) -> Slot {
-        self.lock().overview.routed
+        self.lock().overview.reported
     }
 
     /// A read of a database that begins now sees every entry up to this slot.
@@ -109,9 +109,9 @@ impl CommitProgress {
     }
 
     fn ask_locked(&self, lags: &mut Lags, demand: Demand<'_>, slot: Slot) -> bool {
-        let (Demand::All(db) | Demand::Quick(db)) = demand else { return lags.overview.routed >= slot };
+        let (Demand::All(db) | Demand::Quick(db)) = demand else { return lags.overview.reported >= slot };
         let (is_quick, before) = (matches!(demand, Demand::Quick(_)), (lags.asked.len(), lags.asked_all));
-        let mut is_met = lags.overview.routed >= slot;
+        let mut is_met = lags.overview.reported >= slot;
         if let Some(db) = db {
             is_met &= is_quick || lags.committed(db) >= slot;
             for (id, lag) in lags.by_name.get_mut(db).into_iter().flatten().filter(|(_, lag)| lag.committed < slot) {
@@ -209,6 +209,6 @@ impl Lags {
 
     fn committed(&self, db: &DatabaseName) -> Slot {
         let own = self.by_name.get(db).into_iter().flatten().map(|(_, lag)| lag.committed);
-        own.chain(self.catalogue.filter(|_| self.in_catalogue.contains_key(db))).fold(self.overview.routed, Slot::min)
+        own.chain(self.catalogue.filter(|_| self.in_catalogue.contains_key(db))).fold(self.overview.reported, Slot::min)
     }
 }

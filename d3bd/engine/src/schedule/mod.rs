@@ -76,7 +76,7 @@ pub(crate) struct Scheduler {
     uncommitted: BTreeMap<Slot, DatabaseId>,
     /// The records that have an open connection and no job, by [`DatabaseRecord::used`].
     open: BTreeMap<u64, DatabaseId>,
-    /// The records of which readers have old news.
+    /// The records that have changed since the last [`Scheduler::publish`].
     changed: Vec<DatabaseId>,
     /// The entries without a result that were not deferred.
     awaited: BTreeSet<Slot>,
@@ -181,7 +181,7 @@ impl Scheduler {
         }
     }
 
-    /// Has a database apply and commit its entries, now and for some time.
+    /// Schedules a job that commits the entries of a database. No work on it is put off for [`EAGER_AFTER_READ_MS`].
     pub fn hurry(&mut self, id: DatabaseId) {
         let until_ms = self.now_ms + EAGER_AFTER_READ_MS;
         self.change(id, |record| {
@@ -190,12 +190,12 @@ impl Scheduler {
         });
     }
 
-    /// Has every database apply and commit its entries up to a slot.
+    /// Schedules jobs that commit the entries of all databases up to a slot.
     pub fn ask_for_all(&mut self, upto: Slot) {
         self.asked = self.asked.max(upto);
     }
 
-    /// Has the databases closed that had no job since the last call.
+    /// Schedules jobs that close the databases that had no job since the last call.
     pub fn close_unused(&mut self) {
         self.unused = self.unused.end..self.jobs;
     }
@@ -347,9 +347,9 @@ impl Scheduler {
             || self.bytes < QUEUED_BYTES_MAX && busy.copied().chain([DatabaseId::catalogue()]).any(is_slow)
     }
 
-    /// The slot up to which the chosen records have committed their entries; `last` at most.
-    pub fn committed(&self, last: Slot, chosen: impl Fn(DatabaseId, &DatabaseRecord) -> bool) -> Slot {
-        let first = self.uncommitted.range(..=last).find(|(_, id)| chosen(**id, &self.records[id]));
+    /// The slot up to which the records that count have committed their entries; `last` at most.
+    pub fn committed(&self, last: Slot, counts: impl Fn(DatabaseId, &DatabaseRecord) -> bool) -> Slot {
+        let first = self.uncommitted.range(..=last).find(|(_, id)| counts(**id, &self.records[id]));
         first.map_or(last, |(first, _)| first.previous())
     }
 
@@ -377,16 +377,16 @@ impl Scheduler {
     }
 
     /// Tells readers how far the databases are, and returns the new results in the order of slots. The records know of every
-    /// entry up to `routed` that concerns them.
-    pub fn publish(&mut self, routed: Slot) -> Vec<Applied> {
+    /// entry up to `reported` that concerns them.
+    pub fn publish(&mut self, reported: Slot) -> Vec<Applied> {
         let mut results = std::mem::take(&mut self.results);
         results.sort_unstable_by_key(|applied| applied.slot);
         self.readers.add_outcomes(&results);
         let overview = Overview {
-            routed,
-            committed: self.committed(routed, |_, _| true),
-            served: self.committed(routed, |id, _| !self.fenced.contains_key(&id)),
-            soon: self.committed_soon(routed),
+            reported,
+            committed: self.committed(reported, |_, _| true),
+            served: self.committed(reported, |id, _| !self.fenced.contains_key(&id)),
+            soon: self.committed_soon(reported),
             is_crowded: self.bytes >= CROWDED_BYTES,
         };
         self.readers.progress().publish(overview, |lags| {
@@ -402,7 +402,7 @@ impl Scheduler {
             }
         });
         debug_assert!(self.bytes == 0 || !self.uncommitted.is_empty(), "only entries take memory");
-        debug_assert!(overview.committed <= self.applied(routed), "a committed entry has a result");
+        debug_assert!(overview.committed <= self.applied(reported), "a committed entry has a result");
         results
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct DatabaseRecord {
     pub eager_until_ms: u64,
     /// The number of its last job among those of all databases.
     pub used: u64,
-    /// Whether readers have old news of it.
+    /// Whether it has changed since readers were last told.
     pub is_changed: bool,
 }
 

@@ -44,7 +44,7 @@ const SUM: usize = 8;
 struct Left {
     /// The entries that it was applying when it ended.
     mark: Option<RangeInclusive<Slot>>,
-    /// The last entry that it had applied.
+    /// It may have answered every entry up to this slot.
     answered: Slot,
     deaths: Deaths,
     /// The last entry that this or an earlier process has given to the engine.

@@ -42,7 +42,7 @@ use marks::Marks;
 use missing_files::MissingFiles;
 use sweep::Sweeps;
 
-/// How many bytes of entries are applied at once.
+/// How many bytes of entries are read from the log at once.
 const CHUNK_BYTES: usize = 4 << 20;
 /// While jobs are left, results wait about this long for their report.
 const ROUND_MAX: Duration = Duration::from_millis(2);
@@ -327,7 +327,7 @@ impl Applier {
             }
         })?;
         for record in self.unqueued.drain(..count) {
-            snapshotter.applied(&record);
+            snapshotter.note_queued(&record);
             self.with_files.extend(operation_on_files(&record).map(|operation| (record.slot, operation)));
             self.is_idle = false;
         }

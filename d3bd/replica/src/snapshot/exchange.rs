@@ -66,8 +66,8 @@ pub(crate) struct Snapshotter {
 }
 
 impl Snapshotter {
-    /// Learns the configuration of an applied entry, if the entry has one.
-    pub(crate) fn applied(&mut self, record: &Record) {
+    /// Learns the configuration of a queued entry, if the entry has one.
+    pub(crate) fn note_queued(&mut self, record: &Record) {
         if let Payload::Configuration(configuration) = &record.entry.payload {
             self.learn(&Configuration { slot: record.slot, ..(**configuration).clone() });
         }
