@@ -166,8 +166,10 @@ pub struct Standing {
     pub release: Release,
     /// Whether its release counts, and its databases hold what clients were told. Only then it answers them.
     pub is_witness: bool,
-    /// The last slot that it has applied.
+    /// The last slot that it has applied or deferred.
     pub applied: Slot,
+    /// It has executed and committed every entry up to this slot.
+    pub executed: Slot,
     /// Its databases are known to be right up to this slot.
     pub exact: Slot,
     /// The leader is about to make this release count. New requests wait on replicas with another one.

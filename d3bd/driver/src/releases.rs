@@ -123,7 +123,7 @@ impl Releases {
     pub(crate) fn standing(&self) -> Standing {
         let Releases { own: release, applied, exact, pause_for, .. } = *self;
         let exact = if self.is_witness() { applied.max(self.mark.exact) } else { exact };
-        Standing { release, is_witness: self.is_witness(), applied, exact, pause_for }
+        Standing { release, is_witness: self.is_witness(), applied, executed: self.executed, exact, pause_for }
     }
 
     /// What a member has said last.

@@ -80,7 +80,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// Checks whether an entry may be voided on an operator's request.
     pub(super) fn check_void(&self, configuration: &Configuration, slot: Slot) -> Result<(), MemberFailure> {
         let members = configuration.members.keys().copied();
-        if let Some(id) = members.clone().find(|id| self.has_applied(*id, slot)) {
+        // A member may have deferred the entry, and then died of it for good. Only the operator can decide about that.
+        let is_unsure =
+            |id| !self.is_reachable(id) && self.peers.about(id).is_some_and(|about| about.sqlite.executed < slot);
+        if let Some(id) = members.clone().find(|id| self.has_applied(*id, slot) && !is_unsure(*id)) {
             return Err(MemberFailure::Applied(id, slot));
         }
         if !members.clone().any(|id| self.stall_of(id).is_some_and(|stall| stall.slot == slot)) {
@@ -186,6 +189,26 @@ mod tests {
         let behind = PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() };
         check(Some(behind), SLOT, Err(MemberFailure::OnItsWay(ReplicaId(2), SLOT)));
         check(Some(PeerMessage::Stalled { slot: SLOT, certain: false }), SLOT, Ok(()));
+    }
+
+    #[test]
+    fn an_operator_may_void_an_entry_that_a_missing_member_has_only_deferred() {
+        let refused = Err(MemberFailure::Applied(ReplicaId(2), SLOT));
+        for (executed, expected) in [(SLOT.previous(), Ok(())), (SLOT, refused.clone())] {
+            let mut driver = stalled(&[]);
+            let sqlite = crate::message::Standing { executed, ..driver.local.releases.standing() };
+            let about = crate::message::About { execution: 1, missing_files: None, disk: None, sqlite };
+            hear(&mut driver, 2, PeerMessage::About(about));
+            hear(&mut driver, 2, PeerMessage::Gossip { applied: SLOT, fingerprints: Vec::new() });
+            let configuration = driver.local.core().unwrap().configuration().clone();
+            assert_eq!(
+                driver.local.check_void(&configuration, SLOT),
+                refused,
+                "it may execute the entry at any moment"
+            );
+            driver.local.now = now(60_000);
+            assert_eq!(driver.local.check_void(&configuration, SLOT), expected);
+        }
     }
 
     #[test]

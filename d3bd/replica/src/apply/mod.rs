@@ -374,13 +374,11 @@ impl Applier {
         measure::DATABASES_OPEN.store(load.open as u64, Ordering::Relaxed);
         fullness.database_waits.store(load.without_room > 0, Ordering::Relaxed);
         let finished = self.range.take_if(|range| *range.slots.end() <= engine.queued()).is_some();
-        let has_moved = (load.has_changes || load.results > 0) && progress.send_replace(applied) != applied;
-        // A comparison after an update of SQLite waits for commits, too.
-        if has_moved
-            || finished
-            || load.results > 0
-            || load.has_changes && !self.parts.status.borrow().sqlite.is_witness
-        {
+        let has_news = load.has_changes || load.results > 0;
+        if has_news {
+            progress.send_replace(applied);
+        }
+        if has_news || finished {
             let report = ApplyReport::new(*process, applied, results, finished);
             events.send(Event::Applied(ApplyReport { executed: engine.committed(), ..report }));
         }
