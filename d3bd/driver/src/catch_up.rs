@@ -24,8 +24,8 @@ const ASK_INTERVAL: Ticks = Ticks(1_000);
 pub struct CatchUp {
     /// The peer that gives the snapshot.
     pub from: ReplicaId,
-    /// Bytes fetched, and bytes in all. Both are zero while the peer is taking the snapshot.
-    pub progress: (u64, u64),
+    /// The bytes of the snapshot that are still missing: from how many are here to how many it has.
+    pub missing: std::ops::Range<u64>,
     /// When the catch-up is given up if it makes no progress.
     deadline: Ticks,
     /// When the request may be repeated, if the peer did not answer or had no snapshot yet.
@@ -43,7 +43,7 @@ impl CatchUp {
     /// The progress, as the API shows it.
     #[must_use]
     pub fn to_api(&self) -> CatchingUp {
-        CatchingUp { from: self.from.0, bytes: self.progress.0, of: self.progress.1 }
+        CatchingUp { from: self.from.0, bytes: self.missing.start, of: self.missing.end }
     }
 }
 
@@ -71,7 +71,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         tracing::info!(peer = %from, "asks for a snapshot");
         let deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
         *self.catch_up =
-            Some(CatchUp { from, progress: (0, 0), deadline, ask_at, manifest: None, rebuild, vouched: None });
+            Some(CatchUp { from, missing: 0..0, deadline, ask_at, manifest: None, rebuild, vouched: None });
         self.local.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
     }
 
@@ -186,10 +186,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    pub(super) fn handle_snapshot_progress(&mut self, manifest: Digest, progress: (u64, u64)) {
+    pub(super) fn handle_snapshot_progress(&mut self, manifest: Digest, missing: std::ops::Range<u64>) {
         let now = self.local.now.ticks;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
-            catch_up.progress = progress;
+            catch_up.missing = missing;
             catch_up.deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
         }
     }

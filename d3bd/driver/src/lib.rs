@@ -39,7 +39,7 @@ use std::collections::BTreeMap;
 
 use d3b::{BlobReference, Release, ReplicaId, Slot};
 use d3b_paxos::formation::Formation;
-use d3b_paxos::message::Envelope;
+use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, ChangeError, Configuration, Now, PersistId, Ticks};
 use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, StorageError};
@@ -335,7 +335,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::Disk(disk) => self.local.handle_disk(disk),
             Event::SnapshotTaken { to, result } => self.snapshots().answer_snapshot_request(to, result),
             Event::SnapshotProgress { manifest, here, of } => {
-                self.snapshots().handle_snapshot_progress(manifest, (here, of))
+                self.snapshots().handle_snapshot_progress(manifest, here..of)
             }
             Event::SnapshotStaged { manifest, result } => self.snapshots().handle_snapshot_staged(manifest, result),
             // A quarantined replica does not cut its log: the snapshot that it is rebuilt from must not end before the
@@ -580,6 +580,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let dropped = active.core.dropped();
         let speaks_for_itself = envelope.from == from;
         if speaks_for_itself {
+            // The core forgets this when it stops leading.
+            if let Message::Accepted { applied, .. } = envelope.message {
+                self.local.peers.note_held(from, applied);
+            }
             active.core.step(self.local.now, Input::Message(envelope))?;
         }
         let makes_sense = speaks_for_itself && active.core.dropped() == dropped;

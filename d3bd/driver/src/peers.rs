@@ -69,7 +69,13 @@ impl Peers {
     pub(crate) fn gossip(&mut self, from: ReplicaId, applied: Slot, now: Ticks) {
         let peer = self.entry(from);
         (peer.applied, peer.gossiped_at) = (Some(applied), Some(now));
-        peer.held = peer.held.max(Some(applied));
+        self.note_held(from, applied);
+    }
+
+    /// Notes that the disk of a replica has held the log up to a slot.
+    pub(crate) fn note_held(&mut self, id: ReplicaId, upto: Slot) {
+        let peer = self.entry(id);
+        peer.held = peer.held.max(Some(upto));
     }
 
     /// The last slot up to which the disk of a replica is known to have held the log.

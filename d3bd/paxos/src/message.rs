@@ -95,7 +95,7 @@ pub enum Message {
         round: u64,
         /// The sender's wall clock. It bounds log time.
         clock_ms: u64,
-        /// The last slot that the sender has applied. Only for people.
+        /// The last slot that the sender has applied. Consensus does not depend on it.
         applied: Slot,
     },
     /// Refuses an Accept or a Prepare.
