@@ -1,6 +1,6 @@
 //! Replicas defer the entries that another replica answers. Clients see no difference.
 
-use d3b_tests::Cluster;
+use d3b_tests::{Cluster, wait_until};
 use serde_json::json;
 
 #[test]
@@ -22,9 +22,26 @@ fn every_read_sees_deferred_writes_also_after_kills() {
             // After that read the replica has all entries in its queues.
             let path = format!("/v1/db/{}/query?level=stale", names[1]);
             let stale = || replica.post(&path, &json!({"sql": "SELECT count(*) FROM t"}));
-            d3b_tests::wait_until("a stale read sees the rows", || stale().expect(200).rows() == json!([[3]]));
+            wait_until("a stale read sees the rows", || stale().expect(200).rows() == json!([[3]]));
             assert_eq!(replica.value(&names[2], "UPDATE t SET x = 1 WHERE rowid = 3 RETURNING rowid"), 3);
         }
     }
     cluster.assert_same_everywhere();
+}
+
+#[test]
+fn a_replica_does_not_open_a_database_for_the_write_of_another() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t(x)");
+    // A checkpoint or the scrubber may ask for the entry at any moment. Then the attempt shows nothing.
+    wait_until("a write is deferred", || {
+        cluster.replica(3).value("shop", "SELECT count(*) FROM t");
+        cluster.replica_mut(3).stop();
+        cluster.replica_mut(3).start_ready();
+        cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+        // Now replica 3 has the entry.
+        cluster.replica(3).value("schemas", "SELECT 1");
+        String::from_utf8_lossy(&cluster.replica(3).get("/metrics").expect(200).body)
+            .contains("\nd3b_databases_open 0\n")
+    });
 }

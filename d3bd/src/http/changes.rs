@@ -81,7 +81,10 @@ impl Lines for Feed {
             for entry in page.entries.iter().filter(|entry| self.to.is_none_or(|to| entry.slot <= to)) {
                 self.write_entry(&mut lines, entry);
             }
-            self.next = page.next;
+            // A deferred entry counts as applied, and may turn out to take long.
+            if std::mem::replace(&mut self.next, page.next) >= page.next {
+                break;
+            }
         }
         let mut memory = Memory::new(&self.memory, caller.client());
         memory.grow(lines.len())?;

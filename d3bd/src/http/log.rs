@@ -110,7 +110,7 @@ impl Lines for FollowedEntries {
             let range = PageAnchor::From(Slot(self.next));
             let page = self.shared.handle.log().page(range, LIMIT_DEFAULT.into(), 0, |_| true).await?;
             let before = self.next;
-            for mut entry in page.entries.into_iter().take_while(|entry| entry.slot <= applied.0) {
+            for mut entry in page.entries.into_iter().take_while(|entry| entry.state == "applied") {
                 self.next = entry.slot + 1;
                 if self.filter.admits(caller, &mut entry) {
                     lines.extend_from_slice(&json_line(&entry));

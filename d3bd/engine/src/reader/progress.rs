@@ -84,6 +84,11 @@ impl CommitProgress {
         self.lock().overview.reported
     }
 
+    /// Every database is committed up to this slot.
+    pub fn committed_everywhere(&self) -> Slot {
+        Slot(self.committed.load(Ordering::Acquire))
+    }
+
     /// A read of a database that begins now sees every entry up to this slot.
     pub fn committed(&self, db: &DatabaseName) -> Slot {
         self.lock().committed(db)
@@ -92,7 +97,7 @@ impl CommitProgress {
     /// Whether a read that begins now sees what it demands of the entries up to a slot. If not, asks the engine for them. The
     /// caller asks again after each [`Engine::publish`](crate::Engine::publish).
     pub fn ask(&self, demand: Demand<'_>, slot: Slot) -> bool {
-        self.committed.load(Ordering::Acquire) >= slot.0 || self.ask_locked(&mut self.lock(), demand, slot)
+        self.committed_everywhere() >= slot || self.ask_locked(&mut self.lock(), demand, slot)
     }
 
     /// Blocks until [`CommitProgress::ask`] is true. Returns false at the deadline, or if no thread would do the work.

@@ -47,6 +47,9 @@ const PUT_OFF_BYTES_MAX: usize = QUEUED_BYTES_MAX / 6;
 /// The most deferred entries of one database. The next read or write of the database waits for them.
 const DEFERRED_MAX: usize = 16;
 
+/// An entry with a smaller budget is not deferred, in bytes. The leader has counted on the room that the disks have now.
+const DEFERRED_BUDGET_MIN: u64 = 256 << 20;
+
 /// When no more databases may be open, most jobs close the one that they have opened (bimodal insertion). That is much cheaper than to
 /// close one whose memory has left the processor's caches. One job in this many keeps it open, so a busy database soon stays.
 const ADMITTED_ONE_IN: u64 = 16;
@@ -68,7 +71,7 @@ pub(crate) struct Scheduler {
     pub fenced: BTreeMap<DatabaseId, String>,
     /// The databases whose last job found the disk full.
     pub without_room: BTreeMap<DatabaseId, RoomRetry>,
-    /// The records that became [`RecordState::Ready`], in that order. Some may have left that state since.
+    /// The records that are [`RecordState::Ready`], the oldest first.
     ready: VecDeque<DatabaseId>,
     /// The jobs that are out, each with the client and the slot of the first entry that it executes.
     running: Vec<(DatabaseId, Option<(Client, Slot)>)>,
@@ -129,7 +132,11 @@ impl Scheduler {
     pub fn change<T>(&mut self, id: DatabaseId, change: impl FnOnce(&mut DatabaseRecord) -> T) -> T {
         let record = self.records.entry(id).or_default();
         let (first, bytes, open) = (record.first(), record.bytes, record.open_since());
+        let was_ready = record.state == RecordState::Ready;
         let result = change(record);
+        if was_ready && record.state != RecordState::Ready {
+            self.ready.iter().position(|ready| *ready == id).and_then(|at| self.ready.remove(at));
+        }
         if record.state == RecordState::Idle
             && let Some(problem) = self.fenced.get(&id)
         {
@@ -163,8 +170,8 @@ impl Scheduler {
         self.now_ms = self.now_ms.max(entry.time_ms);
         let (slot, now_ms, is_catalogue) = (entry.slot, self.now_ms, id == DatabaseId::catalogue());
         let is_of_other = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
-        // An entry with a budget counts on the room that the disk has now.
-        let may_wait = is_of_other && !is_catalogue && entry.is_plain && entry.budget.is_none();
+        let has_room = entry.budget.is_none_or(|budget| budget.bytes >= DEFERRED_BUDGET_MIN);
+        let may_wait = is_of_other && !is_catalogue && entry.is_plain && has_room;
         let may_wait = may_wait && self.bytes < PUT_OFF_BYTES_MAX && !self.awaited.contains(&slot);
         let is_due = self.change(id, |record| {
             let name = || if is_catalogue { DatabaseName::catalogue() } else { entry.operation().database() };
@@ -202,9 +209,6 @@ impl Scheduler {
 
     /// The next job on a database other than the catalogue.
     pub fn next_job(&mut self) -> Option<Job> {
-        while self.ready.front().is_some_and(|id| !self.has_state(*id, RecordState::Ready)) {
-            self.ready.pop_front();
-        }
         let idlest = || self.open.iter().find(|(_, id)| self.may_start(**id));
         if self.open.len() > self.options.connections_max
             && let Some((_, id)) = idlest()
@@ -212,7 +216,7 @@ impl Scheduler {
             return Some(self.start(*id, Ending::Close));
         }
         let ready = || {
-            let id = self.ready.iter().find(|id| self.has_state(**id, RecordState::Ready) && self.may_start(**id))?;
+            let id = self.ready.iter().find(|id| self.may_start(**id))?;
             Some((*id, Ending::StayOpen { entries_max: self.options.open_entries_max }))
         };
         let upkeep = || match self.uncommitted.range(..=self.asked).find(|(_, id)| self.may_start(**id)) {
@@ -414,7 +418,7 @@ pub struct EngineLoad {
     pub results: usize,
     /// Whether that call has other news for readers.
     pub has_changes: bool,
-    /// About how many databases wait for a thread.
+    /// How many databases wait for a thread.
     pub ready: usize,
     /// How many jobs are out.
     pub running: usize,

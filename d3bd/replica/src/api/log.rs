@@ -60,6 +60,7 @@ impl LogApi<'_> {
         // Deferred entries have no outcome yet.
         self.handle.wait_for_recent(None).await;
         status.commit = status.commit.max(status.applied);
+        status.applied = status.applied.min(parts.readers.progress().committed_everywhere());
         (parts.log.clone(), parts.readers.clone(), status)
     }
 }
