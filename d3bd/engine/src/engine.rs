@@ -260,9 +260,9 @@ impl Engine {
         self.readers.close_stale();
     }
 
-    /// Makes all jobs end soon and roll back, also later ones. The engine can still make a checkpoint.
+    /// Makes the jobs that are out end soon and roll back. The engine can still make a checkpoint.
     pub fn interrupt(&self) {
-        self.scheduler.slice.end();
+        self.scheduler.interrupt();
     }
 
     // After a crash.

@@ -37,10 +37,6 @@ impl Admission {
         self.seen.clear();
     }
 
-    pub fn has_seen(&self, sql: &str) -> bool {
-        self.seen.contains(sql)
-    }
-
     /// Prepares a user's statement, with the rights that the guard is set to.
     pub fn prepare<'c>(
         &mut self,

@@ -1,5 +1,5 @@
-//! Time slices: how long an operation may run before it is preempted. The statement of a transaction has a deadline, and an entry
-//! runs until its replica stops.
+//! Time slices: how long an operation may run before it is preempted. The statement of a transaction has a deadline, and the engine
+//! can end that of an entry.
 //!
 //! Preemption happens on one replica, and is never an outcome of an entry. A preempted operation is rolled back. Its error is
 //! ignored, because a module of SQLite may report an interrupt as any error.

@@ -19,7 +19,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use d3b::{Counters, DatabaseId, Operation, Slot};
+use d3b::{Counters, DatabaseId, Slot};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
@@ -314,11 +314,6 @@ impl Database {
         write()?;
         self.run_own("/*d3b*/COMMIT")?;
         check_syncs()
-    }
-
-    /// Whether an operation only has statements that this connection has run before.
-    pub fn has_run(&self, operation: &Operation) -> bool {
-        operation.only_statements().is_some_and(|mut all| all.all(|statement| self.admission.has_seen(&statement.sql)))
     }
 
     pub fn in_transaction(&self) -> bool {

@@ -99,14 +99,18 @@ impl Job {
 
     /// Does the work. It may take minutes, and needs a stack of [`STACK_BYTES`](crate::STACK_BYTES).
     pub fn run(&mut self, blobs: &dyn Blobs) {
-        let mut done = self.advance(blobs);
-        if let (Err(ApplyError::Database(DatabaseError::Damaged(problem))), None) = (&done, &self.catalogue) {
+        // Entries that were answered and then rolled back are committed by themselves, so that readers see them soon.
+        let only_repeats = self.backlog.next().is_some_and(|entry| entry.effect.is_some());
+        let mut done = self.advance(blobs, only_repeats);
+        if let (Err(ApplyError::Database(DatabaseError::Damaged(problem))), None) = (&done, &self.catalogue)
+            && !self.slice.has_preempted()
+        {
             // An index may not match its table, for example because another release of SQLite computes other values.
             self.roll_back();
             match self.open().and_then(|database| Ok(database.run_own("/*d3b*/REINDEX")?)) {
                 Ok(()) => {
                     tracing::warn!(database = %self.id, problem, "the indexes of a database were made anew");
-                    done = self.advance(blobs);
+                    done = self.advance(blobs, only_repeats);
                 }
                 Err(error) if error.is_full() => done = Err(error),
                 Err(_) => {}
@@ -125,14 +129,7 @@ impl Job {
         }
     }
 
-    fn advance(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {
-        if let Some(database) = self.backlog.database.as_deref().filter(|database| database.in_transaction()) {
-            // A statement that is new here may take long. Readers should see meanwhile what was answered before.
-            let mut waiting = self.backlog.entries.range(self.backlog.executed..);
-            if waiting.any(|entry| !database.has_run(entry.operation())) {
-                self.commit()?;
-            }
-        }
+    fn advance(&mut self, blobs: &dyn Blobs, only_repeats: bool) -> Result<(), ApplyError> {
         let mut is_plain = true;
         while let Some(entry) = self.backlog.next() {
             let has_enough = self.catalogue.is_some()
@@ -142,13 +139,16 @@ impl Job {
             // The job goes on if it only repeats what SQLite has rolled back.
             let is_new = entry.effect.is_none() && entry.rollback.is_none();
             is_plain &= entry.is_plain;
-            if has_enough && is_new && !self.results.is_empty() || self.slice.is_over() || !self.step(blobs)? {
+            if is_new && (only_repeats || has_enough && !self.results.is_empty())
+                || self.slice.is_over()
+                || !self.step(blobs)?
+            {
                 break;
             }
         }
         let stays_open =
             matches!(self.ending, Ending::StayOpen { entries_max } if self.backlog.executed <= entries_max);
-        if !stays_open || !is_plain || self.is_slow.load(Ordering::Relaxed) {
+        if only_repeats || !stays_open || !is_plain || self.is_slow.load(Ordering::Relaxed) {
             self.commit()?;
         }
         if self.ending == Ending::Close {
@@ -249,7 +249,8 @@ impl Job {
 
     /// Closes the database, and takes back the results of this job that are not committed. Their entries wait again.
     fn roll_back(&mut self) {
-        (self.backlog.database, self.backlog.executed) = (None, 0);
+        self.backlog.database.take().into_iter().for_each(|database| database.close_quickly());
+        self.backlog.executed = 0;
         for entry in self.backlog.entries.iter_mut().rev() {
             entry.rollback = None;
             if self.results.pop_if(|last| last.slot == entry.slot).is_some() {

@@ -24,7 +24,6 @@ use d3b::entry::Applied;
 use d3b::shares::may_take;
 use d3b::{Client, DatabaseId, DatabaseName, Slot};
 use d3b_sqlite::room::RoomRetry;
-use d3b_sqlite::time_slice::TimeSlice;
 
 use crate::Options;
 use crate::database::files::fenced_rejection;
@@ -95,8 +94,6 @@ pub(crate) struct Scheduler {
     jobs: u64,
     /// The values of `jobs` at the last two calls of [`Scheduler::close_unused`].
     unused: std::ops::Range<u64>,
-    /// Ends all jobs when the engine stops.
-    pub slice: Arc<TimeSlice>,
 }
 
 impl Scheduler {
@@ -120,7 +117,6 @@ impl Scheduler {
             now_ms: 0,
             jobs: 0,
             unused: 0..0,
-            slice: Arc::default(),
         }
     }
 
@@ -261,9 +257,14 @@ impl Scheduler {
             ending = Ending::Close;
         }
         self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
-        let is_slow = Arc::clone(&record.is_slow);
+        let (is_slow, slice) = (Arc::clone(&record.is_slow), Arc::clone(&record.slice));
         let backlog = self.change(id, DatabaseRecord::lend);
-        Job::new(id, Arc::clone(&self.directory), backlog, ending, is_slow, Arc::clone(&self.slice))
+        Job::new(id, Arc::clone(&self.directory), backlog, ending, is_slow, slice)
+    }
+
+    /// Makes the jobs that are out end soon and roll back.
+    pub fn interrupt(&self) {
+        self.running.iter().for_each(|(id, _)| self.records[id].slice.end());
     }
 
     /// Takes back what a job has done.

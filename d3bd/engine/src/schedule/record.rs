@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use d3b::entry::{Applied, ChosenEntry, WriteBudget};
 use d3b::{BlobReference, Client, Command, DatabaseId, DatabaseName, Operation, Rejection, Slot};
 use d3b_sqlite::text::Kind;
+use d3b_sqlite::time_slice::TimeSlice;
 
 use crate::catalogue::access::Refusal;
 use crate::database::Database;
@@ -37,6 +38,8 @@ pub(crate) struct DatabaseRecord {
     pub must_commit: bool,
     /// Whether its job takes long. The job then ends after the current entry.
     pub is_slow: Arc<AtomicBool>,
+    /// Interrupts its job.
+    pub slice: Arc<TimeSlice>,
     /// Until this log time in milliseconds, no work is put off.
     pub eager_until_ms: u64,
     /// The number of its last job among those of all databases.
@@ -52,8 +55,8 @@ pub(crate) enum RecordState {
     Idle,
     /// It waits for a thread.
     Ready,
-    /// A job has its backlog, which begins with the entry `first`.
-    Running { first: Option<Slot> },
+    /// A job has its backlog, which begins with the entry `first`. `extends` says that it adds entries to an open transaction.
+    Running { first: Option<Slot>, extends: bool },
     /// It waits for room on the disk.
     WithoutRoom,
     /// It waits for a copy from another replica, which must contain every entry up to `after`.
@@ -75,7 +78,7 @@ pub(crate) struct Backlog {
 impl DatabaseRecord {
     /// The first entry that is not committed.
     pub fn first(&self) -> Option<Slot> {
-        let lent = if let RecordState::Running { first } = self.state { first } else { None };
+        let lent = if let RecordState::Running { first, .. } = self.state { first } else { None };
         lent.or_else(|| Some(self.backlog.entries.front()?.slot))
     }
 
@@ -98,7 +101,11 @@ impl DatabaseRecord {
         }
     }
 
+    /// A long entry must not hide the answered ones in its transaction from readers. Only for them it is rolled back, once.
     pub fn set_slow(&mut self) {
+        if let RecordState::Running { extends: true, .. } = self.state {
+            self.slice.end();
+        }
         self.is_slow.store(true, Ordering::Relaxed);
     }
 
@@ -126,7 +133,10 @@ impl DatabaseRecord {
     /// Gives the backlog to a job.
     pub fn lend(&mut self) -> Backlog {
         assert!(matches!(self.state, RecordState::Idle | RecordState::Ready), "one job at a time");
-        (self.state, self.is_due, self.must_commit) = (RecordState::Running { first: self.first() }, false, false);
+        let extends = self.backlog.executed > 0 && self.backlog.waiting() > 0;
+        self.slice.begin(None);
+        (self.state, self.is_due, self.must_commit) =
+            (RecordState::Running { first: self.first(), extends }, false, false);
         std::mem::take(&mut self.backlog)
     }
 

@@ -121,14 +121,24 @@ fn a_change_of_the_catalogue_only_concerns_the_database_that_it_names() {
 }
 
 #[test]
-fn what_was_answered_is_committed_before_a_new_statement_runs() {
+fn what_was_answered_is_committed_when_the_next_entry_takes_long() {
     let mut lab = lazy();
     insert(&mut lab, "shop");
     insert(&mut lab, "shop");
     assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(0));
     lab.append(sql("shop", &["INSERT INTO t SELECT x FROM t"]));
+    lab.slow = Some(lab.id("shop"));
     lab.pull(1);
+    // The first job is interrupted, and the second one repeats what was answered.
+    for _ in 0..2 {
+        let (mut job, _) = lab.jobs.pop().unwrap();
+        job.run(&lab.files);
+        lab.engine().end_job(job).unwrap();
+        assert!(lab.pull(0).applied.is_empty());
+    }
+    assert!(lab.ask("shop", 6) && !lab.ask("shop", 7));
     assert_eq!(read(&lab.engine().readers(), "shop"), Value::Integer(2));
+    assert_eq!(results(&lab.finish()[0])[0].rows_affected, 2);
 }
 
 #[test]

@@ -253,6 +253,10 @@ impl Applier {
                 self.next_job().map(|job| job.map_or(NextStep::Wait(BUSY_LOOK), NextStep::Run))
             }
             ApplierStage::Stopping { .. } | ApplierStage::Failed => {
+                // No thread begins another job.
+                if let ApplierStage::Stopping { deadline } = &mut self.stage {
+                    *deadline = Instant::now();
+                }
                 engine.interrupt();
                 Ok(NextStep::Stop)
             }

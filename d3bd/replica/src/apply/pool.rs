@@ -2,7 +2,7 @@
 //!
 //! The pool has a few seats. The thread on the first seat receives the driver's messages and mostly does all the work, so a small
 //! write wakes one thread. The others are woken when many databases wait. A thread whose job takes long loses its seat to a new thread,
-//! and ends with its job. So no database waits for another one, and nothing is rolled back.
+//! and ends with its job. So no database waits for another one, and nothing is rolled back for that.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
