@@ -122,6 +122,22 @@ fn a_database_that_differs_from_the_majority_is_repaired() {
 }
 
 #[test]
+fn damage_that_a_read_meets_does_not_wait_for_the_round_of_the_scrubber() {
+    // At this speed, the scrubber rests for minutes after each database.
+    let mut cluster = counting(ClusterOptions::default().flag("--scrub-bytes-per-second", "4KiB"));
+    let odd = cluster.follower();
+    cluster.replica_mut(odd).stop();
+    let file = shop_file(&cluster, odd);
+    let mut bytes = std::fs::read(&file).expect("a file of the replica");
+    let page = bytes.windows(8).rposition(|window| window == b"precious").expect("the row") / 4096 * 4096;
+    bytes[page] ^= 0xff;
+    std::fs::write(file, bytes).expect("the file can be written");
+    cluster.replica_mut(odd).start_ready();
+    assert_eq!(cluster.replica(odd).value("shop", "SELECT n FROM counter"), 10, "another replica answers");
+    wait_repaired(&cluster, odd);
+}
+
+#[test]
 fn a_replica_whose_catalogue_differs_is_quarantined() {
     let mut cluster = counting(with_fast_scrubber());
     let odd = cluster.follower();

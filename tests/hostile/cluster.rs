@@ -216,6 +216,7 @@ impl DriverCluster {
             | Effect::StopServing { .. }
             | Effect::RepairDatabase { .. }
             | Effect::ServeRemains { .. }
+            | Effect::CheckDatabase { .. }
             | Effect::TurnDone { .. }
             | Effect::MemberRequestDone { .. } => {}
         }

@@ -222,6 +222,8 @@ pub enum Effect<D> {
     RepairDatabase { database: DatabaseId, from: ReplicaId },
     /// Let clients read what is left of a database that is damaged on every voter. They must accept old data.
     ServeRemains { database: DatabaseId },
+    /// Have the scrubber read a database soon. It is broken on a peer, which must know whether this replica has it whole.
+    CheckDatabase { database: DatabaseId },
     /// Connect with the members of this configuration. It has been adopted here, or the log will bring it.
     Connect(Configuration),
     /// Write a newer configuration to disk, which other members have adopted, and restart the replica with it.

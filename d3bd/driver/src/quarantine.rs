@@ -168,8 +168,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     pub(super) fn handle_contents(&mut self, from: ReplicaId, told: &[Told]) {
         let (broken, whole): (Vec<Told>, Vec<Told>) =
             told.iter().copied().partition(|(_, _, digest)| *digest == BROKEN);
-        for (database, ..) in broken.into_iter().take(BROKEN_MAX) {
+        for (database, slot, _) in broken.into_iter().take(BROKEN_MAX) {
             self.fingerprints.contents.unhear(from, database);
+            if self.fingerprints.contents.last(database) < Some(slot)
+                && !self.fingerprints.broken.contains_key(&database)
+            {
+                self.local.effects.push(Effect::CheckDatabase { database });
+            }
         }
         self.hear(SumKind::Content, from, &whole);
     }

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use d3b::{BlobReference, Digest, ReplicaId, Slot};
+use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
 use d3b_engine::reader::Readers;
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use tokio::sync::{oneshot, watch};
@@ -39,6 +39,8 @@ const LOG_BYTES: u64 = 1 << 20;
 const HASTE: u64 = 16;
 /// How often a pause checks whether the process should stop. The scrubber makes no shorter pauses.
 const PAUSE: Duration = Duration::from_millis(50);
+/// How often the scrubber asks whether a read has met damage.
+const SUSPECT_INTERVAL: Duration = Duration::from_millis(500);
 /// How many blobs that no peer could send are remembered for the next round.
 const MISSING_MAX: usize = 1_024;
 /// In how many further rounds the scrubber tries to fetch such a blob.
@@ -59,15 +61,41 @@ pub(crate) struct Scrubber {
     pub(crate) stop: Arc<Stop>,
 }
 
-/// Starts the thread; it ends when the process is asked to stop.
+/// Starts the threads; they end when the process is asked to stop.
 pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
-    let speed = Arc::new(ScrubSpeed {
-        bytes_per_second: scrubber.bytes_per_second.max(1),
-        owed: Mutex::default(),
-        stop: Arc::clone(&scrubber.stop),
-    });
-    let round = ScrubRound { scrubber, speed, missing: BTreeMap::new(), cut: Slot::ZERO };
-    std::thread::Builder::new().name("d3bd-scrub".to_owned()).spawn(move || round.run())
+    let bytes_per_second = scrubber.bytes_per_second.max(1);
+    let new_speed =
+        || Arc::new(ScrubSpeed { bytes_per_second, owed: Mutex::default(), stop: Arc::clone(&scrubber.stop) });
+    let (readers, events, speed) = (scrubber.readers.clone(), scrubber.events.clone(), new_speed());
+    // A round may take hours. A database in which a read has met damage does not wait for its turn.
+    let check_suspects = move || {
+        let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
+        while speed.rest() {
+            readers.take_suspect().into_iter().for_each(|id| check_database(&readers, &events, id, &pace));
+            speed.pause(SUSPECT_INTERVAL);
+        }
+    };
+    let thread = || std::thread::Builder::new().name("d3bd-scrub".to_owned());
+    let suspects = thread().spawn(check_suspects)?;
+    let round = ScrubRound { speed: new_speed(), scrubber, missing: BTreeMap::new(), cut: Slot::ZERO };
+    thread().spawn(move || {
+        round.run();
+        suspects.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    })
+}
+
+fn check_database(readers: &Readers, events: &Events, id: DatabaseId, pace: &Arc<dyn ScrubPace>) {
+    match readers.scrub(id, pace) {
+        Scrubbed::Sound { slot, chain, digest } => {
+            let read = Event::ContentRead { database: id, slot, chain: chain.0, digest };
+            events.send(read);
+        }
+        Scrubbed::Broken { slot, problem } => {
+            tracing::error!(database = %id, problem, "the file of a database is broken");
+            events.send(Event::DatabaseBroken { database: id, slot, problem });
+        }
+        Scrubbed::Unread(problem) => tracing::debug!(database = %id, problem, "a database was not read"),
+    }
 }
 
 /// The bytes for which the scrubber still has to rest.
@@ -226,17 +254,7 @@ impl ScrubRound {
         };
         let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
         for id in ids {
-            match self.scrubber.readers.scrub(id, &pace) {
-                Scrubbed::Sound { slot, chain, digest } => {
-                    let read = Event::ContentRead { database: id, slot, chain: chain.0, digest };
-                    self.scrubber.events.send(read);
-                }
-                Scrubbed::Broken { slot, problem } => {
-                    tracing::error!(database = %id, problem, "the file of a database is broken");
-                    self.scrubber.events.send(Event::DatabaseBroken { database: id, slot, problem });
-                }
-                Scrubbed::Unread(problem) => tracing::debug!(database = %id, problem, "a database was not read"),
-            }
+            check_database(&self.scrubber.readers, &self.scrubber.events, id, &pace);
             if !self.speed.read(DATABASE_BYTES_MIN) || !self.speed.rest() {
                 return;
             }

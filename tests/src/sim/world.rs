@@ -469,6 +469,8 @@ impl<'p, M: Machine> World<'p, M> {
             }
             Effect::StopServing { database, problem } => self.stop_serving(id, database, &problem),
             Effect::RepairDatabase { database, from } => self.begin_repair(id, database, from),
+            // The simulated scrubber reads all databases in each of its rounds.
+            Effect::CheckDatabase { .. } => Ok(()),
             Effect::ServeRemains { database } => Err(Violation(format!("{database} is damaged on every replica"))),
             Effect::WriteDone { ticket, result } => self.write_done(id, ticket, result),
             Effect::ReadDone { ticket, result } => self.read_done(id, ticket, result),

@@ -29,7 +29,7 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -66,6 +66,9 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a check or a copy waits for the entries of a database.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(2);
 
+/// How many databases may wait for a check out of turn.
+const SUSPECTS_MAX: usize = 64;
+
 /// The largest result of a read on a thread that must not block, in bytes of values.
 const QUICK_BYTES: u64 = 64 << 10;
 
@@ -81,6 +84,8 @@ struct ReadersState {
     progress: CommitProgress,
     outcomes: LastOutcomes,
     complaints: Mutex<Complaints>,
+    /// The databases that the scrubber checks out of turn, each once.
+    suspects: Mutex<VecDeque<DatabaseId>>,
 }
 
 impl std::fmt::Debug for Readers {
@@ -94,7 +99,16 @@ impl Readers {
     pub(crate) fn new(directory: &Path, connections_max: usize) -> Readers {
         let pool = Pool::new(directory, connections_max);
         let (cache, progress, outcomes) = (Cache::default(), CommitProgress::default(), LastOutcomes::default());
-        Readers { shared: Arc::new(ReadersState { pool, cache, progress, outcomes, complaints: Mutex::default() }) }
+        Readers {
+            shared: Arc::new(ReadersState {
+                pool,
+                cache,
+                progress,
+                outcomes,
+                complaints: Mutex::default(),
+                suspects: Mutex::default(),
+            }),
+        }
     }
 
     /// Adds the results of entries. Called before their slots are published.
@@ -161,6 +175,19 @@ impl Readers {
     pub fn check_served(&self, db: &DatabaseName) -> Result<(), Rejection> {
         let problem = self.resolve(db)?.and_then(|id| self.fenced(id));
         problem.map_or(Ok(()), |problem| Err(fenced_rejection(&problem)))
+    }
+
+    /// Has the scrubber check a database out of turn: a read has met damage in it, here or on another replica.
+    pub fn suspect(&self, id: DatabaseId) {
+        let mut suspects = self.shared.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        if suspects.len() < SUSPECTS_MAX && !suspects.contains(&id) {
+            suspects.push_back(id);
+        }
+    }
+
+    #[must_use]
+    pub fn take_suspect(&self) -> Option<DatabaseId> {
+        self.shared.suspects.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 
     /// When a database was last found damaged.
@@ -339,12 +366,17 @@ impl Readers {
         deadline: Instant,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {
-        let mut lease = self.shared.pool.take(id, deadline)?;
+        let note = |rejection: &Rejection| {
+            if rejection.code == d3b::Code::DatabaseFenced && self.fenced(id).is_none() {
+                self.suspect(id);
+            }
+        };
+        let mut lease = self.shared.pool.take(id, deadline).inspect_err(note)?;
         let result = match read(lease.connection()) {
             Ok(value) => Ok(value),
             Err(OperationError::Rejected(rejection)) => Err(rejection),
             // The lease closes the connection.
-            Err(OperationError::Failed(error)) => return Err(pool::failed(&error)),
+            Err(OperationError::Failed(error)) => return Err(pool::failed(&error)).inspect_err(note),
         };
         lease.give_back();
         result

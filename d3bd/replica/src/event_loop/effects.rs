@@ -100,6 +100,7 @@ impl EffectRunner {
             Effect::RepairDatabase { database, from } => {
                 self.runtime.spawn(self.repairer.clone().run(database, from));
             }
+            Effect::CheckDatabase { database } => self.repairer.readers.suspect(database),
             Effect::ServeRemains { database } => self.repairer.readers.serve_remains(database),
             Effect::Connect(configuration) => {
                 self.peers.connect_with(&crate::join::addresses(&configuration, &self.given_addresses));
