@@ -2,7 +2,8 @@
 //!
 //! The catalogue has a record like any database. Its queue also holds the entries for names that a waiting change concerns: it is
 //! not known yet which database they mean. They move to that database when they reach the front. A change that replaces or drops a
-//! database waits until that one has committed its entries. No other database waits, or is waited for.
+//! database waits until that one has committed its entries. No other database is waited for. Only an entry that may concern any
+//! database, such as a change of the accounts, holds up all later ones until the catalogue has come to it.
 
 use std::collections::HashMap;
 

@@ -243,7 +243,7 @@ impl Handle {
     }
 
     /// The one place in which a read waits for entries.
-    async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), Problem> {
+    pub(super) async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), Problem> {
         let progress = self.parts().readers.progress();
         if progress.ask(demand, slot) {
             return Ok(());
@@ -276,7 +276,7 @@ impl Handle {
         }
     }
 
-    fn has_full_disk(&self) -> bool {
+    pub(super) fn has_full_disk(&self) -> bool {
         self.status().members.iter().any(|member| member.id == self.replica() && member.is_disk_full)
     }
 
