@@ -535,9 +535,8 @@ fn a_damaged_database_is_not_served_and_the_others_are() {
         cluster.replica_mut(damaged).start_ready();
         for id in cluster.ids() {
             let answer = cluster.replica(id).try_sql("shop", sum, json!([]));
-            if id == damaged {
-                assert!(answer.status >= 500, "{} {}", answer.status, answer.text());
-            } else {
+            // The damaged replica relays the request, or refuses it if it has met no other replica yet.
+            if id != damaged || answer.status < 500 {
                 assert_eq!(answer.expect(200).rows()[0][0], right);
             }
             assert_eq!(cluster.replica(id).value("other", sum), right, "the other database, on replica {id}");
