@@ -94,7 +94,7 @@ impl Engine {
         scheduler.publish(durable);
         // SQLite does not count what the allocator, the statement caches and the records need beside its memory.
         // SAFETY: SQLite only stores the number.
-        unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory / 5 * 3).unwrap_or(i64::MAX)) };
+        unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory / 2).unwrap_or(i64::MAX)) };
         Ok(Engine {
             directory: directory.to_owned(),
             scheduler,

@@ -40,8 +40,11 @@ const QUEUED_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 /// From this many bytes on, clients hold back writes to slow databases. The queues have room for the writes that are under way.
 const CROWDED_BYTES: usize = QUEUED_BYTES_MAX / 4;
 
-/// From this many bytes on, no entry is deferred, and no transaction stays open.
-const PUT_OFF_BYTES_MAX: usize = QUEUED_BYTES_MAX / 6;
+/// From this many bytes on, no entry is deferred.
+const DEFERRED_BYTES_MAX: usize = QUEUED_BYTES_MAX / 8;
+
+/// From this many bytes on, no transaction stays open. That saves less for each byte.
+const OPEN_BYTES_MAX: usize = QUEUED_BYTES_MAX / 24;
 
 /// The most deferred entries of one database. The next read or write of the database waits for them.
 const DEFERRED_MAX: usize = 16;
@@ -168,7 +171,7 @@ impl Scheduler {
         let is_of_other = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
         let has_room = entry.budget.is_none_or(|budget| budget.bytes >= DEFERRED_BUDGET_MIN);
         let may_wait = is_of_other && !is_catalogue && entry.is_plain && has_room;
-        let may_wait = may_wait && self.bytes < PUT_OFF_BYTES_MAX && !self.awaited.contains(&slot);
+        let may_wait = may_wait && self.bytes < DEFERRED_BYTES_MAX && !self.awaited.contains(&slot);
         let is_due = self.change(id, |record| {
             let name = || if is_catalogue { DatabaseName::catalogue() } else { entry.operation().database() };
             record.name.get_or_insert_with(name);
@@ -246,7 +249,7 @@ impl Scheduler {
     pub fn start(&mut self, id: DatabaseId, mut ending: Ending) -> Job {
         let record = &self.records[&id];
         let must_commit = record.is_eager(self.now_ms) || record.first() <= Some(self.asked);
-        if ending != Ending::Close && (must_commit || self.bytes >= PUT_OFF_BYTES_MAX) {
+        if ending != Ending::Close && (must_commit || self.bytes >= OPEN_BYTES_MAX) {
             ending = Ending::Commit;
         }
         let is_full = self.open.len() >= self.options.connections_max && id != DatabaseId::catalogue();

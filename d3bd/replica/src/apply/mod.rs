@@ -45,7 +45,7 @@ use sweep::Sweeps;
 /// How many bytes of entries are read from the log at once.
 const CHUNK_BYTES: usize = 4 << 20;
 /// While jobs are left, results wait about this long for their report.
-const ROUND_MAX: Duration = Duration::from_millis(2);
+const ROUND_MAX: Duration = Duration::from_millis(8);
 /// How often a waiting thread looks for work while a search for files is under way, or a database waits.
 const BUSY_LOOK: Duration = Duration::from_millis(20);
 /// The same at other times.
