@@ -251,8 +251,10 @@ impl Handle {
         let waited = self.wait_for_engine(deadline, || progress.ask(demand, slot)).await;
         self.check_quarantine()?;
         let here = progress.reported();
-        if waited.is_err() && here < slot {
-            let detail = format!("slot {slot} is not applied here yet; this replica is at slot {here}");
+        // Unless the database itself takes long, this replica is only late, and another one may answer in time.
+        let takes_long = || matches!(demand, Demand::All(db) if self.has_full_disk() || progress.ask(Demand::Quick(db), slot) && !progress.ask(demand, slot));
+        if waited.is_err() && (here < slot || !takes_long()) {
+            let detail = format!("slot {slot} is not applied here yet; this replica has the entries up to slot {here}");
             return Err(Problem::new(Code::NotReady, detail).with_hint("try again, or ask another replica"));
         }
         waited
