@@ -25,7 +25,9 @@ const JOBS_PER_SEAT: usize = 8;
 const SEATED_MAX: Duration = Duration::from_millis(5);
 /// A job that takes longer is slow, see [`d3b_engine::Engine::set_slow`].
 const QUICK_MAX: Duration = Duration::from_millis(100);
-/// The priority of a slow job, see `nice(1)`.
+/// After this time a job gets a lower priority. On a busy machine a short job may be slow, too, and would then starve.
+const USUAL_PRIORITY_MAX: Duration = Duration::from_secs(1);
+/// That priority, see `nice(1)`.
 const SLOW_NICENESS: i32 = 10;
 
 struct ApplyPool {
@@ -37,7 +39,7 @@ struct ApplyPool {
     waker: ApplierWaker,
     /// They wake the other seats.
     helpers: Vec<SyncSender<Work>>,
-    /// The jobs that run and are not slow yet.
+    /// The jobs that run with the usual priority.
     watched: Mutex<Vec<WatchedJob>>,
     /// The thread that watches them. It sleeps while there are none.
     supervisor: Thread,
@@ -52,6 +54,8 @@ struct WatchedJob {
     /// `None` if its thread has lost the seat.
     seat: Option<usize>,
     priority: ThreadPriority,
+    /// Whether the engine was told that it is slow.
+    is_slow: bool,
 }
 
 /// Runs the pool until the applier stops. Returns the applier when all jobs have ended, unless a thread has panicked with it.
@@ -126,7 +130,13 @@ impl ApplyPool {
     /// Runs a job. Returns whether this thread still has its seat.
     fn run_watched(&self, job: &mut Job, seat: usize, priority: ThreadPriority) -> bool {
         let database = job.database();
-        lock(&self.watched).push(WatchedJob { database, began: Instant::now(), seat: Some(seat), priority });
+        lock(&self.watched).push(WatchedJob {
+            database,
+            began: Instant::now(),
+            seat: Some(seat),
+            priority,
+            is_slow: false,
+        });
         if self.is_asleep.swap(false, Ordering::AcqRel) {
             self.supervisor.unpark();
         }
@@ -141,15 +151,17 @@ impl ApplyPool {
         for job in watched.iter_mut().filter(|job| job.began.elapsed() >= SEATED_MAX) {
             job.seat.take_if(|seat| self.fill(scope, *seat));
         }
-        let is_slow = |job: &mut WatchedJob| job.seat.is_none() && job.began.elapsed() >= QUICK_MAX;
-        let (is_idle, has_slow) = (watched.is_empty(), watched.iter_mut().any(is_slow));
+        let is_long = |job: &mut WatchedJob| job.is_slow && job.began.elapsed() >= USUAL_PRIORITY_MAX;
+        watched.extract_if(.., is_long).for_each(|job| job.priority.lower(SLOW_NICENESS));
+        let turns_slow = |job: &WatchedJob| !job.is_slow && job.seat.is_none() && job.began.elapsed() >= QUICK_MAX;
+        let (is_idle, has_slow) = (watched.is_empty(), watched.iter().any(turns_slow));
         self.is_asleep.store(is_idle, Ordering::Release);
         drop(watched);
         if is_idle {
             thread::park();
         } else if has_slow && let Ok(mut applier) = self.applier.lock() {
-            for job in lock(&self.watched).extract_if(.., is_slow) {
-                job.priority.lower(SLOW_NICENESS);
+            for job in lock(&self.watched).iter_mut().filter(|job| turns_slow(job)) {
+                job.is_slow = true;
                 applier.parts.engine.set_slow(job.database);
             }
             self.waker.wake();
