@@ -30,7 +30,7 @@ export async function accountsPage(place, [name], signal) {
     return;
   }
   const list = async (url) => (await persist(() => send("GET", url, { signal }), signal)).json();
-  const { accounts } = await list("/v1/accounts");
+  const { accounts } = await list("v1/accounts");
   if (name === undefined) {
     showAccounts(place, accounts);
     return;
@@ -40,7 +40,7 @@ export async function accountsPage(place, [name], signal) {
     place.append(h("h1", {}, name), h("p", { class: "empty" }, "There is no such account, or you may not see it."));
     return;
   }
-  const { tokens } = await list("/v1/tokens");
+  const { tokens } = await list("v1/tokens");
   showAccount(
     place,
     account,
@@ -164,7 +164,7 @@ async function createFirst() {
     action: "Create",
     submit: async ({ signal }) => {
       const json = { account: account.value, password: password.input.value, role: "admin", databases: [] };
-      await change("POST", "/v1/accounts", { json, signal });
+      await change("POST", "v1/accounts", { json, signal });
       await openSession(account.value, password.input.value);
       return true;
     },
@@ -180,7 +180,7 @@ async function create() {
     body: [field("Account", account), ...password.parts, ...parts],
     action: "Create",
     submit: ({ signal }) =>
-      change("POST", "/v1/accounts", {
+      change("POST", "v1/accounts", {
         json: { account: account.value, password: password.input.value, ...value() },
         signal,
       }),
@@ -194,7 +194,7 @@ async function edit(account) {
     title: `Change the role of ${account.account}`,
     body: parts,
     action: "Save",
-    submit: ({ signal }) => change("PATCH", path`/v1/accounts/${account.account}`, { json: value(), signal }),
+    submit: ({ signal }) => change("PATCH", path`v1/accounts/${account.account}`, { json: value(), signal }),
   });
   // The pages depend on the role of the user who sees them.
   if (changed && account.account === session.account) location.reload();
@@ -208,7 +208,7 @@ async function setPassword(account) {
     body: [...parts, h("p", {}, "This ends the account's tokens, and its logins in other browsers.")],
     action: "Save",
     submit: async ({ signal }) =>
-      (await change("PATCH", path`/v1/accounts/${account}`, { json: { password: input.value }, signal })).json(),
+      (await change("PATCH", path`v1/accounts/${account}`, { json: { password: input.value }, signal })).json(),
   });
   finish(changed, `${account} has a new password. Ended tokens and logins: ${changed?.tokens_ended}.`);
 }
@@ -219,7 +219,7 @@ async function remove(account) {
     body: h("p", {}, "The account can no longer log in, and its tokens are lost. Its databases stay."),
     action: "Delete",
     danger: true,
-    submit: ({ signal }) => change("DELETE", path`/v1/accounts/${account}`, { signal }),
+    submit: ({ signal }) => change("DELETE", path`v1/accounts/${account}`, { signal }),
   });
   if (!deleted) return;
   toast(`Deleted ${account}.`);
@@ -241,7 +241,7 @@ async function createToken(account) {
       await renewSession();
       const json = { account, note: note.value, days: Number(lifetime.value) || undefined };
       // Sent only once: each request makes another token.
-      return (await send("POST", "/v1/tokens", { json, signal })).json();
+      return (await send("POST", "v1/tokens", { json, signal })).json();
     },
   });
   if (!created) return;
@@ -260,7 +260,7 @@ async function removeToken(id, browser) {
     ),
     action: browser ? "End login" : "Delete",
     danger: true,
-    submit: ({ signal }) => change("DELETE", path`/v1/tokens/${id}`, { signal }),
+    submit: ({ signal }) => change("DELETE", path`v1/tokens/${id}`, { signal }),
   });
   finish(deleted, "Deleted the token.");
 }

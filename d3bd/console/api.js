@@ -1,4 +1,5 @@
-// Requests to the HTTP API of this server, which d3b-http(7) describes.
+// Requests to the HTTP API of this server, which d3b-http(7) describes. All paths are relative, because a proxy may serve the
+// console below a path.
 
 // How often a request is sent before its error is shown.
 const TRIES = 3;
@@ -44,7 +45,7 @@ export class Problem extends Error {
   }
 }
 
-// Makes a path, and encodes the values in it: path`/v1/db/${name}`.
+// Makes a path, and encodes the values in it: path`v1/db/${name}`.
 export const path = (texts, ...values) => String.raw({ raw: texts }, ...values.map(encodeURIComponent));
 
 // A new idempotency key. crypto.randomUUID() exists only for HTTPS and localhost.

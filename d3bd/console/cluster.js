@@ -21,13 +21,13 @@ export function summary(cluster) {
 }
 
 export async function clusterPage(place, _, signal) {
-  const { version, sqlite } = await (await persist(() => send("GET", "/version", { signal }), signal)).json();
+  const { version, sqlite } = await (await persist(() => send("GET", "version", { signal }), signal)).json();
   const content = h("div", {});
   place.append(h("h1", {}, "Cluster"), content, h("p", { class: "hint" }, `d3b ${version}, SQLite ${sqlite}`));
   whileVisible(signal, async (both) => {
     for (;;) {
       try {
-        const cluster = await (await persist(() => send("GET", "/v1/cluster", { signal: both }), both)).json();
+        const cluster = await (await persist(() => send("GET", "v1/cluster", { signal: both }), both)).json();
         content.replaceChildren(...describe(cluster));
       } catch (error) {
         if (both.aborted) throw error;

@@ -11,7 +11,7 @@ import { checkDatabaseFile, putFile, refusal } from "./upload.js";
 const PARTS = { tables: ["Tables", showTables], sql: ["SQL", showSql], media: ["Media", showMedia] };
 
 export async function databasePage(place, [db, part = "tables", ...rest], signal) {
-  const info = await (await read(path`/v1/db/${db}`, { signal })).json();
+  const info = await (await read(path`v1/db/${db}`, { signal })).json();
   const facts = [
     size(info.size),
     info.media > 0 && count(info.media, "media file"),
@@ -47,7 +47,7 @@ export async function databasePage(place, [db, part = "tables", ...rest], signal
 // The browser itself fetches the file, so that a large one needs no memory here.
 async function download(db) {
   await renewSession();
-  h("a", { href: path`/v1/db/${db}/file`, download: `${db}.sqlite3` }).click();
+  h("a", { href: path`v1/db/${db}/file`, download: `${db}.sqlite3` }).click();
 }
 
 async function replace({ name, size: bytes }) {
@@ -68,7 +68,7 @@ async function replace({ name, size: bytes }) {
       const [file] = choose.files;
       if (file.size === 0) throw refusal("The file is empty", "It would make the database empty.");
       await checkDatabaseFile(file);
-      return putFile(path`/v1/db/${name}/file`, file, { signal, status });
+      return putFile(path`v1/db/${name}/file`, file, { signal, status });
     },
   });
   if (!done) return;
@@ -87,7 +87,7 @@ async function remove({ name, size: bytes, media }) {
     ),
     action: "Delete",
     danger: true,
-    submit: ({ signal }) => change("DELETE", path`/v1/db/${name}`, { signal }),
+    submit: ({ signal }) => change("DELETE", path`v1/db/${name}`, { signal }),
   });
   if (!done) return;
   toast(`Deleted ${name}.`);

@@ -21,7 +21,7 @@ export async function databasesPage(place, _, signal) {
     const both = AbortSignal.any([signal, searching.signal]);
     const find = search.value.trim();
     const next = (after) =>
-      read("/v1/db", { query: { limit: 100, find, after }, signal: both }).then((response) => response.json());
+      read("v1/db", { query: { limit: 100, find, after }, signal: both }).then((response) => response.json());
     const first = await next();
     if (first.databases.length > 0) list.replaceChildren(table(first, next));
     else if (find) list.replaceChildren(h("p", { class: "empty" }, `No name contains “${find}”.`));
@@ -40,7 +40,7 @@ export async function databasesPage(place, _, signal) {
 async function mayCreate(signal) {
   if (may("writer")) return true;
   if (!may("writer", session.databases[0])) return false;
-  const { databases } = await (await read("/v1/db", { signal })).json();
+  const { databases } = await (await read("v1/db", { signal })).json();
   return databases.length < session.databases.length;
 }
 
@@ -108,7 +108,7 @@ function createDatabase(dropped) {
       const file = dropped ?? choose.files[0];
       await checkDatabaseFile(file);
       await refuseExisting(name.value, signal);
-      const url = path`/v1/db/${name.value}/file`;
+      const url = path`v1/db/${name.value}/file`;
       const headers = { "If-None-Match": "*" };
       if (file) await putFile(url, file, { headers, signal, status });
       else await change("PUT", url, { headers, signal });
@@ -121,7 +121,7 @@ function createDatabase(dropped) {
 // Finds out before a long upload whether the name is taken.
 async function refuseExisting(name, signal) {
   try {
-    await read(path`/v1/db/${name}`, { signal });
+    await read(path`v1/db/${name}`, { signal });
   } catch (error) {
     if (error.code === "db-not-found") return;
     throw error;

@@ -12,7 +12,7 @@ const AGAIN = 2_000;
 
 export async function logPage(place, [db], signal) {
   const page = async (query) =>
-    (await persist(() => send("GET", "/v1/log", { query: { limit: PAGE, db, ...query }, signal }), signal)).json();
+    (await persist(() => send("GET", "v1/log", { query: { limit: PAGE, db, ...query }, signal }), signal)).json();
   const first = await page({});
   const body = h("tbody", {}, first.entries.map(row).reverse());
   let oldest = first.entries[0]?.slot ?? 0;
@@ -59,7 +59,7 @@ export async function logPage(place, [db], signal) {
 
   const take = async (both) => {
     const response = await persist(
-      () => send("GET", "/v1/log/follow", { query: { from: next, db }, signal: both }),
+      () => send("GET", "v1/log/follow", { query: { from: next, db }, signal: both }),
       both,
     );
     notice.replaceChildren();

@@ -85,7 +85,7 @@ async function watch(state, signal) {
   for (;;) {
     let [kind, text] = ["bad", "No answer"];
     try {
-      [kind, text] = summary(await (await persist(() => send("GET", "/v1/cluster", { signal }), signal)).json());
+      [kind, text] = summary(await (await persist(() => send("GET", "v1/cluster", { signal }), signal)).json());
     } catch (error) {
       if (signal.aborted) throw error;
     }

@@ -10,7 +10,7 @@ const PICTURE_MAX = 1 << 20;
 
 export async function showMedia(place, { name: db }, _, signal) {
   const next = async (after) =>
-    (await read(path`/v1/db/${db}/media`, { query: { limit: 100, after }, signal })).json();
+    (await read(path`v1/db/${db}/media`, { query: { limit: 100, after }, signal })).json();
   const first = await next();
   const writer = may("writer", db);
   if (writer) {
@@ -30,7 +30,7 @@ export async function showMedia(place, { name: db }, _, signal) {
     return;
   }
   const row = (file) => {
-    const url = path`/v1/db/${db}/media/${file.file_id}`;
+    const url = path`v1/db/${db}/media/${file.file_id}`;
     const shown = file.type.startsWith("image/") && file.size <= PICTURE_MAX;
     const item = h(
       "tr",
@@ -62,7 +62,7 @@ async function remove(db, { file_id: id }, item) {
     body: h("p", {}, "This deletes the file on every replica. It cannot be undone."),
     action: "Delete",
     danger: true,
-    submit: ({ signal }) => change("DELETE", path`/v1/db/${db}/media/${id}`, { signal }),
+    submit: ({ signal }) => change("DELETE", path`v1/db/${db}/media/${id}`, { signal }),
   });
   if (!done) return;
   item.remove();
@@ -84,7 +84,7 @@ async function store(db, dropped) {
     submit: async ({ signal, status }) => {
       const files = dropped.length > 0 ? dropped : [...choose.files];
       for (const [index, file] of files.entries()) {
-        const url = path`/v1/db/${db}/media/${file.name}`;
+        const url = path`v1/db/${db}/media/${file.name}`;
         if (!replace.checked && (await exists(url, signal))) {
           const before = index > 0 ? ` ${count(index, "file")} before it ${index > 1 ? "are" : "is"} stored.` : "";
           throw refusal(

@@ -31,7 +31,7 @@ export function parseExactly(text) {
 // Runs a statement, and reads its first rows. If there are more, the server stops there.
 export async function run(db, sql, args, { rows: limit, signal, write = false }) {
   const options = { json: { sql, args }, headers: { Accept: "application/x-ndjson" }, signal };
-  const url = path`/v1/db/${db}/query`;
+  const url = path`v1/db/${db}/query`;
   const response = await (write ? change("POST", url, options) : read(url, { method: "POST", ...options }));
   const result = { columns: [], rows: [], more: false };
   for await (const line of lines(response)) {

@@ -27,7 +27,7 @@ export async function startSession() {
 
 // Asks for the password if the session has expired. For what cannot ask by itself, such as a download by the browser.
 export async function renewSession() {
-  session = await (await persist(() => send("GET", "/v1/session"))).json();
+  session = await (await persist(() => send("GET", "v1/session"))).json();
 }
 
 let login;
@@ -64,7 +64,7 @@ async function askPassword() {
 
 export async function openSession(account, password) {
   try {
-    session = await (await send("POST", "/v1/session", { json: { account, password } })).json();
+    session = await (await send("POST", "v1/session", { json: { account, password } })).json();
   } catch (error) {
     if (error.status === 429 && error.retryAfter) error.hint ??= `Try again in ${error.retryAfter} seconds.`;
     throw error;
@@ -75,7 +75,7 @@ export async function logOut() {
   // Until the page is loaded again, its other requests must not ask for a password.
   onUnauthorized(() => new Promise(() => {}));
   try {
-    await send("DELETE", "/v1/session");
+    await send("DELETE", "v1/session");
   } finally {
     location.reload();
   }

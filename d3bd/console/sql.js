@@ -112,7 +112,7 @@ async function runAll(db, statements, signal) {
 
 async function batch(db, statements, signal) {
   const json = { statements: statements.map(({ sql }) => ({ sql })) };
-  const response = await change("POST", path`/v1/db/${db}/batch`, { json, signal });
+  const response = await change("POST", path`v1/db/${db}/batch`, { json, signal });
   return parseExactly(await response.text()).results.map(({ rows, ...result }) => ({
     ...result,
     rows: rows.slice(0, ROWS_MAX),
@@ -135,7 +135,7 @@ function show(db, sql, { columns, rows, more, rows_affected: affected }, time) {
     notice.textContent = "Fetching all rows…";
     try {
       const options = { query: { sql }, headers: { Accept: "text/csv" } };
-      save(await (await persist(() => send("GET", path`/v1/db/${db}/query`, options))).blob(), `${db}.csv`);
+      save(await (await persist(() => send("GET", path`v1/db/${db}/query`, options))).blob(), `${db}.csv`);
       notice.textContent = "";
     } catch (error) {
       notice.replaceChildren(problem(error));

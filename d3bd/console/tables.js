@@ -123,7 +123,7 @@ async function showTable(place, db, table, signal) {
     }
   }
 
-  const schema = (await (await read(path`/v1/db/${db}/schema`, { signal })).json()).objects;
+  const schema = (await (await read(path`v1/db/${db}/schema`, { signal })).json()).objects;
   const definitions = schema
     .filter(({ table: of, sql: text }) => of === table.name && text)
     .map(({ sql: text }) => `${text};`);

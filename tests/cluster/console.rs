@@ -22,7 +22,7 @@ fn a_browser_gets_the_console_and_its_files() {
     let mut names: Vec<String> = Vec::new();
     while let Some(text) = found.pop() {
         let named =
-            text.split('"').filter_map(|part| part.strip_prefix("/console/").or_else(|| part.strip_prefix("./")));
+            text.split('"').filter_map(|part| part.strip_prefix("console/").or_else(|| part.strip_prefix("./")));
         for name in named.map(str::to_owned) {
             if names.contains(&name) {
                 continue;

@@ -21,6 +21,8 @@ pub struct LoadTarget {
     pub address: SocketAddr,
     /// The value of the `Host` header.
     pub host: String,
+    /// The path below which a proxy serves the server. Mostly empty.
+    pub prefix: String,
     /// `None` for plain HTTP.
     pub tls: Option<Tls>,
 }

@@ -292,6 +292,9 @@ impl<'a, W: Workload> Worker<'a, W> {
         it.connection.out.clear();
         it.connection.sent = 0;
         self.work.request(client, &target.host, &mut it.connection.out);
+        if let Some(path) = it.connection.out.iter().position(|byte| *byte == b'/') {
+            it.connection.out.splice(path..path, target.prefix.bytes());
+        }
         if let Err(error) = done.and_then(|()| it.connection.send()) {
             self.broken(client, &error, now);
         }

@@ -149,7 +149,7 @@ fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError>
     } else {
         None
     };
-    Ok(LoadTarget { address, host: host.to_owned(), tls })
+    Ok(LoadTarget { address, host: host.to_owned(), prefix: endpoint.prefix().to_owned(), tls })
 }
 
 /// Sends a write before or after the load.
@@ -193,7 +193,7 @@ fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<()
     let slot = current_slot(&spec.databases[0], session)?;
     for target in targets {
         let scheme = if target.tls.is_some() { "https" } else { "http" };
-        let Ok(endpoint) = format!("{scheme}://{}", target.host).parse::<Endpoint>() else { continue };
+        let Ok(endpoint) = format!("{scheme}://{}{}", target.host, target.prefix).parse::<Endpoint>() else { continue };
         progress.set_message(format!("waiting for {endpoint}"));
         match (ReplicaAt { client: session.client.only(&endpoint), slot, session }).catch_up(&spec.databases[0]) {
             Ok(()) | Err(CliError::Client(ClientError::Unreachable(_))) => {}

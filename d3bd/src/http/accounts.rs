@@ -205,7 +205,8 @@ pub(crate) async fn log_out(call: &Call) -> Result<Response, Problem> {
 fn set_cookie(response: &mut Response, call: &Call, secret: &str, seconds: u64) {
     // Over plain HTTP, a browser would not store a cookie that is `Secure`.
     let secure = if call.caller.sender().is_encrypted { "; Secure" } else { "" };
-    let cookie = format!("{COOKIE_NAME}={secret}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
+    // Without `Path`, the cookie is for `/v1`, also below the path of a proxy. Other programs behind that proxy do not get it.
+    let cookie = format!("{COOKIE_NAME}={secret}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
     set_header(response, "set-cookie", &cookie);
 }
 

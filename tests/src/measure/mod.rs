@@ -47,7 +47,12 @@ pub fn is_wanted(only: &[String], name: &str) -> bool {
 }
 
 pub fn target(address: &str) -> LoadTarget {
-    LoadTarget { address: address.parse().expect("an address with its port"), host: address.to_owned(), tls: None }
+    LoadTarget {
+        address: address.parse().expect("an address with its port"),
+        host: address.to_owned(),
+        prefix: String::new(),
+        tls: None,
+    }
 }
 
 /// The addresses of all replicas.

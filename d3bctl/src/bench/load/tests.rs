@@ -25,7 +25,7 @@ fn server(decide: impl Fn(u64) -> ScriptedReply + Send + Sync + 'static) -> Load
             std::thread::spawn(move || serve(stream.unwrap(), &*decide, &count));
         }
     });
-    LoadTarget { address, host: address.to_string(), tls: None }
+    LoadTarget { address, host: address.to_string(), prefix: String::new(), tls: None }
 }
 
 fn serve(mut stream: TcpStream, decide: &dyn Fn(u64) -> ScriptedReply, count: &AtomicU64) {
@@ -190,7 +190,7 @@ fn errors_are_counted_and_refused_operations_are_sent_again() {
 #[test]
 fn a_server_that_is_down_is_reported() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let target = LoadTarget { address: free, host: free.to_string(), tls: None };
+    let target = LoadTarget { address: free, host: free.to_string(), prefix: String::new(), tls: None };
     let (outcome, _) = drive(&plan(2, 200), &[target], Lost::Repeat);
     assert!(outcome.done() == 0 && outcome.reconnects > 0 && !outcome.examples.is_empty());
 }
