@@ -3,6 +3,7 @@
 //! JSON has no bytes and no infinities. So a BLOB is `{"$blob":"BASE64"}`, and an infinity is `{"$real":"inf"}`. Arrays and
 //! other objects are not SQL values. They are refused without parsing what is in them, so deep nesting does no harm.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use base64::Engine as _;
@@ -70,6 +71,26 @@ impl From<serde_json::Error> for JsonError {
     }
 }
 
+/// Replaces each lone surrogate in JSON, such as `\ud83d`, by U+FFFD. JavaScript writes one if `slice` has cut an emoji in two,
+/// and UTF-8 cannot hold it. All offsets stay as they are.
+pub fn well_formed(json: &str) -> Cow<'_, str> {
+    let unit = |at: usize| u16::from_str_radix(json.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
+    let mut mended = Cow::Borrowed(json);
+    let mut escape_end = 0;
+    for (at, _) in json.match_indices('\\') {
+        if at < escape_end {
+            continue;
+        }
+        escape_end = at + 2;
+        match unit(at) {
+            Some(0xd800..0xdc00) if matches!(unit(at + 6), Some(0xdc00..0xe000)) => escape_end = at + 12,
+            Some(0xd800..0xe000) => mended.to_mut().replace_range(at..at + 6, "\\ufffd"),
+            Some(_) | None => {}
+        }
+    }
+    mended
+}
+
 /// Reads one value. As in SQLite, `true` is 1 and `false` is 0.
 ///
 /// # Errors
@@ -80,7 +101,7 @@ pub fn parse_value(raw: &RawValue) -> Result<Value, JsonError> {
         Some(b'n') => Ok(Value::Null),
         Some(b't') => Ok(Value::Integer(1)),
         Some(b'f') => Ok(Value::Integer(0)),
-        Some(b'"') => Ok(Value::Text(serde_json::from_str(text)?)),
+        Some(b'"') => Ok(Value::Text(serde_json::from_str(&well_formed(text))?)),
         Some(b'[') => Err(JsonError::Array),
         Some(b'{') => parse_tagged(text),
         _ => parse_number(text),
@@ -211,9 +232,33 @@ impl Style {
     pub const LEGACY: Style = Style { integers: Integers::Numbers, non_json: NonJsonValues::Legacy };
 }
 
+/// Writes JSON that is one line for every reader.
+pub fn write(out: &mut Vec<u8>, value: &(impl serde::Serialize + ?Sized)) {
+    value.serialize(&mut serde_json::Serializer::with_formatter(out, OneLine)).expect("our own types are JSON");
+}
+
+/// Also escapes the line breaks of Unicode. JSON allows them in strings, but Python's `splitlines` and Java's `Scanner` end a
+/// line there.
+struct OneLine;
+
+impl serde_json::ser::Formatter for OneLine {
+    fn write_string_fragment<W: std::io::Write + ?Sized>(&mut self, out: &mut W, text: &str) -> std::io::Result<()> {
+        let mut written = 0;
+        if !text.is_ascii() {
+            for (at, found) in
+                text.char_indices().filter(|(_, found)| matches!(found, '\u{85}' | '\u{2028}' | '\u{2029}'))
+            {
+                write!(out, "{}\\u{:04x}", &text[written..at], u32::from(found))?;
+                written = at + found.len_utf8();
+            }
+        }
+        out.write_all(&text.as_bytes()[written..])
+    }
+}
+
 /// Writes a string with its quotes.
 pub fn write_string(out: &mut Vec<u8>, text: &str) {
-    serde_json::to_writer(out, text).expect("writing a string into memory does not fail");
+    write(out, text);
 }
 
 /// Writes an integer.
@@ -290,7 +335,7 @@ pub(crate) fn write_separated<I: IntoIterator>(out: &mut Vec<u8>, items: I, writ
 
 /// Writes an array of strings.
 pub fn write_strings(out: &mut Vec<u8>, texts: &[String]) {
-    serde_json::to_writer(out, texts).expect("writing strings into memory does not fail");
+    write(out, texts);
 }
 
 /// The names of the columns of a result, encoded once to write many rows as objects. Of columns with equal names, only the
@@ -386,7 +431,17 @@ mod tests {
         check_refused("{\"$blob\":7}", "base64");
         check_refused("{\"$real\":\"nan\"}", "no NaN");
         check_refused("{\"$real\":1}", "\"inf\" or \"-inf\"");
-        check_refused("\"\\ud800\"", "not JSON");
+    }
+
+    #[test]
+    fn lone_surrogates_are_replaced() {
+        check_parse(r#""nice \ud83d""#, Value::Text("nice \u{fffd}".to_owned()));
+        check_parse(
+            r#""\uDE00\ud83d\ud83d\ude00\ud83d\n""#,
+            Value::Text("\u{fffd}\u{fffd}\u{1f600}\u{fffd}\n".to_owned()),
+        );
+        check_parse(r#""\\ud83d\\\ud83d""#, Value::Text("\\ud83d\\\u{fffd}".to_owned()));
+        assert_eq!(well_formed("\\ud83\u{e4}\\"), "\\ud83\u{e4}\\");
     }
 
     #[test]
@@ -427,6 +482,8 @@ mod tests {
 
     #[test]
     fn values_are_written_exactly() {
+        let escaped = r#""a\u2028\u2029b\u0085""#;
+        check_write(Value::Text("a\u{2028}\u{2029}b\u{85}".to_owned()), escaped, escaped);
         check_write(Value::Null, "null", "null");
         check_write(Value::Integer(i64::MIN), "-9223372036854775808", "-9223372036854775808");
         check_write(Value::Real(1.0), "1.0", "1.0");

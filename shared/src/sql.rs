@@ -248,7 +248,8 @@ pub fn parameters(sql: &str) -> Vec<Option<&str>> {
                     continue;
                 };
                 names.resize(names.len().max(number), None);
-                names[number - 1] = Some(token.text);
+                // As in SQLite, a parameter keeps its first name.
+                names[number - 1].get_or_insert(token.text);
             }
             None => {
                 known.entry(token.text).or_insert_with(|| names.push(Some(token.text)));

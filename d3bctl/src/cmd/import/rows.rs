@@ -133,6 +133,7 @@ impl<R: BufRead> RowReader<R> {
                 if text.trim().is_empty() {
                     continue;
                 }
+                let text = d3b::json::well_formed(&text);
                 let ObjectMembers(members) = serde_json::from_str(&text).map_err(|error| fail(error.to_string()))?;
                 let (names, fields) = members.into_iter().map(|(name, value)| (name, field(value.get()))).unzip();
                 return Ok(Some(Row { line: *line, names: Some(names), fields }));
