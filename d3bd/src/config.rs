@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use d3b::ReplicaId;
+use d3b::{DatabaseName, ReplicaId};
 use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
-use crate::http::{self, AllowedPages, Proxies};
+use crate::http::{self, Addressing, AllowedPages, Proxies};
 use crate::logging::LogFormat;
 
 mod parse;
 
 use parse::{
-    list, parse_address, parse_duration, parse_duration_or_none, parse_grace, parse_origins, parse_rate,
+    list, parse_address, parse_domain, parse_duration, parse_duration_or_none, parse_grace, parse_origins, parse_rate,
     parse_replicas, parse_size, parse_snapshot_rate, read_key, read_token,
 };
 
@@ -107,6 +107,9 @@ settings! {
     "http.listen_unix", "listen-unix", "PATH", "", "Path of a unix socket on which HTTP is served as well.";
     "http.hosts", "hosts", "NAME,...", "",
         "Names by which HTTP clients may address this server, besides addresses and localhost; any with TLS.";
+    "http.domain", "domain", "NAME", "",
+        "With db.example, clients of libsql reach the database shop at the host shop.db.example, without a path.";
+    "http.default_database", "default-database", "DB", "", "The database for clients of libsql whose URL names none.";
     "http.origins", "origins", "URL,...", "",
         "Origins whose web pages may use the HTTP API, such as https://app.example, besides this server's own.";
     "http.trusted_proxies", "trusted-proxies", "ADDR,...", "",
@@ -245,6 +248,9 @@ impl Merged {
         for (name, value) in environment.iter().filter(|(name, _)| name.starts_with(VARIABLE) && *name != "D3BD_CONFIG")
         {
             let Some(setting) = SETTINGS.iter().find(|setting| setting.variable() == *name) else {
+                if describes_a_service(name, value) {
+                    continue;
+                }
                 let last_word = name.rsplit('_').next().unwrap_or(name);
                 let similar = SETTINGS.iter().map(Setting::variable).find(|known| known.ends_with(last_word));
                 let suggestion = similar.map(|name| format!(" (did you mean {name}?)")).unwrap_or_default();
@@ -316,12 +322,15 @@ impl Merged {
             database_memory: self.parse("limits.database_memory", parse_size)?,
             slow: self.parse("log.slow", parse_duration_or_none)?,
         };
+        let domain = self.parse("http.domain", parse_domain)?;
+        let default_database = self
+            .parse("http.default_database", |name| (!name.is_empty()).then(|| DatabaseName::new(name)).transpose())?;
+        let mut hosts = list(self.get("http.hosts"));
+        hosts.extend(domain.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
         let http = http::HttpOptions {
+            addressing: Addressing { domain, default_database },
             insecure: self.parse("security.insecure", str::parse::<bool>)?,
-            pages: AllowedPages {
-                hosts: list(self.get("http.hosts")),
-                origins: self.parse("http.origins", parse_origins)?,
-            },
+            pages: AllowedPages { hosts, origins: self.parse("http.origins", parse_origins)? },
             proxies: self.parse("http.trusted_proxies", |text| Proxies::parse(&list(text)))?,
             tls: self.certificates(CertificateUse::Http)?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,
@@ -378,6 +387,20 @@ impl Merged {
         }
         text
     }
+}
+
+/// Whether Kubernetes or `docker --link` has set a variable, for a service with a name such as `d3bd` or `d3bd-peers`.
+/// `D3BD_PORT=8055` is not one of them: a person has set it, and must learn that it has no effect.
+fn describes_a_service(name: &str, value: &str) -> bool {
+    let words: Vec<&str> = name.split('_').collect();
+    (1..words.len()).any(|at| match words[at..] {
+        ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] | ["PORT", _, "TCP" | "UDP" | "SCTP", ..] | ["ENV", _, ..] => {
+            true
+        }
+        ["PORT"] => value.contains("://"),
+        ["NAME"] => value.starts_with('/'),
+        _ => false,
+    })
 }
 
 fn file_to_read(flags: &Flags, environment: &BTreeMap<String, String>) -> Option<PathBuf> {
@@ -533,6 +556,25 @@ mod tests {
     }
 
     #[test]
+    fn variables_that_describe_a_service_are_ignored() {
+        for service in ["D3BD", "D3BD_PEERS", "D3BD_HTTP", "D3BD_0"] {
+            for (name, value) in [
+                ("SERVICE_HOST", "10.96.0.7"),
+                ("SERVICE_PORT", "8055"),
+                ("SERVICE_PORT_HTTP_API", "8055"),
+                ("PORT", "tcp://10.96.0.7:8055"),
+                ("PORT_8055_TCP", "tcp://10.96.0.7:8055"),
+                ("PORT_8055_UDP_ADDR", "10.96.0.7"),
+                ("NAME", "/app/d3bd"),
+                ("ENV_D3BD_REPLICA_ID", "2"),
+            ] {
+                merge(Flags::default(), &[(&format!("{service}_{name}"), value)]).unwrap();
+            }
+        }
+        check_error(merge(Flags::default(), &[("D3BD_PORT", "8055")]), "names no setting");
+    }
+
+    #[test]
     fn values_that_make_no_sense_are_named() {
         let flags = |id: &str, replicas: &str| given(&[("replica.id", id), ("peer.replicas", replicas)]);
         check_error(merge(flags("0", ""), &[]), "must be a number from 1 up");
@@ -544,6 +586,7 @@ mod tests {
         check_error(merge(Flags::default(), &[("D3BD_LIMITS_UPLOAD_MAX", "many")]), "must be a number of bytes");
         let slow = [("D3BD_SNAPSHOT_BYTES_PER_SECOND", "64KiB")];
         check_error(merge(Flags::default(), &slow), "at least 1MiB");
+        check_error(merge(Flags::default(), &[("D3BD_HTTP_DOMAIN", "*.db.example")]), "such as db.example");
         check_error(merge(Flags::default(), &[("D3BD_LOG_FORMAT", "xml")]), "must be text or json");
         check_error(merge(Flags::default(), &[("D3BD_HTTP_ORIGINS", "*")]), "such as https://app.example");
     }

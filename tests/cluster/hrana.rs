@@ -187,7 +187,7 @@ fn a_transaction_in_one_request_is_one_operation() {
     // The client expects a result for each step before the one that failed.
     let answer = run(json!([transaction(&["INSERT INTO t VALUES(5)", "INSERT INTO t VALUES(1)", "SELECT 1"])]));
     let batch = result(&answer, 0);
-    assert_eq!(batch["step_errors"][2]["code"], "SQLITE_CONSTRAINT_UNIQUE");
+    assert_eq!(batch["step_errors"][2]["extended_code"], "SQLITE_CONSTRAINT_UNIQUE");
     let is_null: Vec<bool> = batch["step_results"].as_array().expect("results").iter().map(Value::is_null).collect();
     assert_eq!(is_null, [false, false, true, true, true, false]);
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t WHERE n = 5"), 0);
@@ -211,7 +211,7 @@ fn an_interactive_transaction_goes_on_at_every_replica() {
     assert_eq!(error(&again, 0), "BAD_REQUEST");
     let nested = ["SAVEPOINT a", "DELETE FROM t", "ROLLBACK TO a", "INSERT INTO t VALUES(1)", "RELEASE a"].map(execute);
     let second = pipeline(cluster.replica(3), &first["baton"], json!(nested));
-    assert_eq!(error(&second, 3), "SQLITE_CONSTRAINT_UNIQUE");
+    assert_eq!(error(&second, 3), "SQLITE_CONSTRAINT");
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 0);
     let committed = pipeline(cluster.replica(1), &second["baton"], json!([execute("COMMIT"), count]));
     assert_eq!(integer(&committed, 1), "2");
@@ -253,7 +253,7 @@ fn a_migration_can_do_without_foreign_keys() {
             execute("SELECT * FROM b"),
         ]),
     );
-    assert_eq!(error(&answer, 2), "SQLITE_CONSTRAINT_FOREIGNKEY");
+    assert_eq!(error(&answer, 2), "SQLITE_CONSTRAINT");
     assert_eq!(result(&answer, 3)["rows"], json!([[{"type": "integer", "value": "1"}]]));
 }
 
@@ -283,7 +283,7 @@ fn a_cursor_answers_in_lines() {
     let lines = cursor(json!([{"stmt": {"sql": many}}]));
     assert_eq!(lines.len(), 10_003);
     assert!(lines[0]["baton"].is_string() && lines[10_002]["type"] == "step_end", "{}", lines[10_002]);
-    assert_eq!(cursor(json!([{"stmt": {"sql": "SELEC"}}]))[1]["error"]["code"], "SQLITE_ERROR");
+    assert_eq!(cursor(json!([{"stmt": {"sql": "SELEC"}}]))[1]["error"]["code"], "SQL_PARSE_ERROR");
 }
 
 #[test]
@@ -328,9 +328,83 @@ fn bad_requests_are_refused_with_a_reason() {
         ]),
     );
     let codes: Vec<&str> = (0..6).map(|place| error(&answer, place)).collect();
-    assert_eq!(codes, ["BAD_REQUEST", "BAD_REQUEST", "BAD_REQUEST", "BAD_REQUEST", "SQLITE_TOOBIG", "SQLITE_ERROR"]);
+    assert_eq!(codes, ["BAD_REQUEST", "BAD_REQUEST", "ARGS_INVALID", "BAD_REQUEST", "SQLITE_TOOBIG", "SQLITE_UNKNOWN"]);
     assert_eq!(result(&answer, 6)["rows"], json!([[{"type": "integer", "value": "1"}]]));
     let headers = [("authorization", "Bearer "), ("content-type", "application/json")];
     let body = json!({"requests": [execute("SELECT 1")]}).to_string();
     Http::new().send("POST", &replica.url(path), &headers, body.as_str()).expect(200);
+}
+
+/// The source is `StmtError` in libsql-server/src/hrana/stmt.rs. It never sends SQLITE_ERROR or an extended code.
+#[test]
+fn errors_have_the_codes_of_libsql_server() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, n NOT NULL)");
+    let answer = |stmt: &Value| pipeline(cluster.replica(1), &Value::Null, json!([{"type": "execute", "stmt": stmt}]));
+    for (sql, code) in [
+        ("INSERT INTO t VALUES(1, NULL)", "SQLITE_CONSTRAINT"),
+        ("INSERT INTO t VALUES('a', 1)", "SQLITE_MISMATCH"),
+        ("SELECT * FROM u", "SQLITE_UNKNOWN"),
+        ("SELECT m FROM t", "SQL_INPUT_ERROR"),
+        ("SELEC", "SQL_PARSE_ERROR"),
+        ("SELECT (", "SQL_PARSE_ERROR"),
+        ("SELECT 'a", "SQL_PARSE_ERROR"),
+        ("-- nothing", "SQL_NO_STATEMENT"),
+        ("SELECT 1; SELECT 2", "SQL_MANY_STATEMENTS"),
+        ("SELECT ?", "ARGS_INVALID"),
+        ("SELECT zeroblob(7000000) FROM json_each('[1, 2, 3, 4, 5, 6, 7, 8]')", "RESPONSE_TOO_LARGE"),
+    ] {
+        assert_eq!(error(&answer(&json!({"sql": sql})), 0), code, "{sql}");
+    }
+    for sql in ["SELECT :b", "SELECT :a, :b"] {
+        let stmt = json!({"sql": sql, "named_args": [{"name": "a", "value": {"type": "null"}}]});
+        assert_eq!(error(&answer(&stmt), 0), "ARGS_INVALID", "{sql}");
+    }
+    // Astro DB compares this whole text.
+    let missing = answer(&json!({"sql": "SELECT * FROM u"}));
+    assert_eq!(missing["results"][0]["error"]["message"], "SQLite error: no such table: u");
+}
+
+#[test]
+fn the_path_or_the_host_names_the_database_or_it_is_the_default() {
+    let options = ClusterOptions::replicas(1).flag("--domain", "db.localhost").flag("--default-database", "other");
+    let cluster = Cluster::with(options);
+    cluster.create_with("shop", "shop(n)");
+    cluster.create_with("other", "other(n)");
+    let send = |host: &str, path: &str, body: Value| {
+        cluster.http.send("POST", &cluster.replica(1).url(path), &[("host", host)], body.to_string().as_str())
+    };
+    let sql = "SELECT name FROM sqlite_schema WHERE name IN ('shop', 'other')";
+    let ask = |host, path| send(host, path, json!({"requests": [execute(sql)]}));
+    for (host, path, db) in [
+        ("shop.db.localhost", "/v2/pipeline", "shop"),
+        ("Shop.DB.localhost.:8055", "//v3/pipeline?timeout=1m", "shop"),
+        ("shop.db.localhost", "/v1/db/other/v3/pipeline", "other"),
+        ("db.localhost", "/v3/pipeline", "other"),
+        ("localhost", "/v3/pipeline/", "other"),
+        ("localhost", "/v1/db/shop//v3/pipeline", "shop"),
+    ] {
+        assert_eq!(result(&ask(host, path).expect(200).json(), 0)["rows"][0][0]["value"], db, "{host}{path}");
+    }
+    // A wrong name never leads to the default database.
+    assert_eq!(error(&ask("shpo.db.localhost", "/v2/pipeline").json(), 0), "DB_NOT_FOUND");
+    ask("localhost", "/v1/db/v2/pipeline").expect(404);
+    ask("shopdb.localhost", "/v2/pipeline").expect(421);
+}
+
+/// @libsql/hrana-client 0.10 and libsql-client 0.3 for Python show only the status of `application/problem+json`.
+#[test]
+fn a_client_can_read_why_it_was_refused() {
+    let cluster = crate::access::Guarded::with(ClusterOptions::replicas(1)).cluster;
+    for (path, status, reason) in [
+        ("/v2/pipeline", 404, "--default-database"),
+        ("/v1/db/v2/pipeline", 404, "end the URL with a slash"),
+        ("/v1/db/shop/v2/pipeline", 401, "has accounts"),
+        ("/v1/db/shop/v2", 405, "does not take POST"),
+    ] {
+        let answer = cluster.replica(1).post(path, &json!({"requests": []})).expect(status);
+        assert_eq!(answer.header("content-type"), Some("application/json"), "{path}");
+        let body: Value = answer.json();
+        assert!(["message", "error"].iter().all(|name| body[name].to_string().contains(reason)), "{body}");
+    }
 }

@@ -29,6 +29,19 @@ pub(super) fn parse_origins(text: &str) -> Result<Vec<String>, String> {
     list(text).into_iter().map(parse).collect()
 }
 
+pub(super) fn parse_domain(text: &str) -> Result<Option<String>, String> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let domain = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+    let is_label =
+        |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if !domain.split('.').all(is_label) || !domain.contains(char::is_alphabetic) {
+        return Err("must be a host name without a scheme, a port or a star, such as db.example".to_owned());
+    }
+    Ok(Some(domain))
+}
+
 pub(super) fn parse_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| "must be an address and a port, such as 127.0.0.1:8055 or [::1]:8055".to_owned())
 }

@@ -251,7 +251,8 @@ impl Gate {
             if sender.is_local || self.insecure {
                 return Ok((Identity::Anyone, Proof::None, Rights::ADMIN));
             }
-            let detail = "this cluster has no accounts yet, so it serves only clients on its own machines";
+            let detail = "this cluster has no accounts yet, so it serves only clients on its own machines, \
+                          which use its address or localhost, and no proxy";
             return Err(Problem::new(Code::Forbidden, detail)
                 .with_hint("create the first account on one of them: d3bctl account create NAME"));
         }

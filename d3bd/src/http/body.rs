@@ -1,5 +1,6 @@
 //! Request bodies, with bounds for their size and for how slowly they may arrive.
 
+use std::borrow::Cow;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -276,11 +277,12 @@ pub(crate) fn check_digest(announced: Option<Digest>, found: Digest) -> Result<(
 }
 
 /// The text of a JSON body, which must not be empty.
-pub(crate) fn utf8(body: &Bytes) -> Result<&str, Problem> {
+pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>, Problem> {
     if body.is_empty() {
         return Err(bad_request("the body is empty; a JSON object is expected"));
     }
     std::str::from_utf8(body)
+        .map(d3b::json::well_formed)
         .map_err(|error| bad_request(format!("the body is not UTF-8: byte {} is invalid", error.valid_up_to())))
 }
 

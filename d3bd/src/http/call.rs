@@ -56,6 +56,8 @@ pub(crate) struct Head {
     pub(crate) headers: HeaderMap,
     /// The id of the request, for its answer and the log.
     pub(crate) request_id: String,
+    /// The default database of the replica to which the client has sent the request.
+    pub(super) default_database: Option<DatabaseName>,
     /// The JSON body, once a handler has read it.
     pub(super) json: OnceLock<Bytes>,
 }
@@ -130,7 +132,7 @@ impl Call {
     /// Reads the JSON object in the body. An empty body counts as `{}`.
     pub(crate) async fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, Problem> {
         let body = self.json_body().await?;
-        statement::read(if body.is_empty() { "{}" } else { utf8(&body)? })
+        statement::read(&if body.is_empty() { "{}".into() } else { utf8(&body)? })
     }
 
     /// The last slot that this replica has given to its engine. A later read with `level=at-least` and this slot sees no older
@@ -222,7 +224,8 @@ pub(crate) fn json(status: StatusCode, body: &impl serde::Serialize) -> Response
 }
 
 pub(crate) fn json_line(value: &impl serde::Serialize) -> Vec<u8> {
-    let mut line = serde_json::to_vec(value).expect("our own types are JSON");
+    let mut line = Vec::new();
+    d3b::json::write(&mut line, value);
     line.push(b'\n');
     line
 }

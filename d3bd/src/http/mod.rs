@@ -7,12 +7,14 @@
 //!    the handshake before.
 //! 2. `service` finds out with `proxies` who has sent the request, checks with `pages` that no foreign web page did,
 //!    assigns a request id, and writes out problems.
-//! 3. `routes` finds the operation, and `access` refuses it to those who may not use it.
+//! 3. `address` completes the path for clients of libsql, `routes` finds the operation, and
+//!    `access` refuses it to those who may not use it.
 //! 4. The handler of the operation runs, in the module of the resource. If this replica must not answer for the database now,
 //!    `relay` has another replica do that.
 
 mod access;
 mod accounts;
+mod address;
 mod admin;
 mod backup;
 mod body;
@@ -52,6 +54,7 @@ mod streams;
 mod tls;
 mod transactions;
 
+pub use self::address::Addressing;
 pub use self::pages::AllowedPages;
 pub use self::proxies::Proxies;
 pub use self::server::{HttpOptions, serve};

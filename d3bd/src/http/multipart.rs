@@ -65,7 +65,7 @@ pub(crate) async fn receive<T>(
         match field.name() {
             Some("json") if json.is_none() => {
                 let text = body::gather(field.map(produced), None, JSON_BYTES_MAX, &mut call.body_memory).await?;
-                json = Some((read(body::utf8(&text)?)?, text));
+                json = Some((read(&body::utf8(&text)?)?, text));
             }
             Some("file") if file.is_none() => {
                 body::check_encoding(field.headers())?;

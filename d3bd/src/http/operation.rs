@@ -8,7 +8,7 @@ use warp::reply::Response;
 use super::access::Permission;
 use super::call::Call;
 use super::parameters::Parameters;
-use super::{hrana, problem};
+use super::problem;
 
 pub(super) struct Route {
     pub(super) method: &'static str,
@@ -89,11 +89,7 @@ pub(super) const fn delete(
 
 impl Route {
     pub(super) async fn run(&self, call: &mut Call) -> Response {
-        match self.handle(call).await {
-            Ok(response) => response,
-            Err(problem) if self.is_hrana() => hrana::problem::response(&problem),
-            Err(problem) => problem::response(problem),
-        }
+        self.handle(call).await.unwrap_or_else(problem::response)
     }
 
     async fn handle(&self, call: &mut Call) -> Result<Response, Problem> {
@@ -110,7 +106,11 @@ impl Route {
 
     /// Whether its clients expect errors in the form of the protocol Hrana.
     pub(super) fn is_hrana(&self) -> bool {
-        self.path.contains("/v2/") || self.path.contains("/v3/")
+        let rest = self.path.strip_prefix("/v1/db/{db}");
+        rest.is_some_and(|rest| {
+            ["/v1", "/v2", "/v3"].iter().any(|version| rest.starts_with(version))
+                || (rest.is_empty() && self.method == "POST")
+        })
     }
 
     pub(super) const fn ignoring_query(self) -> Route {

@@ -10,10 +10,12 @@ use hyper::header::{
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use warp::reply::{Reply as _, Response};
 
+use super::address::subdomain;
+
 /// The pages of this server may send requests, and those of origins that the settings allow.
 #[derive(Debug, Clone, Default)]
 pub struct AllowedPages {
-    /// Names of this server, besides addresses and localhost.
+    /// Names of this server, besides addresses and localhost. `*.db.example` stands for all names that end so.
     pub hosts: Vec<String>,
     /// Such as `https://app.example`.
     pub origins: Vec<String>,
@@ -97,6 +99,7 @@ fn is_ours(authority: &str, hosts: &[String]) -> bool {
     host.parse::<IpAddr>().is_ok()
         || host.eq_ignore_ascii_case("localhost")
         || hosts.iter().any(|known| host.eq_ignore_ascii_case(known))
+        || hosts.iter().filter_map(|known| known.strip_prefix("*.")).any(|domain| subdomain(host, domain).is_some())
 }
 
 #[cfg(test)]

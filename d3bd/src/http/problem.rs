@@ -19,7 +19,17 @@ pub(super) fn code(response: &Response) -> Option<Code> {
 }
 
 /// Writes an attached problem into the status, headers and body of its response.
-pub(crate) fn write_out(mut response: Response, request_id: &str) -> Response {
+pub(crate) fn write_out(response: Response, request_id: &str) -> Response {
+    write_out_as(response, request_id, "application/problem+json", Problem::to_json)
+}
+
+/// The same with another form of the body.
+pub(crate) fn write_out_as(
+    mut response: Response,
+    request_id: &str,
+    content_type: &'static str,
+    body: fn(&Problem) -> serde_json::Value,
+) -> Response {
     let Some(mut problem) = response.extensions_mut().remove::<Problem>() else { return response };
     problem.request_id = Some(request_id.to_owned());
     if problem.code == Code::Internal {
@@ -27,11 +37,11 @@ pub(crate) fn write_out(mut response: Response, request_id: &str) -> Response {
     }
     let (mut parts, _) = response.into_parts();
     parts.status = status(&problem);
-    parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     if let Some(seconds) = problem.retry_after {
         parts.headers.insert(RETRY_AFTER, seconds.into());
     }
-    Response::from_parts(parts, format!("{}\n", problem.to_json()).into_response().into_body())
+    Response::from_parts(parts, format!("{}\n", body(&problem)).into_response().into_body())
 }
 
 pub(crate) fn bad_request(detail: impl Into<String>) -> Problem {

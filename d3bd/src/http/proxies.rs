@@ -101,7 +101,9 @@ fn names_another(server: IpAddr, headers: &HeaderMap) -> bool {
         // Debian lets the name of a machine resolve to 127.0.1.1.
         None => {
             let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_end_matches('.');
-            !name.eq_ignore_ascii_case("localhost") && (server == Ipv4Addr::LOCALHOST || server == Ipv6Addr::LOCALHOST)
+            // All names below `localhost` are this machine, too (RFC 6761).
+            let is_localhost = name.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost"));
+            !is_localhost && (server == Ipv4Addr::LOCALHOST || server == Ipv6Addr::LOCALHOST)
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
     let read = call.parameters.read()?;
     let form = call.form()?;
     let body = call.json_body().await?;
-    let statement = statement::read_query(utf8(&body)?)?;
+    let statement = statement::read_query(&utf8(&body)?)?;
     if let Some(id) = transaction {
         return transactions::query(db, &id, statement, form, call).await;
     }
@@ -40,7 +40,7 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
 pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
     let (rows, integers) = call.parameters.form()?;
     let body = call.json_body().await?;
-    let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(utf8(&body)?)?;
+    let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
     let options = call.write_options(&db, request_digest(&[b"batch", db.as_str().as_bytes(), &body]))?;
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
     let answer = call.handle().write(operation, options).await?;

@@ -51,7 +51,7 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
         return upload(call).await;
     }
     let body = call.json_body().await?;
-    let RawRequest { table, statement, media } = read_request(utf8(&body)?)?;
+    let RawRequest { table, statement, media } = read_request(&utf8(&body)?)?;
     let request = move || request_digest(&[b"raw", &body]);
     call.caller.check(Role::Reader, &table)?;
     match media {

@@ -74,6 +74,7 @@ impl Concern {
 pub(super) struct RelayedFor {
     pub sender: Sender,
     pub request_id: String,
+    pub default_database: Option<DatabaseName>,
 }
 
 /// Has requests answered by other replicas.
@@ -99,7 +100,11 @@ impl Relays {
         mut body: RelayedBody,
     ) -> Result<warp::reply::Response, RelayedBody> {
         let Ok(place) = self.places.take(&caller.client(), 1) else { return Err(body) };
-        let client = RelayedFor { sender: caller.sender(), request_id: head.request_id.clone() };
+        let client = RelayedFor {
+            sender: caller.sender(),
+            request_id: head.request_id.clone(),
+            default_database: head.default_database.clone(),
+        };
         let client = serde_json::to_vec(&client).expect("plain data is JSON");
         for to in handle.relay().stand_ins() {
             let Some(mut connection) = self.find(handle, to, head).await else { continue };

@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio_util::either::Either;
 
 use super::access::{Gate, Sender};
+use super::address::Addressing;
 use super::call::{Shared, draining};
 use super::idle::{Connection, Connections};
 use super::io::Impatient;
@@ -56,6 +57,7 @@ pub struct HttpOptions {
     /// The largest file that may be uploaded.
     pub upload_max: u64,
     pub pages: AllowedPages,
+    pub addressing: Addressing,
     pub proxies: Proxies,
     /// The certificates with which HTTPS is served on TCP; `None` for plain HTTP.
     pub tls: Option<Arc<Certificates>>,
@@ -90,7 +92,7 @@ pub async fn serve(
     };
     let connections_max = connections_max();
     let mut server = HttpServer {
-        layer: Arc::new(Layer::new(shared, options.pages.clone(), options.proxies.clone())),
+        layer: Arc::new(Layer::new(shared, options.pages.clone(), options.proxies.clone(), options.addressing.clone())),
         places: Shares::new("connections", connections_max),
         spare: connections_max / 4,
         refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),

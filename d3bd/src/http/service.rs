@@ -12,19 +12,22 @@ use futures_util::FutureExt;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{
-    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, HeaderName, HeaderValue, VARY, WWW_AUTHENTICATE,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, HeaderName, HeaderValue, LOCATION, VARY,
+    WWW_AUTHENTICATE,
 };
 use hyper::http::request::Parts;
 use hyper::service::Service as _;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Uri};
 use hyper_util::service::TowerToHyperService;
 use warp::Filter as _;
 use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 
 use super::access::{Caller, Permission, Sender, challenge};
+use super::address::Addressing;
 use super::body::{Patient, RequestBody};
 use super::call::{Call, Head, Shared};
+use super::hrana;
 use super::memory::SMALL;
 use super::operation::Route;
 use super::pages::AllowedPages;
@@ -66,6 +69,7 @@ pub(crate) struct Layer {
     relays: Relays,
     pages: AllowedPages,
     proxies: Proxies,
+    addressing: Addressing,
     replica: HeaderValue,
     /// The beginning of each request id. It differs between replicas, and between processes.
     request_prefix: String,
@@ -73,7 +77,7 @@ pub(crate) struct Layer {
 }
 
 impl Layer {
-    pub(crate) fn new(shared: Shared, pages: AllowedPages, proxies: Proxies) -> Layer {
+    pub(crate) fn new(shared: Shared, pages: AllowedPages, proxies: Proxies, addressing: Addressing) -> Layer {
         let (id, shared) = (shared.handle.replica(), Arc::new(shared));
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         Layer {
@@ -82,6 +86,7 @@ impl Layer {
             relays: Relays::new(),
             pages,
             proxies,
+            addressing,
             replica: HeaderValue::from(id.0),
             request_prefix: format!("{id}-{:08x}-", now.subsec_nanos() ^ std::process::id().rotate_left(16)),
             requests: AtomicU64::new(1),
@@ -97,14 +102,21 @@ impl Layer {
         let started = Instant::now();
         let (Parts { method, uri, headers, version, .. }, body) = request.into_parts();
         let sender = sender.behind(&self.proxies, version, &headers);
-        let head = Arc::new(Head { method, uri, headers, request_id, json: OnceLock::new() });
-        let found = routes::find(&head.method, head.uri.path());
+        let resolved = self.addressing.resolve(&method, &uri, &headers);
+        let is_libsql = !matches!(resolved, Ok(None));
+        let routed = resolved.as_ref().ok().and_then(Option::as_ref).unwrap_or(&uri).clone();
+        let default_database = self.addressing.default_database.clone();
+        let head = Arc::new(Head { method, uri: routed, headers, request_id, default_database, json: OnceLock::new() });
+        let found = match resolved {
+            Ok(_) => routes::find(&head.method, head.uri.path()),
+            Err(problem) => Err(Box::new(problem::response(problem))),
+        };
         let index = found.as_ref().ok().copied();
-        let response = match self.check_page(&head, sender) {
+        let response = match self.check_page(&head, &uri, sender) {
             Ok(()) => self.carry_out(&head, (sender, true), found, (body, socket)).await,
             Err(refusal) => *refusal,
         };
-        let mut response = problem::write_out(response, &head.request_id);
+        let mut response = write_out(response, &head, is_libsql);
         let took = started.elapsed();
         self.shared.requests.count(index, response.status(), took);
         tracing::debug!(
@@ -124,6 +136,9 @@ impl Layer {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
             headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
             headers.append(VARY, HeaderValue::from_static("origin"));
+        }
+        if let Some(location) = headers.get_mut(LOCATION) {
+            make_relative(location, uri.path());
         }
         headers.insert(&REPLICA, self.replica.clone());
         if let Ok(request_id) = HeaderValue::from_str(&head.request_id) {
@@ -147,19 +162,20 @@ impl Layer {
             let status = if would && !is_stopping { StatusCode::NO_CONTENT } else { StatusCode::SERVICE_UNAVAILABLE };
             return status.into_response();
         };
-        let Ok(RelayedFor { sender, request_id }) = serde_json::from_slice(client.as_bytes()) else {
+        let Ok(RelayedFor { sender, request_id, default_database }) = serde_json::from_slice(client.as_bytes()) else {
             return StatusCode::BAD_REQUEST.into_response();
         };
-        let head = Arc::new(Head { method, uri, headers, request_id, json: OnceLock::new() });
+        let head = Arc::new(Head { method, uri, headers, request_id, default_database, json: OnceLock::new() });
+        let is_libsql = found.as_ref().is_ok_and(|index| ROUTES[*index].is_hrana());
         let response = self.carry_out(&head, (sender, false), found, (body, socket)).await;
-        problem::write_out(response, &head.request_id)
+        write_out(response, &head, is_libsql)
     }
 
     /// Refuses requests of foreign web pages. Returns the answer if there is nothing more to do.
-    fn check_page(&self, head: &Head, sender: Sender) -> Result<(), Box<Response>> {
+    fn check_page(&self, head: &Head, uri: &Uri, sender: Sender) -> Result<(), Box<Response>> {
         // No web page can use the Unix socket, except through a proxy.
         if !sender.is_on_socket() {
-            let checked = self.pages.check(&head.uri, &head.headers, sender.is_encrypted);
+            let checked = self.pages.check(uri, &head.headers, sender.is_encrypted);
             checked.map_err(|problem| Box::new(problem::response(problem)))?;
             if let Some(answer) = self.pages.preflight(&head.method, &head.headers) {
                 return Err(Box::new(answer));
@@ -275,4 +291,17 @@ impl Layer {
             }
         }
     }
+}
+
+/// Writes the problem of a response out, in the form that its client reads.
+fn write_out(response: Response, head: &Head, is_libsql: bool) -> Response {
+    let write = if is_libsql { hrana::problem::write_out } else { problem::write_out };
+    write(response, &head.request_id)
+}
+
+/// Makes a path relative to that of the request. It is then also right if a proxy serves d3b below a path.
+fn make_relative(location: &mut HeaderValue, request_path: &str) {
+    let Some(path) = location.as_bytes().strip_prefix(b"/") else { return };
+    let up = "../".repeat(request_path.matches('/').count().saturating_sub(1));
+    *location = HeaderValue::from_bytes(&[up.as_bytes(), path].concat()).expect("both parts are text of a header");
 }

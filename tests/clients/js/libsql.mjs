@@ -16,7 +16,7 @@ assert.deepEqual([rows[0].name, rows[0].wingspan, new Uint8Array(rows[0].picture
 
 const insert = (name) => ({ sql: "INSERT INTO birds(name) VALUES(?)", args: [name] });
 await db.batch([insert("wren"), insert("tern")], "write");
-await assert.rejects(db.batch([insert("owl"), insert("wren")], "write"), { code: "SQLITE_CONSTRAINT_UNIQUE", statementIndex: 1 });
+await assert.rejects(db.batch([insert("owl"), insert("wren")], "write"), { code: "SQLITE_CONSTRAINT", statementIndex: 1 });
 assert.equal(await count(), 3);
 await db.executeMultiple("INSERT INTO birds(name) VALUES('a;b'); DELETE FROM birds WHERE name = 'a;b';");
 
@@ -24,7 +24,7 @@ const committed = await db.transaction("write");
 await committed.execute(insert("crow"));
 assert.equal((await committed.execute("SELECT count(*) FROM birds")).rows[0][0], 4);
 assert.equal(await count(), 3);
-await assert.rejects(committed.execute(insert("wren")), { code: "SQLITE_CONSTRAINT_UNIQUE" });
+await assert.rejects(committed.execute(insert("wren")), { code: "SQLITE_CONSTRAINT" });
 await committed.batch([insert("kite"), "UPDATE birds SET wingspan = 1 WHERE name = 'crow'"]);
 await committed.commit();
 assert.equal(await count(), 5);
@@ -42,4 +42,4 @@ await db.migrate([
   "ALTER TABLE new_birds RENAME TO birds",
 ]);
 assert.equal(await count(), 5);
-await assert.rejects(db.execute("INSERT INTO sightings VALUES(99)"), { code: "SQLITE_CONSTRAINT_FOREIGNKEY" });
+await assert.rejects(db.execute("INSERT INTO sightings VALUES(99)"), { code: "SQLITE_CONSTRAINT" });

@@ -24,6 +24,6 @@ try:
     other.execute("INSERT INTO nests(name) VALUES('heron')")
     raise SystemExit("a name was stored twice")
 except ValueError as error:
-    assert "SQLITE_CONSTRAINT_UNIQUE" in str(error), error
+    assert "SQLITE_CONSTRAINT" in str(error), error
 other.executescript("INSERT INTO nests(name) VALUES('wren'); DELETE FROM nests WHERE name = 'heron';")
 assert other.execute("SELECT name FROM nests").fetchall() == [("wren",)]

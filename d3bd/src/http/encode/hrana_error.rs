@@ -1,21 +1,31 @@
-//! Errors as Hrana has them: a message, and a code that is SQLite's where there is one.
+//! Errors as Hrana has them. Codes and the beginnings of messages are those of libsql-server 0.24, because programs compare them.
 
 use d3b::{Code, Problem};
 use serde::Serialize;
 
 #[derive(Serialize)]
 pub(crate) struct Error {
-    message: String,
-    code: String,
+    pub(crate) message: String,
+    pub(crate) code: String,
+    /// Which kind of constraint has failed. libsql-server does not tell that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    extended_code: Option<String>,
 }
 
 impl From<&Problem> for Error {
     fn from(problem: &Problem) -> Error {
-        let message = match &problem.hint {
-            Some(hint) => format!("{} ({hint})", problem.detail),
-            None => problem.detail.clone(),
+        let (code, detail) = (code(problem), &problem.detail);
+        let message = match (code.as_str(), problem.offset) {
+            ("SQL_PARSE_ERROR", _) => format!("SQL string could not be parsed: {detail}"),
+            ("SQL_INPUT_ERROR", Some(offset)) => format!("SQL input error: {detail} (at offset {offset})"),
+            _ if problem.sqlite_code.is_some() => format!("SQLite error: {detail}"),
+            _ => detail.clone(),
         };
-        Error { message, code: code(problem) }
+        let message = match &problem.hint {
+            Some(hint) => format!("{message} ({hint})"),
+            None => message,
+        };
+        Error { message, code, extended_code: problem.sqlite_code.and_then(constraint_name) }
     }
 }
 
@@ -25,57 +35,58 @@ pub(crate) fn step_error(step: usize, problem: &Problem) -> Vec<u8> {
     format!("{entry}\n").into_bytes()
 }
 
+/// Errors that libsql-server tells apart, and that have one code in SQLite or in the log of d3b: that code, a part of the text, and
+/// the code of libsql-server.
+const BY_TEXT: &[(Code, &str, &str)] = &[
+    (Code::SqlError, "\": syntax error", "SQL_PARSE_ERROR"),
+    (Code::SqlError, "unrecognized token: ", "SQL_PARSE_ERROR"),
+    (Code::SqlError, "incomplete input", "SQL_PARSE_ERROR"),
+    (Code::BadRequest, "holds no statement", "SQL_NO_STATEMENT"),
+    (Code::BadRequest, "more than one statement", "SQL_MANY_STATEMENTS"),
+    (Code::BadRequest, " parameters, and ", "ARGS_INVALID"),
+    (Code::BadRequest, "the statement has no parameter", "ARGS_INVALID"),
+    (Code::BadRequest, "no argument was given", "ARGS_INVALID"),
+    (Code::TooLarge, "the result", "RESPONSE_TOO_LARGE"),
+];
+
 fn code(problem: &Problem) -> String {
-    if let Some(name) = problem.sqlite_code.and_then(sqlite_name) {
-        return name;
+    /// The primary codes of SQLite, from 2. The first one, SQLITE_ERROR, says nothing.
+    const PRIMARY: &str = "INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
+        CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";
+    if let Some((.., name)) =
+        BY_TEXT.iter().find(|(code, text, _)| *code == problem.code && problem.detail.contains(text))
+    {
+        return (*name).to_owned();
+    }
+    if let Some(name) = problem.sqlite_code.and_then(|code| word(PRIMARY, (code & 0xff) - 2)) {
+        return format!("SQLITE_{name}");
     }
     match problem.code {
         // Programs that know SQLite try again after this one.
-        Code::Conflict | Code::Overloaded => "SQLITE_BUSY".to_owned(),
-        Code::SqlError => "SQLITE_ERROR".to_owned(),
-        Code::Constraint => "SQLITE_CONSTRAINT".to_owned(),
-        Code::StatementDenied => "SQLITE_AUTH".to_owned(),
-        Code::TooLarge => "SQLITE_TOOBIG".to_owned(),
-        Code::DiskFull => "SQLITE_FULL".to_owned(),
-        Code::Cancelled => "SQLITE_INTERRUPT".to_owned(),
-        other => other.name().replace('-', "_").to_ascii_uppercase(),
+        Code::Conflict | Code::Overloaded => "SQLITE_BUSY",
+        Code::SqlError if problem.offset.is_some() => "SQL_INPUT_ERROR",
+        Code::SqlError => "SQLITE_UNKNOWN",
+        Code::Constraint => "SQLITE_CONSTRAINT",
+        Code::StatementDenied => "SQLITE_AUTH",
+        Code::TooLarge => "SQLITE_TOOBIG",
+        Code::DiskFull => "SQLITE_FULL",
+        Code::Cancelled => "SQLITE_INTERRUPT",
+        Code::TransactionNotFound => "TRANSACTION_TIMEOUT",
+        other => return other.name().replace('-', "_").to_ascii_uppercase(),
     }
+    .to_owned()
 }
 
-/// The name of an extended result code.
-fn sqlite_name(code: i32) -> Option<String> {
-    /// The primary codes, from 1.
-    const PRIMARY: &str = "ERROR INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
-        CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";
-    /// The extended codes of constraints, from 1. Programs tell them apart.
-    const CONSTRAINTS: &str =
+/// The name of an extended result code, if it is one of a constraint.
+fn constraint_name(code: i32) -> Option<String> {
+    const SQLITE_CONSTRAINT: i32 = 19;
+    /// From 1.
+    const KINDS: &str =
         "CHECK COMMITHOOK FOREIGNKEY FUNCTION NOTNULL PRIMARYKEY TRIGGER UNIQUE VTAB ROWID PINNED DATATYPE";
-    let at = |names: &'static str, number: i32| names.split(' ').nth(usize::try_from(number - 1).ok()?);
-    match (at(PRIMARY, code & 0xff)?, code >> 8) {
-        ("CONSTRAINT", extended @ 1..) => Some(format!("SQLITE_CONSTRAINT_{}", at(CONSTRAINTS, extended)?)),
-        (primary, _) => Some(format!("SQLITE_{primary}")),
-    }
+    let kind = word(KINDS, (code >> 8) - 1).filter(|_| code & 0xff == SQLITE_CONSTRAINT)?;
+    Some(format!("SQLITE_CONSTRAINT_{kind}"))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn codes_are_those_of_sqlite() {
-        let check = |sqlite_code, code, expected: &str| {
-            let problem = Problem { sqlite_code, ..Problem::new(code, "") };
-            assert_eq!(super::code(&problem), expected);
-        };
-        check(Some(2067), Code::Constraint, "SQLITE_CONSTRAINT_UNIQUE");
-        check(Some(1555), Code::Constraint, "SQLITE_CONSTRAINT_PRIMARYKEY");
-        check(Some(787), Code::Constraint, "SQLITE_CONSTRAINT_FOREIGNKEY");
-        check(Some(3091), Code::Constraint, "SQLITE_CONSTRAINT_DATATYPE");
-        check(Some(19), Code::Constraint, "SQLITE_CONSTRAINT");
-        check(Some(1), Code::SqlError, "SQLITE_ERROR");
-        check(Some(267), Code::SqlError, "SQLITE_CORRUPT");
-        check(Some(0), Code::SqlError, "SQLITE_ERROR");
-        check(None, Code::Conflict, "SQLITE_BUSY");
-        check(None, Code::NoQuorum, "NO_QUORUM");
-    }
+fn word(words: &str, index: i32) -> Option<&str> {
+    words.split(' ').nth(usize::try_from(index).ok()?)
 }

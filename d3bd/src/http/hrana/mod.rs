@@ -123,7 +123,7 @@ fn after(first: Vec<u8>, response: Response) -> Response {
 
 async fn read<T: DeserializeOwned>(call: &mut Call) -> Result<T, Problem> {
     let body = call.json_body().await?;
-    serde_json::from_str(utf8(&body)?)
+    serde_json::from_str(&utf8(&body)?)
         .map_err(|error| bad_request(format!("the body is not a request of Hrana: {error}")))
 }
 

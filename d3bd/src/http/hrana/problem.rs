@@ -1,23 +1,20 @@
 //! Problems of a whole request, and which problems are refusals.
 
 use d3b::{Code, Problem};
-use hyper::header::RETRY_AFTER;
 use warp::reply::Response;
 
-use super::super::call::json;
 use super::super::encode::hrana_error::Error;
-use super::super::problem::status;
+use super::super::problem::write_out_as;
 
-/// The answer to a request that no stream could take. The client's stream is closed then.
-pub(crate) fn response(problem: &Problem) -> Response {
-    let mut body = serde_json::json!(Error::from(problem));
-    // The Go client shows this member.
-    body["error"] = problem.to_string().into();
-    let mut response = json(status(problem), &body);
-    if let Some(seconds) = problem.retry_after {
-        response.headers_mut().insert(RETRY_AFTER, seconds.into());
-    }
-    response
+/// Writes out the problem of a request that no stream could take. Clients of libsql show an error only if it is
+/// `application/json`.
+pub(crate) fn write_out(response: Response, request_id: &str) -> Response {
+    write_out_as(response, request_id, "application/json", |problem| {
+        let (mut body, Error { message, code, .. }) = (problem.to_json(), Error::from(problem));
+        // The clients for Go and Java show `error`, and the others `message`.
+        (body["error"], body["message"], body["code"]) = (message.clone().into(), message.into(), code.into());
+        body
+    })
 }
 
 /// Whether an operation was refused, so that nothing of it took effect. Other problems are those of the cluster.

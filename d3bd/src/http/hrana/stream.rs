@@ -503,6 +503,7 @@ mod tests {
     fn arguments_find_their_parameters() {
         check("SELECT :a, @b, $c", &[], &[("c", 3), ("@b", 2), ("a", 1)], Ok(&[1, 2, 3]));
         check("SELECT :a, :a, ?", &[9, 8], &[("a", 1)], Ok(&[1, 8]));
+        check("SELECT :b, :a, ?1", &[], &[("a", 1), ("b", 2)], Ok(&[2, 1]));
         check("SELECT ?2, ?1", &[], &[("1", 1), ("?2", 2)], Ok(&[1, 2]));
         check("SELECT :a", &[], &[("a", 1), ("b", 2)], Err("no parameter \"b\""));
         check("SELECT :a, :b", &[], &[("a", 1)], Err("for the parameter :b"));

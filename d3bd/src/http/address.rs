@@ -1,0 +1,85 @@
+//! Finds the database that a client of libsql means: by the path of its URL, by the host name, or the default one.
+
+use d3b::{Code, DatabaseName, Problem};
+use hyper::header::{HOST, UPGRADE};
+use hyper::{HeaderMap, Method, Uri};
+
+/// Where the databases of URLs without a path come from.
+#[derive(Debug, Clone, Default)]
+pub struct Addressing {
+    /// With `db.example`, the host `shop.db.example` is the database `shop`. In lower case.
+    pub domain: Option<String>,
+    /// The database of all other hosts.
+    pub default_database: Option<DatabaseName>,
+}
+
+impl Addressing {
+    /// The URI under which the table of routes has a request of a client of libsql. `None` for other requests: empty segments
+    /// stay errors there, because `DELETE /v1/db/$UNSET/changes` must not drop the database `changes`.
+    ///
+    /// # Errors
+    /// The request names no database.
+    pub(super) fn resolve(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, Problem> {
+        let segments: Vec<&str> = uri.path().split('/').filter(|segment| !segment.is_empty()).collect();
+        let is_post = method == Method::POST;
+        let of_root = |rest: &[&str]| {
+            let db = match self.of_host(uri, headers) {
+                Some(name) => DatabaseName::new(name)?,
+                None => self.default_database.clone().ok_or_else(no_database)?,
+            };
+            Ok::<_, Problem>(format!("/v1/db/{}/{}", db.in_path(), rest.join("/")))
+        };
+        let path = match segments.as_slice() {
+            ["v1", "db", ..] if uri.path().contains("/v1/db//") => return Ok(None),
+            ["v1", "db", db, rest @ ..] if is_hrana(rest) => format!("/v1/db/{db}/{}", rest.join("/")),
+            ["v1", "db", db] if is_post || wants_websocket(method, headers) => format!("/v1/db/{db}"),
+            // A client has resolved a relative URL. `/v1/db/v1/batch` is a route of the database `v1`.
+            ["v1", "db", rest @ ..] if is_hrana(rest) && matches!(rest, [_, last] if *last != "batch") => {
+                let detail = "the client has dropped the name of the database from its URL";
+                let hint = "end the URL with a slash: http://HOST:PORT/v1/db/DATABASE/";
+                return Err(Problem::new(Code::NotFound, detail).with_hint(hint));
+            }
+            ["v1", "db", _, "health"] | ["health"] => "/readyz".to_owned(),
+            ["v1", "db", _, "version"] => "/version".to_owned(),
+            // At other hosts, `POST /` is also the original API, and the body decides.
+            [] if wants_websocket(method, headers) || (is_post && self.of_host(uri, headers).is_some()) => {
+                of_root(&[])?
+            }
+            rest if is_hrana(rest) => of_root(rest)?,
+            _ => return Ok(None),
+        };
+        Ok(uri.query().map_or_else(|| path.parse(), |query| format!("{path}?{query}").parse()).ok())
+    }
+
+    fn of_host(&self, uri: &Uri, headers: &HeaderMap) -> Option<String> {
+        let domain = self.domain.as_deref()?;
+        let host = uri.host().or_else(|| headers.get(HOST)?.to_str().ok()?.split(':').next())?;
+        subdomain(host, domain)
+    }
+}
+
+/// What a host name has before a domain, in lower case.
+pub(super) fn subdomain(host: &str, domain: &str) -> Option<String> {
+    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+    Some(host.strip_suffix(domain)?.strip_suffix('.')?.to_owned())
+}
+
+/// Whether clients of Hrana append these segments to the URL of a database.
+fn is_hrana(segments: &[&str]) -> bool {
+    matches!(
+        segments,
+        ["v1" | "v2" | "v3" | "v3-protobuf"]
+            | ["v1", "execute" | "batch"]
+            | ["v2" | "v3" | "v3-protobuf", "pipeline" | "cursor"]
+    )
+}
+
+pub(super) fn wants_websocket(method: &Method, headers: &HeaderMap) -> bool {
+    method == Method::GET && headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+pub(super) fn no_database() -> Problem {
+    Problem::new(Code::NotFound, "the URL names no database").with_hint(
+        "use http://HOST:PORT/v1/db/DATABASE/; if the client drops the path, start d3bd with --domain or --default-database",
+    )
+}
