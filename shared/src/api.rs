@@ -42,6 +42,10 @@ pub struct DatabaseInfo {
     /// What SQLite finds wrong with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub complaint: Option<Complaint>,
+    /// The functions, collations, modules and tokenizers that its schema uses and d3b lacks, such as `collation unicase`. Statements
+    /// that need them fail. Lists of databases leave this out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<String>,
 }
 
 /// What SQLite finds wrong with a database that is served all the same, because no replica has a better copy. Usually its

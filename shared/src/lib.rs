@@ -19,6 +19,7 @@ pub mod csv;
 pub mod entry;
 pub mod json;
 pub mod operation;
+pub mod pragma;
 pub mod restore;
 pub mod shares;
 pub mod sql;

@@ -37,6 +37,11 @@ impl<'a> SqlToken<'a> {
         self.kind == TokenKind::Word && self.text.eq_ignore_ascii_case(keyword)
     }
 
+    /// Whether the token is this name, with or without quotes.
+    pub fn names(&self, name: &str) -> bool {
+        self.name().is_some_and(|own| own.eq_ignore_ascii_case(name))
+    }
+
     /// The name that a token means, without quotes.
     pub fn name(&self) -> Option<String> {
         match self.kind {
@@ -133,9 +138,24 @@ pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
     })
 }
 
-/// Whether a statement removes rows or tables. It needs less room on the disk than other writes.
+/// The tokens of a statement after its first keyword, without white space and final semicolons. `None` if it begins otherwise, or
+/// has more than `count_max` of them.
+pub fn words<'a>(sql: &'a str, keyword: &str, count_max: usize) -> Option<Vec<SqlToken<'a>>> {
+    let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
+    let mut rest = tokens(sql).filter(|token| token.kind != TokenKind::Space).skip_while(is_end);
+    rest.next().filter(|first| first.is(keyword))?;
+    let words = rest.by_ref().take_while(|token| !is_end(token)).take(count_max).collect();
+    rest.all(|token| is_end(&token)).then_some(words)
+}
+
+/// Whether a statement is `VACUUM` or `VACUUM main`.
+pub fn is_vacuum(sql: &str) -> bool {
+    words(sql, "VACUUM", 1).is_some_and(|words| words.iter().all(|schema| schema.names("main")))
+}
+
+/// Whether a statement makes room. It may use the last room on the disk, which other writes may not.
 pub fn removes(sql: &str) -> bool {
-    begins_with(sql, &["DELETE", "DROP"])
+    begins_with(sql, &["DELETE", "DROP", "VACUUM"])
 }
 
 /// Whether a statement begins with one of these keywords.

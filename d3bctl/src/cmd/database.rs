@@ -134,6 +134,12 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
                 let length = target.finish(&Expected::of(&response))?;
                 let slot = response.number("d3b-slot").map(|slot| format!(" as of slot {slot}")).unwrap_or_default();
                 session.note(&format!("{db}: {length} bytes{slot} in {}", path.display()));
+                if let Some(count) = response.number("d3b-suspended-indexes") {
+                    crate::session::print_error(&format!(
+                        "notice: indexes whose entries depend on the build of SQLite are empty in this file and enforce no \
+                         UNIQUE ({count} in all, marked in the schema); an upload fills them again"
+                    ));
+                }
                 return Ok(());
             }
             // Copies of two replicas may differ in their bytes, so the download starts again at another one.
@@ -180,6 +186,9 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
     let mut fields = [fields(&info, COLUMNS), fields(&info, columns![id, fingerprint])].concat();
     if let Some(Complaint { problem, hint }) = &info.complaint {
         fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
+    }
+    if !info.missing.is_empty() {
+        fields.push(("missing", text(&info.missing.join(", "))));
     }
     output.object(&body, fields)
 }

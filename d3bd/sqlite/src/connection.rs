@@ -11,7 +11,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::guard::Guard;
 use crate::limits::{READ_VALUE_BYTES_MAX, SQL_BYTES_MAX};
-use crate::{room, vfs};
+use crate::{functions, room, vfs};
 
 /// How many pages of the write-ahead log make a commit fold it into the database. The second number is for a disk with little
 /// room.
@@ -66,7 +66,16 @@ fn open_for_writing(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connecti
 /// # Errors
 /// The file cannot be opened, or is not a database.
 pub fn open_reader(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
-    let (connection, guard) = open(path, vfs::VFS, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    open_for_reading(path, OpenFlags::SQLITE_OPEN_READ_ONLY)
+}
+
+/// Opens a connection that writes nothing, but prepares writes as the writer does: with their CHECK constraints.
+pub fn open_probe(path: &Path) -> rusqlite::Result<Connection> {
+    Ok(open_for_reading(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?.0)
+}
+
+fn open_for_reading(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connection, Guard)> {
+    let (connection, guard) = open(path, vfs::VFS, flags)?;
     connection.execute_batch("PRAGMA query_only=ON")?;
     // Only the writer folds the log.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
@@ -106,6 +115,7 @@ fn open(path: &Path, vfs: &CStr, flags: OpenFlags) -> rusqlite::Result<(Connecti
         connection.set_limit(limit, value)?;
     }
     let guard = Guard::install(&mut connection)?;
+    functions::register(&connection)?;
     connection.execute_batch("PRAGMA cell_size_check=ON")?;
     Ok((connection, guard))
 }
@@ -127,19 +137,7 @@ pub fn open_immutable(path: &Path) -> rusqlite::Result<Connection> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX)?;
+    functions::register(&connection)?;
     connection.execute_batch("PRAGMA cell_size_check=ON")?;
     Ok(connection)
-}
-
-/// Makes the indexes anew whose entries SQLite computes: those on expressions and virtual columns, and partial ones.
-///
-/// # Errors
-/// The disk fails, or the rows violate a unique index.
-pub fn reindex(connection: &Connection) -> rusqlite::Result<()> {
-    let sql = "SELECT name FROM sqlite_schema WHERE type = 'index' AND sql LIKE '%where%'";
-    let partial: Vec<String> = connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
-    partial
-        .iter()
-        .try_for_each(|name| connection.execute_batch(&format!("REINDEX main.{}", crate::text::quoted_name(name))))?;
-    connection.execute_batch("REINDEX EXPRESSIONS")
 }

@@ -44,6 +44,20 @@ pub fn sqlite_error(error: &rusqlite::Error) -> Option<ffi::Error> {
     }
 }
 
+/// The text of SQLite's own error.
+pub fn message(error: &rusqlite::Error) -> Option<&str> {
+    match error {
+        rusqlite::Error::SqlInputError { msg, .. } => Some(msg),
+        rusqlite::Error::SqliteFailure(_, message) => message.as_deref(),
+        _ => None,
+    }
+}
+
+/// An error in a statement, as SQLite would report it.
+pub(crate) fn sql_error(message: impl Into<String>) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_ERROR), Some(message.into()))
+}
+
 thread_local! {
     /// Whether SQLite has undone what a failed statement had changed.
     static UNDONE: Cell<bool> = const { Cell::new(false) };

@@ -9,6 +9,7 @@ use std::ffi::CStr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use d3b::pragma::{self, PragmaRule};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 
@@ -104,6 +105,8 @@ struct HookState {
     virtual_tables: Mutex<HashSet<String>>,
     /// Whether a text was prepared that uses a virtual table, since [`Guard::take_used_virtual`].
     used_virtual: AtomicBool,
+    /// Whether a PRAGMA has changed the connection, since [`Guard::take_switched`].
+    switched: AtomicBool,
 }
 
 /// Controls the authorizer and the step limit of one connection.
@@ -243,6 +246,11 @@ impl Guard {
     /// trigger.
     pub fn take_used_virtual(&self) -> bool {
         self.shared.used_virtual.swap(false, Ordering::Relaxed)
+    }
+
+    /// Whether a PRAGMA has changed the connection since the last call.
+    pub fn take_switched(&self) -> bool {
+        self.shared.switched.swap(false, Ordering::Relaxed)
     }
 
     /// Prepares the authorizer for a text, which it does not see itself.
@@ -431,32 +439,40 @@ impl HookState {
             // Tools ask so for every table that they find. They find nothing here.
             return Ruling::Ignore;
         }
-        match name.to_ascii_lowercase().as_str() {
-            "table_info" | "table_xinfo" | "table_list" | "index_list" | "index_info" | "index_xinfo"
-            | "foreign_key_list" | "foreign_key_check" => Ruling::Allow,
-            // These describe the file of one replica, and SQLite does not count their work in steps.
-            "integrity_check" | "quick_check" if mode == Mode::Read => Ruling::Allow,
+        let name = name.to_ascii_lowercase();
+        let Some(rule) = pragma::rule(&name) else { return Ruling::Ignore };
+        let is = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
+        match (name.as_str(), rule, value.map(pragma::is_true)) {
             // While ALTER TABLE runs, only SQLite itself can ask: whether the old rows satisfy the definition of a new column.
-            "quick_check" if self.alters.load(Ordering::Relaxed) && self.running.load(Ordering::Relaxed) => {
-                Ruling::Allow
-            }
-            "user_version" | "application_id" if value.is_none() => Ruling::Allow,
-            "user_version" | "application_id" => ddl(mode, &[]),
-            "encoding" | "schema_version" | "foreign_keys" | "page_size" if value.is_none() => Ruling::Allow,
-            "page_count" | "freelist_count" | "compile_options" | "function_list" | "module_list"
-            | "collation_list" | "pragma_list"
-                if value.is_none() && mode == Mode::Read =>
-            {
-                Ruling::Allow
-            }
+            ("quick_check", ..) if is(&self.alters) && is(&self.running) => Ruling::Allow,
             // Full-text search reads it in its own statements, to see whether its caches are stale.
-            "data_version" if !self.pragma.load(Ordering::Relaxed) => Ruling::Allow,
-            "defer_foreign_keys" | "foreign_keys" if self.is_interactive() => Ruling::Allow,
-            "defer_foreign_keys" | "foreign_keys" => Ruling::Deny(
-                "this PRAGMA would outlive its statement",
-                Some("ask for deferred foreign keys with the batch"),
+            ("data_version", ..) if !is(&self.pragma) => Ruling::Allow,
+            // To ignore it would let ON DELETE CASCADE remove rows that the client means to keep.
+            ("foreign_keys", _, Some(false)) if !self.is_interactive() => Ruling::Deny(
+                "PRAGMA foreign_keys=OFF would not hold for the next statement",
+                Some("use d3bctl shell or a client of libsql, or begin a transaction with \"foreign_keys\": false"),
             ),
-            _ => Ruling::Deny("this PRAGMA changes or shows what belongs to one replica alone", None),
+            ("foreign_keys", _, Some(_)) => Ruling::Ignore,
+            (_, PragmaRule::Answered, _)
+            | (_, PragmaRule::Stored | PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..), None) => {
+                Ruling::Allow
+            }
+            (_, PragmaRule::Stored, Some(_)) => ddl(mode, &[]),
+            (_, PragmaRule::Switch, Some(_)) if mode == Mode::Write && !is(&self.read_only) => {
+                self.switched.store(true, Ordering::Relaxed);
+                Ruling::Allow
+            }
+            (_, PragmaRule::Only(only, reason), Some(asked)) if asked != only => {
+                Ruling::Deny("this PRAGMA cannot be changed", Some(reason))
+            }
+            (_, PragmaRule::Refused(reason), _) => Ruling::Deny("this PRAGMA is not available", Some(reason)),
+            // A setting only comes here as a function, such as `pragma_journal_mode`. See `Pragma::substitute`.
+            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_), None) if mode == Mode::Read => Ruling::Allow,
+            (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_), None) => {
+                Ruling::Deny(PHYSICAL, Some("send it by itself, outside of a batch or transaction"))
+            }
+            (_, PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..) | PragmaRule::Setting(_), Some(_))
+            | (_, PragmaRule::Command(_), _) => Ruling::Ignore,
         }
     }
 }
@@ -465,12 +481,13 @@ fn temporary_ruling() -> Ruling {
     Ruling::Deny(TEMPORARY, Some("use an ordinary table, or a common table expression"))
 }
 
-/// ALTER TABLE also reads and updates the schema of temporary objects.
+/// ALTER TABLE also reads and updates the schema of temporary objects, and tools look for tables there.
 fn is_harmless_in_temp(action: &AuthAction<'_>) -> bool {
-    matches!(
-        action,
-        AuthAction::Select | AuthAction::Read { .. } | AuthAction::Update { .. } | AuthAction::Function { .. }
-    )
+    use AuthAction as A;
+    match action {
+        A::Pragma { pragma_name, .. } => pragma::rule(&pragma_name.to_ascii_lowercase()) == Some(PragmaRule::Answered),
+        _ => matches!(action, A::Select | A::Read { .. } | A::Update { .. } | A::Function { .. }),
+    }
 }
 
 fn read(mode: Mode, table: &str) -> Ruling {

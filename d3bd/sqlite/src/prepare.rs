@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use d3b::pragma::{NO_OPERATION, Pragma};
 use d3b::{Code, Rejection};
 use rusqlite::{CachedStatement, Connection, Statement};
 
@@ -11,7 +12,7 @@ use crate::error::OperationError;
 use crate::guard::{Guard, HIDDEN};
 use crate::limits::Limited;
 use crate::rejection::rejection;
-use crate::text::{self, Kind};
+use crate::text::{self, ColumnChange, Kind};
 use crate::vfs;
 
 /// Every statement of d3b itself begins with this comment. A user's statement that does so too is never cached: the
@@ -108,10 +109,18 @@ pub fn prepare_single<'c>(
         let rejection = Rejection::new(Code::BadRequest, "the statement holds a NUL character");
         return Ok(Err(Rejection { offset: u32::try_from(at).ok(), ..rejection }));
     }
+    let substitute = Pragma::parse(sql).and_then(|pragma| pragma.substitute());
+    // The engine carries these out itself. A reader only describes them.
+    let is_of_engine = guard.is_read_only() && (d3b::sql::is_vacuum(sql) || ColumnChange::parse(sql).is_some());
+    let sql = substitute.as_deref().unwrap_or(if is_of_engine { NO_OPERATION } else { sql });
     let word = text::first_word(sql);
     if word.eq_ignore_ascii_case("VACUUM") {
-        let rejection = Rejection::new(Code::StatementDenied, "VACUUM renumbers rows, differently on each replica");
-        return Ok(Err(rejection));
+        let (detail, hint) = if d3b::sql::is_vacuum(sql) {
+            ("cannot VACUUM from within a transaction or a batch", "send it by itself")
+        } else {
+            ("VACUUM cannot use another file", "d3bctl download makes a copy")
+        };
+        return Ok(Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint)));
     }
     // A statement that only reads or writes rows uses all names in it, so the authorizer sees them.
     if Kind::of(sql) == Kind::Other && !guard.is_internal() && text::mentions_hidden(sql) {

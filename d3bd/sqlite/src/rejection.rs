@@ -82,6 +82,12 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
             Some("divide it into smaller ones, or add an index for its order".to_owned()),
         ),
         (_, ErrorCode::DiskFull) => ("the table has used up its AUTOINCREMENT values".to_owned(), None),
+        _ if message.as_deref() == Some("no query solution") => (
+            "no query solution".to_owned(),
+            Some(
+                "INDEXED BY does not fit, or the table needs a collation that d3bctl info lists as missing".to_owned(),
+            ),
+        ),
         _ => (message.unwrap_or_else(|| cause.to_string()), None),
     };
     Ok(Rejection { code, detail, hint, sqlite_code: Some(cause.extended_code), offset, statement: None })

@@ -1,5 +1,7 @@
 //! What the text of a statement says about it before SQLite prepares it, and names in such texts.
 
+use d3b::sql::{self, SqlToken, TokenKind};
+
 /// What a statement can do, judged by its first word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -48,7 +50,7 @@ pub fn is_savepoint(sql: &str) -> bool {
 
 /// Whether a statement changes the schema, the statistics or the indexes, if there is something to change.
 pub fn changes_schema(sql: &str) -> bool {
-    begins_with_one_of(sql, &["CREATE", "ALTER", "DROP", "ANALYZE", "REINDEX"])
+    begins_with_one_of(sql, &["CREATE", "ALTER", "DROP", "ANALYZE", "REINDEX", "VACUUM"])
 }
 
 fn begins_with_one_of(sql: &str, words: &[&str]) -> bool {
@@ -154,6 +156,62 @@ pub fn starts_with(name: &str, prefix: &str) -> bool {
 /// A name in double quotes, as it can stand anywhere in a statement.
 pub fn quoted_name(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// libsql's statement `ALTER TABLE table ALTER COLUMN column TO definition`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ColumnChange<'a> {
+    pub table: String,
+    pub column: String,
+    /// It begins with the name of the column.
+    definition: &'a str,
+}
+
+impl<'a> ColumnChange<'a> {
+    pub fn parse(sql: &'a str) -> Option<ColumnChange<'a>> {
+        let words = sql::words(sql, "ALTER", 100_000)?;
+        let words = match words.split_first().filter(|(first, _)| first.is("TABLE"))?.1 {
+            [schema, dot, rest @ ..] if schema.names("main") && dot.text == "." => rest,
+            rest => rest,
+        };
+        let [table, alter, keyword, column, to, definition @ ..] = words else { return None };
+        if !(alter.is("ALTER") && keyword.is("COLUMN") && to.is("TO")) || list_item(definition) != definition {
+            return None;
+        }
+        Some(ColumnChange { table: table.name()?, column: column.name()?, definition: &sql[span(sql, definition)?] })
+    }
+
+    /// Whether the new definition has a foreign key.
+    pub fn refers(&self) -> bool {
+        sql::tokens(self.definition).any(|token| token.is("REFERENCES"))
+    }
+
+    /// Puts the new definition into a CREATE TABLE. `None` if that has no such column.
+    pub fn apply_to(&self, table: &str) -> Option<String> {
+        let words: Vec<_> = sql::tokens(table).filter(|token| token.kind != TokenKind::Space).collect();
+        let mut rest = &words[words.iter().position(|token| token.text == "(")? + 1..];
+        while !rest.first()?.names(&self.column) {
+            rest = rest[list_item(rest).len()..].split_first().filter(|(comma, _)| comma.text == ",")?.1;
+        }
+        let old = span(table, list_item(rest))?;
+        Some([&table[..old.start], self.definition, &table[old.end..]].concat())
+    }
+}
+
+/// The tokens before the comma or the parenthesis that ends an item of a list.
+fn list_item<'t, 'a>(words: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
+    let mut depth = 0;
+    let end = words.iter().position(|token| {
+        depth += i32::from(token.text == "(") - i32::from(token.text == ")");
+        depth < 0 || depth == 0 && token.text == ","
+    });
+    &words[..end.unwrap_or(words.len())]
+}
+
+/// Where some tokens of a text stand in it, in bytes.
+fn span(sql: &str, words: &[SqlToken<'_>]) -> Option<std::ops::Range<usize>> {
+    let start = |token: &SqlToken<'_>| token.text.as_ptr().addr() - sql.as_ptr().addr();
+    Some(start(words.first()?)..start(words.last()?) + words.last()?.text.len())
 }
 
 #[cfg(test)]

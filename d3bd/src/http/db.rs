@@ -33,7 +33,7 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
 
 /// `GET /v1/db/{db}`.
 pub(crate) async fn info(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
-    let info = call.handle().databases().info(db, call.read_options()?).await?;
+    let info = call.handle().databases().full_info(db, call.read_options()?).await?;
     Ok(with_slot(json(StatusCode::OK, &info), call.newest_slot()))
 }
 
@@ -79,7 +79,7 @@ pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response,
     let deadline = call.timeout.deadline_or(EXPORT_TIMEOUT);
     let options = ReadOptions { level: Level::AtLeast(call.newest_slot()), deadline, result_bytes_max: None };
     let exported = call.handle().databases().export(db.clone(), options).await?;
-    let (size, slot) = (exported.size, exported.slot);
+    let (size, slot, suspended) = (exported.size, exported.slot, exported.suspended_indexes.len());
     let mut response = if call.method == Method::HEAD {
         StatusCode::OK.into_response()
     } else {
@@ -87,6 +87,9 @@ pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response,
     };
     set_header(&mut response, "content-length", &size.to_string());
     set_header(&mut response, "content-type", "application/vnd.sqlite3");
+    if suspended > 0 {
+        set_header(&mut response, "d3b-suspended-indexes", &suspended.to_string());
+    }
     set_untrusted(&mut response);
     // A quoted file name must be ASCII. Other names are encoded as in RFC 8187.
     let encoded = db.in_path().to_string();

@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 
-use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Digest, Hasher, Rejection, Slot};
-use d3b_sqlite::connection;
-use d3b_sqlite::error::{is_damage, sqlite_error};
+use d3b::{BlobReference, DatabaseId, DatabaseName, Digest, Hasher, Slot};
+use d3b_sqlite::error::is_damage;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
-use rusqlite::{Connection, ErrorCode, params};
+use d3b_sqlite::{connection, indexes};
+use rusqlite::{Connection, params};
 
 use crate::catalogue;
-use crate::catalogue::check::{CheckError, check_admitted, check_copy};
+use crate::catalogue::check::{CheckError, check_admitted, check_copy, fit_indexes};
 use crate::database::files::sync_directory;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, Database};
@@ -95,7 +95,7 @@ impl Plan<'_> {
 
     /// If the replaced database is damaged, sets `lost_keys` and goes on without its keys.
     fn build(&self, building: &Path, lost_keys: &mut Option<rusqlite::Error>) -> Result<(), InstallError> {
-        let create = |connection: &Connection| {
+        let mut create = |connection: &Connection| {
             database::create_tables(connection, self.id, self.created, first_fingerprint(self.image.map(|it| it.0)))?;
             let inherited = match (self.replaces, self.dropped) {
                 (Some(replaced), _) => self.inherit(replaced, connection),
@@ -113,7 +113,7 @@ impl Plan<'_> {
         let Some(image) = self.image else { return write(building, create) };
         copy(image, building)?;
         check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
-        write_image(building, create)
+        write_image(building, |connection| fit_indexes(connection).and_then(|()| create(connection)))
     }
 
     fn inherit(&self, replaced: &Database, connection: &Connection) -> rusqlite::Result<()> {
@@ -160,7 +160,7 @@ fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fi
     connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?", [requests::EARLIER_LOG])?;
     connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
     // The backup may come from another release of SQLite.
-    connection::reindex(connection)?;
+    indexes::rebuild(connection)?;
     changes::restart(connection, created)
 }
 
@@ -289,15 +289,10 @@ fn copy((blob, from): (BlobReference, &Path), to: &Path) -> Result<(), InstallEr
 }
 
 /// Writes to the copy of an uploaded file. It is rejected if that fails because of its content: damage that the check
-/// did not find, or tables with reserved names.
+/// did not find, tables with reserved names, or rows that violate a unique index.
 fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
-    let is_of_content =
-        |error: &_| is_damage(error) || sqlite_error(error).is_some_and(|error| error.code == ErrorCode::Unknown);
     write(path, work).map_err(|error| match error {
-        InstallError::Sqlite(error) if is_of_content(&error) => {
-            let detail = format!("the file passed as a database, and yet could not be written to: {error}");
-            InstallError::Rejected(Rejection::new(Code::NotADatabase, detail))
-        }
+        InstallError::Sqlite(error) => InstallError::of_check(error.into(), path),
         error => error,
     })
 }

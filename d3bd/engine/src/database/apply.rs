@@ -14,7 +14,7 @@ use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, Limited, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, greatest_rowid, rejection};
-use d3b_sqlite::{random, text, vfs};
+use d3b_sqlite::{random, vfs};
 
 use crate::catalogue;
 use crate::catalogue::access;
@@ -103,10 +103,6 @@ fn execute_transaction(
     let results = atomically(database, entry, false, replay);
     database.guard.set_interactive(false);
     database.set_foreign_keys(true)?;
-    if transaction.steps.iter().any(|step| text::first_word(&step.statement.sql).eq_ignore_ascii_case("PRAGMA")) {
-        // PRAGMA defer_foreign_keys would last until the end of the batch.
-        database.defer_foreign_keys(false)?;
-    }
     conclude_sql(database, entry, results.map(|()| Vec::new()), "")
 }
 

@@ -1,12 +1,15 @@
 //! What `PRAGMA integrity_check` and `PRAGMA quick_check` find in a database, and who can have caused it.
 
 use std::collections::BTreeMap;
+use std::ffi::CStr;
 
 use d3b::DatabaseId;
 use d3b::api::Complaint;
-use d3b_sqlite::error::is_damage;
+use d3b_sqlite::error::{is_damage, sqlite_error};
+use d3b_sqlite::indexes::IndexDefinition;
+use d3b_sqlite::missing;
 use d3b_sqlite::text::quoted_name;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::{Connection, ErrorCode, ffi};
 
 /// The longest problem that is kept, in characters.
 const PROBLEM_MAX: usize = 300;
@@ -16,6 +19,8 @@ const PROBLEM_MAX: usize = 300;
 pub(crate) enum Cause {
     /// SQL, as SQLite allows it: a full-text index lags behind its table, or a row violates a constraint that was added later.
     Contents,
+    /// An expression of the schema fails for a row, so the check has ended early.
+    Unchecked,
     /// An index does not match its table. SQL alone cannot do that. But the index may be on an expression whose value has
     /// changed with a release of SQLite.
     Index,
@@ -39,35 +44,55 @@ impl Cause {
     }
 }
 
-/// Runs one of the two checks, and returns the worst problem that it finds.
+/// Runs one of the two checks, and returns the worst problem that it finds, but none about the `excused` indexes. The connection
+/// gets stand-ins and may lose its modules, so no user may get it.
 ///
 /// # Errors
 /// The database cannot be read.
-pub(crate) fn find(connection: &Connection, check: &str) -> rusqlite::Result<Option<(Cause, String)>> {
-    let mut worst = None;
-    let mut look = || -> rusqlite::Result<()> {
+pub(crate) fn find(
+    connection: &Connection,
+    check: &str,
+    excused: &[IndexDefinition],
+) -> rusqlite::Result<Option<(Cause, String)>> {
+    let lacks_collations = !missing::add_collations(connection)?.is_empty();
+    let (mut worst, mut lacks_functions) = (None, false);
+    let mut look = |worst: &mut Option<(Cause, String)>| -> rusqlite::Result<()> {
+        lacks_functions |= missing::add_functions(connection, check)?.iter().any(|it| it.starts_with("function"));
         let mut check = connection.prepare(check)?;
         let mut rows = check.query([])?;
         while let Some(row) = rows.next()? {
             let problem: String = row.get(0)?;
             let cause = Cause::of(&problem);
-            if problem != "ok" && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
-                worst = Some((cause, problem));
+            let is_excused = lacks_collations && problem.starts_with("row not in PRIMARY KEY order")
+                || lacks_functions && problem.starts_with("NULL value in")
+                || cause != Cause::Structure && excused.iter().any(|index| index.is_named_in(&problem));
+            if problem != "ok" && !is_excused && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
+                *worst = Some((cause, problem));
             }
         }
         Ok(())
     };
-    match look() {
-        // A virtual table cannot be opened, for example because its table was dropped.
-        Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => {
-            Ok(worst.or_else(|| Some((Cause::Contents, error.to_string()))))
-        }
+    let is_of_sql = |error: &_| sqlite_error(error).is_some_and(|error| error.code == ErrorCode::Unknown);
+    let mut looked = look(&mut worst);
+    // A virtual table may lack its tokenizer, or its table was dropped. Without the modules, SQLite checks all the rest.
+    if let Some(error) = looked.as_ref().err().filter(|error| is_of_sql(error)) {
+        worst = worst.or_else(|| missing::of(error).is_none().then(|| (Cause::Contents, error.to_string())));
+        keep_modules(connection, &[]);
+        looked = look(&mut worst);
+    }
+    match looked {
+        Err(error) if is_of_sql(&error) => Ok(worst.max(Some((Cause::Unchecked, error.to_string())))),
         // SQLite has said more about the same damage before it gave up.
-        Err(error) if is_damage(&error) && worst.as_ref().is_some_and(|(cause, _)| *cause != Cause::Contents) => {
-            Ok(worst)
-        }
+        Err(error) if is_damage(&error) && worst.as_ref().is_some_and(|(cause, _)| *cause >= Cause::Index) => Ok(worst),
         result => result.map(|()| worst),
     }
+}
+
+/// Removes all modules of virtual tables from a connection but some.
+pub(crate) fn keep_modules(connection: &Connection, modules: &[&CStr]) {
+    let mut names: Vec<_> = modules.iter().map(|name| name.as_ptr()).chain([std::ptr::null()]).collect();
+    // SAFETY: the handle is that of an open connection, and the list of C strings ends with a null pointer.
+    unsafe { ffi::sqlite3_drop_modules(connection.handle(), names.as_mut_ptr()) };
 }
 
 /// Describes a problem for the users of the database, and says what helps.
@@ -75,7 +100,7 @@ pub(crate) fn describe((cause, problem): (Cause, &str)) -> Complaint {
     let hint = match cause {
         Cause::Structure => "see A DATABASE IS DAMAGED in d3b-recovery(7)".to_owned(),
         Cause::Index => "REINDEX makes the indexes anew from their tables".to_owned(),
-        Cause::Contents => match problem
+        Cause::Contents | Cause::Unchecked => match problem
             .split_once(" inverted index for FTS")
             .and_then(|(_, rest)| rest.split_once(" main."))
         {

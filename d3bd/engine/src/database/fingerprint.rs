@@ -255,7 +255,8 @@ unsafe extern "C" fn preupdate(
 ) {
     // SAFETY: the context is the one of `attach`, and the table is a C string during the call.
     let (effects, table) = unsafe { (&*context.cast::<Effects>(), CStr::from_ptr(table)) };
-    if !effects.active.get() || text::is_own_table(table.to_bytes()) {
+    // The rows of the schema have numbers of pages, so only its text counts.
+    if !effects.active.get() || text::is_own_table(table.to_bytes()) || table == c"sqlite_master" {
         return;
     }
     if operation != ffi::SQLITE_DELETE && new_rowid == i64::MAX {

@@ -4,6 +4,7 @@
 //! file, in tables that users never see, and commits in the same transaction as the effects that it describes. So after
 //! a crash the file itself says up to which slot it is applied.
 
+mod alter_column;
 pub(crate) mod apply;
 pub(crate) mod changed_rows;
 pub(crate) mod changes;
@@ -14,11 +15,13 @@ pub(crate) mod media;
 pub(crate) mod requests;
 pub(crate) mod statement;
 pub(crate) mod transaction;
+pub(crate) mod vacuum;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use d3b::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
@@ -364,8 +367,14 @@ impl Database {
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max()).map(|_| ())
     }
 
-    /// Ends an operation. d3b's own rows may be longer than the values in an operation.
+    /// Ends an operation, and its PRAGMAs. d3b's own rows may be longer than the values in an operation.
     pub fn end_operation(&mut self) -> rusqlite::Result<()> {
+        if self.guard.take_switched() {
+            self.guard.set(Mode::Internal);
+            for (name, _) in PRAGMAS.iter().filter(|it| it.1 == PragmaRule::Switch && it.0 != "foreign_keys") {
+                self.connection.execute_batch(&format!("PRAGMA {name}=OFF"))?;
+            }
+        }
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX).map(|_| ())
     }
 

@@ -1,19 +1,20 @@
 //! Runs one statement of a user in an operation: prepares it, binds its arguments, and collects its result within
 //! bounds.
 
-use d3b::{Code, Expectation, Rejection, Statement, StatementResult, Value};
+use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value};
 use d3b_sqlite::arguments;
 use d3b_sqlite::error::OperationError;
+use d3b_sqlite::functions::vector_index;
 use d3b_sqlite::guard::{self, Created, Mode};
 use d3b_sqlite::limits::result_bytes_max;
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::{greatest_rowid, rejection};
-use d3b_sqlite::text::{self, Kind};
+use d3b_sqlite::text::{self, ColumnChange, Kind};
 use rusqlite::StatementStatus;
 use rusqlite::types::ValueRef;
 
 use crate::database::Database;
-use crate::database::changes;
+use crate::database::{alter_column, changes};
 use crate::planted::{self, Planted};
 
 /// SQLite makes up column names that end with a number: 1, 2 and 3 for the first ones, then random numbers of 32 bits.
@@ -38,10 +39,24 @@ pub(crate) fn run(
         database.touched_schema = true;
         version = Some(database.schema_version()?);
     }
-    database.guard.set(mode);
-    let result = step(database, statement, kind, budget);
-    database.guard.set_running(false);
-    database.guard.set(Mode::Internal);
+    let mut as_user = |database: &mut Database, statement: &Statement| {
+        database.guard.set(mode);
+        let result = step(database, statement, kind, budget);
+        database.guard.set_running(false);
+        database.guard.set(Mode::Internal);
+        result
+    };
+    let may_alter = kind == Kind::Other && mode == Mode::Write;
+    let result = match may_alter.then(|| ColumnChange::parse(&statement.sql)).flatten() {
+        None => as_user(database, statement),
+        Some(change) => {
+            let run = |database: &mut Database, sql| {
+                let result = as_user(database, &Statement { sql, arguments: Arguments::default(), expect: None })?;
+                Ok(!result.rows.is_empty())
+            };
+            alter_column::execute(database, &change, run).map(|()| StatementResult::default())
+        }
+    };
     if kind == Kind::Other {
         database.schema_changed();
     }
@@ -62,6 +77,9 @@ pub(crate) fn run(
             }
             check_created(database, &statement.sql)?;
         }
+    }
+    if vector_index::take_changed() || kind == Kind::Other && vector_index::is_mentioned(&statement.sql) {
+        check_vectors(database)?;
     }
     check_expectation(statement, &result)?;
     Ok(result)
@@ -91,6 +109,7 @@ fn step(
     }
     let width = result.columns.len();
     let mut rows = prepared.raw_query();
+    vector_index::take_changed();
     guard.set_running(true);
     loop {
         match rows.next() {
@@ -128,6 +147,12 @@ fn owned(value: ValueRef<'_>) -> Value {
         ValueRef::Text(bytes) => Value::Text(String::from_utf8_lossy(bytes).into_owned()),
         ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
     }
+}
+
+/// Refuses vectors that do not fit their index. Without a code of SQLite, a transaction takes back the whole statement.
+fn check_vectors(database: &Database) -> Result<(), OperationError> {
+    let Err(error) = vector_index::check(&database.connection) else { return Ok(()) };
+    Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
 }
 
 /// Refuses a trigger that is in the temporary schema only because of its name, which the authorizer does not see.

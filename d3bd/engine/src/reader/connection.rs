@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use d3b::{DatabaseId, Rejection, Slot};
-use d3b_sqlite::connection;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::limits::{self, Limited};
 use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
+use d3b_sqlite::{connection, missing};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement};
 
@@ -37,6 +37,7 @@ pub(super) struct ReadConnection {
 impl ReadConnection {
     pub fn open(path: &Path, id: DatabaseId) -> rusqlite::Result<ReadConnection> {
         let (connection, guard) = connection::open_reader(path)?;
+        missing::add_collations(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         Ok(ReadConnection { id, connection, guard, admission: Admission::default(), quick: QuickStatements::default() })
     }

@@ -3,13 +3,15 @@
 use d3b::api::{DatabaseInfo, DatabaseList, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
+use d3b_sqlite::limits::Limited;
+use d3b_sqlite::{connection, missing};
 use rusqlite::{OptionalExtension, Row, params};
 
 use super::connection::ReadConnection;
-use super::{Readers, deadline};
+use super::{CancelToken, Readers, deadline};
 use crate::catalogue::not_found;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::requests;
+use crate::database::{self, requests};
 
 /// The longest page of a list of media files.
 const MEDIA_PAGE_MAX: u32 = 1_000;
@@ -157,6 +159,19 @@ impl Describer<'_> {
         Ok(DatabaseInfo { complaint, ..info })
     }
 
+    /// What the schema of a database needs of the program that made it, see [`DatabaseInfo::missing`].
+    ///
+    /// # Errors
+    /// `db-not-found`, or it cannot be read.
+    pub fn missing(&self, db: &DatabaseName, token: &CancelToken) -> Result<Vec<String>, Rejection> {
+        let id = self.0.existing(db)?;
+        self.0.on_database(id, token.deadline(), |_| {
+            let probe = connection::open_probe(&database::path(self.0.directory(), id))?;
+            let _limited = Limited::read(&probe, token.deadline(), token.client());
+            Ok(missing::find(&probe, || !token.is_cancelled())?)
+        })
+    }
+
     /// The schema of a database, without d3b's own tables.
     ///
     /// # Errors
@@ -261,7 +276,18 @@ impl Describer<'_> {
 
 /// What the catalogue knows about a database.
 fn new_info(name: String, id: String, owner: String, created: String) -> DatabaseInfo {
-    DatabaseInfo { name, id, owner, created, size: 0, slot: 0, fingerprint: String::new(), media: 0, complaint: None }
+    DatabaseInfo {
+        name,
+        id,
+        owner,
+        created,
+        size: 0,
+        slot: 0,
+        fingerprint: String::new(),
+        media: 0,
+        complaint: None,
+        missing: Vec::new(),
+    }
 }
 
 /// Reads a row with name, id, owner and created.

@@ -8,7 +8,7 @@ use std::path::Path;
 use d3b::{Code, Rejection};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::text::quoted_name;
-use d3b_sqlite::vfs;
+use d3b_sqlite::{functions, indexes, vfs};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
@@ -18,17 +18,24 @@ use super::pool::timed_out;
 /// After how many pages the copy checks whether it is cancelled.
 const PAGES_PER_STEP: i32 = 1_024;
 
-/// Copies a database as of one moment, and removes d3b's own tables from the copy.
-pub(super) fn copy(source: &Connection, to: &Path, token: &CancelToken) -> Result<(), OperationError> {
+/// Copies a database as of one moment, and removes d3b's own tables from the copy. Returns the names of the suspended indexes.
+pub(super) fn copy(source: &Connection, to: &Path, token: &CancelToken) -> Result<Vec<String>, OperationError> {
     vfs::register();
     // In a transaction the source does not change, so SQLite never has to restart the copy.
     source.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
     let copied = copy_pages(source, to, token);
     source.execute_batch("COMMIT")?;
-    let copy = copied?;
-    strip(&copy).and_then(|()| copy.close().map_err(|(_, error)| error)).map_err(|error| unwritten(&error))?;
+    let (mut copy, handler) = (copied?, token.clone());
+    let finish = || {
+        copy.progress_handler(4_000, Some(move || handler.is_cancelled()))?;
+        functions::register(&copy)?;
+        strip(&copy)?;
+        let suspended = indexes::suspend(&copy)?;
+        copy.close().map(|()| suspended).map_err(|(_, error)| error)
+    };
+    let suspended = finish().map_err(|error| if token.is_cancelled() { timed_out() } else { unwritten(&error) })?;
     erase_free_pages(to).map_err(|error| unwritten_file(&error))?;
-    Ok(())
+    Ok(suspended)
 }
 
 fn copy_pages(source: &Connection, to: &Path, token: &CancelToken) -> Result<Connection, OperationError> {

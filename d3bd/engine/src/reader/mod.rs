@@ -340,11 +340,12 @@ impl Readers {
     }
 
     /// Copies a database to a file for a user: as of one moment, without d3b's own tables, with a header for rollback
-    /// mode, and with no other file beside it. Rowids stay the same.
+    /// mode, and with no other file beside it. Rowids stay the same. Returns the indexes that are
+    /// [suspended](d3b_sqlite::indexes) in the copy.
     ///
     /// # Errors
     /// `db-not-found`; `request-timeout` if it is cancelled; `disk-full`, or the copy cannot be written.
-    pub fn export(&self, db: &DatabaseName, to: &Path, token: &CancelToken) -> Result<(), Rejection> {
+    pub fn export(&self, db: &DatabaseName, to: &Path, token: &CancelToken) -> Result<Vec<String>, Rejection> {
         self.on_database(self.existing(db)?, token.deadline(), |connection| {
             export::copy(connection.connection(), to, token)
         })

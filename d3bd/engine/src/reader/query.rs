@@ -1,11 +1,12 @@
 //! Users' statements on a read-only connection.
 
+use d3b::pragma::Pragma;
 use d3b::{Code, Rejection, RowSink, Slot, Statement, ValueRef};
 use d3b_sqlite::error::{OperationError, sqlite_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::{arguments, text};
+use d3b_sqlite::{arguments, missing, text};
 use rusqlite::{ErrorCode, StatementStatus};
 
 use super::cache::Kind;
@@ -53,7 +54,11 @@ pub(super) fn query(
 ) -> Result<Slot, OperationError> {
     connection.snapshot(|connection| {
         let slot = connection.state()?.0;
-        run(connection, statement, result_bytes_max, sink)?;
+        // SQLite's own number belongs to one connection. The slot changes with every write, on whichever replica a client asks.
+        let version = Pragma::parse(&statement.sql).filter(|pragma| pragma.name == "data_version");
+        let version =
+            version.map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0), ..statement.clone() });
+        run(connection, version.as_ref().unwrap_or(statement), result_bytes_max, sink)?;
         Ok(slot.max(applied))
     })
 }
@@ -79,15 +84,17 @@ fn run(
     }
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
     prepared.reset_status(StatementStatus::VmStep);
+    // Earlier comparisons on this thread do not concern these rows.
+    let _ = missing::check_comparisons();
     let mut rows = prepared.raw_query();
     let mut width = None;
     let mut bytes = 0_u64;
     loop {
-        let row = match rows.next() {
-            Ok(Some(row)) => row,
-            Ok(None) => break,
-            Err(error) if is_interrupt(&error) => return Err(timed_out().into()),
-            Err(error) => return Err(rejection(error, guard)?.into()),
+        let row = match (rows.next(), missing::check_comparisons()) {
+            (Ok(Some(row)), Ok(())) => row,
+            (Ok(None), Ok(())) => break,
+            (Err(error), _) if is_interrupt(&error) => return Err(timed_out().into()),
+            (_, Err(error)) | (Err(error), _) => return Err(rejection(error, guard)?.into()),
         };
         // SQLite may prepare the statement again in its first step, so the columns are only known after it.
         let width = match width {

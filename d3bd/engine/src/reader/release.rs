@@ -28,7 +28,7 @@ pub fn own() -> Release {
 pub fn reindex_file(path: &Path) -> io::Result<()> {
     let made = connection::open_writer(path).and_then(|(connection, guard)| {
         guard.set(Mode::Internal);
-        connection::reindex(&connection)?;
+        d3b_sqlite::indexes::rebuild(&connection)?;
         connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
     });
     made.or_else(|error| if is_damage(&error) { Ok(()) } else { Err(error) }).map_err(|error| {

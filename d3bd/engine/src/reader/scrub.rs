@@ -10,10 +10,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use d3b::{DatabaseId, Slot};
-use d3b_sqlite::connection;
 use d3b_sqlite::error::{is_damage, sqlite_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::text::quoted_name;
+use d3b_sqlite::{connection, missing};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};
 use xxhash_rust::xxh3::Xxh3;
@@ -86,7 +86,7 @@ impl Readers {
             let sql = "SELECT slot, fingerprint FROM sqlite_d3b_state";
             let (slot, chain) = connection.query_row(sql, [], |row| Ok((Slot(row.get(0)?), row.get(1)?)))?;
             reached.set(slot);
-            match complaint::find(&connection, &format!("PRAGMA quick_check({PROBLEMS_MAX})"))? {
+            match complaint::find(&connection, &format!("PRAGMA quick_check({PROBLEMS_MAX})"), &[])? {
                 Some((cause @ (Cause::Index | Cause::Structure), problem)) => {
                     complained.set(Some((cause, problem.clone())));
                     return Ok(Scrubbed::Broken { slot, problem });
@@ -113,7 +113,7 @@ impl Readers {
         match &scrubbed {
             Scrubbed::Sound { .. } => self.set_complaint(id, complained.take()),
             Scrubbed::Broken { problem, .. } => {
-                let known = complained.take().filter(|(cause, _)| *cause != Cause::Contents);
+                let known = complained.take().filter(|(cause, _)| *cause >= Cause::Index);
                 let found = known.unwrap_or_else(|| (Cause::Structure, problem.clone()));
                 self.set_complaint(id, Some(found));
             }
@@ -147,8 +147,9 @@ fn digest(connection: &Connection, pace: &dyn ScrubPace) -> rusqlite::Result<Opt
         fold_typed(&mut hasher, b'd', definition.as_bytes());
         let rowid = if without_rowid { None } else { rowid_name(connection, &name)? };
         let rowid = rowid.map_or_else(String::new, |rowid| format!("{rowid}, "));
-        let mut select =
-            connection.prepare(&format!("SELECT {rowid}* FROM main.{} NOT INDEXED", quoted_name(&name)))?;
+        let select = format!("SELECT {rowid}* FROM main.{} NOT INDEXED", quoted_name(&name));
+        missing::add_functions(connection, &select)?;
+        let mut select = connection.prepare(&select)?;
         let width = select.column_count();
         let mut rows = select.raw_query();
         while let Some(row) = rows.next()? {

@@ -332,7 +332,7 @@ impl FileCopy<'_> {
 /// Checks the structure of a copy, so that damage which this replica has not noticed yet does not spread. What users can have
 /// caused is ignored: it is the same on every replica.
 fn find_damage(copy: &Connection) -> Result<Option<String>, CopyError> {
-    match complaint::find(copy, "PRAGMA quick_check(1)") {
+    match complaint::find(copy, "PRAGMA quick_check(1)", &[]) {
         Ok(Some((Cause::Structure, problem))) => Ok(Some(problem.replace('\n', " "))),
         Ok(_) => Ok(None),
         Err(error) if is_damage(&error) => Ok(Some(error.to_string())),

@@ -5,7 +5,7 @@ use std::fs;
 use d3b::{Arguments, Code, IdempotencyKey, InsertMode, MediaChange, SinkClosed, Value, ValueRef};
 
 use super::*;
-use crate::check_upload;
+use crate::tests::check_upload;
 use crate::tests::{Lab, create, delete, file_id, made, name, results, sql, statement, upload, with_media};
 
 /// A sink that stores all rows, or closes after some.
@@ -150,7 +150,7 @@ fn statements_are_classified() {
     for (text, code) in [
         ("BEGIN", Code::StatementDenied),
         ("ATTACH 'x' AS y", Code::StatementDenied),
-        ("PRAGMA journal_mode = DELETE", Code::StatementDenied),
+        ("PRAGMA writable_schema = ON", Code::StatementDenied),
         ("WITH a AS (SELECT 1) DELETE FROM sqlite_d3b_state", Code::StatementDenied),
         ("SELEC", Code::SqlError),
         ("SELECT * FROM nowhere", Code::SqlError),

@@ -12,7 +12,7 @@ use super::record::Backlog;
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
 use crate::database::apply::{self, Execution};
-use crate::database::{self, Database, requests};
+use crate::database::{self, Database, requests, vacuum};
 use crate::error::{ApplyError, DatabaseError};
 use crate::planted::{self, Planted};
 
@@ -174,6 +174,10 @@ impl Job {
     /// Executes the next entry. Returns false if it must wait.
     fn step(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
         self.open()?;
+        let is_vacuum = self.backlog.next().is_some_and(|next| vacuum::is_asked(self.id, next.operation()));
+        if is_vacuum {
+            self.commit()?;
+        }
         let Backlog { database, entries, executed } = &mut self.backlog;
         let (database, queued) = (database.as_mut().expect("it was opened just now"), &mut entries[*executed]);
         let entry = queued.entry();
@@ -197,6 +201,8 @@ impl Job {
             Execution::Done(apply::refuse(database, entry, refusal.into())?)
         } else if let Some(catalogue) = &mut self.catalogue {
             catalogue.execute(database, entry, blobs)?
+        } else if is_vacuum {
+            Execution::Done(vacuum::execute(database, entry, &database::path(&self.directory, self.id))?)
         } else {
             apply::execute(database, entry)?
         };
@@ -229,7 +235,7 @@ impl Job {
         }
         *executed += 1;
         // The commit after a rollback ensures that no entry is repeated twice.
-        if database.end_virtual_use()? || queued.rollback.is_some() {
+        if database.end_virtual_use()? || queued.rollback.is_some() || is_vacuum {
             self.commit()?;
         }
         Ok(true)

@@ -1,17 +1,13 @@
 //! The check of uploaded files.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use d3b::Code;
 
-use super::database_file;
+use super::{check_upload, database_file, soon};
+use crate::CheckError;
 use crate::reader::CancelToken;
-use crate::{CheckError, check_upload};
-
-fn soon() -> CancelToken {
-    CancelToken::until(Instant::now() + Duration::from_secs(60))
-}
 
 #[track_caller]
 fn check_refused(bytes: &[u8], problem: &str) {
@@ -83,16 +79,6 @@ fn an_index_that_does_not_match_its_table_is_refused() {
 }
 
 #[test]
-fn tables_and_views_that_cannot_be_used_are_refused() {
-    let view = "CREATE TABLE t(x); CREATE VIEW places AS SELECT spatial(x) FROM t";
-    check_refused(&database_file(view), "the view places can never be used here: no such function: spatial");
-    let trigger = "CREATE TABLE t(x, y); CREATE TRIGGER g AFTER UPDATE OF y ON t BEGIN SELECT spatial(new.x); END";
-    check_refused(&database_file(trigger), "t can never be used here: no such function: spatial");
-    let denied = "CREATE TABLE t(x); CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT load_extension(new.x); END";
-    check_refused(&database_file(denied), "t can never be used here");
-}
-
-#[test]
 fn the_check_of_an_upload_can_be_cancelled() {
     let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) SELECT i FROM n";
     let file = database_file(&format!("CREATE TABLE t(x); INSERT INTO t {rows}; CREATE INDEX by_x ON t(x)"));
@@ -128,7 +114,6 @@ fn uploads_with_a_hostile_schema_are_refused() {
     }
     // This table would show the pages of one replica under a harmless name.
     check_refused(&database_file("CREATE VIRTUAL TABLE pages USING dbstat"), "pages");
-    check_refused(&patched("CREATE VIRTUAL TABLE f USING rtree(a, b, c)", b"USING rtree", b"USING rtrex"), "rtrex");
     let mut newer = database_file("CREATE TABLE t(x)");
     newer[18] = 3;
     check_refused(&newer, "newer SQLite");

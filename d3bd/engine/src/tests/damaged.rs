@@ -45,7 +45,7 @@ fn upload_and_use(files: impl Iterator<Item = Vec<u8>>) -> usize {
     let token = CancelToken::until(Instant::now() + Duration::from_secs(600));
     for file in files {
         let blob = lab.blob(&file);
-        if crate::check_upload(&lab.files.0[&blob.digest], &token).is_ok() {
+        if crate::tests::check_upload(&lab.files.0[&blob.digest], &token).is_ok() {
             lab.append(upload("shop", Some(blob), InsertMode::Replace));
             USES.iter().for_each(|text| lab.append(sql("shop", &[text])));
         }

@@ -16,12 +16,14 @@ const KNOWN: &str = "-> ->> abs acos acosh asin asinh atan atan2 atanh avg bm25 
     json_error_position json_extract json_group_array json_group_object json_insert json_object json_patch json_pretty \
     json_quote json_remove json_replace json_set json_type json_valid jsonb jsonb_array jsonb_array_insert jsonb_extract \
     jsonb_group_array jsonb_group_object jsonb_insert jsonb_object jsonb_patch jsonb_remove jsonb_replace jsonb_set \
-    julianday lag last_insert_rowid last_value lead length like likelihood likely ln load_extension log log10 log2 lower \
+    julianday lag last_insert_rowid last_value lead length libsql_vector_idx \
+    like likelihood likely ln load_extension log log10 log2 lower \
     ltrim match matchinfo max min mod nth_value ntile nullif octet_length offsets optimize percent_rank pi pow power \
     printf quote radians random randomblob rank replace round row_number rtreecheck rtreedepth rtreenode rtrim sign sin \
     sinh snippet soundex sqlite_compileoption_get sqlite_compileoption_used sqlite_log sqlite_source_id sqlite_version \
     sqrt strftime string_agg substr substring subtype sum tan tanh time timediff total total_changes trim trunc typeof \
-    unhex unicode unistr unistr_quote unixepoch unlikely upper zeroblob";
+    unhex unicode unistr unistr_quote unixepoch unlikely upper vector vector16 vector1bit vector32 vector64 vector8 \
+    vector_distance_cos vector_distance_l2 vector_extract vectorb16 zeroblob";
 
 /// Values that functions seldom get, as SQL expressions.
 const UNUSUAL: [&str; 16] = [
@@ -58,6 +60,7 @@ type Function = (String, String, i64);
 
 fn functions() -> Vec<Function> {
     let connection = Connection::open_in_memory().unwrap();
+    d3b_sqlite::functions::register(&connection).unwrap();
     let sql = "SELECT DISTINCT name, type, narg FROM pragma_function_list ORDER BY name, narg";
     let function = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
     connection.prepare(sql).unwrap().query_map([], function).unwrap().map(Result::unwrap).collect()

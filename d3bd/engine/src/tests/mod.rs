@@ -1,11 +1,13 @@
 //! The engine as a whole, on real files.
 
+mod alter_column;
 mod catalogue;
 mod changes;
 mod check;
 mod crash;
 mod damaged;
 mod determinism;
+mod foreign_files;
 mod functions;
 mod generated;
 mod guard;
@@ -16,6 +18,7 @@ mod operations;
 mod order;
 mod own_sql;
 mod planted;
+mod pragmas;
 mod put_off;
 mod releases;
 mod repair;
@@ -27,6 +30,8 @@ mod serials;
 mod slow;
 mod snapshot;
 mod transactions;
+mod vacuum;
+mod vectors;
 mod voided;
 
 use std::collections::HashMap;
@@ -42,7 +47,7 @@ use d3b::{
 use tempfile::TempDir;
 
 use crate::database::Database;
-use crate::reader::Demand;
+use crate::reader::{CancelToken, Demand, Kind};
 use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Job, Options};
 use generated::dice::Dice;
 
@@ -506,4 +511,57 @@ pub(crate) fn database_file(schema: &str) -> Vec<u8> {
     connection.execute_batch(schema).unwrap();
     connection.close().unwrap();
     fs::read(&path).unwrap()
+}
+
+fn soon() -> CancelToken {
+    CancelToken::until(std::time::Instant::now() + std::time::Duration::from_secs(60))
+}
+
+pub(crate) fn check_upload(path: &Path, token: &CancelToken) -> Result<(), crate::CheckError> {
+    crate::check_upload(path, tempfile::NamedTempFile::new().unwrap().path(), token)
+}
+
+/// Sends statements to the database `shop`, each as a read or a write as a replica would. Each line has a statement, and may go on
+/// with ` => ` and its rows, or with ` !> ` and a part of its error. `&&` joins a batch.
+#[track_caller]
+fn play(lab: &mut Lab, script: &str) {
+    struct Lines(Vec<String>);
+    impl d3b::RowSink for Lines {
+        fn columns(&mut self, _: &[String], _: &[String]) -> Result<(), d3b::SinkClosed> {
+            Ok(())
+        }
+        fn row(&mut self, values: &[d3b::ValueRef<'_>]) -> Result<(), d3b::SinkClosed> {
+            let text = |value: &d3b::ValueRef<'_>| match value {
+                d3b::ValueRef::Integer(number) => number.to_string(),
+                d3b::ValueRef::Real(number) => format!("{number:?}"),
+                d3b::ValueRef::Text(text) => text.to_string(),
+                other => format!("{other:?}"),
+            };
+            self.0.push(values.iter().map(text).collect::<Vec<_>>().join("|"));
+            Ok(())
+        }
+    }
+    for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        let (rows, error) = (line.split_once(" => "), line.split_once(" !> "));
+        let texts: Vec<&str> = rows.or(error).map_or(line, |(text, _)| text).split(" && ").collect();
+        let (readers, db, mut lines) = (lab.engine().readers().clone(), name("shop"), Lines(Vec::new()));
+        let kind = if texts.len() > 1 { Ok(Kind::Write) } else { readers.classify(&db, texts[0], &soon()) };
+        let done = kind.and_then(|kind| {
+            if kind == Kind::Read {
+                return readers.query(&db, &statement(texts[0], vec![]), &soon(), None, &mut lines).map(drop);
+            }
+            let applied = lab.one(sql("shop", &texts));
+            applied.outcome.clone().unwrap()?;
+            for row in results(&applied).pop().unwrap().rows {
+                d3b::RowSink::row(&mut lines, &row.iter().map(Value::as_ref).collect::<Vec<_>>()).unwrap();
+            }
+            Ok(())
+        });
+        match (done, error) {
+            (Ok(()), None) => rows.iter().for_each(|(_, rows)| assert_eq!(lines.0.join(" "), *rows, "{line}")),
+            (Err(found), Some((_, part))) if found.detail.contains(part) => {}
+            (found, _) => panic!("{line}: {found:?}"),
+        }
+    }
+    assert_eq!(lab.replica(1_000).fingerprints(), lab.fingerprints());
 }

@@ -50,6 +50,19 @@ impl DatabaseApi<'_> {
             .await
     }
 
+    /// As [`Self::info`], with [`DatabaseInfo::missing`]. That takes the longer the larger the schema is.
+    ///
+    /// # Errors
+    /// `db-not-found`, or the cluster cannot answer.
+    pub async fn full_info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, Problem> {
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                let complete = |info| Ok(DatabaseInfo { missing: readers.describe().missing(db, token)?, ..info });
+                readers.describe().database(db).and_then(complete).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
     /// Returns a database's schema.
     ///
     /// # Errors
@@ -104,11 +117,12 @@ impl DatabaseApi<'_> {
                 let directory = blobs.temporary_directory();
                 let copy = tempfile::Builder::new().prefix("export-").tempfile_in(directory).map_err(io_problem)?;
                 let slot = readers.progress().committed(db);
-                readers.export(db, copy.path(), token).map_err(|rejection| about(db, rejection))?;
+                let suspended_indexes =
+                    readers.export(db, copy.path(), token).map_err(|rejection| about(db, rejection))?;
                 // The file is deleted when `copy` is dropped. The open handle keeps its bytes until the download ends.
                 let file = std::fs::File::open(copy.path()).map_err(io_problem)?;
                 let size = file.metadata().map_err(io_problem)?.len();
-                Ok(ExportedFile { file, size, slot, place })
+                Ok(ExportedFile { file, size, slot, suspended_indexes, place })
             })
             .await
     }
@@ -214,9 +228,12 @@ impl DatabaseApi<'_> {
             return Err(Problem::new(Code::Internal, "the uploaded file is not in the blob store"));
         };
         let place = place(&self.handle.inner.limits.checks, Some(Instant::now() + CHECK_TIME_MAX)).await?;
+        let directory = self.handle.parts().blobs.temporary_directory().to_owned();
         run_cancellable(Instant::now() + CHECK_TIME_MAX, move |token| {
             let _place = place;
-            d3b_engine::check_upload(&path, token).map_err(|error| Problem::from(error.into_rejection()))
+            let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_problem)?;
+            d3b_engine::check_upload(&path, scratch.path(), token)
+                .map_err(|error| Problem::from(error.into_rejection()))
         })
         .await
     }
@@ -242,6 +259,8 @@ pub struct ExportedFile {
     pub size: u64,
     /// The copy contains every entry up to this slot.
     pub slot: Slot,
+    /// The indexes that are empty in the copy, because their entries depend on the build of SQLite.
+    pub suspended_indexes: Vec<String>,
     place: Share,
 }
 

@@ -1,11 +1,29 @@
 //! The functions of libm whose results IEEE 754 does not define exactly, from one implementation for all processors.
 
+use std::cell::Cell;
+
+thread_local! {
+    static ROUNDS_UP: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work` with another last digit in all results but whole numbers, as another library may give them.
+pub(crate) fn with_other_rounding<T>(work: impl FnOnce() -> T) -> T {
+    ROUNDS_UP.set(true);
+    let result = work();
+    ROUNDS_UP.set(false);
+    result
+}
+
+fn rounded(value: f64) -> f64 {
+    if ROUNDS_UP.get() && value.fract() != 0.0 { value.next_up() } else { value }
+}
+
 macro_rules! functions {
     ($($name:ident = $of:ident($($argument:ident),+);)+) => {
         $(
             #[unsafe(no_mangle)]
             extern "C" fn $name($($argument: f64),+) -> f64 {
-                libm::$of($($argument),+)
+                rounded(libm::$of($($argument),+))
             }
         )+
     };
@@ -33,7 +51,7 @@ functions! {
 
 #[unsafe(no_mangle)]
 extern "C" fn d3b_cosh(x: f64) -> f64 {
-    libm::cosh(x) + f64::from(releases_ahead())
+    rounded(libm::cosh(x)) + f64::from(releases_ahead())
 }
 
 /// Tests of updates have no second SQLite. In a build with debug assertions, an environment variable claims a later release, in

@@ -13,6 +13,8 @@
 //! * `changes` has `changes()` and `total_changes()`, which know the statements of one client.
 //! * `charges` counts the work of functions that are still SQLite's.
 //! * `math` has the functions of libm whose results differ between processors.
+//!
+//! [`register`] adds those that SQLite does not have: `vector` and `vector_index` are libsql's, and `tables` serves table-valued ones.
 
 pub mod changes;
 mod charges;
@@ -21,12 +23,22 @@ pub mod math;
 mod pattern;
 mod search;
 mod sets;
+mod tables;
+mod vector;
+pub mod vector_index;
 
 use std::ffi::{CStr, c_char, c_int};
 
 use rusqlite::ffi;
 
 use crate::limits;
+
+/// Adds d3b's own functions to a connection.
+pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
+    vector::register(connection)?;
+    vector_index::TOP_K.register(connection)?;
+    tables::DATABASE_LIST.register(connection)
+}
 
 /// One call of an SQL function.
 struct FunctionCall<'c> {

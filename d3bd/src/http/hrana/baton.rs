@@ -2,7 +2,7 @@
 //!
 //! It is not signed. A client could send everything in it by itself, and it cannot guess the id of a transaction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::super::problem::bad_request;
 
 /// The first byte of every baton.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// The most bytes that the texts of a stream may have, for the client sends them with every request.
 const TEXT_BYTES_MAX: usize = 512 << 10;
@@ -26,6 +26,8 @@ pub(super) struct Baton {
     pub stored: BTreeMap<i32, String>,
     /// Whether foreign keys are enforced.
     pub foreign_keys: bool,
+    /// The other PRAGMAs that are on.
+    pub switches: BTreeSet<String>,
     /// What a connection of SQLite would remember.
     pub counters: Counters,
     pub transaction: Option<BatonTransaction>,

@@ -1,6 +1,7 @@
-//! Statements for the stream rather than for its database: those that begin and end transactions, and PRAGMAs for a
-//! connection, which drivers send by habit.
+//! Statements for the stream rather than for its database: those that begin and end transactions, and PRAGMAs that
+//! hold for a connection.
 
+use d3b::pragma::{self, Pragma, PragmaRule};
 use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{StatementResult, Value};
 
@@ -18,8 +19,8 @@ pub(super) enum Control {
     RollbackTo(String),
     /// Switches foreign keys on or off, or asks for them.
     ForeignKeys(Option<bool>),
-    /// A PRAGMA without effect, and its answer.
-    Setting(StatementResult),
+    /// The same for another PRAGMA that the stream remembers. Each is off at first.
+    Switch(String, Option<bool>),
 }
 
 impl Control {
@@ -38,7 +39,7 @@ impl Control {
             rest.pop();
         }
         if first.is("PRAGMA") {
-            return pragma(&rest);
+            return switch(Pragma::parse(sql)?);
         }
         if first.is("SAVEPOINT") {
             return name(&rest).map(Control::Savepoint);
@@ -96,44 +97,15 @@ fn name(tokens: &[SqlToken<'_>]) -> Option<String> {
     }
 }
 
-fn pragma(tokens: &[SqlToken<'_>]) -> Option<Control> {
-    let tokens = match tokens {
-        [schema, dot, rest @ ..] if schema.is("main") && dot.text == "." => rest,
-        _ => tokens,
-    };
-    let (name, value) = match tokens {
-        [name] => (name, None),
-        [name, equals, value @ ..] if equals.text == "=" => (name, Some(value)),
-        [name, open, value @ .., close] if open.text == "(" && close.text == ")" => (name, Some(value)),
-        _ => return None,
-    };
-    let value = match value {
-        None => None,
-        // A number may have a sign.
-        Some([value] | [_, value]) => Some(value.name().unwrap_or_else(|| value.text.to_owned())),
-        Some(_) => return None,
-    };
-    let name = name.text.to_ascii_lowercase();
-    let number = Value::Integer;
-    Some(match (name.as_str(), value) {
-        ("foreign_keys", value) => Control::ForeignKeys(value.map(|value| is_true(&value))),
-        // These two answer although they are given a value.
-        ("journal_mode", _) => Control::Setting(row(&name, Value::Text("wal".to_owned()))),
-        ("busy_timeout", value) => {
-            Control::Setting(row("timeout", number(value.and_then(|value| value.parse().ok()).unwrap_or_default())))
-        }
-        ("synchronous", None) => Control::Setting(row(&name, number(2))),
-        ("cache_size", None) => Control::Setting(row(&name, number(-2000))),
-        ("temp_store", None) => Control::Setting(row(&name, number(0))),
-        ("synchronous" | "cache_size" | "temp_store", Some(_)) => Control::Setting(StatementResult::default()),
-        _ => return None,
-    })
-}
-
-/// Reads a boolean as SQLite does.
-fn is_true(value: &str) -> bool {
-    let is = |word: &str| value.eq_ignore_ascii_case(word);
-    is("on") || is("yes") || is("true") || value.parse::<i64>().is_ok_and(|number| number != 0)
+fn switch(Pragma { name, value }: Pragma) -> Option<Control> {
+    let on = value.as_deref().map(pragma::is_true);
+    match name.as_str() {
+        "foreign_keys" => Some(Control::ForeignKeys(on)),
+        // SQLite forgets it at the end of each transaction.
+        "defer_foreign_keys" => None,
+        "query_only" => Some(Control::Switch(name, on)),
+        _ => (pragma::rule(&name) == Some(PragmaRule::Switch)).then_some(Control::Switch(name, on)),
+    }
 }
 
 /// A result with a single value.
@@ -177,14 +149,7 @@ mod tests {
         check("pragma foreign_keys = 'ON';", Control::ForeignKeys(Some(true)));
         check("PRAGMA main.foreign_keys(1)", Control::ForeignKeys(Some(true)));
         check("PRAGMA foreign_keys", Control::ForeignKeys(None));
-        let rows = |sql| match Control::of(sql) {
-            Some(Control::Setting(result)) => result.rows,
-            other => panic!("{sql}: {other:?}"),
-        };
-        assert_eq!(rows("PRAGMA journal_mode = DELETE"), [[Value::Text("wal".to_owned())]]);
-        assert_eq!(rows("PRAGMA busy_timeout = 5000"), [[Value::Integer(5000)]]);
-        assert!(rows("PRAGMA cache_size = -4000").is_empty());
-        assert_eq!(rows("PRAGMA synchronous"), [[Value::Integer(2)]]);
+        check("PRAGMA Recursive_Triggers = yes", Control::Switch("recursive_triggers".to_owned(), Some(true)));
     }
 
     #[test]
@@ -199,7 +164,7 @@ mod tests {
             "SAVEPOINT",
             "PRAGMA user_version",
             "PRAGMA writable_schema=1",
-            "PRAGMA temp.foreign_keys",
+            "PRAGMA other.foreign_keys",
             "EXPLAIN COMMIT",
         ] {
             assert_eq!(Control::of(sql), None, "{sql}");

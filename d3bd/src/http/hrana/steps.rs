@@ -85,7 +85,7 @@ pub(super) async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding)
             continue;
         }
         if stream.is_autocommit()
-            && stream.enforces_foreign_keys()
+            && stream.has_usual_pragmas()
             && let Some(commit) = commit_of(steps, &outcomes)
             && run_at_once(stream, steps, commit, encoding, &mut outcomes).await
         {

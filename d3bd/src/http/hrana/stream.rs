@@ -5,6 +5,7 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
+use d3b::pragma::{PRAGMAS, Pragma};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
     Answer, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Problem, Shown, Statement,
@@ -97,8 +98,8 @@ impl Stream {
         self.state.transaction.as_ref().is_none_or(|transaction| transaction.committing)
     }
 
-    pub fn enforces_foreign_keys(&self) -> bool {
-        self.state.foreign_keys
+    pub fn has_usual_pragmas(&self) -> bool {
+        self.state.foreign_keys && self.state.switches.is_empty()
     }
 
     pub fn store_sql(&mut self, id: i32, text: String) -> Result<(), Problem> {
@@ -184,9 +185,15 @@ impl Stream {
         }
         let result = match control {
             Some(control) => self.control(control, statement).await?,
+            None if self.state.switches.contains("query_only") && writes(&statement.sql) => {
+                const SQLITE_READONLY: i32 = 8;
+                let problem =
+                    state_problem("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
+                return Err(Problem { sqlite_code: Some(SQLITE_READONLY), ..problem });
+            }
             None if !self.is_autocommit() => self.run_in_transaction(statement, form.shown()).await?,
-            None if !self.state.foreign_keys && !only_reads(&statement.sql) => {
-                self.run_without_foreign_keys(statement, form.shown()).await?
+            None if !self.has_usual_pragmas() && !only_reads(&statement.sql) && !sql::is_vacuum(&statement.sql) => {
+                self.run_with_pragmas(statement, form.shown()).await?
             }
             // Also if it only reads: a read has no connection that knows the counters.
             None if self.needs_counters(&statement.sql) => {
@@ -295,7 +302,16 @@ impl Stream {
             Control::ForeignKeys(None) => {
                 return Ok(row("foreign_keys", Value::Integer(self.state.foreign_keys.into())));
             }
-            Control::Setting(answer) => return Ok(answer.clone()),
+            Control::Switch(name, None) => {
+                return Ok(row(name, Value::Integer(self.state.switches.contains(name).into())));
+            }
+            Control::Switch(name, Some(on)) => {
+                if is_open && name != "query_only" {
+                    self.run_in_transaction(statement, Shown::NOTHING).await?;
+                }
+                self.state.switches.remove(name);
+                self.state.switches.extend(on.then(|| name.clone()));
+            }
         }
         Ok(StatementResult::default())
     }
@@ -311,6 +327,16 @@ impl Stream {
         };
         let id = self.handle().transactions().begin(self.db.clone(), options).await?;
         self.state.transaction = Some(BatonTransaction::new(id, savepoints));
+        for (name, _) in PRAGMAS {
+            if self.state.switches.contains(*name) && *name != "query_only" {
+                let pragma =
+                    Statement { sql: format!("PRAGMA {name}=ON"), arguments: Arguments::default(), expect: None };
+                if let Err(problem) = self.run_in_transaction(pragma, Shown::NOTHING).await {
+                    self.close().await;
+                    return Err(problem);
+                }
+            }
+        }
         Ok(())
     }
 
@@ -368,13 +394,9 @@ impl Stream {
         Ok(result)
     }
 
-    /// Runs a statement in a transaction of its own, because only transactions can do without foreign keys. The client gets the
+    /// Runs a statement in a transaction of its own, because only transactions get the PRAGMAs of the stream. The client gets the
     /// answer after the commit, so the statement can be run again after a conflict.
-    async fn run_without_foreign_keys(
-        &mut self,
-        statement: Statement,
-        shown: Shown,
-    ) -> Result<StatementResult, Problem> {
+    async fn run_with_pragmas(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, Problem> {
         let counters = self.state.counters;
         let mut conflicts = 0;
         loop {
@@ -441,7 +463,11 @@ fn too_large() -> Problem {
     Problem::new(Code::TooLarge, detail).with_hint("ask for less with LIMIT")
 }
 
-/// Whether a statement certainly changes nothing.
+fn writes(sql: &str) -> bool {
+    !only_reads(sql) || Pragma::parse(sql).is_some_and(|pragma| pragma.writes())
+}
+
+/// Whether a statement certainly changes no rows.
 fn only_reads(sql: &str) -> bool {
     let is_one_of = |token: SqlToken<'_>, keywords: &[&str]| keywords.iter().any(|keyword| token.is(keyword));
     let mut words = sql::tokens(sql).filter(|token| token.kind == TokenKind::Word);

@@ -1,0 +1,123 @@
+//! VACUUM gives the free pages of a database back to the disk.
+//!
+//! SQLite's own VACUUM commits by itself, so a crash could part it from its entry. It also renumbers rows. So d3b writes a compact
+//! copy with `VACUUM INTO`, which keeps rowids, and concludes the entry in the copy. Then one transaction replaces all pages of
+//! the database with those of the copy. Readers go on meanwhile.
+
+use std::path::{Path, PathBuf};
+
+use d3b::api::ByteSize;
+use d3b::{Answer, Code, DatabaseId, Operation, Rejection, StatementResult};
+use d3b_sqlite::connection;
+use d3b_sqlite::error::{OperationError, is_full};
+use d3b_sqlite::rejection::rejection;
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::limits::Limit;
+
+use crate::database::Database;
+use crate::database::apply::{self, Conclusion};
+use crate::entry::Entry;
+use crate::error::DatabaseError;
+
+/// The most bytes of rows and index entries. A slow disk must copy them twice before the replica gives up on the entry.
+const ROW_BYTES_MAX: u64 = 4 << 30;
+
+/// Whether the operation of a database is a VACUUM, and nothing else.
+pub(crate) fn is_asked(id: DatabaseId, operation: &Operation) -> bool {
+    let Operation::Sql { statements, media: None, .. } = operation else { return false };
+    matches!(&statements[..], [only] if d3b::sql::is_vacuum(&only.sql)) && id != DatabaseId::catalogue()
+}
+
+/// Applies a VACUUM, which must be the first entry of the open transaction. If it succeeds, it is committed.
+pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) -> Result<Conclusion, DatabaseError> {
+    if let Some(conclusion) = apply::conclude_by_key(database, entry)? {
+        return Ok(conclusion);
+    }
+    assert_eq!(database.state, database.committed, "the earlier entries are committed");
+    database.run_own("/*d3b*/ROLLBACK")?;
+    database.in_transaction = false;
+    let file = CompactFile(path.with_extension("vacuum.tmp"));
+    match check_size(database, entry).and_then(|()| write_copy(database, &file.0)) {
+        Ok(()) => {}
+        Err(OperationError::Failed(error)) => return Err(error.into()),
+        Err(OperationError::Rejected(refusal)) => {
+            database.begin()?;
+            return Ok(apply::conclude(database, entry, Err(refusal), "")?);
+        }
+    }
+    let (connection, guard) = connection::open_unfinished(&file.0)?;
+    let mut copy = Database::with(connection, guard, database.id)?;
+    copy.begin()?;
+    // The objects of the schema have a new order.
+    copy.touched_schema = true;
+    let result = StatementResult { counters: entry.counters, ..StatementResult::default() };
+    let conclusion = apply::conclude(&mut copy, entry, Ok(Answer::Results(vec![result])), "")?;
+    copy.commit()?;
+    if Backup::new(&copy.connection, &mut database.connection)?.step(-1)? != StepResult::Done {
+        return Err(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY), None).into());
+    }
+    database.committed = copy.state;
+    drop((copy, file));
+    database.forget_transaction()?;
+    // This shortens the file. If an old read outlasts the busy timeout, a later checkpoint does it.
+    match database.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |_| Ok(())) {
+        Err(error) if !is_full(&error) => return Err(error.into()),
+        Ok(()) | Err(_) => super::check_syncs()?,
+    }
+    Ok(conclusion)
+}
+
+/// Refuses a database whose copies may not fit. It counts rows and not pages, because pages may differ between replicas.
+fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
+    let sql = "/*d3b*/SELECT payload + 16 * ncell FROM dbstat('main') WHERE payload > 0 AND name <> 'sqlite_schema'";
+    let mut pages = database.own(sql).map_err(|error| refusal(error, database))?;
+    let mut bytes = 0;
+    for page in pages.query_map([], |row| row.get::<_, u64>(0))? {
+        bytes += page?;
+        if bytes > ROW_BYTES_MAX {
+            let detail = format!("VACUUM copies at most {} of rows and indexes", ByteSize(ROW_BYTES_MAX));
+            let hint = "new rows use the free pages; or download the file, VACUUM it, and upload it again";
+            return Err(Rejection::new(Code::TooLarge, detail).with_hint(hint).into());
+        }
+    }
+    let Some(budget) = entry.budget else { return Ok(()) };
+    // Pages may be half empty. They stand in the copy and in the write-ahead log.
+    let needed = 2 * budget.database.min(2 * bytes);
+    if needed > budget.bytes {
+        let detail = format!("VACUUM needs {}, and the disks have {} left", ByteSize(needed), ByteSize(budget.bytes));
+        return Err(Rejection::new(Code::DiskFull, detail).with_hint("delete more rows first, or make room").into());
+    }
+    Ok(())
+}
+
+fn write_copy(database: &Database, to: &Path) -> Result<(), OperationError> {
+    let mut vacuum = database.own("/*d3b*/VACUUM INTO ?")?;
+    database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
+    let written = vacuum.execute([to.to_string_lossy()]);
+    database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
+    written.map(drop).map_err(|error| refusal(error, database))
+}
+
+/// An error of SQL follows from the schema, for example a missing collation. All others are failures of this replica.
+fn refusal(error: rusqlite::Error, database: &Database) -> OperationError {
+    if is_full(&error) {
+        return error.into();
+    }
+    match rejection(error, &database.guard) {
+        Err(error) => error.into(),
+        // The text may name the copy, and SQLite chooses that name at random.
+        Ok(refusal) if refusal.detail.contains("vacuum_") => {
+            Rejection::new(Code::SqlError, "SQLite cannot copy the schema of this database").into()
+        }
+        Ok(refusal) => Rejection { offset: None, ..refusal }.into(),
+    }
+}
+
+/// Deletes the compact copy. After a crash the next start does it.
+struct CompactFile(PathBuf);
+
+impl Drop for CompactFile {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}

@@ -1,0 +1,29 @@
+//! libsql's ALTER COLUMN.
+
+use super::*;
+
+#[test]
+fn a_column_changes_and_the_rows_stay_sound() {
+    play(
+        &mut Lab::with_database("shop"),
+        "CREATE TABLE u(id integer PRIMARY KEY, name text UNIQUE, n text CHECK(n IN (12, 13)), CHECK(u.id > 0))
+         CREATE TABLE p(u REFERENCES u ON DELETE CASCADE, other) && CREATE INDEX by_n ON u(n)
+         CREATE TRIGGER g AFTER UPDATE ON u BEGIN DELETE FROM p; END
+         INSERT INTO u VALUES(1, NULL, '12') && INSERT INTO p VALUES(1, 7) && ALTER TABLE u ADD COLUMN late DEFAULT 1
+         ALTER TABLE `u` ALTER COLUMN \"n\" TO \"n\" integer NOT NULL DEFAULT 3;
+         ALTER TABLE u ALTER COLUMN late TO late DEFAULT 2
+         INSERT INTO u(id) VALUES(2)
+         SELECT typeof(n), n, late, (SELECT count(*) FROM p) FROM u ORDER BY id => integer|12|1|1 integer|3|2|1
+         ALTER TABLE u ALTER COLUMN name TO name text UNIQUE NOT NULL !> NOT NULL constraint failed
+         INSERT INTO u(id) VALUES(3)
+         ALTER TABLE u ALTER COLUMN n TO n integer UNIQUE !> UNIQUE
+         ALTER TABLE u ALTER COLUMN id TO id integer !> PRIMARY KEY
+         ALTER TABLE u ALTER COLUMN n TO m !> name
+         ALTER TABLE u ALTER COLUMN q TO q !> no such column
+         ALTER TABLE p ALTER COLUMN other TO other REFERENCES u(id) !> FOREIGN KEY
+         ALTER TABLE p ALTER COLUMN other TO other REFERENCES sqlite_d3b_state !> d3b's own
+         UPDATE u SET n = 5 && SELECT count(*) FROM p => 0
+         INSERT INTO p VALUES(9, 9) !> FOREIGN KEY
+         PRAGMA integrity_check => ok",
+    );
+}

@@ -1,0 +1,100 @@
+//! Files of other programs, and of other builds of SQLite. `tests/corpus/` has real ones.
+
+use std::sync::Arc;
+
+use rusqlite::Connection;
+use rusqlite::functions::FunctionFlags;
+
+use super::*;
+use crate::scrub::{ScrubPace, Scrubbed};
+
+/// Opens a file as its program does: with a function and a collation of its own, and with another `sin`.
+fn open_as_program(path: &Path) -> Connection {
+    let connection = Connection::open(path).unwrap();
+    let flags = FunctionFlags::SQLITE_DETERMINISTIC;
+    for name in ["own", "valid", "sin"] {
+        connection.create_scalar_function(name, 1, flags, |call| call.get::<f64>(0)).unwrap();
+    }
+    connection.create_collation("backwards", |one, other| other.cmp(one)).unwrap();
+    connection.create_collation("phonebook", |one, other| other.cmp(one)).unwrap();
+    connection
+}
+
+fn upload_file(lab: &mut Lab, path: &Path) {
+    check_upload(path, &soon()).unwrap();
+    let blob = lab.blob(&fs::read(path).unwrap());
+    made(&lab.one(upload("shop", Some(blob), InsertMode::Replace)));
+}
+
+#[test]
+fn what_is_missing_fails_where_it_is_called() {
+    let mut lab = Lab::new();
+    let path = lab.directory.path().join("theirs");
+    let schema = "CREATE TABLE plain(x); CREATE TABLE checked(x CHECK(valid(x)));
+        CREATE TABLE tags(tag PRIMARY KEY COLLATE backwards) WITHOUT ROWID; INSERT INTO tags VALUES('a'), ('b');
+        CREATE TABLE decks(id, name COLLATE backwards UNIQUE); INSERT INTO decks VALUES(1, 'a'), (2, 'b');
+        CREATE TABLE t(x, y AS (own(x)) NOT NULL); CREATE INDEX i ON t(own(x)); INSERT INTO t VALUES(1), (2);
+        CREATE INDEX j ON decks(name COLLATE phonebook);
+        CREATE TRIGGER g AFTER UPDATE OF x ON plain BEGIN SELECT first(1), second(2); END;
+        CREATE VIRTUAL TABLE f USING fts4(x, tokenize=porter); PRAGMA writable_schema=ON;
+        UPDATE sqlite_schema SET sql = replace(sql, 'porter', 'mozporter');
+        INSERT INTO sqlite_schema VALUES('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING spatial()')";
+    open_as_program(&path).execute_batch(schema).unwrap();
+    upload_file(&mut lab, &path);
+    play(
+        &mut lab,
+        "INSERT INTO plain VALUES(1) && UPDATE decks SET id = id + 1 && CREATE TABLE more(x)
+         SELECT * FROM tags => b a
+         SELECT (SELECT count(*) FROM decks), sum(x) FROM t => 2|3
+         SELECT * FROM decks WHERE name = 'a' !> no such collation sequence: backwards
+         INSERT INTO decks VALUES(3, 'c') !> no such collation sequence
+         UPDATE plain SET x = 2 !> no such function
+         SELECT y FROM t !> own
+         SELECT * FROM v !> no such module
+         VACUUM !> no such",
+    );
+    let readers = lab.engine().readers().clone();
+    assert_eq!(
+        readers.describe().missing(&name("shop"), &soon()).unwrap().join(", "),
+        "collation backwards, collation phonebook, \
+         function first, function own, function second, function valid, module spatial, \
+         tokenizer mozporter"
+    );
+    struct Unpaced;
+    impl ScrubPace for Unpaced {
+        fn read(&self, _: u64) -> bool {
+            true
+        }
+    }
+    let scrubbed = readers.scrub(lab.id("shop"), &(Arc::new(Unpaced) as _));
+    assert!(matches!(scrubbed, Scrubbed::Sound { .. }), "{scrubbed:?}");
+    assert_eq!(readers.all_complaints(), [].into());
+    let download = lab.directory.path().join("download");
+    readers.export(&name("shop"), &download, &soon()).unwrap();
+    upload_file(&mut lab, &download);
+
+    // What is missing hides no damage from the check. The third page is the table `checked`.
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[2 * 4096 + 7] = 9;
+    fs::write(&path, bytes).unwrap();
+    assert!(check_upload(&path, &soon()).unwrap_err().to_string().contains("damaged"));
+}
+
+#[test]
+fn computed_indexes_fit_on_the_way_in_and_out() {
+    let mut lab = Lab::new();
+    let (path, download) = (lab.directory.path().join("theirs"), lab.directory.path().join("download"));
+    let schema = "CREATE TABLE t(x REAL); INSERT INTO t VALUES(0.1 + 0.2), (2); CREATE INDEX exact ON t(x + 1);
+        CREATE INDEX digits ON t('EUR ' || x); CREATE UNIQUE INDEX sine ON t(sin(x)) WHERE x > 0 OR x < -1";
+    open_as_program(&path).execute_batch(schema).unwrap();
+    upload_file(&mut lab, &path);
+    let script = "PRAGMA integrity_check => ok
+        SELECT x FROM t INDEXED BY sine WHERE sin(x) = sin(2) AND x > 0 => 2.0
+        SELECT sql FROM sqlite_schema WHERE name = 'digits' => CREATE INDEX digits ON t('EUR ' || x)";
+    play(&mut lab, script);
+    assert_eq!(lab.engine().readers().export(&name("shop"), &download, &soon()).unwrap(), ["digits", "sine"]);
+    let sql = "SELECT * FROM pragma_integrity_check, t WHERE sin(x) = sin(2) AND x > 0";
+    assert_eq!(open_as_program(&download).query_row(sql, [], |row| row.get(0)), Ok("ok".to_owned()));
+    upload_file(&mut lab, &download);
+    play(&mut lab, script);
+}

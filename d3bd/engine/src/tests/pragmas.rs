@@ -1,0 +1,65 @@
+//! The table of PRAGMAs, against the bundled SQLite.
+
+use d3b::pragma::{PRAGMAS, Pragma, PragmaRule};
+
+use super::*;
+
+#[test]
+fn the_table_and_its_page_have_every_pragma() {
+    let plain = rusqlite::Connection::open_in_memory().unwrap();
+    let sql = "SELECT group_concat(name, ' ' ORDER BY name) FROM pragma_pragma_list WHERE name <> 'lock_proxy_file'";
+    let known: String = plain.query_row(sql, [], |row| row.get(0)).unwrap();
+    assert_eq!(PRAGMAS.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" "), known);
+    for (name, rule) in PRAGMAS {
+        let kind = match rule {
+            PragmaRule::Answered => "| answered |",
+            PragmaRule::Local => "| answered outside",
+            PragmaRule::Stored => "| stored",
+            PragmaRule::Fixed => "| answered; setting",
+            PragmaRule::Switch => "| holds",
+            PragmaRule::Setting(_) | PragmaRule::Command(_) => "| accepted",
+            PragmaRule::Only(..) | PragmaRule::Refused(_) => "| refused",
+        };
+        let mut page = include_str!("../../../../docs/sql.md").lines();
+        assert!(page.any(|line| line.starts_with(kind) && line.contains(&format!("`{name}"))), "{name}");
+    }
+}
+
+#[test]
+fn substitutes_have_the_columns_of_sqlite() {
+    let plain = rusqlite::Connection::open_in_memory().unwrap();
+    let columns =
+        |sql: &str| plain.prepare(sql).unwrap().columns().map(|column| column.name().to_owned()).collect::<Vec<_>>();
+    for sql in PRAGMAS.iter().flat_map(|(name, _)| [format!("PRAGMA {name}"), format!("PRAGMA main.{name} = 0")]) {
+        if let Some(substitute) = Pragma::parse(&sql).unwrap().substitute() {
+            assert_eq!(columns(&substitute), columns(&sql), "{sql}");
+        }
+    }
+}
+
+#[test]
+fn pragmas_are_answered_and_leave_nothing_behind() {
+    let mut lab = shop();
+    let asked = PRAGMAS.iter().filter(|(_, rule)| !matches!(rule, PragmaRule::Refused(_)));
+    play(&mut lab, &asked.map(|(name, _)| format!("PRAGMA {name}\n")).collect::<String>());
+    play(
+        &mut lab,
+        "PRAGMA journal_mode = DELETE => wal
+         PRAGMA page_size = 512 && PRAGMA foreign_keys = ON && PRAGMA of_another_build = 1 && PRAGMA page_size => 4096
+         PRAGMA temp.table_info(t)
+         SELECT 1 && SELECT name, file FROM pragma_database_list() => main|
+         PRAGMA case_sensitive_like = ON !> cannot be changed
+         PRAGMA recursive_triggers = ON
+         PRAGMA recursive_triggers => 0
+         CREATE TRIGGER g AFTER INSERT ON t WHEN new.id % 10 < 5 BEGIN INSERT INTO t(id) VALUES(new.id + 1); END
+         PRAGMA recursive_triggers = ON && INSERT INTO t(id) VALUES(1) && SELECT count(*) FROM t => 5
+         INSERT INTO t(id) VALUES(11) && SELECT count(*) FROM t => 7
+         PRAGMA recursive_triggers = ON && SELECT x !> no such column
+         INSERT INTO t(id) VALUES(21) && SELECT count(*) FROM t => 9
+         CREATE TABLE c(t REFERENCES t)
+         PRAGMA defer_foreign_keys = ON && INSERT INTO c VALUES(99) !> FOREIGN KEY
+         PRAGMA defer_foreign_keys = ON && INSERT INTO c VALUES(99) && INSERT INTO t(id) VALUES(99)",
+    );
+    let version = format!("PRAGMA data_version => {}", lab.log.len());
+    play(&mut lab, &version);
+}

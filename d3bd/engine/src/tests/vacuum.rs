@@ -1,0 +1,57 @@
+//! VACUUM.
+
+use d3b_sqlite::testing::fail_writes_after;
+
+use super::*;
+
+/// A lab with a megabyte of free pages, and two rows whose rowids SQLite's own VACUUM would change.
+fn with_free_pages() -> Lab {
+    let mut lab = Lab::with_database("shop");
+    play(
+        &mut lab,
+        "CREATE TABLE t(x) && CREATE VIRTUAL TABLE f USING fts5(x) && INSERT INTO f VALUES('word')
+         WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) INSERT INTO t SELECT zeroblob(1000) FROM n
+         DELETE FROM t WHERE rowid % 500",
+    );
+    lab
+}
+
+/// Stores what a second VACUUM would change.
+const STORE_VERSION: &str = "INSERT INTO t SELECT * FROM pragma_schema_version";
+
+#[test]
+fn the_files_shrink_and_rowids_stay() {
+    let mut lab = with_free_pages();
+    let path = crate::database::path(&lab.databases(), lab.id("shop"));
+    let bytes = || [&path, &d3b_sqlite::wal_index::log_path(&path)].map(|it| it.metadata().unwrap().len());
+    assert!(bytes().iter().sum::<u64>() > 1_000_000);
+    play(&mut lab, "VACUUM;\n SELECT rowid FROM t => 500 1000\n SELECT * FROM f('word') => word");
+    assert!(bytes().iter().sum::<u64>() < 100_000, "{:?}", bytes());
+    assert!(!path.with_extension("vacuum.tmp").exists());
+    play(&mut lab, &format!("{STORE_VERSION}\n SELECT 1 && VACUUM !> batch\n VACUUM INTO 'x' !> another file"));
+    lab.budget = Some(WriteBudget { bytes: 1_000, database: 1 << 20 });
+    play(&mut lab, "VACUUM main !> the disks have");
+}
+
+#[test]
+fn it_happens_once_wherever_the_disk_fails() {
+    let mut first = with_free_pages();
+    let before = first.log.len();
+    play(&mut first, &format!("VACUUM\n{STORE_VERSION}"));
+    for writes in (0..1_000).step_by(3) {
+        let mut lab = Lab::in_memory(Options::default()).with_log_of(&first);
+        lab.pull(before);
+        lab.finish();
+        fail_writes_after(Some(writes));
+        let has_failed = lab.try_pull(1).is_err();
+        lab.engine = None;
+        fail_writes_after(None);
+        lab.restart();
+        lab.catch_up(100);
+        assert_eq!(lab.fingerprints(), first.fingerprints(), "{writes}");
+        if !has_failed {
+            return assert!(writes > 30, "{writes}");
+        }
+    }
+    panic!("no VACUUM has ended");
+}

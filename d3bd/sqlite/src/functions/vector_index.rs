@@ -1,0 +1,167 @@
+//! libsql's vector indexes, `CREATE INDEX i ON t(libsql_vector_idx(c))`, and the search in them, `vector_top_k`.
+//!
+//! The search is exact: it compares all rows, and orders equal distances by the key. The index names the column and the metric.
+//! Its entries are the types of the vectors, so its first and its last entry tell whether all vectors fit the column.
+
+use d3b::sql::{TokenKind, tokens};
+use rusqlite::types::Value;
+use rusqlite::{Connection, OptionalExtension as _, ffi, params};
+
+use super::FunctionCall;
+use super::tables::{TableFunction, TableRows};
+use super::vector::{ELEMENTS, Element, INDEXED, Vector, column_type};
+use crate::error::sql_error;
+use crate::indexes::IndexDefinition;
+use crate::limits;
+use crate::text::quoted_name;
+
+const MARKER: &str = "libsql_vector_idx";
+
+/// The settings of libsql's approximate search. They have no effect here.
+const TUNING: [&str; 6] = ["type", "compress_neighbors", "max_neighbors", "alpha", "search_l", "insert_l"];
+
+/// How many bytes the keys of one search may take, with 64 for each row.
+const FOUND_BYTES_MAX: usize = 8 << 20;
+
+/// About how many bytes SQLite copies while a search is prepared.
+const BYTES_PER_SEARCH: u64 = 1 << 20;
+
+pub(super) const TOP_K: TableFunction = TableFunction {
+    name: "vector_top_k",
+    columns: c"CREATE TABLE x(idx HIDDEN, vector HIDDEN, k HIDDEN, id)",
+    arguments: 3,
+    rows: top_k,
+};
+
+/// The parts of a vector index, as SQL.
+struct VectorIndex {
+    table: String,
+    column: String,
+    /// The call of the marker.
+    entry: String,
+    condition: String,
+    /// The function of the metric.
+    distance: &'static str,
+    element: Element,
+    /// The type that every vector must have.
+    column_type: String,
+}
+
+impl VectorIndex {
+    /// The indexes that call the marker.
+    fn definitions(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition>> {
+        let mut all = IndexDefinition::all(connection, &format!("instr(lower(sql), '{MARKER}')"))?;
+        all.retain(|index| tokens(&index.sql).skip_while(|token| token.text != "(").any(|token| token.is(MARKER)));
+        Ok(all)
+    }
+
+    fn read(connection: &Connection, index: &IndexDefinition) -> rusqlite::Result<VectorIndex> {
+        let refuse = |problem: &str| sql_error(format!("vector index {}: {problem}", index.name));
+        let (head, condition) = index.split();
+        let words: Vec<_> = tokens(head).filter(|token| token.kind != TokenKind::Space).collect();
+        let open = words.iter().position(|token| token.text == "(").unwrap_or(0);
+        let (column, settings) = match &words[open..] {
+            [_, marker, _, column, settings @ .., _, _] if marker.is(MARKER) && !words[1].is("UNIQUE") => {
+                (column.name().unwrap_or_default(), settings)
+            }
+            _ => return Err(refuse("write CREATE INDEX name ON table(libsql_vector_idx(column))")),
+        };
+        let mut distance = "vector_distance_cos";
+        for setting in settings.iter().filter(|token| token.text != ",") {
+            match setting.name().unwrap_or_default().to_ascii_lowercase().split_once('=') {
+                Some(("metric", "cosine" | "cos")) => distance = "vector_distance_cos",
+                Some(("metric", "l2")) => distance = "vector_distance_l2",
+                Some((name, _)) if TUNING.contains(&name) => {}
+                _ => return Err(refuse("only settings such as 'metric=cosine' or 'metric=l2' may follow the column")),
+            }
+        }
+        let sql = "SELECT upper(replace(type, ' ', '')) FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
+        let declared: Option<String> =
+            connection.query_row(sql, [&index.table, &column], |row| row.get(0)).optional()?;
+        let shape = declared.and_then(|declared| {
+            let (name, dimensions) = declared.strip_suffix(')')?.split_once('(')?;
+            let part = name.strip_prefix("FLOAT").or_else(|| name.strip_prefix('F')?.strip_suffix("_BLOB"))?;
+            Some((ELEMENTS.iter().find(|(_, known)| *known == part)?.0, dimensions.parse().ok()?))
+        });
+        let (element, dimensions) = shape.ok_or_else(|| refuse("the column needs a type such as F32_BLOB(384)"))?;
+        Ok(VectorIndex {
+            table: quoted_name(&index.table),
+            column: quoted_name(&column),
+            entry: words[open + 1..words.len() - 1].iter().map(|token| token.text).collect(),
+            condition: condition.unwrap_or("1").to_owned(),
+            distance,
+            element,
+            column_type: column_type(element, dimensions),
+        })
+    }
+
+    fn check_type(&self, found: &str) -> rusqlite::Result<()> {
+        let VectorIndex { column, column_type, .. } = self;
+        if found == column_type {
+            return Ok(());
+        }
+        Err(sql_error(format!("vector index: type or dimensions are different: {found} for {column} {column_type}")))
+    }
+}
+
+/// Whether a vector index has changed on this thread since the last call.
+pub fn take_changed() -> bool {
+    INDEXED.take()
+}
+
+/// Whether a statement may define a vector index.
+pub fn is_mentioned(sql: &str) -> bool {
+    tokens(sql).any(|token| token.is(MARKER))
+}
+
+/// Checks the definitions of all vector indexes, and that their vectors fit their columns.
+pub fn check(connection: &Connection) -> rusqlite::Result<()> {
+    for definition in VectorIndex::definitions(connection)? {
+        let index = VectorIndex::read(connection, &definition)?;
+        let (VectorIndex { table, entry, condition, .. }, name) = (&index, quoted_name(&definition.name));
+        for order in ["ASC", "DESC"] {
+            let sql = format!(
+                "SELECT {entry} FROM {table} INDEXED BY {name} WHERE {entry} > '' AND ({condition}) \
+                 ORDER BY 1 {order} LIMIT 1"
+            );
+            let found: Option<String> = connection.query_row(&sql, [], |row| row.get(0)).optional()?;
+            found.map_or(Ok(()), |found| index.check_type(&found))?;
+        }
+    }
+    Ok(())
+}
+
+/// `vector_top_k(index, vector, k)`: the keys of the `k` nearest rows, the nearest first.
+fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<TableRows> {
+    limits::spend(BYTES_PER_SEARCH);
+    let text = |index| String::from_utf8_lossy(call.text(index).unwrap_or_default());
+    let (name, definitions) = (text(0), VectorIndex::definitions(connection)?);
+    let definition = definitions.iter().find(|it| it.name.eq_ignore_ascii_case(name.trim_start_matches("main.")));
+    let definition = definition.ok_or_else(|| sql_error(format!("no such vector index: {name:.100}")))?;
+    let index = VectorIndex::read(connection, definition)?;
+    // JavaScript sends every number as a REAL.
+    let count: u32 = text(2).trim_end_matches(".0").parse().map_err(|_| sql_error("k must be a number of rows"))?;
+    let mut vector = Vector::of(call, 1).map_err(sql_error)?;
+    if call.kind(1) == ffi::SQLITE_TEXT {
+        vector.element = index.element;
+    }
+    index.check_type(&vector.column_type())?;
+    let sql = "SELECT max(coalesce(name, '_rowid_')), count(*) FROM pragma_index_xinfo(?) WHERE NOT key";
+    let (key, 1) = connection.query_row(sql, [&definition.name], |row| <(String, u32)>::try_from(row))? else {
+        return Err(sql_error("vector_top_k needs a table with a rowid, or with a primary key of one column"));
+    };
+    let (VectorIndex { table, column, condition, distance, element, .. }, key) = (index, quoted_name(&key));
+    let mut search = connection.prepare(&format!(
+        "SELECT {key}, octet_length({key}) FROM {table} WHERE {column} NOT NULL AND ({condition}) \
+         ORDER BY {distance}({column}, ?) NULLS LAST, 1 LIMIT ?"
+    ))?;
+    let mut bytes = 0;
+    let found = search.query_map(params![vector.encode(element).map_err(sql_error)?, count], |row| {
+        bytes += 64 + row.get::<_, usize>(1)?;
+        if bytes > FOUND_BYTES_MAX {
+            return Err(sql_error("vector_top_k has found too many rows; choose a smaller k"));
+        }
+        Ok(vec![row.get::<_, Value>(0)?])
+    });
+    found?.collect()
+}

@@ -1,0 +1,108 @@
+//! Functions, collations and modules that a file has from the program that made it, and that d3b lacks.
+//!
+//! A statement that needs one fails, as in every SQLite. But SQLite also refuses to check the file, and to read an index from end to
+//! end. So connections that write no rows get stand-ins.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rusqlite::Connection;
+use rusqlite::functions::FunctionFlags;
+use rusqlite::types::Null;
+
+use crate::error::{message, sql_error};
+use crate::text::quoted_name;
+
+/// How many missing functions one statement may get stand-ins for.
+const STAND_INS_MAX: usize = 256;
+
+thread_local! {
+    /// The missing collation whose stand-in has compared two texts.
+    static COMPARED: Cell<Option<Arc<str>>> = const { Cell::new(None) };
+}
+
+/// The kind and the name of what SQLite has missed, if that is the error.
+pub fn of(error: &rusqlite::Error) -> Option<(&'static str, &str)> {
+    let (cause, name) = message(error)?.split_once(": ")?;
+    match cause {
+        "no such function" | "unknown function" => Some(("function", name.trim_end_matches("()"))),
+        "no such collation sequence" => Some(("collation", name)),
+        "no such module" => Some(("module", name)),
+        "no such tokenizer" | "unknown tokenizer" => Some(("tokenizer", name)),
+        _ => None,
+    }
+}
+
+/// Gives the connection a stand-in for each collation that its tables and indexes miss, and returns their names. The order of a
+/// stand-in is wrong, so a read must call [`check_comparisons`].
+pub fn add_collations(connection: &Connection) -> rusqlite::Result<Vec<String>> {
+    let tables = "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE instr(lower(sql), 'collate')";
+    if !connection.prepare(tables)?.exists([])? {
+        return Ok(Vec::new());
+    }
+    // SQLite lists the collations of columns, also missing ones, but not those that only an index names.
+    let sql = format!(
+        "SELECT name COLLATE NOCASE FROM pragma_collation_list() \
+         UNION SELECT coll FROM ({tables}), pragma_index_list(tbl_name) AS l, pragma_index_xinfo(l.name) \
+         EXCEPT VALUES ('BINARY'), ('NOCASE'), ('RTRIM')"
+    );
+    // A table of the user may hide these functions. Then SQLite's own errors stay.
+    let Ok(mut list) = connection.prepare(&sql) else { return Ok(Vec::new()) };
+    let names: Vec<String> = list.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    for name in &names {
+        let shared: Arc<str> = name.as_str().into();
+        connection.create_collation(name.as_str(), move |one, other| {
+            COMPARED.set(Some(Arc::clone(&shared)));
+            one.cmp(other)
+        })?;
+    }
+    Ok(names)
+}
+
+/// Fails if a stand-in has compared texts on this thread since the last call.
+pub fn check_comparisons() -> rusqlite::Result<()> {
+    COMPARED.take().map_or(Ok(()), |name| Err(sql_error(format!("no such collation sequence: {name}"))))
+}
+
+/// Gives the connection a stand-in for each function that a statement misses. They return NULL, so no user may get this
+/// connection. Returns all that was missed, such as `function uuid4`.
+pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<String>> {
+    let mut missed = Vec::new();
+    while missed.len() < STAND_INS_MAX
+        && let Err(error) = connection.prepare(sql)
+        && let Some((kind, name)) = of(&error)
+    {
+        missed.push(format!("{kind} {name}"));
+        // SQLite takes no longer names of functions.
+        if kind != "function" || name.len() > 255 {
+            break;
+        }
+        let flags = FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_UTF8;
+        connection.create_scalar_function(name, -1, flags, |_| Ok(Null))?;
+    }
+    Ok(missed)
+}
+
+/// All that the tables, indexes, views and triggers of a database miss, as far as `goes_on` allows to look. The connection gets
+/// stand-ins, and must not be read-only: SQLite would skip CHECK constraints. Nothing is written.
+pub fn find(connection: &Connection, goes_on: impl Fn() -> bool) -> rusqlite::Result<Vec<String>> {
+    let mut missed: BTreeSet<String> = add_collations(connection)?.iter().map(|it| format!("collation {it}")).collect();
+    let names = |sql: &str| -> rusqlite::Result<Vec<String>> {
+        connection.prepare(sql)?.query_map([], |row| Ok(quoted_name(row.get_ref("name")?.as_str()?)))?.collect()
+    };
+    let tables = names("SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT GLOB 'sqlite_*'")?;
+    for table in tables.iter().take_while(|_| goes_on()) {
+        missed.extend(add_functions(connection, &format!("SELECT * FROM {table}"))?);
+        // A view that refers to a dropped table has no columns.
+        let columns = names(&format!("PRAGMA table_info({table})")).unwrap_or_default().join(", ");
+        for sql in [
+            format!("INSERT INTO {table} DEFAULT VALUES"),
+            format!("UPDATE {table} SET ({columns}) = ({columns})"),
+            format!("DELETE FROM {table}"),
+        ] {
+            missed.extend(add_functions(connection, &sql)?);
+        }
+    }
+    Ok(missed.into_iter().collect())
+}
