@@ -62,6 +62,23 @@ fn numbers_arrive_as_they_were_sent() {
     }
 }
 
+#[test]
+fn pragmas_hold_for_their_stream_on_any_replica() {
+    let cluster = Cluster::with(ClusterOptions::replicas(3));
+    cluster.create_with("shop", "t(x CHECK(x > 0))");
+    let run = |replica, baton: &Value, texts: &[&str]| {
+        pipeline(cluster.replica(replica), baton, texts.iter().copied().map(execute).collect())
+    };
+    let insert = "INSERT INTO t VALUES(0)";
+    let first = run(1, &Value::Null, &["PRAGMA ignore_check_constraints = ON"]);
+    let second =
+        run(2, &first["baton"], &[insert, "VACUUM", "PRAGMA query_only = 1", insert, "SELECT count(*) FROM t"]);
+    result(&second, 1);
+    assert_eq!(error(&second, 3), "SQLITE_READONLY");
+    assert_eq!(result(&second, 4)["rows"][0][0]["value"], "1");
+    assert_eq!(error(&run(2, &Value::Null, &[insert]), 0), "SQLITE_CONSTRAINT");
+}
+
 /// A stream stands for one connection of SQLite, also where each statement is an operation of its own.
 #[test]
 fn last_insert_rowid_is_that_of_the_stream() {

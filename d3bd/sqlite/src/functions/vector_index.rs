@@ -100,7 +100,12 @@ impl VectorIndex {
         if found == column_type {
             return Ok(());
         }
-        Err(sql_error(format!("vector index: type or dimensions are different: {found} for {column} {column_type}")))
+        // Mastra looks for libsql's words, and reads the two numbers.
+        let problem = match [found, column_type].map(|it| it.split(['(', ')']).nth(1).unwrap_or_default()) {
+            [one, other] if one != other => format!("dimensions are different: {one} != {other}"),
+            _ => format!("vector type differs from column type: {found} != {column_type}"),
+        };
+        Err(sql_error(format!("vector index on {column}: {problem}")))
     }
 }
 
