@@ -70,7 +70,7 @@ impl InputFile {
         InputFile::copy_of(&mut file, at(path))
     }
 
-    fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile, CliError> {
+    pub fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile, CliError> {
         let mut file = tempfile::tempfile().map_err(at(std::env::temp_dir()))?;
         let length = io::copy(reader, &mut file).map_err(error)?;
         Ok(InputFile { file, length })
@@ -94,6 +94,10 @@ impl InputFile {
     pub fn digest(&self, progress: &Indicator) -> io::Result<Digest> {
         let hasher = digest_rest(&mut self.rewound()?.take(self.length), progress)?;
         if hasher.length() < self.length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(hasher.finish()) }
+    }
+
+    pub fn body(&self) -> io::Result<Body> {
+        Ok(Body::file(self.file.try_clone()?, self.length))
     }
 
     pub fn into_body(self) -> Body {

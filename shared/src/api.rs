@@ -155,7 +155,7 @@ pub struct LogEntryInfo {
     pub ballot: String,
     /// `accepted`, `chosen` or `applied`.
     pub state: String,
-    /// `noop`, `configuration`, `sql`, `transaction`, `catalogue`, `access` or `changes`.
+    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access` or `changes`.
     pub kind: String,
     /// The name of the database that the entry changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]

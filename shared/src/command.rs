@@ -139,11 +139,20 @@ pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
     Ok(Command { origin, author, serial, counters, keyed: KeyedOperation { key, request, operation } })
 }
 
+/// The number of the variant [`Operation::Script`].
+const SCRIPT: u32 = 5;
+
+/// Whether an encoded command is a script. Reads only its beginning.
+pub fn is_script(bytes: &[u8]) -> bool {
+    let head = postcard::take_from_bytes::<(CommandHead, u32)>(bytes.get(1..).unwrap_or_default());
+    matches!(head, Ok(((_, SCRIPT), _)))
+}
+
 /// The idempotency key of an encoded command, if it has one, and the database that it writes to. Reads only the beginning
 /// of the command. `None` for changes of the catalogue and of accounts, and for bytes that are not a command.
 pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
     /// The variants of [`Operation`] that begin with the name of a database.
-    const WITH_DATABASE: [u32; 3] = [0, 2, 4];
+    const WITH_DATABASE: [u32; 4] = [0, 2, 4, SCRIPT];
     let (_, body) = bytes.split_first().filter(|(version, _)| **version == VERSION)?;
     let (((_, repeated, ..), variant), rest): ((CommandHead, u32), _) = postcard::take_from_bytes(body).ok()?;
     if !WITH_DATABASE.contains(&variant) {
@@ -241,6 +250,7 @@ mod tests {
             (sql(Some(MediaChange::Delete { file_id: FileId::new("cat").unwrap() })), true),
             (Operation::Transaction(transaction), true),
             (Operation::KeepChanges { db: db.clone(), keep: true }, true),
+            (Operation::Script { db: db.clone(), text: crate::script::ScriptText::Inline(Vec::new()) }, true),
             (Operation::Catalogue(CatalogueChange::Delete { name: db.clone() }), false),
             (Operation::Access(AccessChange::DeleteAccount { name: AccountName::new("ada").unwrap() }), false),
         ];

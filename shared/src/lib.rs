@@ -21,6 +21,7 @@ pub mod json;
 pub mod operation;
 pub mod pragma;
 pub mod restore;
+pub mod script;
 pub mod shares;
 pub mod sql;
 

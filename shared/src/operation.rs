@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::script::ScriptText;
 use crate::{AccessChange, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Problem, Slot, Value};
 
 /// The arguments of one statement.
@@ -230,6 +231,13 @@ pub enum Operation {
         /// Whether they are kept from now on. If not, those that are there are dropped.
         keep: bool,
     },
+    /// An SQL text of any length, with transactions and settings of its own.
+    Script {
+        /// The name that the database has at the slot of this operation.
+        db: DatabaseName,
+        /// The statements.
+        text: ScriptText,
+    },
 }
 
 impl Operation {
@@ -237,7 +245,7 @@ impl Operation {
     #[must_use]
     pub fn database(&self) -> DatabaseName {
         match self {
-            Operation::Sql { db, .. } | Operation::KeepChanges { db, .. } => db.clone(),
+            Operation::Sql { db, .. } | Operation::KeepChanges { db, .. } | Operation::Script { db, .. } => db.clone(),
             Operation::Transaction(transaction) => transaction.db.clone(),
             Operation::Catalogue(_) | Operation::Access(_) => DatabaseName::catalogue(),
         }
@@ -266,7 +274,10 @@ impl Operation {
     #[must_use]
     pub fn may_concern_any(&self) -> bool {
         match self {
-            Operation::Sql { .. } | Operation::Transaction(_) | Operation::KeepChanges { .. } => false,
+            Operation::Sql { .. }
+            | Operation::Transaction(_)
+            | Operation::Script { .. }
+            | Operation::KeepChanges { .. } => false,
             Operation::Catalogue(CatalogueChange::Upload { .. } | CatalogueChange::Delete { .. }) => false,
             Operation::Catalogue(_) | Operation::Access(_) => true,
         }
@@ -275,13 +286,13 @@ impl Operation {
     /// Whether a replica can only apply it with [`Operation::blob`] on its disk. A media file may come later.
     #[must_use]
     pub fn needs_blob_to_apply(&self) -> bool {
-        matches!(self, Operation::Catalogue(_))
+        matches!(self, Operation::Catalogue(_) | Operation::Script { text: ScriptText::Blob(_), .. })
     }
 
     /// Whether it may leave a blob without a reference.
     #[must_use]
     pub fn may_release_blobs(&self) -> bool {
-        matches!(self, Operation::Sql { media: Some(_), .. } | Operation::Catalogue(_))
+        matches!(self, Operation::Sql { media: Some(_), .. }) || self.needs_blob_to_apply()
     }
 
     /// Its statements, if it is SQL on one database and nothing else.
@@ -289,7 +300,11 @@ impl Operation {
         let (statements, steps): (&[Statement], &[TransactionStep]) = match self {
             Operation::Sql { statements, media: None, .. } => (statements, &[]),
             Operation::Transaction(transaction) => (&[], &transaction.steps),
-            Operation::Sql { .. } | Operation::Catalogue(_) | Operation::Access(_) | Operation::KeepChanges { .. } => {
+            Operation::Sql { .. }
+            | Operation::Catalogue(_)
+            | Operation::Access(_)
+            | Operation::Script { .. }
+            | Operation::KeepChanges { .. } => {
                 return None;
             }
         };
@@ -304,7 +319,9 @@ impl Operation {
             Operation::Sql { .. }
             | Operation::Transaction(_)
             | Operation::Access(_)
+            | Operation::Script { text: ScriptText::Inline(_), .. }
             | Operation::KeepChanges { .. } => None,
+            Operation::Script { text: ScriptText::Blob(blob), .. } => Some(*blob),
             Operation::Catalogue(CatalogueChange::Upload { blob, .. }) => *blob,
             Operation::Catalogue(CatalogueChange::RawUpload { blob, .. }) => Some(*blob),
             Operation::Catalogue(CatalogueChange::Restore { manifest }) => Some(*manifest),

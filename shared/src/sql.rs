@@ -60,6 +60,12 @@ impl<'a> SqlToken<'a> {
         }
     }
 
+    /// The bytes that a quoted text means after an `x`.
+    pub fn blob(&self) -> Option<Vec<u8>> {
+        let digits = self.text.strip_prefix('\'')?.strip_suffix('\'')?;
+        data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()
+    }
+
     /// The first token of a text that is not empty.
     fn first(text: &'a str) -> SqlToken<'a> {
         let bytes = text.as_bytes();
@@ -191,6 +197,17 @@ pub fn statements(sql: &str) -> impl Iterator<Item = &str> {
         }
         None
     })
+}
+
+/// The tokens of a text in lower case, without quotes, white space and comments.
+pub fn plain_words(sql: &str) -> impl Iterator<Item = String> {
+    let tokens = tokens(sql).filter(|token| token.kind != TokenKind::Space);
+    tokens.map(|token| token.name().as_deref().unwrap_or(token.text).to_ascii_lowercase())
+}
+
+/// A text as a value in SQL.
+pub fn quoted_text(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
 }
 
 /// Whether a text has only white space and complete comments.

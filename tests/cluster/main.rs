@@ -34,6 +34,7 @@ mod poison;
 mod releases;
 mod repair;
 mod schema;
+mod scripts;
 mod shares;
 mod shell;
 mod slow;

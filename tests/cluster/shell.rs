@@ -16,10 +16,10 @@ use crate::slow::PAUSE;
 
 /// What a command has said.
 #[derive(Debug)]
-struct Said {
+pub struct Said {
     code: i32,
-    out: String,
-    errors: String,
+    pub out: String,
+    pub errors: String,
 }
 
 /// Runs a command with this standard input.
@@ -40,7 +40,7 @@ fn run(command: &mut Command, input: &str) -> Said {
 
 /// Runs d3bctl. It must end with this code.
 #[track_caller]
-fn ctl(cluster: &Cluster, code: i32, arguments: &[&str], input: &str) -> Said {
+pub fn ctl(cluster: &Cluster, code: i32, arguments: &[&str], input: &str) -> Said {
     let said = run(cluster.d3bctl().args(arguments), input);
     assert_eq!(said.code, code, "{arguments:?}: {said:?}");
     said
@@ -52,7 +52,7 @@ fn value(cluster: &Cluster, sql: &str) -> String {
     ctl(cluster, 0, &["query", "-o", "csv", "--no-header", "shop", sql], "").out
 }
 
-fn one_replica() -> Cluster {
+pub fn one_replica() -> Cluster {
     Cluster::with(ClusterOptions::replicas(1))
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{Value, ValueRef};
+use d3b::{Value, ValueRef, sql};
 
 use crate::cli::TableArguments;
 use crate::error::CliError;
@@ -44,6 +44,8 @@ struct DumpedTable {
 struct DumpPlan {
     schema: Vec<Vec<Value>>,
     tables: Vec<DumpedTable>,
+    /// As `PRAGMA encoding` names it.
+    encoding: String,
 }
 
 pub(super) fn run(arguments: &TableArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -91,9 +93,10 @@ impl DumpPlan {
             Some(DumpedTable { name: name.to_owned(), columns, generated })
         });
         let mut tables: Vec<DumpedTable> = tables.collect();
-        // It is written last, because every INSERT into a table with AUTOINCREMENT changes it.
-        tables.sort_by_key(|table| table.name == "sqlite_sequence");
-        Ok(DumpPlan { tables, schema })
+        // Every INSERT into a table with AUTOINCREMENT changes `sqlite_sequence`, and `sqlite_stat1` comes with ANALYZE.
+        tables.sort_by_key(|table| table.name.starts_with("sqlite_").then(|| table.name.clone()));
+        let encoding = select(session, db, "PRAGMA encoding")?.iter().flatten().map(text).collect();
+        Ok(DumpPlan { schema, tables, encoding })
     }
 
     /// The objects of the schema that have one of these types.
@@ -105,16 +108,11 @@ impl DumpPlan {
     /// of the table.
     fn sql(&self, table: Option<&str>) -> String {
         let width = self.tables.iter().map(|table| table.columns.len()).max().unwrap_or_default().max(SCHEMA_COLUMNS);
-        let padding = |columns: usize| ", NULL".repeat(width - columns);
+        let padding = |columns: usize| ",0".repeat(width - columns);
         let schema = schema_query(table);
         let mut queries = vec![format!("SELECT 0, *{} FROM ({schema})", padding(SCHEMA_COLUMNS))];
         for (index, table) in self.tables.iter().enumerate() {
-            let plain = table.columns.iter().map(|column| quoted_name(column));
-            let columns: Vec<String> = if table.name == "sqlite_sequence" {
-                plain.collect()
-            } else {
-                plain.map(|column| exact_text(&column)).collect()
-            };
+            let columns: Vec<String> = table.columns.iter().map(|column| exact_text(&quoted_name(column))).collect();
             let (columns, padding) = (columns.join(", "), padding(table.columns.len()));
             // NOT INDEXED keeps the order of the rowids.
             let name = quoted_name(&table.name);
@@ -176,12 +174,16 @@ impl DumpWriter<'_> {
         }
         if self.begun == 0 {
             self.output.line(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")?;
-            self.virtual_tables()?;
         }
         while self.begun < number {
             let name = &self.plan.tables[self.begun].name;
             self.begun += 1;
             let sql = match (name.as_str(), self.only) {
+                ("sqlite_sequence", None)
+                    if !self.plan.tables.iter().any(|table| self.has_autoincrement(&table.name)) =>
+                {
+                    self.create_reserved(name)
+                }
                 ("sqlite_sequence", None) => "DELETE FROM sqlite_sequence".to_owned(),
                 // Without such a table, there is no `sqlite_sequence`.
                 ("sqlite_sequence", Some(only)) if !self.has_autoincrement(only) => continue,
@@ -189,17 +191,24 @@ impl DumpWriter<'_> {
                     let name = literal(&ValueRef::Text(only.into()));
                     format!("DELETE FROM sqlite_sequence WHERE name = {name} COLLATE NOCASE")
                 }
-                // ANALYZE creates the tables with statistics.
-                (name, _) if name.starts_with("sqlite_stat") => format!("ANALYZE sqlite_schema;\nDELETE FROM {name}"),
+                ("sqlite_stat1", _) => "ANALYZE sqlite_schema".to_owned(),
+                // Only some builds of SQLite create the other tables with statistics.
+                (name, _) if name.starts_with("sqlite_stat") => self.create_reserved(name),
                 _ => self.sql_of(name).to_owned(),
             };
-            self.output.line(format!("{sql};").as_bytes())?;
+            self.output.line(ended(&sql).as_bytes())?;
         }
         Ok(())
     }
 
+    /// What creates one of SQLite's own tables, unless it exists.
+    fn create_reserved(&self, table: &str) -> String {
+        let create = self.sql_of(table).replacen("CREATE TABLE", "CREATE TABLE IF NOT EXISTS", 1);
+        format!("PRAGMA writable_schema=ON;\n{create};\nPRAGMA writable_schema=OFF")
+    }
+
     fn has_autoincrement(&self, table: &str) -> bool {
-        self.sql_of(table).to_ascii_uppercase().contains("AUTOINCREMENT")
+        sql::tokens(self.sql_of(table)).any(|token| token.is("AUTOINCREMENT"))
     }
 
     fn sql_of(&self, table: &str) -> &str {
@@ -228,9 +237,10 @@ impl DumpWriter<'_> {
     }
 
     fn row(&mut self, table: &DumpedTable, row: &[Value]) -> Result<(), CliError> {
-        if table.name == "sqlite_sequence"
-            && self.only.is_some_and(|only| !row.first().is_some_and(|name| text(name).eq_ignore_ascii_case(only)))
-        {
+        let values: Vec<String> =
+            row.iter().take(table.columns.len()).map(|value| stored_literal(value, &self.plan.encoding)).collect();
+        let is_other = |only| !values.first().is_some_and(|name| name.eq_ignore_ascii_case(&text_literal(only)));
+        if table.name == "sqlite_sequence" && self.only.is_some_and(is_other) {
             return Ok(());
         }
         if self.rows > 0 {
@@ -243,7 +253,6 @@ impl DumpWriter<'_> {
             }
             self.insert.push_str(" VALUES\n");
         }
-        let values: Vec<String> = row.iter().take(table.columns.len()).map(stored_literal).collect();
         self.insert.push_str(&format!("({})", values.join(",")));
         self.rows += 1;
         if self.rows >= INSERT_ROWS_MAX || self.insert.len() >= INSERT_BYTES_MAX { self.end_insert() } else { Ok(()) }
@@ -257,36 +266,68 @@ impl DumpWriter<'_> {
         Ok(())
     }
 
-    /// Writes indexes and views, then triggers, which must not run for the rows.
+    /// Writes virtual tables, indexes and views, then triggers, which must not run for the rows.
     fn end(&mut self) -> Result<(), CliError> {
         self.end_insert()?;
+        self.virtual_tables()?;
         for object in self.plan.objects(&["index", "view"]).chain(self.plan.objects(&["trigger"])) {
-            self.output.line(format!("{};", text(&object[3])).as_bytes())?;
+            self.output.line(ended(text(&object[3])).as_bytes())?;
         }
         self.output.line(b"COMMIT;")
     }
 }
 
-/// Stands before the digits of a text that [`exact_text`] has encoded. Every other text is ASCII.
-const ENCODED: char = '¤';
-
-/// An expression for a column, whose texts come as hexadecimal digits unless they are ASCII. A text in SQLite may have any
-/// bytes, and JSON replaces those that are not UTF-8.
+/// An expression for a column, whose texts come as hexadecimal digits. A text in SQLite may have any bytes, and JSON replaces
+/// those that are not UTF-8.
 fn exact_text(column: &str) -> String {
-    // GLOB reads a text up to its first NUL, and so does length.
-    format!(
-        "iif(typeof({column}) = 'text' AND ({column} GLOB '*[\u{80}-\u{10ffff}]*' OR length({column}) < octet_length({column})), \
-         '{ENCODED}' || hex({column}), {column})"
-    )
+    format!("iif(typeof({column})='text',hex({column}),{column})")
 }
 
-/// A value that was read by [`exact_text`] as SQL.
-fn stored_literal(value: &Value) -> String {
-    let Some(digits) = text(value).strip_prefix(ENCODED) else { return literal(&value.as_ref()) };
-    match data_encoding::HEXUPPER.decode(digits.as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
-        Some(text) => literal(&ValueRef::Text(text.into())),
-        None => format!("CAST(x'{digits}' AS TEXT)"),
+/// A value that was read by [`exact_text`] as SQL. `encoding` is that of the database.
+fn stored_literal(value: &Value, encoding: &str) -> String {
+    let Value::Text(digits) = value else { return literal(&value.as_ref()) };
+    let bytes = data_encoding::HEXUPPER.decode(digits.as_bytes()).unwrap_or_default();
+    let bytes = match encoding {
+        "UTF-16le" => utf8_of(&bytes, u16::from_le_bytes),
+        "UTF-16be" => utf8_of(&bytes, u16::from_be_bytes),
+        _ => bytes,
+    };
+    match std::str::from_utf8(&bytes) {
+        Ok(text) => text_literal(text),
+        Err(_) => format!("CAST({} AS TEXT)", literal(&ValueRef::Blob(&bytes))),
     }
+}
+
+/// Converts UTF-16. Half a surrogate pair keeps its number.
+fn utf8_of(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
+    let mut utf8 = Vec::new();
+    for decoded in char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit)) {
+        match decoded.map_err(|error| error.unpaired_surrogate()) {
+            Ok(c) => utf8.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
+            Err(half) => utf8.extend([0xed, 0x80 | (half >> 6 & 0x3f) as u8, 0x80 | (half & 0x3f) as u8]),
+        }
+    }
+    utf8
+}
+
+/// A text as SQL, for every release and encoding. sqlite3 ends a line of its input at NUL, and takes off a carriage return at its
+/// end. So marks stand for these.
+fn text_literal(text: &str) -> String {
+    let mut literal = sql::quoted_text(text);
+    for (c, code) in [('\r', 13), ('\0', 0)].into_iter().filter(|(c, _)| text.contains(*c)) {
+        let mut mark = format!("<{code}>");
+        while text.contains(&mark) {
+            mark.insert_str(1, &"_".repeat(mark.len()));
+        }
+        literal = format!("replace({},'{mark}',char({code}))", literal.replace(c, &mark));
+    }
+    literal
+}
+
+/// A statement of the schema with its semicolon. SQLite keeps a comment at its end.
+fn ended(statement: &str) -> String {
+    let mut texts = [";", "\n;", "*/;"].into_iter().map(|end| format!("{statement}{end}"));
+    texts.find(|text| sql::first_complete(text).is_some()).unwrap_or_else(|| format!("{statement};"))
 }
 
 /// A value as SQL that reads back as the same value.
@@ -297,11 +338,7 @@ fn literal(value: &ValueRef<'_>) -> String {
         ValueRef::Integer(integer) => integer.to_string(),
         ValueRef::Real(real) if real.is_infinite() => if *real > 0.0 { "9e999" } else { "-9e999" }.to_owned(),
         ValueRef::Real(real) => exact(*real),
-        // sqlite3 ends a line of its input at NUL, and takes off a carriage return at its end.
-        ValueRef::Text(text) if text.contains(['\0', '\r']) => {
-            format!("CAST(x'{}' AS TEXT)", hexadecimal(text.as_bytes()))
-        }
-        ValueRef::Text(text) => format!("'{}'", text.replace('\'', "''")),
+        ValueRef::Text(text) => text_literal(text),
         ValueRef::Blob(bytes) => format!("x'{}'", hexadecimal(bytes)),
     }
 }
@@ -364,7 +401,8 @@ mod tests {
         check(ValueRef::Real(1.0), "1.0");
         check(ValueRef::Real(f64::NEG_INFINITY), "-9e999");
         check(ValueRef::Text("it's\nso".into()), "'it''s\nso'");
-        check(ValueRef::Text("a\0\r\n".into()), "CAST(x'61000d0a' AS TEXT)");
+        check(ValueRef::Text("a\0\r\n".into()), "replace(replace('a<0><13>\n','<13>',char(13)),'<0>',char(0))");
+        check(ValueRef::Text("<13>\r".into()), "replace('<13><____13>','<____13>',char(13))");
         check(ValueRef::Blob(&[0, 255]), "x'00ff'");
     }
 }

@@ -4,29 +4,30 @@
 //! that table, so a file takes effect once, even if several people run it at the same time.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use d3b::api::SlotAnswer;
-use d3b::{Code, Digest, Value, sql};
+use d3b::client::Body;
+use d3b::{Code, Value, sql};
 use serde::Serialize;
 
-use super::query::{locate_in_batch, send_batch, without_transaction};
+use super::script;
 use crate::cli::Migrate;
 use crate::error::{CliError, at, rejected};
 use crate::output::{Column, Output, columns, json};
-use crate::place::Text;
+use crate::progress::Indicator;
 use crate::results::select;
 use crate::session::Session;
+use crate::transfer::InputFile;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS d3b_migrations(number INTEGER PRIMARY KEY, name TEXT NOT NULL, \
     sha256 TEXT NOT NULL, applied TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP)";
-const INSERT: &str = "INSERT INTO d3b_migrations(number, name, sha256) VALUES(?, ?, ?)";
+const INSERT: &str = "INSERT INTO d3b_migrations(number, name, sha256)";
 
 /// A file of the directory.
 struct Migration {
     name: String,
-    text: String,
-    sha256: String,
+    path: PathBuf,
 }
 
 /// What was done about a file.
@@ -49,7 +50,7 @@ pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -
     let mut present = applied(session, db)?;
     // All files are compared before anything changes.
     for (number, migration) in &migrations {
-        present.get(number).map_or(Ok(()), |sha256| migration.check(sha256))?;
+        present.get(number).map_or(Ok(()), |sha256| migration.check(sha256, session))?;
     }
     let mut done = Vec::new();
     let result = migrations.iter().try_for_each(|(number, migration)| {
@@ -59,7 +60,7 @@ pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -
             if slot.is_none() && !session.settings.flags.dry_run {
                 // Another run has applied it meanwhile.
                 present = applied(session, db)?;
-                present.get(number).map_or(Ok(()), |sha256| migration.check(sha256))?;
+                present.get(number).map_or(Ok(()), |sha256| migration.check(sha256, session))?;
             }
         }
         let state = if slot.is_some() { "applied" } else { "present" };
@@ -78,16 +79,16 @@ fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
     let mut migrations: BTreeMap<i64, Migration> = BTreeMap::new();
     for entry in std::fs::read_dir(directory).map_err(at(directory))? {
         let path = entry.map_err(at(directory))?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        // Prisma has a directory for each file.
+        let path = Some(path.join("migration.sql")).filter(|inner| inner.is_file()).unwrap_or(path);
         if path.extension().is_none_or(|extension| extension != "sql") {
             continue;
         }
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let digits = name.len() - name.trim_start_matches(|c: char| c.is_ascii_digit()).len();
         let number = name[..digits].parse();
         let number = number.map_err(|_| rejected(format!("the name of {name} begins with no number")))?;
-        let text = std::fs::read_to_string(&path).map_err(at(&path))?;
-        let sha256 = Digest::of(text.as_bytes()).to_string();
-        if let Some(other) = migrations.insert(number, Migration { name: name.clone(), text, sha256 }) {
+        if let Some(other) = migrations.insert(number, Migration { name: name.clone(), path }) {
             return Err(rejected(format!("{} and {name} have the same number", other.name)));
         }
     }
@@ -111,8 +112,16 @@ fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliErro
 }
 
 impl Migration {
-    fn check(&self, applied: &str) -> Result<(), CliError> {
-        if self.sha256 == applied {
+    /// The file and its SHA-256.
+    fn open(&self, session: &Session) -> Result<(InputFile, String), CliError> {
+        let file = InputFile::open(&self.path)?;
+        let progress = Indicator::bytes(&session.settings, format!("reading {}", self.name), Some(file.length));
+        let digest = file.digest(&progress).map_err(at(&self.path))?;
+        Ok((file, digest.to_string()))
+    }
+
+    fn check(&self, applied: &str, session: &Session) -> Result<(), CliError> {
+        if self.open(session)?.1 == applied {
             return Ok(());
         }
         let name = &self.name;
@@ -122,23 +131,19 @@ impl Migration {
     /// Runs the file. Returns its slot, or `None` if another run has applied it.
     fn apply(&self, number: i64, session: &Session, db: &str) -> Result<Option<u64>, CliError> {
         const OWN: usize = 2;
-        let mut statements: Vec<&str> = sql::statements(&self.text).collect();
-        without_transaction(&mut statements);
-        let own = [
-            serde_json::json!({ "sql": CREATE }),
-            serde_json::json!({ "sql": INSERT, "args": [number, self.name, self.sha256] }),
-        ];
-        let rest = statements.iter().map(|sql| serde_json::json!({ "sql": sql }));
-        let body = serde_json::Value::from_iter(own.into_iter().chain(rest)).to_string();
-        match send_batch(db, &body, &session.key(), session) {
+        let (file, sha256) = self.open(session)?;
+        let own = format!("{CREATE};\n{INSERT} VALUES({number}, {}, '{sha256}');\n", sql::quoted_text(&self.name));
+        let text = Body::bytes(own).then(file.body().map_err(at(&self.path))?);
+        match script::send(script::request(db, text, session), session) {
             Ok(None) => Ok(None),
             Ok(Some(response)) => Ok(Some(response.json::<SlotAnswer>()?.slot)),
             Err(error) if error.is(Code::Constraint) && error.statement() == Some(1) => Ok(None),
-            Err(error) => Err(locate_in_batch(error, session, db, |index| {
-                let statement = index.checked_sub(OWN).and_then(|index| statements.get(index)).copied();
-                let (text, statement) = (Text::new(&self.text), statement.unwrap_or_default());
-                (text, statement, format!("{} line {}: ", self.name, text.line(text.position(statement))))
-            })),
+            Err(error) => Err(match error.statement().and_then(|index| index.checked_sub(OWN)) {
+                Some(index) => {
+                    script::locate_in_file(error, (&file, index), &format!("{} line", self.name), session, db)
+                }
+                None => error,
+            }),
         }
     }
 }

@@ -17,6 +17,7 @@ mod members;
 mod migrate;
 mod query;
 mod requests;
+mod script;
 mod shell;
 mod status;
 mod watch;

@@ -1,17 +1,25 @@
-//! `query`: runs a statement or a batch. Results are written while they are received.
+//! `query`: runs a statement, a batch or a script. Results are written while they are received.
+
+use std::path::Path;
 
 use d3b::client::{Body, Request, Response};
+use d3b::script::{INLINE_BYTES_MAX, ScriptControl};
 use d3b::{IdempotencyKey, sql};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::arguments::{arguments, contents, statement};
+use super::script;
+use crate::arguments::{arguments, contents};
 use crate::cli::{Format, Query};
-use crate::error::{CliError, usage};
+use crate::error::{CliError, at, usage};
 use crate::output::{Output, json};
 use crate::place::Text;
 use crate::results::{NDJSON, ResultEnd, ResultReader, request, values};
 use crate::session::Session;
+use crate::transfer::InputFile;
+
+/// The most statements that a replica takes in a batch.
+const BATCH_STATEMENTS_MAX: usize = 10_000;
 
 pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Result<(), CliError> {
     if query.no_header {
@@ -20,14 +28,26 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
     if let Some(file) = &query.batch {
         return batch(&query.db, &contents(file)?, session, output);
     }
-    let sql = statement(query.sql.as_deref().unwrap_or_default())?;
+    let given = query.sql.as_deref().unwrap_or_default();
+    let sql = match given.strip_prefix('@').or((given == "-").then_some(given)) {
+        Some(path) => {
+            let file = InputFile::open(Path::new(path))?;
+            match String::from_utf8(file.beginning(INLINE_BYTES_MAX as usize).map_err(at(path))?) {
+                Ok(text) if file.length <= INLINE_BYTES_MAX && !is_script(&text) => text,
+                _ => return run_script(query, &file, session, output),
+            }
+        }
+        None if is_script(given) => {
+            return run_script(query, &InputFile::copy_of(&mut given.as_bytes(), CliError::Input)?, session, output);
+        }
+        None => given.to_owned(),
+    };
     let args = if query.text { json(&query.args) } else { arguments(&query.args, query.args_json.as_deref())? };
-    let (text, mut statements) = (Text::new(&sql), sql::statements(&sql).collect::<Vec<_>>());
+    let (text, statements) = (Text::new(&sql), sql::statements(&sql).collect::<Vec<_>>());
     if statements.len() > 1 {
         if !query.args.is_empty() || query.args_json.is_some() {
             return Err(usage(format!("values belong to one statement, but the text has {}", statements.len())));
         }
-        without_transaction(&mut statements);
         let place = |index: usize| {
             let statement = statements.get(index).copied().unwrap_or_default();
             (text, statement, format!("statement {}, line {}: ", index + 1, text.line(text.position(statement))))
@@ -48,27 +68,36 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
     sent.map_err(|error| text.locate(error, &sql, String::new(), session, &query.db))
 }
 
-/// Takes out BEGIN and COMMIT around all statements. A batch is atomic without them.
-pub(super) fn without_transaction(statements: &mut Vec<&str>) {
-    let first = statements.iter().position(|statement| !sql::begins_with(statement, &["PRAGMA"]));
-    if let Some(first) = first
-        && sql::begins_with(statements[first], &["BEGIN"])
-        && statements.last().is_some_and(|last| sql::begins_with(last, &["COMMIT", "END"]))
-    {
-        statements.pop();
-        statements.remove(first);
+/// Whether a text is more than a query or a batch can take.
+fn is_script(text: &str) -> bool {
+    let statements: Vec<&str> = sql::statements(text).collect();
+    let has_state =
+        |sql: &&str| ScriptControl::of(sql).is_some() || sql::is_vacuum(sql) || script::writes_reserved(sql);
+    statements.len() > BATCH_STATEMENTS_MAX || statements.len() > 1 && statements.iter().any(has_state)
+}
+
+/// Runs a file of any size.
+fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    if !query.args.is_empty() || query.args_json.is_some() {
+        return Err(usage("values belong to one statement of at most 1 MiB in UTF-8"));
     }
+    let request = script::request(&query.db, file.body().map_err(CliError::Input)?, session);
+    let response = script::send(request, session).map_err(|error| {
+        let Some(index) = error.statement() else { return error };
+        script::locate_in_file(error, (file, index), &format!("statement {}, line", index + 1), session, &query.db)
+    })?;
+    write_results(response, session, output)
 }
 
 /// The JSON array of statements without arguments.
-pub(super) fn batch_body(statements: &[&str]) -> String {
+fn batch_body(statements: &[&str]) -> String {
     let statements: Vec<_> = statements.iter().map(|sql| serde_json::json!({ "sql": sql })).collect();
     serde_json::Value::from(statements).to_string()
 }
 
 /// Adds the place of the statement that has failed to an error of a batch. `place` has the text, the statement, and
 /// the name of its place.
-pub(super) fn locate_in_batch<'a>(
+fn locate_in_batch<'a>(
     error: CliError,
     session: &Session,
     db: &str,
@@ -155,6 +184,9 @@ fn document(response: Response, output: &mut Output) -> Result<(), CliError> {
 struct BatchAnswer<'a> {
     #[serde(borrow)]
     results: Vec<BatchResult<'a>>,
+    /// Only for a script.
+    #[serde(default)]
+    changes: u64,
     slot: u64,
 }
 
@@ -193,11 +225,24 @@ pub(super) fn send_batch(
 
 /// Runs a batch, and writes the results.
 fn run_batch(db: &str, text: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let Some(mut response) = send_batch(db, text, &session.key(), session)? else { return Ok(()) };
-    let body = response.read_all()?;
-    if output.format() == Format::Json {
-        return output.line(&body);
+    write_results(send_batch(db, text, &session.key(), session)?, session, output)
+}
+
+fn write_results(response: Option<Response>, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    match response {
+        None => Ok(()),
+        Some(mut response) if output.format() == Format::Json => output.line(&response.read_all()?),
+        Some(response) => show_results(response, session, output).map(|_| ()),
     }
+}
+
+/// Writes the rows of a batch or script. Returns `last_insert_rowid()` and `changes()` after a script.
+pub(super) fn show_results(
+    mut response: Response,
+    session: &Session,
+    output: &mut Output,
+) -> Result<(i64, u64), CliError> {
+    let body = response.read_all()?;
     let answer: BatchAnswer<'_> = serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
     let mut shown = 0;
     // The statements without rows have one note together.
@@ -227,7 +272,7 @@ fn run_batch(db: &str, text: &str, session: &Session, output: &mut Output) -> Re
     if shown == 0 || changes.rows_affected > 0 {
         session.note(&summary(&changes, false, session.settings.flags.verbose));
     }
-    Ok(())
+    Ok((changes.last_insert_rowid, answer.changes))
 }
 
 #[cfg(test)]
@@ -241,21 +286,5 @@ mod tests {
         let end = ResultEnd { rows: 3, rows_affected: 0, last_insert_rowid: 0, ..end };
         assert_eq!(summary(&end, true, false), "(3 rows)");
         assert_eq!(summary(&ResultEnd { rows: 0, ..end }, false, false), "(0 rows affected)");
-    }
-
-    #[test]
-    fn a_script_needs_no_begin_and_commit() {
-        let without = |sql| {
-            let mut statements: Vec<&str> = sql::statements(sql).collect();
-            without_transaction(&mut statements);
-            statements
-        };
-        assert_eq!(
-            without("PRAGMA foreign_keys=OFF; BEGIN; SELECT 1; COMMIT;"),
-            ["PRAGMA foreign_keys=OFF", "SELECT 1"]
-        );
-        assert_eq!(without("/* a */ begin transaction; SELECT 1; end"), ["SELECT 1"]);
-        assert_eq!(without("SELECT 1; COMMIT"), ["SELECT 1", "COMMIT"]);
-        assert_eq!(without(""), [""; 0]);
     }
 }

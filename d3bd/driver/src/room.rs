@@ -92,6 +92,10 @@ pub fn need(operation: &Operation) -> Need {
         Operation::Sql { media: None, statements, .. } if statements.iter().all(|it| removes(&it.sql)) => Need::Removal,
         Operation::KeepChanges { keep: false, .. } => Need::Removal,
         Operation::Sql { .. } | Operation::Transaction(_) | Operation::KeepChanges { keep: true, .. } => Need::Write,
+        // Its rows are written to the write-ahead log, and then to the database.
+        Operation::Script { .. } => {
+            operation.blob().map_or(Need::Write, |blob| Need::Blob { here: blob.size, elsewhere: 2 * blob.size })
+        }
         Operation::Catalogue(change) => match change {
             CatalogueChange::Delete { .. } | CatalogueChange::RawDelete { .. } => Need::Little,
             // An empty database in the place of another one makes room.
@@ -196,6 +200,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         let Stage::Active(active) = &self.stage else { return None };
         let (_, disk) = self.disks.least_room?;
         let under_way = active.core.last().0.saturating_sub(active.taken.0);
+        // The usual limits of a long script grow with its length, so no room is ample for it.
+        if d3b::command::is_script(command)
+            && let Some(blob) = d3b::command::decode(command).ok()?.keyed.operation.blob()
+        {
+            return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
+        }
         budget(disk.writes, disk.database, under_way)?;
         let need = d3b::command::decode(command).map_or(Need::Write, |command| need(&command.keyed.operation));
         budget(disk.left_for(need, command.len())?, disk.database, under_way)

@@ -215,19 +215,14 @@ impl Engine {
     pub fn publish(&mut self) -> ApplyResult {
         self.answer_bytes = 0;
         let applied = self.scheduler.publish(self.router.barrier.map_or(self.queued, Slot::previous));
-        let needs_blob = self.scheduler.record(DatabaseId::catalogue()).and_then(|record| match record.state {
-            RecordState::WithoutFile(blob) => Some((record.first()?, blob)),
-            _ => None,
-        });
+        let needs_blob = self.scheduler.without_file.values().copied().min_by_key(|(slot, _)| *slot);
         ApplyResult { applied, needs_blob }
     }
 
     /// Lets databases go on whose file has come, or for which the disk may have room now. Call it often while any waits.
     pub fn retry(&mut self, blobs: &dyn Blobs) {
-        let id = DatabaseId::catalogue();
-        if let Some(DatabaseRecord { state: RecordState::WithoutFile(blob), .. }) = self.scheduler.record(id)
-            && blobs.path(&blob.digest).is_some()
-        {
+        let come = self.scheduler.without_file.iter().filter(|(_, (_, blob))| blobs.path(&blob.digest).is_some());
+        for id in come.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.scheduler.change(id, |record| record.state = RecordState::Idle);
         }
         self.scheduler.retry_without_room();

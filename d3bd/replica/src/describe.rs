@@ -7,6 +7,7 @@ use d3b::access::NewToken;
 use d3b::api::{LogEntryInfo, LogPage};
 use d3b::command::{self, Command};
 use d3b::json::{self, Integers, NonJsonValues, Style};
+use d3b::script::{ScriptReader, ScriptText};
 use d3b::{
     AccessChange, Arguments, CatalogueChange, Code, DatabaseName, InsertMode, MediaChange, Operation, Problem, Rights,
     Slot, Statement,
@@ -323,6 +324,18 @@ fn describe_command(command: &Command, entry: &mut LogEntryInfo) {
             entry.kind = "transaction".to_owned();
             entry.db = Some(transaction.db.as_str().to_owned());
             set_statements(entry, transaction.steps.iter().map(|step| &step.statement));
+        }
+        Operation::Script { db, text } => {
+            entry.kind = "script".to_owned();
+            entry.db = Some(db.as_str().to_owned());
+            match text {
+                ScriptText::Inline(bytes) => {
+                    entry.sql.extend(ScriptReader::new(&bytes[..]).map_while(|it| Some(it.ok()?.sql)))
+                }
+                ScriptText::Blob(blob) => {
+                    entry.change = Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest))
+                }
+            }
         }
         Operation::KeepChanges { db, keep } => {
             entry.kind = "changes".to_owned();

@@ -75,6 +75,8 @@ struct HookState {
     mode: AtomicU8,
     /// Whether SQLite may write its statistics tables for the text that is being prepared.
     keeps_statistics: AtomicBool,
+    /// Whether a script is loading the statistics of a dump.
+    loads_statistics: AtomicBool,
     /// Whether the connection is read-only.
     read_only: AtomicBool,
     restriction: OnceLock<Restriction>,
@@ -197,6 +199,11 @@ impl Guard {
     /// Says whether the next statements are those of an interactive transaction.
     pub fn set_interactive(&self, interactive: bool) {
         self.shared.interactive.store(interactive, Ordering::Relaxed);
+    }
+
+    /// Says whether the next statements may write the statistics tables.
+    pub fn set_loads_statistics(&self, loads: bool) {
+        self.shared.loads_statistics.store(loads, Ordering::Relaxed);
     }
 
     /// Begins an operation, and counts its steps from 0.
@@ -424,6 +431,7 @@ impl HookState {
             Mode::OneTable if table.eq_ignore_ascii_case(restriction.one_table) => Ruling::Allow,
             Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
             _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
+            Mode::Write if is_statistics(table) && self.loads_statistics.load(Ordering::Relaxed) => Ruling::Allow,
             Mode::Write if is_statistics(table) && !self.keeps_statistics.load(Ordering::Relaxed) => {
                 Ruling::Deny(STATISTICS, None)
             }
@@ -450,7 +458,7 @@ impl HookState {
             // To ignore it would let ON DELETE CASCADE remove rows that the client means to keep.
             ("foreign_keys", _, Some(false)) if !self.is_interactive() => Ruling::Deny(
                 "PRAGMA foreign_keys=OFF would not hold for the next statement",
-                Some("use d3bctl shell or a client of libsql, or begin a transaction with \"foreign_keys\": false"),
+                Some("send it with its statements: by d3bctl query @FILE, or POST /v1/db/DB/script"),
             ),
             ("foreign_keys", _, Some(_)) => Ruling::Ignore,
             (_, PragmaRule::Answered, _)

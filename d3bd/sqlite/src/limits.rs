@@ -45,7 +45,7 @@ pub fn result_bytes_max() -> u64 {
 
 /// How many steps of SQLite's virtual machine one operation may take. They take some seconds.
 pub fn steps_max() -> u64 {
-    if has_low_limits() { 20_000_000 } else { 500_000_000 }
+    USAGE.get().scale * if has_low_limits() { 20_000_000 } else { 500_000_000 }
 }
 
 /// How much memory the large values of one operation may take at a time, in bytes. Part of the execution version.
@@ -65,13 +65,19 @@ pub const WRITTEN_BYTES_MAX: u64 = 512 << 20;
 
 /// [`WRITTEN_BYTES_MAX`], or less in tests.
 pub fn written_bytes_max() -> u64 {
-    if has_low_limits() { 2 << 20 } else { WRITTEN_BYTES_MAX }
+    USAGE.get().scale * if has_low_limits() { 2 << 20 } else { WRITTEN_BYTES_MAX }
 }
 
 /// How large a temporary file may grow in which SQLite sorts rows or keeps those of a subquery, in bytes. Part of the
 /// execution version.
 pub fn temporary_bytes_max() -> u64 {
-    if has_low_limits() { 2 << 20 } else { 1 << 30 }
+    USAGE.get().scale * if has_low_limits() { 2 << 20 } else { 1 << 30 }
+}
+
+/// For each piece of this many bytes, a script gets the limits of steps, changed rows and temporary files once more. Part of the
+/// execution version.
+fn script_piece_bytes() -> u64 {
+    if has_low_limits() { 1 << 20 } else { 32 << 20 }
 }
 
 /// A temporary file may always grow to this many bytes, however little room the disks have.
@@ -148,6 +154,8 @@ struct Usage {
     owner: u64,
     /// For whom a read runs.
     client: ReadingClient,
+    /// How many times it gets the usual limits, see [`script_piece_bytes`].
+    scale: u64,
     /// Bytes of large allocations that it holds.
     memory: u64,
     /// Bytes that it has allocated, copied, compared or searched.
@@ -220,6 +228,7 @@ impl Usage {
 const UNLIMITED: Usage = Usage {
     owner: UNOWNED,
     client: ReadingClient(0),
+    scale: 1,
     memory: 0,
     work: 0,
     written: 0,
@@ -310,6 +319,17 @@ pub fn spend(bytes: u64) -> bool {
     usage.add_work(bytes);
     USAGE.set(usage);
     usage.work < usage.work_max
+}
+
+/// The same for work that takes as long as a number of steps.
+pub fn spend_steps(steps: u64) -> bool {
+    spend(steps * BYTES_PER_STEP)
+}
+
+/// Gives the current write the limits of a script of `size` bytes.
+pub fn widen_for_script(size: u64) {
+    let (usage, scale) = (USAGE.get(), 1 + size / script_piece_bytes());
+    USAGE.set(Usage { scale, work_max: usage.work_max.saturating_mul(scale), ..usage });
 }
 
 /// Counts the work of making random bytes. `false` means that the operation must end.

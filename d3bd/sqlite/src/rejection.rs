@@ -116,3 +116,10 @@ pub fn check_written() -> Result<(), Rejection> {
 pub fn greatest_rowid() -> Rejection {
     Rejection::new(Code::Constraint, format!("the rowid {} cannot be used: the next one would be random", i64::MAX))
 }
+
+/// The refusal of an operation that leaves a deferred foreign key violated.
+pub fn deferred_violation() -> Rejection {
+    let rejection = Rejection::new(Code::Constraint, "FOREIGN KEY constraint failed")
+        .with_hint("a deferred foreign key is still violated at the end of the operation");
+    Rejection { sqlite_code: Some(ffi::SQLITE_CONSTRAINT_FOREIGNKEY), ..rejection }
+}

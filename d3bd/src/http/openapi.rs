@@ -149,6 +149,17 @@ pub(super) struct BatchResults {
     slot: u64,
 }
 
+/// The results of a script.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only its schema is used")]
+pub(super) struct ScriptResults {
+    /// Those that have columns, and then one for all other statements.
+    results: Vec<QueryResult>,
+    /// What `changes()` returns at the end.
+    changes: i64,
+    slot: u64,
+}
+
 /// A stored media file, with the results of the statement.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]

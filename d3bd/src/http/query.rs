@@ -1,15 +1,21 @@
-//! `/v1/db/{db}/query` and `/v1/db/{db}/batch`: runs SQL.
+//! `/v1/db/{db}/query`, `/batch` and `/script`: runs SQL.
 
-use d3b::{DatabaseName, Operation, Problem};
+use std::time::Duration;
+
+use d3b::script::{BYTES_PER_SECOND_MIN, INLINE_BYTES_MAX, ScriptText};
+use d3b::{Counters, DatabaseName, Digest, Operation, Problem};
 use hyper::StatusCode;
 use warp::reply::Response;
 
-use super::body::utf8;
+use super::body::{check_length, utf8};
 use super::call::{Call, request_digest, respond};
 use super::encode::{self, Form};
 use super::problem::bad_request;
 use super::results::{MakeWriteOptions, Run, of_write};
 use super::{statement, transactions};
+
+/// The default timeout of a short script, in seconds.
+const SCRIPT_SECONDS: u64 = 10;
 
 /// `GET /v1/db/{db}/query`.
 pub(crate) async fn get(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
@@ -45,5 +51,37 @@ pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response,
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
     let answer = call.handle().write(operation, options).await?;
     let out = encode::batch(&answer.answer, Form::Json(rows, integers), answer.slot);
+    Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
+}
+
+/// `POST /v1/db/{db}/script`.
+pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+    let (rows, integers) = call.parameters.form()?;
+    let counter = |name| {
+        let number = call.parameters.text(name).map_or(Ok(0), |text| text.parse());
+        number.map_err(|_| bad_request(format!("{name} must be an integer")))
+    };
+    let counters =
+        Counters { last_insert_rowid: counter("last_insert_rowid")?, changes: counter("changes")?, total_changes: 0 };
+    let (body, upload_max) = (call.take_body(), call.shared.upload_max);
+    let text = if check_length(&call.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
+        ScriptText::Inline(body.collect(&call.head.headers, INLINE_BYTES_MAX, &mut call.body_memory).await?.into())
+    } else {
+        let blob = body.store(&call.headers, call.handle(), upload_max, false).await?;
+        blob.map_or(ScriptText::Inline(Vec::new()), ScriptText::Blob)
+    };
+    let digest = match &text {
+        ScriptText::Inline(bytes) => Digest::of(bytes),
+        ScriptText::Blob(blob) => blob.digest,
+    };
+    let mut options = call.write_options(&db, request_digest(&[b"script", db.as_str().as_bytes(), &digest.0]))?;
+    options.counters = counters;
+    options.deadline =
+        call.timeout.deadline_or(Duration::from_secs(SCRIPT_SECONDS + text.size() / BYTES_PER_SECOND_MIN));
+    let answer = call.handle().write(Operation::Script { db, text }, options).await?;
+    let changes = encode::results(&answer.answer).last().map_or(0, |summary| summary.counters.changes);
+    let mut out = vec![b'{'];
+    encode::write_results(&mut out, &answer.answer, Form::Json(rows, integers));
+    out.extend_from_slice(format!(",\"changes\":{changes},\"slot\":{}}}\n", answer.slot).as_bytes());
     Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
 }

@@ -19,7 +19,7 @@ use warp::reply::{Reply as _, Response};
 
 use super::access::Permission;
 use super::call::{Call, respond};
-use super::openapi::{AnyObject, BatchResults, Binary, MediaStored, QueryResult, schema_of};
+use super::openapi::{AnyObject, BatchResults, Binary, MediaStored, QueryResult, ScriptResults, schema_of};
 use super::operation::{Content, Parameter, ParameterKind, Route, delete, get, parameter, patch, post, put, required};
 use super::parameters::segment;
 use super::{
@@ -95,6 +95,13 @@ pub(super) const ROUTES: &[Route] = &[
         .with(&[LEVEL, TIMEOUT]).returns(200, &[(JSON, schema_of::<Vec<AnyObject>>), (ANY, schema_of::<Binary>)]),
     get("/", Nothing, "The web console, for browsers", handler!(console::page), &[("text/html", schema_of::<String>)]).ignoring_query(),
     get("/console/{file}", Nothing, "A file of the web console", handler!(console::file, 0), &[(ANY, schema_of::<Binary>)]).ignoring_query(),
+
+    post("/v1/db/{db}/script", WRITE, "Run an SQL file of any size, of which all takes effect, or nothing", handler!(query::script, 0))
+        .with(&[&[
+            parameter("last_insert_rowid", ParameterKind::Number, "What last_insert_rowid() returns at the beginning"),
+            parameter("changes", ParameterKind::Number, "What changes() returns at the beginning"),
+        ], TIMEOUT, FORM])
+        .takes(&[("text/plain", schema_of::<String>)]).returns(200, json!(ScriptResults)),
 
     post("/v1/db/{db}/transactions", READ, "Begin a transaction", handler!(transactions::begin, 0)).with(&[TIMEOUT]).takes(json!(transactions::BeginTransaction)).returns(201, json!(Begun)),
     delete("/v1/db/{db}/transactions/{id}", READ, "Roll a transaction back", handler!(transactions::roll_back, 0, 1)).with(&[TIMEOUT]).returns(204, &[]),

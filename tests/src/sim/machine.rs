@@ -431,6 +431,7 @@ impl StandInData {
             }
             Operation::Access(_)
             | Operation::KeepChanges { .. }
+            | Operation::Script { .. }
             | Operation::Catalogue(
                 CatalogueChange::RawUpload { .. } | CatalogueChange::RawDelete { .. } | CatalogueChange::Restore { .. },
             ) => Err(Rejection::new(Code::BadRequest, "no client here asks for that")),
@@ -503,7 +504,7 @@ fn bytes_of(operation: &Operation) -> u64 {
     match operation {
         Operation::Sql { statements, .. } => 100 * statements.iter().filter(|it| it.sql != DELETE).count() as u64,
         Operation::Transaction(transaction) => 100 * transaction.steps.len() as u64,
-        Operation::Access(_) | Operation::KeepChanges { .. } | Operation::Catalogue(_) => 0,
+        Operation::Access(_) | Operation::KeepChanges { .. } | Operation::Script { .. } | Operation::Catalogue(_) => 0,
     }
 }
 

@@ -70,8 +70,8 @@ impl Type {
         if integer.unsigned_abs() <= 1 << f64::MANTISSA_DIGITS { Type::Integer } else { Type::LargeInteger }
     }
 
-    /// The type of a text in CSV. A number counts only if SQLite would write it in the same way, apart from zeros at its end:
-    /// `007`, `+5` and numbers with more digits than a REAL holds are text.
+    /// The type of a text in CSV. A number counts only if a program may have printed it from an INTEGER or REAL: `007`, `+5`
+    /// and `12345678901234567.8` are text.
     fn of_text(text: &str) -> Type {
         if let Some(integer) = text.parse::<i64>().ok().filter(|integer| integer.to_string() == text) {
             return Type::of_integer(integer);
@@ -82,12 +82,23 @@ impl Type {
             && (!digits.starts_with('0') || digits.starts_with("0."))
             && digits.contains(['.', 'e', 'E']);
         let keeps = |real: f64| {
-            let places = digits.split(['e', 'E']).next().unwrap_or_default().bytes().filter(u8::is_ascii_digit);
-            let significant = places.skip_while(|digit| *digit == b'0').count();
-            real.is_finite() && (significant <= f64::DIGITS as usize || format!("{real:?}") == text)
+            let given = significant(digits);
+            let rounded = significant(&format!("{:.*e}", given.len().clamp(1, 800) - 1, real));
+            // Programs print the fewest digits that tell a REAL, or a fixed number of them. sqlite3 prints up to 20, of which the
+            // last ones may be wrong. That is accepted where they cannot be cents or a part of an id.
+            let is_printed = given == rounded
+                || given == significant(&format!("{real:e}"))
+                || real.is_normal() && given.len() <= 20 && (real.abs() < 1e13 || digits.contains(['e', 'E']));
+            real.is_finite() && is_printed
         };
         if plain && text.parse().is_ok_and(keeps) { Type::Real } else { Type::Text }
     }
+}
+
+/// The digits of a number without its exponent, and without zeros at both ends.
+fn significant(number: &str) -> String {
+    let digits: String = number.split(['e', 'E']).next().unwrap_or_default().matches(char::is_numeric).collect();
+    digits.trim_matches('0').to_owned()
 }
 
 /// A row, with the number of its first line.
@@ -178,6 +189,11 @@ mod tests {
         csv("1\n1.5\n2e3", Type::Real);
         csv("1\n007", Type::Text);
         csv("0.30000000000000004\n0.10\n1.7976931348623157e308", Type::Real);
+        // As printed by %.17g, NumPy's savetxt, %.20f and sqlite3.
+        csv("0.33333333333333331\n3.333333333333333148e-01\n1.50000000000000000000\n0.33333333333333332", Type::Real);
+        csv("1700000000.1234567\n3.3333333333333332e+20\n333333333333.33332\n0.0", Type::Real);
+        csv("3.14159265358979323846264338327950288", Type::Text);
+        csv("1e-999", Type::Text);
         csv("12345678901234567.8", Type::Text);
         csv("1\n9007199254740993", Type::LargeInteger);
         csv("9007199254740993\n1.5", Type::Text);

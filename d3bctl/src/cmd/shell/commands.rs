@@ -111,6 +111,8 @@ impl Shell {
                 self.format = Format::from_str(mode, true).map_err(unknown)?;
             }
             [".headers" | ".header", on] => self.headers = on_or_off(on)?,
+            // Files for sqlite3 often begin with it. This shell always stops at the first error.
+            [".bail", "on" | "ON"] => {}
             [".timer", on] => self.timer = on_or_off(on)?,
             ["\\timing"] => self.timer = !self.timer,
             [".read" | "\\i", file] => {
@@ -119,9 +121,12 @@ impl Shell {
                 }
                 let reader = BufReader::new(File::open(file).map_err(at(*file))?);
                 self.depth += 1;
-                let result = self.script(reader, Some(&format!("{file} line")));
+                let result = self.read(reader, Some(&format!("{file} line"))).and_then(|()| self.send_committed());
                 self.depth -= 1;
                 result?;
+            }
+            [".import", ..] if self.transaction.is_some() || self.pending.nesting.is_open() => {
+                return Err(rejected(".import cannot be a part of a transaction; COMMIT or ROLLBACK ends it"));
             }
             [".import", file, table] => {
                 let db = self.db()?.to_owned();

@@ -2,11 +2,12 @@
 
 mod commands;
 mod editor;
+mod input;
 mod pager;
+mod pending;
 mod transaction;
 
-use std::io::{self, BufRead, IsTerminal as _, Read as _, Write};
-use std::time::Instant;
+use std::io::{self, BufReader, IsTerminal as _, Write};
 
 use d3b::client::Response;
 use d3b::sql;
@@ -14,21 +15,22 @@ use rustyline::error::ReadlineError;
 
 use super::query;
 use crate::cli::{self, Format};
-use crate::error::{CliError, EXIT_PIPE, ErrorPlace, rejected};
+use crate::error::{CliError, EXIT_PIPE, rejected};
 use crate::output::{Output, SheetStyle};
-use crate::place::{Text, suggest_database};
+use crate::place::suggest_database;
 use crate::report::report;
 use crate::results;
 use crate::session::{Session, print_error};
 use crate::signals;
 use crate::tables::Tables;
-use commands::is_command;
+use crate::transfer::BUFFER_BYTES;
 use editor::LineEditor;
+use input::Pausing;
 use pager::Pager;
-use transaction::{ShellControl, ShellTransaction};
+use pending::{PendingStatements, ShellSettings};
+use transaction::ShellTransaction;
 
-/// The longest statement that the shell reads. d3bd refuses shorter ones, with a better message.
-const STATEMENT_BYTES_MAX: usize = 16 << 20;
+const CUT_OFF: &str = "the input ends within a transaction, which was rolled back";
 
 /// The state of the shell.
 struct Shell {
@@ -36,8 +38,9 @@ struct Shell {
     /// The database in use.
     db: Option<String>,
     transaction: Option<ShellTransaction>,
-    /// Whether the next transaction checks foreign keys.
-    foreign_keys: bool,
+    pending: PendingStatements,
+    /// The PRAGMAs after the last statement that was sent.
+    settings: ShellSettings,
     /// The last rowid that a statement has inserted; 0 if there was none.
     last_insert_rowid: i64,
     /// How many rows the last INSERT, UPDATE or DELETE has changed.
@@ -60,7 +63,8 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
         session: session.clone(),
         db: None,
         transaction: None,
-        foreign_keys: true,
+        pending: PendingStatements::default(),
+        settings: ShellSettings::default(),
         last_insert_rowid: 0,
         changes: 0,
         format: session.settings.format,
@@ -77,10 +81,11 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
     if io::stdin().is_terminal() && io::stdout().is_terminal() {
         return shell.interact();
     }
-    let result = shell.script(io::stdin().lock(), Some("line"));
+    let input = BufReader::with_capacity(BUFFER_BYTES, Pausing { input: io::stdin().lock(), has_paused: false });
+    let result = shell.run_input(input, Some("line"));
     let open = shell.abandon();
     result?;
-    if open { Err(rejected("the input ends within a transaction, which was rolled back")) } else { Ok(()) }
+    if open { Err(rejected(CUT_OFF)) } else { Ok(()) }
 }
 
 impl Shell {
@@ -89,12 +94,13 @@ impl Shell {
     }
 
     fn open(&mut self, db: &str) -> Result<(), CliError> {
-        if self.transaction.is_some() {
+        if self.transaction.is_some() || self.pending.nesting.is_open() {
             return Err(rejected("a transaction is open; COMMIT or ROLLBACK ends it"));
         }
         let response = self.session.send(&self.session.read(&["v1", "db", db]));
         self.follow(&response.map_err(|error| suggest_database(error, &self.session))?);
         self.db = Some(db.to_owned());
+        self.settings = ShellSettings::default();
         self.is_stale = true;
         Ok(())
     }
@@ -117,7 +123,7 @@ impl Shell {
             self.terminal = editor.dimensions();
             // A signal may have come while the user was typing.
             self.renew_client();
-            match self.script(text.as_bytes(), None) {
+            match self.run_input(text.as_bytes(), None) {
                 Err(_) if self.session.client.is_stopped() => {
                     print_error("interrupted; a write may have taken effect");
                 }
@@ -160,79 +166,13 @@ impl Shell {
         assistant.databases = self.session.database_names().unwrap_or_default();
     }
 
-    /// Runs the statements and commands of a text until the first error. `place` begins the name of a place in it.
-    fn script(&mut self, mut reader: impl BufRead, place: Option<&str>) -> Result<(), CliError> {
-        let mut text = String::new();
-        // The number of the first line in `text`.
-        let mut first_line = 1;
-        while !self.quit {
-            let begin = text.len();
-            let limit = (STATEMENT_BYTES_MAX - begin) as u64;
-            let read = (&mut reader).take(limit).read_line(&mut text).map_err(CliError::Input)?;
-            if begin == 0 && is_command(text.trim()) {
-                let named = |error| match place {
-                    Some(place) => ErrorPlace::named(&format!("{place} {first_line}")).of(error),
-                    None => error,
-                };
-                self.command(&text).map_err(named)?;
-                text.clear();
-                first_line += 1;
-                continue;
-            }
-            let mut done = 0;
-            // Only a semicolon can complete a statement.
-            while text[begin.max(done)..].contains(';')
-                && let Some(length) = sql::first_complete(&text[done..])
-            {
-                self.statement(Text { text: &text, first_line }, &text[done..done + length], place)?;
-                done += length;
-            }
-            let rest = &text[done..];
-            if read == 0 {
-                return self.statement(Text { text: &text, first_line }, rest, place);
-            }
-            if sql::is_blank(rest) {
-                done = text.len();
-            }
-            first_line += text[..done].matches('\n').count();
-            text.drain(..done);
-            if text.len() >= STATEMENT_BYTES_MAX {
-                let error = rejected(format!("a statement is longer than {} MiB", STATEMENT_BYTES_MAX >> 20));
-                return Err(ErrorPlace::named(&format!("{} {first_line}", place.unwrap_or("line"))).of(error));
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs a statement, which is a part of `text`.
-    fn statement(&mut self, text: Text<'_>, sql: &str, place: Option<&str>) -> Result<(), CliError> {
-        let sql = sql.trim().trim_end_matches(';');
-        if sql::is_blank(sql) {
-            return Ok(());
-        }
-        let began = Instant::now();
-        let result = match ShellControl::of(sql) {
-            Some(control) => self.control(control),
-            None if self.transaction.is_none() && sql::asks_for_counters(sql) => self.query_with_counters(sql),
-            None => self.query(sql),
-        };
-        if self.timer {
-            print_error(&format!("({:.3} s)", began.elapsed().as_secs_f64()));
-        }
-        result.map_err(|error| {
-            let name = place.map(|place| format!("{place} {}: ", text.line(text.position(sql)))).unwrap_or_default();
-            text.locate(error, sql, name, &self.session, self.db.as_deref().unwrap_or_default())
-        })
-    }
-
     /// Runs a statement in a transaction of its own, because only a transaction knows what was inserted or changed before.
     fn query_with_counters(&mut self, sql: &str) -> Result<(), CliError> {
-        self.control(ShellControl::Begin { immediate: true })?;
+        self.begin(true)?;
         let result = self.query(sql);
-        let end = if result.is_ok() { ShellControl::Commit } else { ShellControl::RollBack };
-        // An error may have ended the transaction.
-        let ended = if self.transaction.is_some() { self.control(end) } else { Ok(()) };
-        result.and(ended)
+        let result = result.and_then(|()| if self.transaction.is_some() { self.commit() } else { Ok(()) });
+        self.abandon();
+        result
     }
 
     /// Sends a statement, and shows its result.

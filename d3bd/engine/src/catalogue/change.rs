@@ -58,7 +58,7 @@ impl CatalogueWork {
                 (None, CatalogueChange::Restore { manifest }) => self.restore(catalogue, entry, *manifest, blobs)?,
                 (None, change) => self.change(catalogue, entry, change, blobs)?,
             },
-            (_, db) if db.is_catalogue() => apply::execute(catalogue, entry)?,
+            (_, db) if db.is_catalogue() => apply::execute(catalogue, entry, None)?,
             (_, db) => apply::reject_unknown_database(catalogue, entry, &db)?,
         };
         if let Execution::Done(Conclusion { outcome: Ok(_), executed_at, .. }) = &execution

@@ -6,6 +6,10 @@
 //! spite of the savepoint: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK)`, the step limit, a full `sqlite_sequence`. Then
 //! the caller executes the earlier operations again, and stores the rejection after them (see [`Execution::Ended`]).
 
+use std::fs::File;
+use std::io::BufReader;
+
+use d3b::script::ScriptText;
 use d3b::{
     Answer, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
     StatementResult, Transaction,
@@ -13,7 +17,7 @@ use d3b::{
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, Limited, result_bytes_max};
-use d3b_sqlite::rejection::{check_written, greatest_rowid, rejection};
+use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
 use d3b_sqlite::{random, vfs};
 
 use crate::catalogue;
@@ -22,7 +26,7 @@ use crate::database::Database;
 use crate::database::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests::{self, Verdict};
-use crate::database::{changes, media, statement, transaction};
+use crate::database::{changes, media, script, statement, transaction};
 use crate::entry::Entry;
 use crate::planted::{self, Planted};
 
@@ -48,14 +52,31 @@ pub(crate) struct Conclusion {
     pub fingerprint: Fingerprint,
 }
 
-/// Executes an SQL operation on its database, in the open transaction.
-pub(crate) fn execute(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Execution> {
+/// Executes an SQL operation on its database, in the open transaction. `file` is the blob of a script.
+pub(crate) fn execute(
+    database: &mut Database,
+    entry: Entry<'_>,
+    file: Option<BufReader<File>>,
+) -> rusqlite::Result<Execution> {
     if let Some(conclusion) = conclude_by_key(database, entry)? {
         return Ok(Execution::Done(conclusion));
     }
     let (statements, deferred_foreign_keys, media) = match &entry.keyed.operation {
         Operation::Sql { statements, deferred_foreign_keys, media, .. } => (statements, deferred_foreign_keys, media),
         Operation::Transaction(transaction) => return execute_transaction(database, entry, transaction),
+        Operation::Script { .. } if database.id == DatabaseId::catalogue() => {
+            let rejection = Rejection::new(Code::StatementDenied, "the catalogue takes no scripts");
+            return conclude(database, entry, Err(rejection), "").map(Execution::Done);
+        }
+        Operation::Script { text, .. } => {
+            let results = atomically(database, entry, false, |database| match text {
+                ScriptText::Inline(bytes) => script::run(database, &mut &bytes[..], text.size()),
+                ScriptText::Blob(_) => script::run(database, &mut file.expect("the job has opened it"), text.size()),
+            });
+            database.set_foreign_keys(true)?;
+            database.defer_foreign_keys(false)?;
+            return conclude_sql(database, entry, results, "");
+        }
         Operation::Access(change) => {
             let changed = atomically(database, entry, false, |catalogue| access::change(catalogue, entry, change));
             return conclude_sql(database, entry, changed, &access::describe(change));
@@ -337,11 +358,4 @@ fn settle(database: &mut Database) -> Result<(), OperationError> {
         return Err(deferred_violation().into());
     }
     Ok(())
-}
-
-/// The refusal of an operation that leaves a deferred foreign key violated.
-pub(crate) fn deferred_violation() -> Rejection {
-    let rejection = Rejection::new(Code::Constraint, "FOREIGN KEY constraint failed")
-        .with_hint("a deferred foreign key is still violated at the end of the operation");
-    Rejection { sqlite_code: Some(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY), ..rejection }
 }

@@ -13,6 +13,7 @@ pub(crate) mod files;
 pub(crate) mod fingerprint;
 pub(crate) mod media;
 pub(crate) mod requests;
+pub(crate) mod script;
 pub(crate) mod statement;
 pub(crate) mod transaction;
 pub(crate) mod vacuum;
@@ -158,8 +159,10 @@ pub(crate) fn create_tables(
 /// Creates tables with names that SQLite reserves for itself.
 pub(crate) fn create_reserved(connection: &Connection, tables: &str) -> rusqlite::Result<()> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
-    connection.execute_batch(&format!("PRAGMA writable_schema=ON; {tables} PRAGMA writable_schema=OFF"))?;
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).map(|_| ())
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
+    let created = connection.execute_batch(tables);
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, false)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).and(created)
 }
 
 /// Whether an object of a schema is one of [`TABLES`] with exactly that definition, or the automatic index of one.

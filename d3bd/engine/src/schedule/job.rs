@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::Applied;
-use d3b::{Answer, DatabaseId, Slot};
+use d3b::{Answer, BlobReference, DatabaseId, Slot};
 use d3b_sqlite::time_slice::TimeSlice;
 
 use super::record::Backlog;
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
 use crate::database::apply::{self, Execution};
-use crate::database::{self, Database, requests, vacuum};
+use crate::database::{self, Database, requests, script, vacuum};
 use crate::error::{ApplyError, DatabaseError};
 use crate::planted::{self, Planted};
 
@@ -41,6 +41,8 @@ pub struct Job {
     pub(super) committed_bytes: usize,
     /// Whether the next checkpoint must look at the database.
     pub(crate) is_dirty: bool,
+    /// The script of the next entry, if this replica does not have it.
+    pub(super) missing_file: Option<BlobReference>,
     /// Why the job has ended early, and at which entry.
     pub(super) failure: Option<(Slot, ApplyError)>,
 }
@@ -84,6 +86,7 @@ impl Job {
             answer_bytes: 0,
             committed_bytes: 0,
             is_dirty: false,
+            missing_file: None,
             failure: None,
         }
     }
@@ -192,6 +195,15 @@ impl Job {
             self.forget_executed();
             return Ok(true);
         }
+        let mut file = None;
+        let runs = self.catalogue.is_none() && queued.rollback.is_none() && !queued.voided && queued.refusal.is_none();
+        if let Some(blob) = queued.operation().blob().filter(|_| runs && queued.operation().needs_blob_to_apply()) {
+            file = script::open(blob, blobs).map_err(ApplyError::Install)?;
+            if file.is_none() {
+                self.missing_file = Some(blob);
+                return Ok(false);
+            }
+        }
         database.begin()?;
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
@@ -204,7 +216,7 @@ impl Job {
         } else if is_vacuum {
             Execution::Done(vacuum::execute(database, entry, &database::path(&self.directory, self.id))?)
         } else {
-            apply::execute(database, entry)?
+            apply::execute(database, entry, file)?
         };
         let conclusion = match execution {
             Execution::Done(conclusion) => conclusion,

@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 
 use d3b::entry::Applied;
 use d3b::shares::may_take;
-use d3b::{Client, DatabaseId, DatabaseName, Slot};
+use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot};
 use d3b_sqlite::room::RoomRetry;
 
 use crate::Options;
@@ -73,6 +73,8 @@ pub(crate) struct Scheduler {
     pub fenced: BTreeMap<DatabaseId, String>,
     /// The databases whose last job found the disk full.
     pub without_room: BTreeMap<DatabaseId, RoomRetry>,
+    /// The records that are [`RecordState::WithoutFile`], each with the entry that needs the file.
+    pub without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
     /// The records that are [`RecordState::Ready`], the oldest first.
     ready: VecDeque<DatabaseId>,
     /// The jobs that are out, each with the client and the slot of the first entry that it executes.
@@ -108,6 +110,7 @@ impl Scheduler {
             records: HashMap::new(),
             fenced: BTreeMap::new(),
             without_room: BTreeMap::new(),
+            without_file: BTreeMap::new(),
             ready: VecDeque::new(),
             running: Vec::new(),
             uncommitted: BTreeMap::new(),
@@ -148,6 +151,10 @@ impl Scheduler {
             record.state = RecordState::Ready;
             self.ready.push_back(id);
         }
+        match (record.state, record.first()) {
+            (RecordState::WithoutFile(blob), Some(slot)) => self.without_file.insert(id, (slot, blob)),
+            _ => self.without_file.remove(&id),
+        };
         move_key(&mut self.uncommitted, first..record.first(), id);
         // The catalogue is never closed.
         if id != DatabaseId::catalogue() {
@@ -276,7 +283,8 @@ impl Scheduler {
         let (is_catalogue, retry) = (id == DatabaseId::catalogue(), self.without_room.remove(&id));
         let mut state = RecordState::Idle;
         match job.failure.take() {
-            None => {}
+            None if self.fenced.contains_key(&id) => {}
+            None => state = job.missing_file.map_or(state, RecordState::WithoutFile),
             Some((_, ApplyError::Database(DatabaseError::Damaged(problem)))) if !is_catalogue => {
                 self.fence(id, problem)
             }
@@ -328,7 +336,7 @@ impl Scheduler {
         self.fenced.entry(id).or_insert(problem);
         self.without_room.remove(&id);
         self.change(id, |record| {
-            if matches!(record.state, RecordState::Ready | RecordState::WithoutRoom) {
+            if matches!(record.state, RecordState::Ready | RecordState::WithoutRoom | RecordState::WithoutFile(_)) {
                 record.state = RecordState::Idle;
             }
         });
@@ -351,6 +359,7 @@ impl Scheduler {
         }
         let is_slow = |id| self.record(id).is_some_and(DatabaseRecord::takes_long);
         let busy = self.running.iter().map(|(id, _)| id).chain(self.without_room.keys()).chain(self.fenced.keys());
+        let busy = busy.chain(self.without_file.keys());
         self.bytes < CROWDED_BYTES
             || self.bytes < QUEUED_BYTES_MAX && busy.copied().chain([DatabaseId::catalogue()]).any(is_slow)
     }

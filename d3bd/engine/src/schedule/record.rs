@@ -61,7 +61,7 @@ pub(crate) enum RecordState {
     WithoutRoom,
     /// It waits for a copy from another replica, which must contain every entry up to `after`.
     Repairing { after: Slot },
-    /// The catalogue waits for the file of its first entry.
+    /// It waits for the file of its first entry.
     WithoutFile(BlobReference),
 }
 

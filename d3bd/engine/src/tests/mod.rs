@@ -25,6 +25,7 @@ mod repair;
 mod restore;
 mod revoked;
 mod sameness;
+mod scripts;
 mod scrub;
 mod serials;
 mod slow;
@@ -450,9 +451,11 @@ pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation
         Operation::Sql { db, statements, deferred_foreign_keys, .. } => {
             Operation::Sql { db, statements, deferred_foreign_keys, media: Some(change) }
         }
-        Operation::Catalogue(_) | Operation::Transaction(_) | Operation::Access(_) | Operation::KeepChanges { .. } => {
-            operation
-        }
+        Operation::Catalogue(_)
+        | Operation::Transaction(_)
+        | Operation::Access(_)
+        | Operation::KeepChanges { .. }
+        | Operation::Script { .. } => operation,
     }
 }
 

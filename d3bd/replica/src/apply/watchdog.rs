@@ -19,9 +19,9 @@ use d3b_driver::entries::{Needed, blob_of};
 /// How long the engine may work on the same first entry, together with the entries that it applies at once with it. A
 /// single operation reaches its own limits within seconds.
 const LIMIT: Ticks = Ticks(600_000);
-/// The slowest speed at which the engine checks and copies uploaded databases, in bytes per tick. Such entries get more
-/// time.
-const FILE_BYTES: u64 = 1 << 10;
+/// The slowest speed at which the engine copies uploaded databases and runs scripts, in bytes per tick. Such entries get
+/// more time.
+const FILE_BYTES: u64 = d3b::script::BYTES_PER_SECOND_MIN / 1_000;
 
 pub(crate) struct Watchdog {
     marks: Arc<Marks>,

@@ -16,13 +16,14 @@ use d3b::{
     Transaction, TransactionStep,
 };
 use d3b_sqlite::limits::Limited;
+use d3b_sqlite::rejection::deferred_violation;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{connection, text};
 
 use crate::Readers;
 use crate::database::files::fenced_rejection;
+use crate::database::transaction;
 use crate::database::{self, Database};
-use crate::database::{apply, transaction};
 use crate::error::DatabaseError;
 use crate::reader::{failed, timed_out};
 use pages::Pages;
@@ -203,7 +204,7 @@ impl Branch {
     /// # Errors
     /// `constraint`: a deferred foreign key is violated.
     pub fn check_commit(&self) -> Result<(), Rejection> {
-        if self.database.has_deferred_violations() { Err(apply::deferred_violation()) } else { Ok(()) }
+        if self.database.has_deferred_violations() { Err(deferred_violation()) } else { Ok(()) }
     }
 
     /// What a commit must propose.

@@ -125,7 +125,8 @@ fn follow(
             | Operation::Sql { .. }
             | Operation::Transaction(_)
             | Operation::Access(_)
-            | Operation::KeepChanges { .. },
+            | Operation::KeepChanges { .. }
+            | Operation::Script { .. },
             _,
         ) => return,
     };

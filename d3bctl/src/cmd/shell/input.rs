@@ -1,0 +1,245 @@
+//! Runs the shell's input up to its first error, with few requests.
+//!
+//! The statements of files and pipes are collected, and sent as scripts. A script has only whole transactions, however long they
+//! are. If a statement fails, nothing of its script takes effect, so the shell sends what stood before its transaction again. The
+//! database is then as `sqlite3 -bail` would leave it.
+
+use std::io::{self, BufRead, Read};
+use std::os::fd::AsRawFd;
+use std::rc::Rc;
+use std::time::Instant;
+
+use d3b::client::Body;
+use d3b::script::{ScriptControl, ScriptError, ScriptReader, ScriptSetting};
+use d3b::{Code, sql};
+
+use super::Shell;
+use super::commands::is_command;
+use super::pending::{GROUP_BYTES, InputStatement, Spool, committed};
+use crate::cmd::{query, script};
+use crate::error::{CliError, at, rejected};
+use crate::session::{CATALOGUE, print_error};
+
+/// Up to this many statements are sent one by one, so that the log shows each of them.
+const SINGLES_MAX: usize = 16;
+/// If a transaction has more statements, its results wait for its end.
+const INTERACTIVE_MAX: usize = 100;
+/// After a pause of this many milliseconds, the program that writes the input may be waiting for effects or results.
+const PAUSE_MS: i32 = 100;
+
+/// An input that fails with `WouldBlock` once in each pause.
+pub(super) struct Pausing<R> {
+    pub input: R,
+    pub has_paused: bool,
+}
+
+impl<R: Read + AsRawFd> Read for Pausing<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut wanted = libc::pollfd { fd: self.input.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        // SAFETY: poll gets one valid element.
+        self.has_paused = unsafe { libc::poll(&raw mut wanted, 1, if self.has_paused { -1 } else { PAUSE_MS }) } == 0;
+        if self.has_paused { Err(io::ErrorKind::WouldBlock.into()) } else { self.input.read(buffer) }
+    }
+}
+
+impl Shell {
+    /// Runs an input, with the files that it reads. `source` stands before the numbers of its lines; `None` if a person types it.
+    pub(super) fn run_input(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
+        let read = self.read(input, source);
+        let sent = self.send_committed();
+        let is_open = std::mem::take(&mut self.pending).nesting.is_open();
+        sent.and(read)?;
+        if is_open { Err(rejected(super::CUT_OFF)) } else { Ok(()) }
+    }
+
+    pub(super) fn read(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
+        let (name, source) = (source.unwrap_or("line"), source.map(Rc::<str>::from));
+        for statement in ScriptReader::new(input) {
+            match statement {
+                Ok(command) if is_command(command.sql.trim()) => {
+                    if command.sql.starts_with(".read") { self.send_committed() } else { self.catch_up() }?;
+                    let done = self.command(&command.sql);
+                    done.map_err(|error| script::locate(error, &command, source.as_deref(), &self.session, ""))?;
+                }
+                Ok(statement) => {
+                    let control = ScriptControl::of(&statement.sql);
+                    self.take(InputStatement { statement, source: source.clone(), control, is_committed: true })?;
+                }
+                Err(ScriptError::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => self.catch_up()?,
+                Err(ScriptError::Io(error)) => return Err(rejected(format!("the input cannot be read: {error}"))),
+                Err(ScriptError::Malformed { line, problem }) => {
+                    return Err(rejected(format!("{name} {line}: {problem}")));
+                }
+            }
+            if self.quit {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a statement, or keeps it for later.
+    fn take(&mut self, mut input: InputStatement) -> Result<(), CliError> {
+        let was_open = self.pending.nesting.is_open();
+        let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
+        if !was_open && (!takes_scripts || input.source.is_none() || input.is_query()) {
+            self.send_committed()?;
+            return self.run_single(input);
+        }
+        if let Some(control) = &input.control {
+            self.pending.nesting.follow(control).map_err(|cause| self.locate(rejected(cause), &input))?;
+        }
+        input.is_committed = !self.pending.nesting.is_open();
+        let ends_transaction = was_open && input.is_committed;
+        if let Some(spool) = &mut self.pending.spool {
+            spool.push(&input).map_err(temporary)?;
+            return self.pending.spool.take_if(|_| ends_transaction).map_or(Ok(()), |spool| self.send_spool(spool));
+        }
+        // A script needs the right to write.
+        if ends_transaction && self.after_begin().is_some_and(|open| open.iter().all(InputStatement::is_query)) {
+            self.begin_pending()?;
+            return self.run_single(input);
+        }
+        self.pending.bytes += input.statement.sql.len();
+        let is_timed = self.timer && input.is_committed;
+        self.pending.statements.push(input);
+        if self.pending.bytes >= GROUP_BYTES || is_timed {
+            self.send_committed()?;
+        }
+        if self.pending.bytes >= GROUP_BYTES {
+            let spool = self.pending.spool.insert(Spool::new(self.settings.clone()).map_err(temporary)?);
+            self.pending.bytes = 0;
+            self.pending.statements.drain(..).try_for_each(|input| spool.push(&input)).map_err(temporary)?;
+        }
+        Ok(())
+    }
+
+    /// The statements of the pending transaction after its BEGIN, if they are in memory.
+    fn after_begin(&self) -> Option<&[InputStatement]> {
+        let (first, rest) = self.pending.statements[committed(&self.pending.statements)..].split_first()?;
+        matches!(first.control, Some(ScriptControl::Begin { .. })).then_some(rest)
+    }
+
+    /// Makes the pending transaction an interactive one.
+    fn begin_pending(&mut self) -> Result<(), CliError> {
+        self.send_committed()?;
+        std::mem::take(&mut self.pending).statements.into_iter().try_for_each(|input| self.run_single(input))
+    }
+
+    /// Does all that can be seen of the pending statements.
+    fn catch_up(&mut self) -> Result<(), CliError> {
+        let is_awaited = |open: &[InputStatement]| {
+            open.len() <= INTERACTIVE_MAX && open.iter().any(InputStatement::has_rows) && !open.iter().any(needs_script)
+        };
+        if self.after_begin().is_some_and(is_awaited) { self.begin_pending() } else { self.send_committed() }
+    }
+
+    /// Sends the statements before the open transaction.
+    pub(super) fn send_committed(&mut self) -> Result<(), CliError> {
+        let inputs = self.pending.take_committed();
+        if inputs.len() <= SINGLES_MAX && inputs.iter().all(|input| input.is_committed && !needs_script(input)) {
+            return inputs.into_iter().try_for_each(|input| self.run_single(input));
+        }
+        self.timed(|shell| shell.send_group(&inputs))
+    }
+
+    /// Sends whole transactions and single statements.
+    fn send_group(&mut self, mut inputs: &[InputStatement]) -> Result<(), CliError> {
+        while !inputs.is_empty() {
+            let text: String = inputs.iter().flat_map(|input| [&input.statement.sql, ";\n"]).collect();
+            let Err(error) = self.send_script(Body::bytes(text)) else {
+                inputs.iter().for_each(|input| self.settings.follow(input));
+                break;
+            };
+            let Some(index) = self.failed(&error).filter(|index| *index < inputs.len()) else {
+                let (first, last) = (inputs[0].statement.line, inputs[inputs.len() - 1].statement.line);
+                print_error(&format!(
+                    "notice: the statements of the lines {first} to {last} take effect together, or not at all"
+                ));
+                return Err(self.locate(error, &inputs[0]));
+            };
+            let (before, rest) = inputs.split_at(committed(&inputs[..index]));
+            self.send_group(before)?;
+            // Together, statements may reach a limit that none of them reaches alone.
+            if before.is_empty() || !error.is(Code::TooLarge) {
+                return Err(self.locate(error, &inputs[index]));
+            }
+            inputs = rest;
+        }
+        Ok(())
+    }
+
+    fn send_spool(&mut self, mut spool: Spool) -> Result<(), CliError> {
+        let body = spool.body().map_err(temporary)?;
+        self.timed(|shell| shell.send_script(body)).map_err(|error| {
+            let Some((statement, source)) = spool.find(self.failed(&error).unwrap_or(0)) else { return error };
+            script::locate(error, &statement, Some(&source), &self.session, self.db().unwrap_or_default())
+        })?;
+        self.settings = spool.settings;
+        Ok(())
+    }
+
+    /// Sends a script, and shows its results.
+    fn send_script(&mut self, text: Body) -> Result<(), CliError> {
+        let text = Body::bytes(self.settings.statements().concat()).then(text);
+        let request = script::request(self.db()?, text, &self.session);
+        let request = request.parameter("last_insert_rowid", self.last_insert_rowid).parameter("changes", self.changes);
+        let Some(response) = script::send(request, &self.session)? else { return Ok(()) };
+        self.follow(&response);
+        self.is_stale = true;
+        (self.last_insert_rowid, self.changes) = query::show_results(response, &self.session, &mut self.output())?;
+        Ok(())
+    }
+
+    /// The index of the statement at which [`Shell::send_script`] has failed.
+    fn failed(&self, error: &CliError) -> Option<usize> {
+        error.statement()?.checked_sub(self.settings.statements().len())
+    }
+
+    /// Runs a statement by itself, or in the interactive transaction.
+    fn run_single(&mut self, mut input: InputStatement) -> Result<(), CliError> {
+        let (sql, is_alone) = (input.statement.sql.trim_end(), self.transaction.is_none());
+        let has_state = !self.settings.statements().is_empty() || needs_script(&input);
+        let result = self.timed(|shell| match &input.control {
+            _ if shell.settings.forbid(&input) => Err(rejected("this is a write, and PRAGMA query_only is on")),
+            Some(ScriptControl::Begin { immediate }) => shell.begin(*immediate),
+            Some(ScriptControl::Commit) => shell.commit(),
+            Some(ScriptControl::RollBack) => shell.roll_back(),
+            Some(ScriptControl::Set(..)) if is_alone => Ok(()),
+            Some(ScriptControl::Set(setting, on)) => shell.set_in_transaction(*setting, *on, sql),
+            None | Some(ScriptControl::Get(_)) if is_alone && has_state && !input.is_query() => {
+                shell.send_script(Body::bytes(sql))
+            }
+            _ if is_alone && sql::asks_for_counters(sql) => shell.query_with_counters(sql),
+            _ => shell.query(sql),
+        });
+        result.map_err(|error| self.locate(error, &input))?;
+        input.is_committed = self.transaction.is_none();
+        self.settings.follow(&input);
+        Ok(())
+    }
+
+    fn timed<T>(&mut self, work: impl FnOnce(&mut Shell) -> T) -> T {
+        let began = Instant::now();
+        let result = work(self);
+        if self.timer {
+            print_error(&format!("({:.3} s)", began.elapsed().as_secs_f64()));
+        }
+        result
+    }
+
+    fn locate(&self, error: CliError, input: &InputStatement) -> CliError {
+        script::locate(error, &input.statement, input.source.as_deref(), &self.session, self.db().unwrap_or_default())
+    }
+}
+
+/// Whether only a script does with a statement what sqlite3 does.
+fn needs_script(input: &InputStatement) -> bool {
+    let is_ignored =
+        !input.is_committed && input.control == Some(ScriptControl::Set(ScriptSetting::ForeignKeys, false));
+    is_ignored || input.statement.sql.len() >= GROUP_BYTES || script::writes_reserved(&input.statement.sql)
+}
+
+fn temporary(error: io::Error) -> CliError {
+    at(std::env::temp_dir())(error)
+}

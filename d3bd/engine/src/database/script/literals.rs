@@ -1,0 +1,39 @@
+//! Turns the long values of a long statement into arguments. SQLite's parser needs many times the memory of its text, so it
+//! only gets texts up to [`SQL_BYTES_MAX`].
+
+use d3b::sql::{self, SqlToken};
+use d3b::{Arguments, Code, Rejection, Statement, Value};
+use d3b_sqlite::limits::SQL_BYTES_MAX;
+use d3b_sqlite::text::Kind;
+
+/// SQLite takes a few more arguments than this.
+const ARGUMENTS_MAX: usize = 32_000;
+
+/// The statement that a text means.
+pub(super) fn statement(mut sql: String) -> Result<Statement, Rejection> {
+    let bytes_max = SQL_BYTES_MAX.unsigned_abs() as usize;
+    let mut values = Vec::new();
+    if sql.len() > bytes_max && Kind::of(&sql) == Kind::Data {
+        let is_long =
+            |token: &SqlToken<'_>| token.text.starts_with('\'') && token.text.len() > sql.len() / ARGUMENTS_MAX;
+        let mut short = String::new();
+        let mut after_x = false;
+        for token in sql::tokens(&sql) {
+            let value = || if after_x { token.blob().map(Value::Blob) } else { token.name().map(Value::Text) };
+            if let Some(value) = is_long(&token).then(value).flatten() {
+                short.truncate(short.len() - usize::from(after_x));
+                short.push_str("? ");
+                values.push(value);
+            } else {
+                short.push_str(token.text);
+            }
+            after_x = token.is("x");
+        }
+        sql = short;
+    }
+    if sql.len() > bytes_max {
+        let detail = format!("the statement has more than {} MiB beside its long values", bytes_max >> 20);
+        return Err(Rejection::new(Code::TooLarge, detail).with_hint("write fewer rows into each INSERT"));
+    }
+    Ok(Statement { sql, arguments: Arguments::Positional(values), expect: None })
+}

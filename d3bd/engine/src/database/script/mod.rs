@@ -1,0 +1,245 @@
+//! Runs a script, such as a dump or a migration, as one operation: all of it takes effect, or nothing.
+//!
+//! Within the operation, statements mean what they mean on a connection of their own. A transaction of the script is a savepoint.
+//! Deferred foreign keys are checked wherever SQLite would commit. So none is violated when `PRAGMA foreign_keys` takes effect.
+
+mod literals;
+mod reserved;
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Seek as _};
+
+use d3b::script::{Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting};
+use d3b::{BlobReference, Code, Hasher, Rejection, StatementResult, sql};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::Mode;
+use d3b_sqlite::limits::{self, result_bytes_max};
+use d3b_sqlite::rejection::{check_written, deferred_violation, rejection};
+use d3b_sqlite::text::Kind;
+use rusqlite::ffi;
+
+use crate::Blobs;
+use crate::database::{Database, statement};
+use crate::error::InstallError;
+use reserved::{ReservedWrite, VirtualTables};
+
+/// What a statement counts for beside its own steps. The second number is for one that may have the schema read again.
+const STATEMENT_STEPS: (u64, u64) = (20, 10_000);
+
+/// Opens the file of a script; `None` if this replica must fetch it first. The file is compared with its digest, so that damage on
+/// one disk cannot change the outcome.
+pub(crate) fn open(blob: BlobReference, blobs: &dyn Blobs) -> Result<Option<BufReader<File>>, InstallError> {
+    let Some(path) = blobs.path(&blob.digest) else { return Ok(None) };
+    let checked = || {
+        let (mut file, mut hasher) = (BufReader::with_capacity(256 << 10, File::open(&path)?), Hasher::new());
+        while let length @ 1.. = file.fill_buf()?.len() {
+            hasher.update(file.buffer());
+            file.consume(length);
+        }
+        if hasher.finish() != blob.digest {
+            blobs.set_aside(&blob.digest);
+            return Ok(None);
+        }
+        file.rewind().map(|()| Some(file))
+    };
+    checked().map_err(|error: io::Error| InstallError::Io(path.clone(), error))
+}
+
+/// Runs a script of `size` bytes. Returns the results that have columns, and then one that sums up the other statements. The
+/// caller must restore the settings of foreign keys.
+pub(crate) fn run(
+    database: &mut Database,
+    text: &mut dyn BufRead,
+    size: u64,
+) -> Result<Vec<StatementResult>, OperationError> {
+    limits::widen_for_script(size);
+    let mut run = ScriptRun { budget: result_bytes_max(), ..ScriptRun::default() };
+    // The last statement outside of a transaction.
+    let mut outermost = (0, 1);
+    for (index, statement) in ScriptReader::new(text).enumerate() {
+        let statement = statement.map_err(|error| match error {
+            ScriptError::Io(error) => {
+                rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_READ), Some(error.to_string())).into()
+            }
+            ScriptError::Malformed { line, problem } => {
+                located(Rejection::new(Code::SqlError, problem).into(), (index, line))
+            }
+        })?;
+        let place = (index, statement.line);
+        if !run.nesting.is_open() {
+            outermost = place;
+        }
+        run.step(database, statement.sql).map_err(|error| located(error, place))?;
+    }
+    if run.nesting.is_open() {
+        let rejection = Rejection::new(Code::SqlError, "the input ends within this transaction, which was rolled back");
+        return Err(located(rejection.with_hint("the file may be cut off, or lack its COMMIT").into(), outermost));
+    }
+    run.virtual_tables.create(database)?;
+    let summary = StatementResult {
+        rows_affected: run.rows_affected,
+        counters: database.counters(),
+        ..StatementResult::default()
+    };
+    run.results.push(summary);
+    Ok(run.results)
+}
+
+fn located(mut error: OperationError, (index, line): (usize, usize)) -> OperationError {
+    if let OperationError::Rejected(rejection) = &mut error {
+        rejection.statement = u32::try_from(index).ok();
+        rejection.detail = format!("line {line}: {}", rejection.detail);
+    }
+    error
+}
+
+#[derive(Default)]
+struct ScriptRun {
+    nesting: Nesting,
+    /// Whether `PRAGMA defer_foreign_keys` is on.
+    defers: bool,
+    /// Whether `PRAGMA query_only` is on.
+    only_reads: bool,
+    /// Whether the open transaction has asked in vain to switch foreign keys off.
+    expects_no_keys: bool,
+    virtual_tables: VirtualTables,
+    results: Vec<StatementResult>,
+    /// How many bytes the results may still take.
+    budget: u64,
+    /// The sum over the statements that are not in `results`.
+    rows_affected: u64,
+}
+
+impl ScriptRun {
+    fn step(&mut self, database: &mut Database, sql: String) -> Result<(), OperationError> {
+        charge(database, STATEMENT_STEPS.0)?;
+        match ScriptControl::of(&sql) {
+            Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on)) if self.nesting.is_open() => {
+                self.expects_no_keys = !on
+            }
+            Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on)) => {
+                database.schema_changed();
+                database.set_foreign_keys(on)?;
+            }
+            Some(ScriptControl::Set(ScriptSetting::DeferForeignKeys, on)) => {
+                self.defers = on;
+                database.defer_foreign_keys(on)?;
+            }
+            Some(ScriptControl::Set(ScriptSetting::QueryOnly, on)) => {
+                database.schema_changed();
+                self.only_reads = on;
+            }
+            Some(ScriptControl::Get(ScriptSetting::QueryOnly)) => {
+                self.execute(database, format!("SELECT {} AS query_only", self.only_reads))?
+            }
+            // The schema never becomes writable, see `reserved`.
+            Some(ScriptControl::Set(ScriptSetting::WritableSchema, _)) => {
+                if sql::plain_words(&sql).any(|word| word == "reset") {
+                    self.virtual_tables.create(database)?;
+                }
+            }
+            Some(control) => match self.nesting.follow(&control).map_err(|it| Rejection::new(Code::SqlError, it))? {
+                Some(change) => {
+                    self.change_nesting(database, change)?;
+                    self.autocommit(database)?;
+                }
+                None => self.execute(database, sql)?,
+            },
+            // It cannot be a part of an operation, and would change no row.
+            None if !self.nesting.is_open() && sql::is_vacuum(&sql) => {}
+            None => {
+                self.execute(database, sql)?;
+                self.autocommit(database)?;
+            }
+        }
+        Ok(check_written()?)
+    }
+
+    fn execute(&mut self, database: &mut Database, sql: String) -> Result<(), OperationError> {
+        let statement = literals::statement(sql)?;
+        let reserved = ReservedWrite::of(&statement.sql).filter(|_| !self.only_reads);
+        if reserved.is_some() || Kind::of(&statement.sql) == Kind::Other {
+            charge(database, STATEMENT_STEPS.1)?;
+        }
+        if let Some(reserved) = reserved {
+            return reserved.run(database, &statement, &mut self.virtual_tables);
+        }
+        let before = database.counters().total_changes;
+        let only_reads = self.only_reads && ScriptControl::of(&statement.sql).is_none();
+        let mode = if only_reads { Mode::ReplicatedRead } else { Mode::Write };
+        let result = statement::run(database, &statement, mode, &mut self.budget)?;
+        // sqlite3 begins without foreign keys, so the author of such a script has never seen it lose rows.
+        let has_cascaded = result.counters.total_changes.wrapping_sub(before) > result.counters.changes;
+        if self.expects_no_keys && has_cascaded && sql::begins_with(&statement.sql, &["DROP"]) {
+            let detail = "DROP TABLE would change the rows that refer to the table: PRAGMA foreign_keys=OFF has no effect within a transaction";
+            return Err(Rejection::new(Code::Constraint, detail).with_hint("put the PRAGMA before BEGIN").into());
+        }
+        if result.columns.is_empty() {
+            self.rows_affected += result.rows_affected;
+        } else {
+            self.results.push(result);
+        }
+        Ok(())
+    }
+
+    /// Outside of a transaction, does what SQLite does at a commit.
+    fn autocommit(&mut self, database: &mut Database) -> Result<(), OperationError> {
+        if self.nesting.is_open() {
+            return Ok(());
+        }
+        if database.has_deferred_violations() {
+            return Err(deferred_violation()
+                .with_hint("a deferred foreign key is violated at the end of the transaction")
+                .into());
+        }
+        if std::mem::take(&mut self.defers) {
+            database.defer_foreign_keys(false)?;
+        }
+        self.expects_no_keys = false;
+        Ok(())
+    }
+
+    fn change_nesting(&mut self, database: &mut Database, change: NestingChange) -> Result<(), OperationError> {
+        let (verb, level) = match change {
+            NestingChange::Open(level) => ("SAVEPOINT", level),
+            NestingChange::Release(level) => ("RELEASE", level),
+            NestingChange::Undo(level) => ("ROLLBACK TO", level),
+            NestingChange::Abort => {
+                self.change_nesting(database, NestingChange::Undo(0))?;
+                ("RELEASE", 0)
+            }
+        };
+        let undoes = matches!(change, NestingChange::Undo(_));
+        if undoes {
+            self.virtual_tables = VirtualTables::default();
+        }
+        self.virtual_tables.create(database)?;
+        let name = format!("sqlite_d3b_script_{level}");
+        // Virtual tables write their buffers here.
+        if let Err(error) = database.run_own(&format!("/*d3b*/{verb} {name}")) {
+            return Err(rejection(error, &database.guard)?.into());
+        }
+        if let Some(changes) = &mut *database.recorder.changes() {
+            match change {
+                NestingChange::Open(_) => changes.set_savepoint(&name),
+                NestingChange::Release(_) | NestingChange::Abort => changes.release_savepoint(&name),
+                NestingChange::Undo(_) => changes.roll_back_to_savepoint(&name),
+            }
+        }
+        // Whether SQLite reads schema and statistics again by itself depends on the other entries in its transaction.
+        if undoes && database.touched_schema {
+            charge(database, STATEMENT_STEPS.1)?;
+            database.reload_schema()?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts steps, and ends a script that must end. The progress handler does not see short statements.
+fn charge(database: &Database, steps: u64) -> Result<(), OperationError> {
+    if limits::spend_steps(steps) && !database.guard.slice().is_some_and(|slice| slice.is_over()) {
+        return Ok(());
+    }
+    let interrupt = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None);
+    Err(rejection(interrupt, &database.guard)?.into())
+}

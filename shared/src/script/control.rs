@@ -1,0 +1,185 @@
+//! The statements of a script that change the state of its connection: transactions, savepoints and settings.
+
+use crate::pragma::{PRAGMAS, Pragma, PragmaRule, is_true};
+use crate::sql;
+
+/// The most savepoints that may be open.
+const DEPTH_MAX: usize = 1_000;
+
+/// What a statement does to the connection. Names are in lower case.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ScriptControl {
+    /// `BEGIN`
+    Begin {
+        /// Whether it says that it will write.
+        immediate: bool,
+    },
+    /// `COMMIT` or `END`
+    Commit,
+    /// `ROLLBACK`
+    RollBack,
+    /// `SAVEPOINT name`
+    Savepoint(String),
+    /// `RELEASE name`
+    Release(String),
+    /// `ROLLBACK TO name`
+    RollBackTo(String),
+    /// `PRAGMA name = value`
+    Set(ScriptSetting, bool),
+    /// `PRAGMA name`
+    Get(ScriptSetting),
+}
+
+/// A PRAGMA that changes what later statements do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScriptSetting {
+    /// It cannot change within a transaction.
+    ForeignKeys,
+    /// It ends with the next transaction.
+    DeferForeignKeys,
+    /// Whether writes are refused.
+    QueryOnly,
+    /// Another [`PragmaRule::Switch`], with its name.
+    Switch(&'static str),
+    /// Dumps set it for their virtual tables.
+    WritableSchema,
+}
+
+impl ScriptSetting {
+    /// The name of the PRAGMA.
+    pub fn name(self) -> &'static str {
+        match self {
+            ScriptSetting::ForeignKeys => "foreign_keys",
+            ScriptSetting::DeferForeignKeys => "defer_foreign_keys",
+            ScriptSetting::QueryOnly => "query_only",
+            ScriptSetting::Switch(name) => name,
+            ScriptSetting::WritableSchema => "writable_schema",
+        }
+    }
+
+    fn named(name: &str) -> Option<ScriptSetting> {
+        use ScriptSetting as S;
+        let special = [S::ForeignKeys, S::DeferForeignKeys, S::QueryOnly, S::WritableSchema];
+        let switches = PRAGMAS.iter().filter(|(_, rule)| *rule == PragmaRule::Switch).map(|(name, _)| S::Switch(name));
+        special.into_iter().chain(switches).find(|setting| setting.name() == name)
+    }
+}
+
+impl ScriptControl {
+    /// `None` for all other statements, and for those with wrong syntax.
+    pub fn of(sql: &str) -> Option<ScriptControl> {
+        if !sql::begins_with(sql, &["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "PRAGMA"]) {
+            return None;
+        }
+        let words: Vec<String> = sql::plain_words(sql).take(10).collect();
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let ends = |rest: &[&str]| matches!(rest, [] | ["transaction"] | ["transaction", _]);
+        Some(match words.as_slice() {
+            ["begin", "immediate" | "exclusive", rest @ ..] if ends(rest) => ScriptControl::Begin { immediate: true },
+            ["begin", "deferred", rest @ ..] | ["begin", rest @ ..] if ends(rest) => {
+                ScriptControl::Begin { immediate: false }
+            }
+            ["commit" | "end", rest @ ..] if ends(rest) => ScriptControl::Commit,
+            ["rollback", rest @ .., "to", "savepoint", name] | ["rollback", rest @ .., "to", name] if ends(rest) => {
+                ScriptControl::RollBackTo((*name).to_owned())
+            }
+            ["rollback", rest @ ..] if ends(rest) => ScriptControl::RollBack,
+            ["savepoint", name] => ScriptControl::Savepoint((*name).to_owned()),
+            ["release", "savepoint", name] | ["release", name] => ScriptControl::Release((*name).to_owned()),
+            _ => {
+                let Pragma { name, value } = Pragma::parse(sql)?;
+                let setting = ScriptSetting::named(&name)?;
+                value.map_or(ScriptControl::Get(setting), |value| ScriptControl::Set(setting, is_true(&value)))
+            }
+        })
+    }
+}
+
+/// The open transaction and its savepoints.
+#[derive(Debug, Default)]
+pub struct Nesting {
+    /// The names, the outermost first. That of `BEGIN` is `None`.
+    levels: Vec<Option<String>>,
+}
+
+/// What a statement does to one level of a [`Nesting`]. The outermost level is 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NestingChange {
+    /// The level begins.
+    Open(usize),
+    /// The level ends, and its effects stay.
+    Release(usize),
+    /// The effects of the level are undone, and it stays open.
+    Undo(usize),
+    /// All levels are undone, and end.
+    Abort,
+}
+
+impl Nesting {
+    /// Whether a transaction is open.
+    pub fn is_open(&self) -> bool {
+        !self.levels.is_empty()
+    }
+
+    /// Follows a statement. Returns `None` for a PRAGMA.
+    ///
+    /// # Errors
+    /// The statement is not possible now.
+    pub fn follow(&mut self, control: &ScriptControl) -> Result<Option<NestingChange>, String> {
+        let depth = self.levels.len();
+        let find = |name: &String| {
+            let found = self.levels.iter().rposition(|level| level.as_ref() == Some(name));
+            found.ok_or_else(|| format!("no such savepoint: {name}"))
+        };
+        let (change, name) = match control {
+            ScriptControl::Set(..) | ScriptControl::Get(_) => return Ok(None),
+            ScriptControl::Begin { .. } if depth > 0 => return Err("a transaction is open already".to_owned()),
+            ScriptControl::Commit | ScriptControl::RollBack if depth == 0 => {
+                return Err("no transaction is open".to_owned());
+            }
+            ScriptControl::Savepoint(name) if depth >= DEPTH_MAX || name.len() > DEPTH_MAX => {
+                return Err(format!("at most {DEPTH_MAX} savepoints can be open, with names of as many bytes"));
+            }
+            ScriptControl::Begin { .. } => (NestingChange::Open(0), None),
+            ScriptControl::Savepoint(name) => (NestingChange::Open(depth), Some(name.clone())),
+            ScriptControl::Commit => (NestingChange::Release(0), None),
+            ScriptControl::Release(name) => (NestingChange::Release(find(name)?), None),
+            ScriptControl::RollBack => (NestingChange::Abort, None),
+            ScriptControl::RollBackTo(name) => (NestingChange::Undo(find(name)?), None),
+        };
+        match change {
+            NestingChange::Open(_) => self.levels.push(name),
+            NestingChange::Release(level) => self.levels.truncate(level),
+            NestingChange::Undo(level) => self.levels.truncate(level + 1),
+            NestingChange::Abort => self.levels.clear(),
+        }
+        Ok(Some(change))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statements_control_the_connection() {
+        let keys = |on| Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on));
+        for (sql, expected) in [
+            ("/* a */ begin deferred transaction", Some(ScriptControl::Begin { immediate: false })),
+            ("BEGIN IMMEDIATE", Some(ScriptControl::Begin { immediate: true })),
+            ("BEGIN\nDELETE FROM t", None),
+            ("end", Some(ScriptControl::Commit)),
+            ("ROLLBACK", Some(ScriptControl::RollBack)),
+            ("ROLLBACK TRANSACTION TO SAVEPOINT \"A\"", Some(ScriptControl::RollBackTo("a".to_owned()))),
+            ("PRAGMA foreign_keys=OFF", keys(false)),
+            ("PRAGMA main.\"foreign_keys\"('no')", keys(false)),
+            ("PRAGMA foreign_keys = disabled", keys(false)),
+            ("PRAGMA foreign_keys = 2", keys(true)),
+            ("PRAGMA foreign_keys = 'ON'", keys(true)),
+            ("PRAGMA foreign_key_check", None),
+            ("SELECT 'BEGIN'", None),
+        ] {
+            assert_eq!(ScriptControl::of(sql), expected, "{sql}");
+        }
+    }
+}
