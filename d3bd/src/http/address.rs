@@ -1,7 +1,7 @@
 //! Finds the database that a client of libsql means: by the path of its URL, by the host name, or the default one.
 
 use d3b::{Code, DatabaseName, Problem};
-use hyper::header::{HOST, UPGRADE};
+use hyper::header::{HOST, SEC_WEBSOCKET_KEY};
 use hyper::{HeaderMap, Method, Uri};
 
 /// Where the databases of URLs without a path come from.
@@ -18,7 +18,7 @@ impl Addressing {
     /// stay errors there, because `DELETE /v1/db/$UNSET/changes` must not drop the database `changes`.
     ///
     /// # Errors
-    /// The request names no database.
+    /// The request names no database, or asks for a route of libsql-server that d3b lacks.
     pub(super) fn resolve(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, Problem> {
         let segments: Vec<&str> = uri.path().split('/').filter(|segment| !segment.is_empty()).collect();
         let is_post = method == Method::POST;
@@ -40,6 +40,10 @@ impl Addressing {
                 return Err(Problem::new(Code::NotFound, detail).with_hint(hint));
             }
             ["v1", "db", _, "health"] | ["health"] => "/readyz".to_owned(),
+            ["v1", "db", _, "dump"] | ["dump"] => {
+                let problem = Problem::new(Code::NotFound, "this server makes no dumps");
+                return Err(problem.with_hint("d3bctl dump DATABASE makes one"));
+            }
             ["v1", "db", _, "version"] => "/version".to_owned(),
             // At other hosts, `POST /` is also the original API, and the body decides.
             [] if wants_websocket(method, headers) || (is_post && self.of_host(uri, headers).is_some()) => {
@@ -74,8 +78,9 @@ fn is_hrana(segments: &[&str]) -> bool {
     )
 }
 
+/// Also true if a proxy has removed `Upgrade`, so that the refusal can say that.
 pub(super) fn wants_websocket(method: &Method, headers: &HeaderMap) -> bool {
-    method == Method::GET && headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    method == Method::GET && headers.contains_key(SEC_WEBSOCKET_KEY)
 }
 
 pub(super) fn no_database() -> Problem {

@@ -38,6 +38,8 @@ pub(crate) struct Shared {
     pub(crate) body_memory: Shares,
     /// KiB of memory for buffered results. A result counts until its client has received it.
     pub(crate) result_memory: Shares,
+    /// KiB of memory for what WebSockets hold: messages, streams and stored texts.
+    pub(crate) socket_memory: Shares,
     /// Places for responses without an end.
     pub(crate) followers: Shares,
     pub(super) requests: RequestCounters,
@@ -121,7 +123,7 @@ impl Call {
         self.body.take().unwrap_or_else(RequestBody::empty)
     }
 
-    /// Reads the whole body, which must be JSON. The memory of all such bodies together is bounded.
+    /// Reads a whole body of JSON or protobuf. The memory of all such bodies together is bounded.
     pub(crate) async fn json_body(&mut self) -> Result<Bytes, Problem> {
         let body = self.take_body().collect(&self.head.headers, self.json_bytes_max, &mut self.body_memory).await?;
         // A second body is empty.

@@ -11,6 +11,8 @@
 //!    `access` refuses it to those who may not use it.
 //! 4. The handler of the operation runs, in the module of the resource. If this replica must not answer for the database now,
 //!    `relay` has another replica do that.
+//!
+//! After `upgrade`, a connection is a WebSocket. Each of its requests begins at step 3, see `hrana::socket`.
 
 mod access;
 mod accounts;
@@ -40,6 +42,7 @@ mod pages;
 mod parameters;
 mod passwords;
 mod problem;
+mod protobuf;
 mod proxies;
 mod query;
 mod range;
@@ -53,6 +56,7 @@ mod statement;
 mod streams;
 mod tls;
 mod transactions;
+mod upgrade;
 
 pub use self::address::Addressing;
 pub use self::pages::AllowedPages;

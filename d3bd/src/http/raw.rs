@@ -9,10 +9,12 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use warp::reply::Response;
 
+use super::address::no_database;
 use super::body::utf8;
 use super::call::{Call, request_digest};
 use super::encode::Form;
-use super::problem::bad_request;
+use super::hrana::{self, older};
+use super::problem::{self, bad_request};
 use super::results::{MakeWriteOptions, Run, written};
 use super::{media, multipart, statement};
 use d3b_replica::{Level, ReadOptions};
@@ -51,7 +53,14 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
         return upload(call).await;
     }
     let body = call.json_body().await?;
-    let RawRequest { table, statement, media } = read_request(&utf8(&body)?)?;
+    let text = utf8(&body)?;
+    let RawRequest { table, statement, media } = match read_request(&text) {
+        Err(_) if older::is_plain(&text) => {
+            let response = of_libsql(&text, call).await.unwrap_or_else(problem::response);
+            return Ok(hrana::problem::write_out(response, &call.request_id));
+        }
+        request => request?,
+    };
     let request = move || request_digest(&[b"raw", &body]);
     call.caller.check(Role::Reader, &table)?;
     match media {
@@ -82,6 +91,13 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
         Some(MediaRequest::Upload(_)) => Err(bad_request("\"media_op\":\"upload\" needs the file")
             .with_hint("send multipart/form-data with the parts \"json\" and \"file\"")),
     }
+}
+
+/// Older clients of libsql send their statements to the same path.
+async fn of_libsql(body: &str, call: &Call) -> Result<Response, Problem> {
+    let db = call.default_database.clone().ok_or_else(no_database)?;
+    call.caller.check(Role::Reader, &db)?;
+    older::run_plain(db, body, call).await
 }
 
 async fn upload(call: &mut Call) -> Result<Response, Problem> {

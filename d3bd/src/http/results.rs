@@ -58,8 +58,8 @@ impl Run {
         }
     }
 
-    async fn run_streamed(self, call: &Call) -> Result<Response, Problem> {
-        let handle = call.handle().clone();
+    /// Begins a statement whose result is sent piece by piece.
+    pub(crate) async fn begin(self, handle: Handle) -> Result<StreamedResult, Problem> {
         // Waits for the consistency level with the usual timeout. The long timeout of a stream applies to its rows
         // only.
         let level = handle.wait_until_fresh(self.read.options(), Some(&self.db)).await?;
@@ -67,7 +67,12 @@ impl Run {
         let (form, options) = (self.form, ReadOptions { level, deadline, result_bytes_max: None });
         let (sink, receiver) = StreamSink::new(form);
         let work: StatementWork = Box::pin(async move { self.execute(&handle, options, sink).await });
-        let mut result = StreamedResult { receiver, work, form, request_id: call.request_id.clone() };
+        Ok(StreamedResult { receiver, work, form })
+    }
+
+    async fn run_streamed(self, call: &Call) -> Result<Response, Problem> {
+        let (form, request_id) = (self.form, call.request_id.clone());
+        let mut result = self.begin(call.handle().clone()).await?;
         // If the statement ends before the first piece is full, the response is sent as a whole. It can then have the
         // slot in its headers, or an error status.
         let first = match result.next().await? {
@@ -75,7 +80,10 @@ impl Run {
             Break(Executed::Read { sink, slot }) => return Ok(whole(form, sink.finish(ended(slot)), slot)),
             Break(Executed::Write(answer)) => return Ok(written(form, &answer)),
         };
-        let rest = futures_util::stream::unfold(Some(result), |result| async { result?.next_piece().await });
+        let rest = futures_util::stream::unfold(Some(result), move |result| {
+            let request_id = request_id.clone();
+            async { result?.next_piece(request_id).await }
+        });
         let mut response = streams::response(first.chain(rest));
         set_header(&mut response, "content-type", form.content_type());
         Ok(response)
@@ -99,16 +107,15 @@ type StatementWork = Pin<Box<dyn Future<Output = Result<Executed<StreamSink>, Pr
 
 /// The body of a streamed response. If the client goes away, this is dropped, and the read ends because nothing
 /// receives its pieces.
-struct StreamedResult {
+pub(crate) struct StreamedResult {
     receiver: mpsc::Receiver<Bytes>,
     work: StatementWork,
     form: Form,
-    request_id: String,
 }
 
 impl StreamedResult {
     /// The next full piece, or the end of the statement.
-    async fn next(&mut self) -> Result<ControlFlow<Executed<StreamSink>, Bytes>, Problem> {
+    pub(crate) async fn next(&mut self) -> Result<ControlFlow<Executed<StreamSink>, Bytes>, Problem> {
         let result = tokio::select! {
             biased;
             Some(piece) = self.receiver.recv() => return Ok(Continue(piece)),
@@ -121,13 +128,13 @@ impl StreamedResult {
     }
 
     /// The next piece of the body, and the rest unless this piece is the last one.
-    async fn next_piece(mut self) -> Option<(std::io::Result<Bytes>, Option<StreamedResult>)> {
+    async fn next_piece(mut self, request_id: String) -> Option<(std::io::Result<Bytes>, Option<StreamedResult>)> {
         let last = match self.next().await {
             Ok(Continue(piece)) => return Some((Ok(piece), Some(self))),
             Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(ended(slot))),
             Ok(Break(Executed::Write(_))) => return None,
             Err(problem) => {
-                let problem = Problem { request_id: Some(self.request_id), ..problem };
+                let problem = Problem { request_id: Some(request_id), ..problem };
                 encode::Encoder::new(self.form).broken_off(&problem).ok_or_else(|| std::io::Error::other(problem))
             }
         };

@@ -70,6 +70,7 @@ const LOG_FILTER: &[Parameter] = &[
     parameter("args", ParameterKind::Flag, "With the arguments of the statements"),
 ];
 
+const PROTOBUF: Content = &[("application/x-protobuf", schema_of::<Binary>)];
 const RESULT: Content =
     &[(JSON, schema_of::<QueryResult>), ("text/csv", schema_of::<String>), (LINES, schema_of::<String>)];
 
@@ -86,10 +87,17 @@ pub(super) const ROUTES: &[Route] = &[
         .with(&[TIMEOUT, FORM]).takes(json!(statement::BatchBody<'_>)).returns(200, json!(BatchResults)),
     post("/v1/db/{db}/v3/pipeline", READ, "Run requests of the protocol Hrana 3", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
     post("/v1/db/{db}/v2/pipeline", READ, "Run requests of the protocol Hrana 2", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
-    post("/v1/db/{db}/v3/cursor", READ, "Run a batch of the protocol Hrana 3, and stream its rows", handler!(hrana::cursor, 0))
+    post("/v1/db/{db}/v3/cursor", READ, "Run a batch of the protocol Hrana 3, and stream its rows", handler!(hrana::cursor::post, 0))
         .with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, &[(LINES, schema_of::<String>)]),
     get("/v1/db/{db}/v3", READ, "Succeeds: Hrana 3 is supported", handler!(hrana::version), &[]).ignoring_query(),
     get("/v1/db/{db}/v2", READ, "Succeeds: Hrana 2 is supported", handler!(hrana::version), &[]).ignoring_query(),
+    post("/v1/db/{db}/v3-protobuf/pipeline", READ, "Run requests of Hrana 3 in protobuf", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(PROTOBUF).returns(200, PROTOBUF),
+    post("/v1/db/{db}/v3-protobuf/cursor", READ, "Run a batch of Hrana 3 in protobuf, and stream its rows", handler!(hrana::cursor::post, 0)).with(&[TIMEOUT]).takes(PROTOBUF).returns(200, PROTOBUF),
+    get("/v1/db/{db}/v3-protobuf", READ, "Succeeds: Hrana 3 in protobuf is supported", handler!(hrana::version), &[]).ignoring_query(),
+    post("/v1/db/{db}/v1/execute", READ, "Run a statement of the protocol Hrana 1", handler!(hrana::older::execute, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
+    post("/v1/db/{db}/v1/batch", READ, "Run a batch of the protocol Hrana 1", handler!(hrana::older::batch, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
+    get("/v1/db/{db}/v1", READ, "Succeeds: Hrana 1 is supported", handler!(hrana::version), &[]).ignoring_query(),
+    post("/v1/db/{db}", READ, "Run statements as libsql did before Hrana", handler!(hrana::older::plain, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(Vec<Option<AnyObject>>)),
     // The database is named in the body.
     post("/", Account, "The original API", handler!(raw::post)).takes(&[(JSON, schema_of::<AnyObject>), ("multipart/form-data", schema_of::<AnyObject>)])
         .with(&[LEVEL, TIMEOUT]).returns(200, &[(JSON, schema_of::<Vec<AnyObject>>), (ANY, schema_of::<Binary>)]),
@@ -267,7 +275,7 @@ mod tests {
         check(Method::DELETE, "/v1/db/query", Ok(Owner));
         check(Method::GET, "/v1/log/follow", Ok(Account));
         check(Method::OPTIONS, "/v1/backup", Err((204, "GET, HEAD, OPTIONS")));
-        check(Method::PATCH, "/v1/db/shop", Err((405, "GET, DELETE, HEAD, OPTIONS")));
+        check(Method::PATCH, "/v1/db/shop", Err((405, "POST, GET, DELETE, HEAD, OPTIONS")));
         for unknown in ["//", "/v1", "/v1//db", "/v1/db//query", "/v1/db/shop/query/x", "/V1/db", "/v1/backup//"] {
             check(Method::GET, unknown, Err((404, "")));
         }

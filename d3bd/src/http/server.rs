@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use d3b::{Client, Code, Identity, Problem};
@@ -22,6 +22,7 @@ use tokio_util::either::Either;
 use super::access::{Gate, Sender};
 use super::address::Addressing;
 use super::call::{Shared, draining};
+use super::hrana;
 use super::idle::{Connection, Connections};
 use super::io::Impatient;
 use super::metrics::RequestCounters;
@@ -30,6 +31,7 @@ use super::proxies::Proxies;
 use super::routes::ROUTES;
 use super::service::Layer;
 use super::tls::{Securing, Spoken};
+use super::upgrade::Upgrade;
 use d3b_replica::tls::Certificates;
 use d3b_replica::{Handle, PeerStream, Shares};
 
@@ -87,6 +89,7 @@ pub async fn serve(
         drain: drain.clone(),
         body_memory: Shares::new("KiB of memory for bodies", 256 << 10),
         result_memory: Shares::new("KiB of memory for results", 1 << 20),
+        socket_memory: Shares::new("KiB of memory for WebSockets", 512 << 10),
         followers: Shares::new("places for clients that follow changes or the log", 1_024),
         requests: RequestCounters::new(ROUTES.iter().map(|operation| (operation.method, operation.path))),
     };
@@ -243,9 +246,10 @@ async fn serve_connection(
     drain: watch::Receiver<bool>,
 ) {
     let stream = Impatient::new(stream, Arc::clone(&state));
-    let served = Arc::clone(&state);
+    let upgrade = Arc::new(OnceLock::<Upgrade>::new());
+    let for_requests = (Arc::clone(&layer), Arc::clone(&state), Arc::clone(&upgrade));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (layer, state) = (Arc::clone(&layer), Arc::clone(&served));
+        let (layer, state, upgrade) = for_requests.clone();
         // Boxed, because a connection that is taken apart at its end needs a future that is `Unpin`.
         let answer: Pin<Box<dyn Future<Output = Result<_, Infallible>> + Send>> = Box::pin(async move {
             state.begin();
@@ -254,6 +258,9 @@ async fn serve_connection(
             } else {
                 layer.answer(request, sender, socket).await
             };
+            if let Some(accepted) = response.extensions().get::<Upgrade>() {
+                upgrade.get_or_init(|| accepted.clone());
+            }
             state.end();
             Ok(response)
         });
@@ -265,17 +272,25 @@ async fn serve_connection(
         .max_header_size(HEADER_BYTES_MAX)
         .half_close(true)
         .serve_connection(TokioIo::new(stream), service);
-    let mut draining = pin!(draining(drain));
-    let (served, patience) = tokio::select! {
-        served = poll_fn(|cx| connection.poll_without_shutdown(cx)) => (served, LINGER),
+    let mut draining = pin!(draining(drain.clone()));
+    let served = tokio::select! {
+        served = poll_fn(|cx| connection.poll_without_shutdown(cx)) => served,
         () = state.evicted() => return,
         () = &mut draining => {
             Pin::new(&mut connection).graceful_shutdown();
-            (poll_fn(|cx| connection.poll_without_shutdown(cx)).await, LINGER_DRAINING)
+            poll_fn(|cx| connection.poll_without_shutdown(cx)).await
         }
     };
     match served {
-        Ok(()) => linger(connection.into_parts().io.into_inner(), patience).await,
+        Ok(()) => {
+            let http1::Parts { io, read_buf, .. } = connection.into_parts();
+            let mut stream = io.into_inner();
+            if let Some(upgrade) = upgrade.get().cloned() {
+                // Boxed, so that other connections do not have its size.
+                Box::pin(hrana::socket::serve((socket, &mut stream), read_buf, upgrade, layer, &state)).await;
+            }
+            linger(stream, if *drain.borrow() { LINGER_DRAINING } else { LINGER }).await;
+        }
         // The client sent nothing, sent no valid HTTP, or went away: no fault of the server.
         Err(error) => tracing::debug!(%error, "a connection ended early"),
     }

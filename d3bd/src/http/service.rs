@@ -24,7 +24,7 @@ use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 
 use super::access::{Caller, Permission, Sender, challenge};
-use super::address::Addressing;
+use super::address::{Addressing, wants_websocket};
 use super::body::{Patient, RequestBody};
 use super::call::{Call, Head, Shared};
 use super::hrana;
@@ -36,6 +36,7 @@ use super::proxies::Proxies;
 use super::relay::{Concern, RELAYED_FOR, RelayedBody, RelayedFor, Relays};
 use super::routes::{self, ROUTES};
 use super::streams;
+use super::upgrade;
 use d3b_replica::client;
 
 /// How long a request waits for a replica whose release of SQLite counts, and how often it looks for one.
@@ -65,7 +66,7 @@ fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
 /// Answers requests; shared by all connections.
 pub(crate) struct Layer {
     filter: BoxedFilter<(Response,)>,
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     relays: Relays,
     pages: AllowedPages,
     proxies: Proxies,
@@ -97,9 +98,7 @@ impl Layer {
     pub(crate) async fn answer(&self, request: Request<Incoming>, sender: Sender, socket: RawFd) -> Response {
         static REPLICA: HeaderName = HeaderName::from_static("d3b-replica");
         static REQUEST_ID: HeaderName = HeaderName::from_static("d3b-request-id");
-        let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        let request_id = [&self.request_prefix[..], &number.to_string()].concat();
-        let started = Instant::now();
+        let (request_id, started) = (self.next_request_id(), Instant::now());
         let (Parts { method, uri, headers, version, .. }, body) = request.into_parts();
         let sender = sender.behind(&self.proxies, version, &headers);
         let resolved = self.addressing.resolve(&method, &uri, &headers);
@@ -113,20 +112,14 @@ impl Layer {
         };
         let index = found.as_ref().ok().copied();
         let response = match self.check_page(&head, &uri, sender) {
-            Ok(()) => self.carry_out(&head, (sender, true), found, (body, socket)).await,
+            Ok(()) if is_libsql && index.is_some() && wants_websocket(&head.method, &head.headers) => {
+                upgrade::accept(&head, version, sender).unwrap_or_else(problem::response)
+            }
+            Ok(()) => self.carry_out(&head, (sender, true), found, (patient(body, index), socket)).await,
             Err(refusal) => *refusal,
         };
         let mut response = write_out(response, &head, is_libsql);
-        let took = started.elapsed();
-        self.shared.requests.count(index, response.status(), took);
-        tracing::debug!(
-            request_id = head.request_id,
-            method = %head.method,
-            path = head.uri.path(),
-            status = response.status().as_u16(),
-            microseconds = u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
-            "request"
-        );
+        self.note(&head, index, &response, started);
         let is_unauthorized = response.status() == StatusCode::UNAUTHORIZED;
         let headers = response.headers_mut();
         if is_unauthorized {
@@ -145,6 +138,38 @@ impl Layer {
             headers.insert(&REQUEST_ID, request_id);
         }
         response
+    }
+
+    /// Answers a request that a WebSocket has made of a message. The page was checked at its handshake.
+    pub(crate) async fn answer_socket(&self, request: Request<Bytes>, sender: Sender, socket: RawFd) -> Response {
+        let (request_id, started) = (self.next_request_id(), Instant::now());
+        let (Parts { method, uri, headers, .. }, body) = request.into_parts();
+        let found = routes::find(&method, uri.path());
+        let index = found.as_ref().ok().copied();
+        let head = Arc::new(Head { method, uri, headers, request_id, default_database: None, json: OnceLock::new() });
+        let response = self.carry_out(&head, (sender, true), found, (complete(body), socket)).await;
+        let response = problem::write_out(response, &head.request_id);
+        self.note(&head, index, &response, started);
+        response
+    }
+
+    fn next_request_id(&self) -> String {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        [&self.request_prefix[..], &number.to_string()].concat()
+    }
+
+    /// Counts and logs a request for the operation at a place of [`ROUTES`].
+    fn note(&self, head: &Head, index: Option<usize>, response: &Response, started: Instant) {
+        let took = started.elapsed();
+        self.shared.requests.count(index, response.status(), took);
+        tracing::debug!(
+            request_id = head.request_id,
+            method = %head.method,
+            path = head.uri.path(),
+            status = response.status().as_u16(),
+            microseconds = u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            "request"
+        );
     }
 
     /// Answers another replica: the request of a client that it passes on, or, if it names no client, whether this replica would
@@ -166,7 +191,8 @@ impl Layer {
             return StatusCode::BAD_REQUEST.into_response();
         };
         let head = Arc::new(Head { method, uri, headers, request_id, default_database, json: OnceLock::new() });
-        let is_libsql = found.as_ref().is_ok_and(|index| ROUTES[*index].is_hrana());
+        let index = found.as_ref().ok().copied();
+        let (is_libsql, body) = (index.is_some_and(|index| ROUTES[index].is_hrana()), patient(body, index));
         let response = self.carry_out(&head, (sender, false), found, (body, socket)).await;
         write_out(response, &head, is_libsql)
     }
@@ -191,7 +217,7 @@ impl Layer {
         head: &Arc<Head>,
         (sender, may_relay): (Sender, bool),
         found: Result<usize, Box<Response>>,
-        (body, socket): (Incoming, RawFd),
+        (body, socket): (RelayedBody, RawFd),
     ) -> Response {
         let operation = match found {
             Ok(index) => &ROUTES[index],
@@ -204,7 +230,6 @@ impl Layer {
         let rights = (operation.need != Permission::Nothing).then(|| caller.rights().clone());
         let known = client::ClientRequest::new(head.request_id.clone(), caller.author(), rights, socket);
         let admitted = Admitted { head: Arc::clone(head), operation, caller };
-        let body = Patient::new(body, operation.need != Permission::Nothing).boxed();
         client::serve(known, async {
             let response = if may_relay {
                 self.route_or_relay(&admitted, body).await
@@ -254,10 +279,7 @@ impl Layer {
             None if matches!(head.method, Method::GET | Method::HEAD | Method::DELETE) => Bytes::new(),
             None => return response,
         };
-        relays
-            .pass_on(handle, head, caller, Full::new(body).map_err(|never| match never {}).boxed())
-            .await
-            .unwrap_or(response)
+        relays.pass_on(handle, head, caller, complete(body)).await.unwrap_or(response)
     }
 
     /// Counts a large answer that was made as a whole, such as the rows of a write, until its client has received it.
@@ -291,6 +313,15 @@ impl Layer {
             }
         }
     }
+}
+
+/// The body of a request for the operation at a place of [`ROUTES`].
+fn patient(body: Incoming, index: Option<usize>) -> RelayedBody {
+    Patient::new(body, index.is_some_and(|index| ROUTES[index].need != Permission::Nothing)).boxed()
+}
+
+fn complete(body: Bytes) -> RelayedBody {
+    Full::new(body).map_err(|never| match never {}).boxed()
 }
 
 /// Writes the problem of a response out, in the form that its client reads.

@@ -3,9 +3,10 @@
 use std::io::Write as _;
 
 use d3b::ValueRef;
-use d3b::json::{write_base64, write_list, write_string};
+use d3b::json::{self, Style, write_base64, write_list, write_string};
 
 use super::RowCounts;
+use super::dialect::Dialect;
 
 pub(super) fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
     write_list(out, names.iter().zip(types), |out, (name, kind)| {
@@ -21,7 +22,11 @@ pub(super) fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String
     });
 }
 
-pub(super) fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
+pub(super) fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>], dialect: Dialect) {
+    write_list(out, values, |out, value| write_value(out, value, dialect));
+}
+
+fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>, dialect: Dialect) {
     match value {
         ValueRef::Null => out.extend_from_slice(b"{\"type\":\"null\""),
         ValueRef::Integer(integer) => {
@@ -29,10 +34,9 @@ pub(super) fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
         }
         ValueRef::Real(real) => {
             out.extend_from_slice(b"{\"type\":\"float\",\"value\":");
-            if real.is_finite() {
-                serde_json::to_writer(&mut *out, real).expect("writing into memory does not fail");
+            if real.is_finite() || dialect == Dialect::FiniteJson {
+                json::write(out, &real.clamp(f64::MIN, f64::MAX));
             } else {
-                // JSON has no infinities, but most readers make one of a number that is too large.
                 out.extend_from_slice(if *real > 0.0 { b"1e999" } else { b"-1e999" });
             }
         }
@@ -41,16 +45,29 @@ pub(super) fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
             write_string(out, text);
         }
         ValueRef::Blob(bytes) => {
-            out.extend_from_slice(b"{\"type\":\"blob\",\"base64\":\"");
-            write_base64(out, bytes);
-            // Some clients refuse the padding, and none needs it.
-            while out.ends_with(b"=") {
-                out.pop();
-            }
-            out.push(b'"');
+            out.extend_from_slice(b"{\"type\":\"blob\",");
+            write_blob(out, bytes);
         }
     }
     out.push(b'}');
+}
+
+/// Writes a value as libsql did before Hrana.
+pub(super) fn write_plain_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
+    let ValueRef::Blob(bytes) = value else { return json::write_value(out, value, Style::LEGACY) };
+    out.push(b'{');
+    write_blob(out, bytes);
+    out.push(b'}');
+}
+
+fn write_blob(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend_from_slice(b"\"base64\":\"");
+    write_base64(out, bytes);
+    // Some clients refuse the padding, and none needs it.
+    while out.ends_with(b"=") {
+        out.pop();
+    }
+    out.push(b'"');
 }
 
 /// Writes the counts, without braces.

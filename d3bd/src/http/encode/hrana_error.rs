@@ -3,6 +3,10 @@
 use d3b::{Code, Problem};
 use serde::Serialize;
 
+use super::super::protobuf::{write_bytes, write_number};
+use super::dialect::Dialect;
+use super::hrana_protobuf::write_entry;
+
 #[derive(Serialize)]
 pub(crate) struct Error {
     pub(crate) message: String,
@@ -29,10 +33,29 @@ impl From<&Problem> for Error {
     }
 }
 
-/// The line of a cursor that says that a step has failed.
-pub(crate) fn step_error(step: usize, problem: &Problem) -> Vec<u8> {
-    let entry = serde_json::json!({"type": "step_error", "step": step, "error": Error::from(problem)});
-    format!("{entry}\n").into_bytes()
+pub(crate) fn encode_error(problem: &Problem, dialect: Dialect) -> Vec<u8> {
+    let (mut out, error) = (Vec::new(), Error::from(problem));
+    if dialect.is_protobuf() {
+        write_bytes(&mut out, 1, error.message);
+        write_bytes(&mut out, 2, error.code);
+    } else {
+        d3b::json::write(&mut out, &error);
+    }
+    out
+}
+
+/// The entry of a cursor that says that a step has failed.
+pub(crate) fn step_error(step: usize, problem: &Problem, dialect: Dialect) -> Vec<u8> {
+    let error = encode_error(problem, dialect);
+    if !dialect.is_protobuf() {
+        return [format!("{{\"type\":\"step_error\",\"step\":{step},\"error\":").as_bytes(), &error, b"}\n"].concat();
+    }
+    let mut out = Vec::new();
+    write_entry(&mut out, 3, |out| {
+        write_number(out, 1, step as u64);
+        write_bytes(out, 2, error);
+    });
+    out
 }
 
 /// Errors that libsql-server tells apart, and that have one code in SQLite or in the log of d3b: that code, a part of the text, and

@@ -1,8 +1,10 @@
 //! Encodes results: JSON, newline-delimited JSON, CSV, and the original wire form. Rows are encoded directly from
 //! SQLite's values, without a copy.
 
+pub(crate) mod dialect;
 mod hrana;
 pub(crate) mod hrana_error;
+mod hrana_protobuf;
 mod sink;
 
 use d3b::csv;
@@ -10,6 +12,9 @@ use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style, write_array, write_i
 use d3b::operation::StatementResult;
 use d3b::{Answer, Problem, Shown, Slot, Value, ValueRef};
 
+use self::dialect::Dialect;
+use self::hrana_protobuf::write_entry;
+use super::protobuf::{write_message, write_number};
 pub(crate) use sink::{BufferSink, StreamSink};
 
 /// Whether rows are arrays or objects.
@@ -35,16 +40,20 @@ pub(crate) enum Form {
     /// The original wire form: a JSON array of objects.
     Legacy,
     /// A result of the protocol Hrana.
-    Hrana { shown: Shown },
-    /// The lines of a cursor of the protocol Hrana, for one step of its batch.
-    HranaEntries { shown: Shown, step: usize },
+    Hrana { shown: Shown, dialect: Dialect },
+    /// The entries of a cursor of the protocol Hrana, for one step of its batch.
+    HranaEntries { shown: Shown, step: usize, dialect: Dialect },
+    /// A result as libsql had it before Hrana.
+    Plain,
 }
 
 impl Form {
     pub(crate) fn content_type(self) -> &'static str {
         match self {
-            Form::Json(..) | Form::Legacy | Form::Hrana { .. } => "application/json",
-            Form::Lines(..) | Form::HranaEntries { .. } => "application/x-ndjson",
+            Form::Json(..) | Form::Legacy | Form::Plain => "application/json",
+            Form::Hrana { dialect, .. } => dialect.content_type(),
+            Form::HranaEntries { dialect, .. } => dialect.cursor_type(),
+            Form::Lines(..) => "application/x-ndjson",
             Form::Csv => "text/csv; charset=utf-8; header=present",
         }
     }
@@ -52,7 +61,7 @@ impl Form {
     /// Whether a result is sent while it is produced, so that its size is not bounded.
     pub(crate) fn is_streamed(self) -> bool {
         match self {
-            Form::Json(..) | Form::Legacy | Form::Hrana { .. } => false,
+            Form::Json(..) | Form::Legacy | Form::Plain | Form::Hrana { .. } => false,
             Form::Lines(..) | Form::Csv | Form::HranaEntries { .. } => true,
         }
     }
@@ -60,16 +69,16 @@ impl Form {
     /// The parts of a result that the client gets.
     pub(crate) fn shown(self) -> Shown {
         match self {
-            Form::Json(..) | Form::Lines(..) => Shown::ALL,
+            Form::Json(..) | Form::Lines(..) | Form::Plain => Shown::ALL,
             Form::Csv | Form::Legacy => Shown { rows: true, summary: false },
-            Form::Hrana { shown } | Form::HranaEntries { shown, .. } => shown,
+            Form::Hrana { shown, .. } | Form::HranaEntries { shown, .. } => shown,
         }
     }
 
     fn style(self) -> Style {
         match self {
             Form::Json(_, integers) | Form::Lines(_, integers) => Style { integers, non_json: NonJsonValues::Tagged },
-            Form::Csv | Form::Legacy | Form::Hrana { .. } | Form::HranaEntries { .. } => Style::LEGACY,
+            Form::Csv | Form::Legacy | Form::Plain | Form::Hrana { .. } | Form::HranaEntries { .. } => Style::LEGACY,
         }
     }
 }
@@ -115,6 +124,16 @@ impl Encoder {
             Form::Lines(Rows::Objects, _) => {}
             Form::Csv => csv::write_header(out, names),
             Form::Legacy => out.push(b'['),
+            Form::Plain => {
+                out.extend_from_slice(b"{\"results\":{\"columns\":");
+                write_strings(out, names);
+                out.extend_from_slice(b",\"rows\":[");
+            }
+            Form::Hrana { dialect: Dialect::Protobuf, .. } => hrana_protobuf::write_columns(out, 1, names, types),
+            Form::HranaEntries { dialect: Dialect::Protobuf, step, .. } => write_entry(out, 1, |out| {
+                write_number(out, 1, step as u64);
+                hrana_protobuf::write_columns(out, 2, names, types);
+            }),
             Form::Hrana { .. } => {
                 out.extend_from_slice(b"{\"cols\":");
                 hrana::write_columns(out, names, types);
@@ -133,7 +152,10 @@ impl Encoder {
             return;
         }
         let style = self.form.style();
-        if self.rows > 0 && !self.form.is_streamed() {
+        if self.rows > 0
+            && !self.form.is_streamed()
+            && !matches!(self.form, Form::Hrana { dialect: Dialect::Protobuf, .. })
+        {
             out.push(b',');
         }
         match self.form {
@@ -142,10 +164,17 @@ impl Encoder {
                 self.keys.write_object(out, values, style);
             }
             Form::Csv => csv::write_row(out, values),
-            Form::Hrana { .. } => write_list(out, values, hrana::write_value),
-            Form::HranaEntries { .. } => {
+            Form::Plain => write_list(out, values, hrana::write_plain_value),
+            Form::Hrana { dialect: Dialect::Protobuf, .. } => {
+                write_message(out, 2, |out| hrana_protobuf::write_row(out, values))
+            }
+            Form::HranaEntries { dialect: Dialect::Protobuf, .. } => {
+                write_entry(out, 4, |out| hrana_protobuf::write_row(out, values))
+            }
+            Form::Hrana { dialect, .. } => hrana::write_row(out, values, dialect),
+            Form::HranaEntries { dialect, .. } => {
                 out.extend_from_slice(b"{\"type\":\"row\",\"row\":");
-                write_list(out, values, hrana::write_value);
+                hrana::write_row(out, values, dialect);
                 out.extend_from_slice(b"}\n");
             }
         }
@@ -172,6 +201,11 @@ impl Encoder {
             }
             Form::Csv => {}
             Form::Legacy => out.push(b']'),
+            Form::Plain => out.extend_from_slice(format!("],\"rows_written\":{}}}}}", end.rows_affected).as_bytes()),
+            Form::Hrana { dialect: Dialect::Protobuf, .. } => hrana_protobuf::write_end(out, 3, end),
+            Form::HranaEntries { dialect: Dialect::Protobuf, .. } => {
+                write_entry(out, 2, |out| hrana_protobuf::write_end(out, 1, end))
+            }
             Form::Hrana { .. } => {
                 out.extend_from_slice(b"],");
                 hrana::write_end(out, end);
@@ -189,9 +223,14 @@ impl Encoder {
     /// it; then the connection must be cut.
     pub(crate) fn broken_off(&self, problem: &Problem) -> Option<Vec<u8>> {
         match self.form {
-            Form::Lines(..) => Some(format!("{}\n", serde_json::json!({ "error": problem.to_json() })).into_bytes()),
-            Form::HranaEntries { step, .. } => Some(hrana_error::step_error(step, problem)),
-            Form::Json(..) | Form::Csv | Form::Legacy | Form::Hrana { .. } => None,
+            Form::Lines(..) => {
+                let mut line = Vec::new();
+                d3b::json::write(&mut line, &serde_json::json!({ "error": problem.to_json() }));
+                line.push(b'\n');
+                Some(line)
+            }
+            Form::HranaEntries { step, dialect, .. } => Some(hrana_error::step_error(step, problem, dialect)),
+            Form::Json(..) | Form::Csv | Form::Legacy | Form::Plain | Form::Hrana { .. } => None,
         }
     }
 }
@@ -321,11 +360,11 @@ mod tests {
     #[test]
     fn hrana_names_the_type_of_every_value() {
         check(
-            Form::Hrana { shown: Shown::ALL },
+            Form::Hrana { shown: Shown::ALL, dialect: Dialect::Json },
             r#"{"cols":[{"name":"id","decltype":"INTEGER"},{"name":"n","decltype":null},{"name":"id","decltype":null}],"rows":[[{"type":"integer","value":"1"},{"type":"text","value":"a,\"b\"\n"},{"type":"blob","base64":"AAEC"}],[{"type":"null"},{"type":"text","value":""},{"type":"float","value":1e999}]],"affected_row_count":2,"last_insert_rowid":"8"}"#,
         );
         check(
-            Form::HranaEntries { shown: Shown { rows: false, summary: true }, step: 3 },
+            Form::HranaEntries { shown: Shown { rows: false, summary: true }, step: 3, dialect: Dialect::Json },
             "{\"type\":\"step_begin\",\"step\":3,\"cols\":[{\"name\":\"id\",\"decltype\":\"INTEGER\"},\
              {\"name\":\"n\",\"decltype\":null},{\"name\":\"id\",\"decltype\":null}]}\n\
              {\"type\":\"step_end\",\"affected_row_count\":2,\"last_insert_rowid\":\"8\"}\n",

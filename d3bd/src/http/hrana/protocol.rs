@@ -4,8 +4,31 @@ use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
-use d3b::Value;
+use d3b::{Code, Problem, Value};
 use serde::Deserialize;
+
+/// The most steps of a batch, and requests of a pipeline.
+pub(super) const STEPS_MAX: usize = 10_000;
+
+/// The types of the requests of a pipeline, and of their responses, with their tags in protobuf.
+pub(super) fn request_types() -> impl Iterator<Item = (u32, &'static str)> {
+    (1..).zip(["close", "execute", "batch", "sequence", "describe", "store_sql", "close_sql", "get_autocommit"])
+}
+
+pub(super) fn tag_of(request_type: &str) -> Option<u32> {
+    request_types().find(|(_, name)| *name == request_type).map(|(tag, _)| tag)
+}
+
+pub(super) fn check_count(what: &str, count: usize) -> Result<(), Problem> {
+    if count <= STEPS_MAX {
+        return Ok(());
+    }
+    Err(Problem::new(Code::TooLarge, format!("{count} {what} are more than {STEPS_MAX}")))
+}
+
+pub(super) fn missing(part: &str, member: &str) -> Problem {
+    Problem::new(Code::BadRequest, format!("{part} needs {member}"))
+}
 
 /// The body of `pipeline`.
 #[derive(Debug, Deserialize)]
@@ -14,7 +37,13 @@ pub(super) struct Pipeline {
     pub requests: Vec<HranaRequest>,
 }
 
-/// The body of `cursor`.
+/// The body of `execute` in Hrana 1.
+#[derive(Debug, Deserialize)]
+pub(super) struct ExecuteBody {
+    pub stmt: Stmt,
+}
+
+/// The body of `cursor`, and of `batch` in Hrana 1.
 #[derive(Debug, Deserialize)]
 pub(super) struct CursorBody {
     pub baton: Option<String>,
@@ -22,7 +51,7 @@ pub(super) struct CursorBody {
 }
 
 /// A request on a stream. Its type says which members it has.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(super) struct HranaRequest {
     pub r#type: String,
     pub stmt: Option<Stmt>,
@@ -31,7 +60,7 @@ pub(super) struct HranaRequest {
     pub sql_id: Option<i32>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(super) struct Stmt {
     pub sql: Option<String>,
     pub sql_id: Option<i32>,
@@ -57,7 +86,7 @@ pub(super) struct BatchStep {
     pub stmt: Stmt,
 }
 
-/// When a step of a batch runs. The JSON parser bounds how deep conditions are nested.
+/// When a step of a batch runs. The parsers bound how deep conditions are nested.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "ConditionBody")]
 pub(super) enum Condition {
@@ -137,7 +166,7 @@ enum Scalar {
 }
 
 /// Clients send base64 with and without padding.
-const BASE64: GeneralPurpose = {
+pub(super) const BASE64: GeneralPurpose = {
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     GeneralPurpose::new(&alphabet::STANDARD, config)
 };

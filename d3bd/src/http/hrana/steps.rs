@@ -4,11 +4,11 @@
 //! COMMIT. Such a run of steps is one operation, and as fast as one. Only a transaction that waits for its client has to
 //! be an interactive one.
 
-use d3b::{Problem, Shown, Statement, StatementResult};
+use d3b::{Code, Problem, Shown, Statement, StatementResult};
 
 use super::control::Control;
 use super::problem::is_refusal;
-use super::protocol::Condition;
+use super::protocol::{Condition, HranaBatch, Stmt, check_count};
 use super::stream::{Encoding, Stream};
 
 /// A statement with its condition.
@@ -27,10 +27,25 @@ impl Step {
         Step { condition, statement, control, shown }
     }
 
+    /// Whether the step runs after these outcomes.
+    pub fn follows(&self, outcomes: &[HranaOutcome], stream: &Stream) -> bool {
+        self.is_due(&|step| end(outcomes, step), stream.is_autocommit())
+    }
+
     /// Whether the step runs, after steps with these ends.
     fn is_due(&self, end_of: &dyn Fn(usize) -> StepEnd, autocommit: bool) -> bool {
         self.condition.as_ref().is_none_or(|condition| holds(condition, end_of, autocommit))
     }
+}
+
+pub(super) fn of_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>, Problem> {
+    check_count("steps", batch.steps.len())?;
+    Ok(batch.steps.into_iter().map(|step| of_stmt(stream, step.condition, step.stmt)).collect())
+}
+
+pub(super) fn of_stmt(stream: &mut Stream, condition: Option<Condition>, stmt: Stmt) -> Step {
+    let shown = Shown { rows: stmt.want_rows.unwrap_or(true), summary: true };
+    Step::new(condition, stream.statement(stmt), shown)
 }
 
 /// What has become of a step.
@@ -43,6 +58,15 @@ pub(super) enum HranaOutcome {
 }
 
 impl HranaOutcome {
+    /// The result of a step without a condition.
+    pub fn into_result(self) -> Result<Vec<u8>, Problem> {
+        match self {
+            HranaOutcome::Done(result) => Ok(result),
+            HranaOutcome::Failed(problem) => Err(problem),
+            HranaOutcome::Skipped => Err(Problem::new(Code::BadRequest, "the statement was not run")),
+        }
+    }
+
     pub fn problem(&self) -> Option<&Problem> {
         if let HranaOutcome::Failed(problem) = self { Some(problem) } else { None }
     }
@@ -78,9 +102,18 @@ fn end(outcomes: &[HranaOutcome], step: usize) -> StepEnd {
 
 /// Runs all steps. There is one outcome for each.
 pub(super) async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<HranaOutcome> {
-    let mut outcomes = Vec::with_capacity(steps.len());
+    go_on(stream, steps, encoding, Vec::with_capacity(steps.len())).await
+}
+
+/// Runs the steps that have no outcome yet.
+pub(super) async fn go_on(
+    stream: &mut Stream,
+    steps: &[Step],
+    encoding: Encoding,
+    mut outcomes: Vec<HranaOutcome>,
+) -> Vec<HranaOutcome> {
     while let Some(step) = steps.get(outcomes.len()) {
-        if !step.is_due(&|step| end(&outcomes, step), stream.is_autocommit()) {
+        if !step.follows(&outcomes, stream) {
             outcomes.push(HranaOutcome::Skipped);
             continue;
         }

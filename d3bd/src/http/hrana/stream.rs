@@ -11,15 +11,15 @@ use d3b::{
     Answer, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Problem, Shown, Statement,
     StatementResult, Value, sql,
 };
-use d3b_replica::{BeginOptions, Executed, Handle, Level, WriteOptions};
-use serde_json::json;
+use d3b_replica::{BeginOptions, Executed, Handle, Inspection, Level, WriteOptions};
 
 use super::super::call::{Call, Shared, request_digest};
+use super::super::encode::dialect::Dialect;
 use super::super::encode::{self, BufferSink, Form, RowCounts};
 use super::super::memory::Memory;
 use super::super::parameters::{RESULT_BYTES_MAX, ReadParameters, Timeout};
 use super::super::problem::bad_request;
-use super::super::results::Run;
+use super::super::results::{Run, StreamedResult};
 use super::super::statement::check_size;
 use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};
@@ -32,17 +32,19 @@ const CONFLICTS_MAX: u32 = 10;
 /// How results are written.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Encoding {
-    /// As JSON objects.
-    Results,
-    /// As the lines of a cursor.
-    Entries,
+    Results(Dialect),
+    /// As the entries of a cursor.
+    Entries(Dialect),
+    /// As libsql did before Hrana.
+    Plain,
 }
 
 impl Encoding {
     pub fn form(self, step: usize, shown: Shown) -> Form {
         match self {
-            Encoding::Results => Form::Hrana { shown },
-            Encoding::Entries => Form::HranaEntries { shown, step },
+            Encoding::Results(dialect) => Form::Hrana { shown, dialect },
+            Encoding::Entries(dialect) => Form::HranaEntries { shown, step, dialect },
+            Encoding::Plain => Form::Plain,
         }
     }
 }
@@ -58,6 +60,9 @@ pub(super) struct Stream {
     /// The bytes of all results of this request, and their memory.
     result_bytes: usize,
     memory: Memory,
+    /// The same for the copies of stored texts.
+    copied_bytes: usize,
+    copies: Memory,
 }
 
 impl Stream {
@@ -67,7 +72,19 @@ impl Stream {
         let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
         let (memory, client) = (call.result_memory(), call.caller.client());
         let author = call.caller.author_for(&db);
-        Ok(Stream { shared, db, author, client, timeout: call.timeout, state, result_bytes: 0, memory })
+        let copies = Memory::new(&shared.body_memory, client.clone());
+        Ok(Stream {
+            shared,
+            db,
+            author,
+            client,
+            timeout: call.timeout,
+            state,
+            result_bytes: 0,
+            memory,
+            copied_bytes: 0,
+            copies,
+        })
     }
 
     fn handle(&self) -> &Handle {
@@ -78,9 +95,14 @@ impl Stream {
         self.timeout.deadline()
     }
 
-    /// The baton of the next request, and the memory that the results of this one have reserved.
-    pub fn finish(self) -> (String, Memory) {
-        (self.state.to_baton(), self.memory)
+    /// The baton of the next request.
+    pub fn baton(&self) -> String {
+        self.state.to_baton()
+    }
+
+    /// The memory that the results of this request have reserved.
+    pub fn into_memory(self) -> Memory {
+        self.memory
     }
 
     /// Ends the stream, and its transaction.
@@ -118,18 +140,23 @@ impl Stream {
     }
 
     /// The text that a request gives itself, or by an id.
-    pub fn text(&self, sql: Option<String>, id: Option<i32>) -> Result<String, Problem> {
+    pub fn text(&mut self, sql: Option<String>, id: Option<i32>) -> Result<String, Problem> {
         match (sql, id) {
             (Some(sql), None) => Ok(sql),
             (None, Some(id)) => {
-                let stored = self.state.stored.get(&id).cloned();
-                stored.ok_or_else(|| bad_request(format!("the stream has no stored text with the id {id}")))
+                let stored = self.state.stored.get(&id);
+                let stored =
+                    stored.ok_or_else(|| bad_request(format!("the stream has no stored text with the id {id}")))?;
+                // A small request can name a long text many times.
+                self.copied_bytes += stored.len();
+                self.copies.grow(self.copied_bytes)?;
+                Ok(stored.clone())
             }
             (None, None) | (Some(_), Some(_)) => Err(bad_request("a statement has either sql or sql_id")),
         }
     }
 
-    pub fn statement(&self, stmt: Stmt) -> Result<Statement, Problem> {
+    pub fn statement(&mut self, stmt: Stmt) -> Result<Statement, Problem> {
         let sql = self.text(stmt.sql, stmt.sql_id)?;
         let positional = stmt.args.unwrap_or_default().into_iter().map(|argument| argument.0).collect();
         let named = stmt.named_args.unwrap_or_default();
@@ -140,35 +167,32 @@ impl Stream {
     }
 
     /// Describes a statement without running it.
-    pub async fn describe(&self, sql: String) -> Result<serde_json::Value, Problem> {
+    pub async fn describe(&self, sql: String) -> Result<Inspection, Problem> {
         if Control::of(&sql).is_some() {
-            return Ok(json!({"params": [], "cols": [], "is_explain": false, "is_readonly": true}));
+            return Ok(Inspection {
+                parameters: Vec::new(),
+                columns: Vec::new(),
+                is_explain: false,
+                is_readonly: true,
+            });
         }
-        let found = self.handle().inspect(self.db.clone(), sql, self.read().options()).await?;
-        let parameters = found.parameters.iter().map(|name| json!({"name": name}));
-        let columns = found.columns.iter().map(|(name, kind)| json!({"name": name, "decltype": kind}));
-        Ok(json!({
-            "params": parameters.collect::<Vec<_>>(),
-            "cols": columns.collect::<Vec<_>>(),
-            "is_explain": found.is_explain,
-            "is_readonly": found.is_readonly,
-        }))
+        self.handle().inspect(self.db.clone(), sql, self.read().options()).await
     }
 
-    /// Prepares a statement so that its rows are sent as they come. This is possible if it leaves the stream as it is, because
-    /// the baton is sent before them.
-    pub fn streamed(&self, statement: &Statement, shown: Shown) -> Option<Run> {
-        if self.state.transaction.is_some() || !only_reads(&statement.sql) || self.needs_counters(&statement.sql) {
-            return None;
-        }
+    /// Whether the rows of a statement can be sent as they come. It must leave the stream as it is, because the baton is sent
+    /// before them.
+    pub fn can_stream(&self, sql: &str) -> bool {
+        let is_pragma =
+            sql::tokens(sql).find(|token| token.kind == TokenKind::Word).is_some_and(|word| word.is("PRAGMA"));
+        self.state.transaction.is_none() && only_reads(sql) && !is_pragma && !self.needs_counters(sql)
+    }
+
+    /// Begins such a statement.
+    pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult, Problem> {
         let options = self.write_options();
-        Some(Run {
-            db: self.db.clone(),
-            statement: statement.clone(),
-            read: self.read(),
-            write: Some(Box::new(move || options)),
-            form: Encoding::Entries.form(0, shown),
-        })
+        let run =
+            Run { db: self.db.clone(), statement, read: self.read(), write: Some(Box::new(move || options)), form };
+        run.begin(self.handle().clone()).await
     }
 
     /// Runs a statement, and encodes its result.
