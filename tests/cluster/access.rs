@@ -60,7 +60,7 @@ impl Guarded {
     }
 
     /// Sends a request to a replica with a token, or without one if it is empty.
-    fn send(&self, replica: u32, token: &str, method: &str, path: &str, body: &Value) -> TestResponse {
+    pub(crate) fn send(&self, replica: u32, token: &str, method: &str, path: &str, body: &Value) -> TestResponse {
         let authorization = format!("Bearer {token}");
         let mut headers = vec![("content-type", "application/json")];
         headers.extend((!token.is_empty()).then_some(("authorization", authorization.as_str())));

@@ -300,6 +300,14 @@ fn a_cursor_answers_in_lines() {
     let lines = cursor(json!([{"stmt": {"sql": many}}]));
     assert_eq!(lines.len(), 10_003);
     assert!(lines[0]["baton"].is_string() && lines[10_002]["type"] == "step_end", "{}", lines[10_002]);
+    // So are those of all reads at the end of a batch, beyond 64 MiB. @tursodatabase/serverless 1.4 always adds the last step.
+    let lines = cursor(json!([
+        {"stmt": {"sql": "CREATE TABLE t AS SELECT value FROM json_each('[1, 2, 3, 4, 5, 6, 7, 8]')"}},
+        {"stmt": {"sql": "SELECT zeroblob(7000000) FROM t"}, "condition": {"type": "ok", "step": 0}},
+        {"stmt": {"sql": "SELECT 1"}, "condition": {"type": "error", "step": 1}},
+        {"stmt": {"sql": "SELECT 1", "want_rows": false}, "condition": {"type": "is_autocommit"}},
+    ]));
+    assert_eq!((lines.len(), &lines[13]["step"], &lines[14]["type"]), (15, &json!(3), &json!("step_end")));
     assert_eq!(cursor(json!([{"stmt": {"sql": "SELEC"}}]))[1]["error"]["code"], "SQL_PARSE_ERROR");
 }
 
@@ -403,6 +411,16 @@ fn the_path_or_the_host_names_the_database_or_it_is_the_default() {
     ] {
         assert_eq!(result(&ask(host, path).expect(200).json(), 0)["rows"][0][0]["value"], db, "{host}{path}");
     }
+    for (host, db) in [("shop.db.localhost", "shop"), ("localhost", "other")] {
+        assert_eq!(send(host, "/", json!({"statements": [sql]})).json::<Value>()[0]["results"]["rows"], json!([[db]]));
+        let answer: Value = send(host, "/v1/execute", json!({"stmt": {"sql": sql}})).json();
+        assert_eq!(answer["result"]["rows"][0][0]["value"], db);
+    }
+    // The original API is still there.
+    assert_eq!(
+        send("localhost", "/", json!({"table": "shop", "query": sql, "args": []})).json::<Value>(),
+        json!([{"name": "shop"}])
+    );
     // A wrong name never leads to the default database.
     assert_eq!(error(&ask("shpo.db.localhost", "/v2/pipeline").json(), 0), "DB_NOT_FOUND");
     ask("localhost", "/v1/db/v2/pipeline").expect(404);
@@ -423,5 +441,58 @@ fn a_client_can_read_why_it_was_refused() {
         assert_eq!(answer.header("content-type"), Some("application/json"), "{path}");
         let body: Value = answer.json();
         assert!(["message", "error"].iter().all(|name| body[name].to_string().contains(reason)), "{body}");
+    }
+}
+
+/// docs/http_api.md of libsql calls the statements one transaction, and shows other answers. This is what its server does, in
+/// `execute_batch_or_rollback` and `JsonHttpPayloadBuilder`, and what the driver of DBeaver reads.
+#[test]
+fn plain_statements_run_up_to_the_first_that_fails() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create_with("shop", "t(n UNIQUE)");
+    let replica = cluster.replica(1);
+    let post = |statements: Value| replica.post("/v1/db/shop/", &json!({"statements": statements}));
+    let answer = post(json!([
+        {"q": "INSERT INTO t VALUES(?), (?) RETURNING n", "params": [1, {"base64": "AP8="}]},
+        {"q": "INSERT INTO t VALUES(:n)", "params": {"n": 1}},
+        "DELETE FROM t",
+    ]));
+    let inserted = json!({"results": {"columns": ["n"], "rows": [[1], [{"base64": "AP8"}]], "rows_written": 2}});
+    assert_eq!(
+        answer.json::<Value>(),
+        json!([inserted, {"error": "SQLite error: UNIQUE constraint failed: t.n"}, null])
+    );
+    post(json!(["BEGIN", "DELETE FROM t", "SELEC", "COMMIT"])).expect(200);
+    post(json!(["DELETE FROM t", "BEGIN"])).expect(400);
+    post(json!(["DELETE FROM t", 7])).expect(400);
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
+    // Hrana 1 has 400 for a statement that fails, and not 409.
+    let failed =
+        replica.post("/v1/db/shop/v1/execute", &json!({"stmt": {"sql": "INSERT INTO t VALUES(1)"}})).expect(400);
+    assert_eq!(failed.json::<Value>()["code"], "SQLITE_CONSTRAINT");
+}
+
+#[test]
+fn odd_values_spoil_no_request_and_no_answer() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    cluster.create("shop");
+    let send = |path: &str, headers: &[(&str, &str)], body: &str| {
+        cluster.http.send("POST", &cluster.replica(1).url(path), headers, body).expect(200).text()
+    };
+    let sql = r#""SELECT '\ud83d\u2028' AS a, -1e999 AS b""#;
+    let cursor = format!(r#"{{"batch":{{"steps":[{{"stmt":{{"sql":{sql}}}}}]}}}}"#);
+    for (path, body) in [
+        ("/", format!(r#"{{"table":"shop","query":{sql},"args":[]}}"#)),
+        ("/v1/db/shop", format!(r#"{{"statements":[{sql}]}}"#)),
+        ("/v1/db/shop/query", format!(r#"{{"sql":{sql}}}"#)),
+        ("/v1/db/shop/batch", format!(r#"{{"statements":[{{"sql":{sql}}}]}}"#)),
+        ("/v1/db/shop/v3/cursor", cursor.clone()),
+    ] {
+        assert!(send(path, &[], &body).contains("\"\u{fffd}\\u2028\""), "{path}");
+    }
+    assert!(send("/v1/db/shop/v3/cursor", &[], &cursor).contains(":-1e999}"));
+    for header in [("x-libsql-client-version", "libsql-remote-0.9"), ("user-agent", "Go-http-client/1.1")] {
+        let answer: Value = serde_json::from_str(&send("/v1/db/shop/v1/batch", &[header], &cursor)).unwrap();
+        assert_eq!(answer["result"]["step_results"][0]["rows"][0][1]["value"], f64::MIN);
     }
 }

@@ -42,3 +42,4 @@ mod supervised;
 mod tls;
 mod transactions;
 mod upgrade;
+mod websocket;

@@ -59,7 +59,7 @@ fn media_files_can_be_stored_fetched_replaced_and_deleted() {
     let digest = Digest::of(b"hello");
     assert_eq!(sent.header("etag"), Some(format!("\"sha256-{digest}\"").as_str()));
     assert_eq!(sent.header("repr-digest"), Some(digest.to_repr_digest().as_str()));
-    assert!(sent.header("location").is_some());
+    assert!(sent.header("location").is_some_and(|location| location.starts_with("../../../../v1/db/")));
     let info: MediaInfo = sent.json();
     assert_eq!((info.file_id.as_str(), info.r#type.as_str(), info.size), ("a/b c ä.txt", "text/plain", 5));
     for id in cluster.ids() {

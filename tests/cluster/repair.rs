@@ -304,6 +304,11 @@ fn another_replica_answers_for_a_database_that_is_under_repair() {
     assert!(replica.post("/", &select).expect(200).text().contains("12"));
     let execute = json!({"requests": [{"type": "execute", "stmt": {"sql": "SELECT n FROM counter"}}]});
     assert!(replica.post("/v1/db/shop/v3/pipeline", &execute).expect(200).text().contains("\"12\""));
+    let mut socket = crate::websocket::TestSocket::greeted(replica, "");
+    for sql in ["BEGIN", "UPDATE counter SET n = n + 1", "COMMIT"] {
+        socket.value(sql);
+    }
+    assert_eq!(socket.value("SELECT n FROM counter"), "13");
     replica.try_sql("shop", "SELECT * FROM missing", json!([])).expect_problem(Code::SqlError);
 
     // The other replica learns who the client is from this one, and not from the client.

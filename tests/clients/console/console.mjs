@@ -8,9 +8,8 @@ import { Browser } from "./browser.mjs";
 
 const PASSWORD = "correct horse battery";
 
-const { origin, pathname } = new URL(process.argv[2]);
-const shop = pathname.split("/").at(-1);
-const browser = await Browser.open(`${origin}/`);
+const [server, shop] = process.argv[2].split("/v1/db/");
+const browser = await Browser.open(`${server}/`);
 try {
   await browser.see("Databases");
   await browser.see(shop);
@@ -132,7 +131,7 @@ async function remove() {
     await browser.click("Delete");
     await browser.see(`Deleted ${name}.`);
   }
-  const list = await (await fetch(`${origin}/v1/db`)).json();
+  const list = await (await fetch(`${server}/v1/db`)).json();
   assert.ok(list.databases.every(({ name }) => name !== "copy" && name !== "typed"));
 }
 
@@ -221,12 +220,12 @@ async function reader(token) {
 }
 
 async function send(token, method, path) {
-  const response = await fetch(`${origin}${path}`, { method, headers: { Authorization: `Bearer ${token}` } });
+  const response = await fetch(`${server}${path}`, { method, headers: { Authorization: `Bearer ${token}` } });
   assert.ok(response.ok, `${method} ${path}: ${response.status}`);
   return response.json();
 }
 
 async function query(db, sql) {
-  const response = await fetch(`${origin}/v1/db/${db}/query`, { method: "POST", body: JSON.stringify({ sql }) });
+  const response = await fetch(`${server}/v1/db/${db}/query`, { method: "POST", body: JSON.stringify({ sql }) });
   assert.equal(response.status, 200, await response.text());
 }

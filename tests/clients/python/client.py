@@ -27,3 +27,6 @@ except ValueError as error:
     assert "SQLITE_CONSTRAINT" in str(error), error
 other.executescript("INSERT INTO nests(name) VALUES('wren'); DELETE FROM nests WHERE name = 'heron';")
 assert other.execute("SELECT name FROM nests").fetchall() == [("wren",)]
+
+# This client cannot read 1e999, so it gets the greatest finite number.
+assert db.execute("SELECT 1e999, char(8232)").fetchall() == [(sys.float_info.max, "\u2028")]
