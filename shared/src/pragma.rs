@@ -116,7 +116,10 @@ pub fn rule(name: &str) -> Option<PragmaRule> {
 /// Reads the value of a flag as SQLite does.
 pub fn is_true(value: &str) -> bool {
     ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
-        || value.parse::<u64>().is_ok_and(|number| number != 0)
+        || value
+            .strip_prefix("0x")
+            .map_or_else(|| value.parse(), |hex| u64::from_str_radix(hex, 16))
+            .is_ok_and(|number| number != 0)
 }
 
 /// A PRAGMA statement.

@@ -21,6 +21,9 @@ const LOG_BYTES_KEPT: (u32, u32) = (64 << 20, 1 << 20);
 /// A disk has little room if it has less, in bytes.
 const LITTLE_ROOM: u64 = 4 << 30;
 
+/// How long a connection waits for a lock.
+pub const BUSY_MAX: Duration = Duration::from_secs(5);
+
 /// The offsets in the first page that say whether a database is in WAL mode: 2 if it is, otherwise 1.
 pub const WAL_MARKS: Range<usize> = 18..20;
 
@@ -95,7 +98,7 @@ fn open(path: &Path, vfs: &CStr, flags: OpenFlags) -> rusqlite::Result<(Connecti
     vfs::register();
     let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_EXRESCODE;
     let mut connection = Connection::open_with_flags_and_vfs(path, flags, vfs)?;
-    connection.busy_timeout(Duration::from_secs(5))?;
+    connection.busy_timeout(BUSY_MAX)?;
     for (setting, value) in [
         (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
         (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),

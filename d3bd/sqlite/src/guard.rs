@@ -429,6 +429,13 @@ impl HookState {
         match mode {
             Mode::Internal => Ruling::Allow,
             Mode::OneTable if table.eq_ignore_ascii_case(restriction.one_table) => Ruling::Allow,
+            // An R*Tree prepares its writes when it is opened, also for a read. The connection cannot run them.
+            Mode::Read
+                if self.read_only.load(Ordering::Relaxed)
+                    && ["_node", "_rowid", "_parent"].iter().any(|end| table.ends_with(end)) =>
+            {
+                Ruling::Allow
+            }
             Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
             _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
             Mode::Write if is_statistics(table) && self.loads_statistics.load(Ordering::Relaxed) => Ruling::Allow,

@@ -5,6 +5,7 @@
 //! So d3b computes them anew when a file comes in. A download may be read by any build, and only an empty index fits them all. So
 //! there an index whose entries would differ is *suspended*: it gets the condition `WHERE 0`, which an upload removes again.
 
+use std::collections::BTreeSet;
 use std::ffi::c_int;
 
 use d3b::sql::{TokenKind, tokens};
@@ -12,7 +13,7 @@ use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::error::sqlite_error;
 use crate::functions::math;
-use crate::missing;
+use crate::missing::{self, ask};
 use crate::text::quoted_name;
 
 /// The condition of a suspended index.
@@ -35,12 +36,6 @@ impl IndexDefinition {
         let index =
             |row: &rusqlite::Row<'_>| Ok(IndexDefinition { name: row.get(0)?, table: row.get(1)?, sql: row.get(2)? });
         connection.prepare(&sql)?.query_map([], index)?.collect()
-    }
-
-    /// Whether a line of `PRAGMA integrity_check` is about this index.
-    pub fn is_named_in(&self, problem: &str) -> bool {
-        problem.strip_suffix(&self.name).is_some_and(|rest| rest.ends_with(" index "))
-            || problem.strip_prefix("index ").is_some_and(|rest| rest.starts_with(&format!("{} stores ", self.name)))
     }
 
     /// The definition before WHERE, and the condition after it. Both end with something else than a comment.
@@ -73,19 +68,25 @@ impl IndexDefinition {
     }
 }
 
-/// The computed indexes of a database.
-pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition>> {
-    let condition = "(SELECT partial FROM pragma_index_list(s.tbl_name) AS l WHERE l.name = s.name) \
-        OR EXISTS (SELECT 1 FROM pragma_index_info(s.name) \
-            WHERE cid = -2 OR cid IN (SELECT cid FROM pragma_table_xinfo(s.tbl_name) WHERE hidden = 2))";
-    IndexDefinition::all(connection, condition)
+/// Whether a line of `PRAGMA integrity_check` is about an index.
+pub fn is_about(problem: &str, index: &str) -> bool {
+    problem.strip_suffix(index).is_some_and(|rest| rest.ends_with(" index "))
+        || problem.strip_prefix("index ").is_some_and(|rest| rest.starts_with(&format!("{index} stores ")))
 }
 
-/// The indexes whose order comes from a collation that d3b lacks.
-pub fn with_missing_collation(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition>> {
-    let condition =
-        "EXISTS (SELECT 1 FROM pragma_index_xinfo(s.name) WHERE upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM'))";
-    IndexDefinition::all(connection, condition)
+/// The computed indexes of a database.
+pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition>> {
+    const EXPRESSION: i32 = -2;
+    const VIRTUAL: u8 = 2;
+    let mut computed = Vec::new();
+    for index in IndexDefinition::all(connection, "1")? {
+        let kinds: Vec<u8> = ask(connection, "table_xinfo", &index.table, 6)?;
+        let is_computed = |column: i32| column == EXPRESSION || kinds.get(column as usize) == Some(&VIRTUAL);
+        if index.split().1.is_some() || ask(connection, "index_info", &index.name, 1)?.into_iter().any(is_computed) {
+            computed.push(index);
+        }
+    }
+    Ok(computed)
 }
 
 /// Makes the computed indexes anew. An index that misses a function or a collation stays as it is:
@@ -119,27 +120,41 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     // SAFETY: an open connection. This setting takes an integer, and an address that may be null.
     unsafe { ffi::sqlite3_db_config(copy.handle(), digits, 15 as c_int, std::ptr::null_mut::<c_int>()) };
     copy.execute_batch("PRAGMA ignore_check_constraints=ON")?;
-    let (mut indexes, mut suspended) = (computed(copy)?, Vec::new());
-    indexes.retain(|index| !index.sql.is_empty());
-    while let Some(table) = indexes.first().map(|index| index.table.clone()) {
-        let check = || {
-            let mut check = copy.prepare(&format!("PRAGMA integrity_check({})", quoted_name(&table)))?;
-            check.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<Vec<String>>>()
-        };
-        let problems = match math::with_other_rounding(check) {
-            Err(error) if sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::Unknown) => Vec::new(),
-            problems => problems?,
-        };
-        // SQLite stops after 100 problems, so the table is checked again without this index.
-        match indexes.iter().position(|index| problems.iter().any(|problem| index.is_named_in(problem))) {
-            None => indexes.retain(|index| index.table != table),
-            Some(at) => {
-                let index = indexes.remove(at);
-                let (head, condition) = index.split();
-                index.replace(copy, &format!("{head} WHERE {SUSPENDED} AND ({})", condition.unwrap_or("1")))?;
-                suspended.push(index.name);
-            }
+    let mut indexes = computed(copy)?;
+    // d3b has not written the entries of an index that it cannot compute.
+    indexes.retain(|it| !it.sql.is_empty() && copy.prepare(&format!("REINDEX main.{}", quoted_name(&it.name))).is_ok());
+    missing::add_collations(copy)?;
+    // SAFETY: an open connection. Without a list, SQLite keeps no module, and checks no virtual table.
+    unsafe { ffi::sqlite3_drop_modules(copy.handle(), std::ptr::null_mut()) };
+    let mut differing = BTreeSet::new();
+    let mut check = |argument: &str| {
+        let (sql, mut problems) = (format!("PRAGMA integrity_check({argument})"), 0);
+        missing::add_functions(copy, &sql)?;
+        let checked = math::with_other_rounding(|| {
+            copy.prepare(&sql)?.query_map([], |row| row.get::<_, String>(0))?.try_for_each(|problem| {
+                let problem = problem?;
+                differing.extend(indexes.iter().position(|index| is_about(&problem, &index.name)));
+                problems += 1;
+                Ok(())
+            })
+        });
+        match checked {
+            // An expression fails for a row, in every build.
+            Err(error) if sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::Unknown) => Ok(problems),
+            checked => checked.map(|()| problems),
+        }
+    };
+    for table in indexes.iter().map(|index| &index.table).collect::<BTreeSet<_>>() {
+        // For one table, SQLite stops after 100 problems.
+        if check(&quoted_name(table))? >= 100 {
+            check(&i32::MAX.to_string())?;
+            break;
         }
     }
-    Ok(suspended)
+    let suspend = |index: &IndexDefinition| {
+        let (head, condition) = index.split();
+        index.replace(copy, &format!("{head} WHERE {SUSPENDED} AND ({})", condition.unwrap_or("1")))?;
+        Ok(index.name.clone())
+    };
+    differing.into_iter().map(|at| suspend(&indexes[at])).collect()
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
-use rusqlite::types::Null;
+use rusqlite::types::{FromSql, Null};
 
-use crate::error::{message, sql_error};
+use crate::error::{message, sql_error, sqlite_error};
 use crate::text::quoted_name;
 
 /// How many missing functions one statement may get stand-ins for.
@@ -34,22 +34,62 @@ pub fn of(error: &rusqlite::Error) -> Option<(&'static str, &str)> {
     }
 }
 
+/// One column of a PRAGMA about an object. A user's table could hide the table-valued function for it.
+pub(crate) fn ask<T: FromSql>(
+    connection: &Connection,
+    pragma: &str,
+    of: &str,
+    column: usize,
+) -> rusqlite::Result<Vec<T>> {
+    connection
+        .prepare(&format!("PRAGMA {pragma}({})", quoted_name(of)))?
+        .query_map([], |row| row.get(column))?
+        .collect()
+}
+
+/// The indexes whose order comes from a collation that d3b lacks, with the keys of tables without rowid.
+pub fn unordered_indexes(connection: &Connection) -> rusqlite::Result<Vec<String>> {
+    let sql = "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE rootpage AND instr(lower(sql), 'collate')";
+    let tables: Vec<String> = connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    let mut found = Vec::new();
+    for table in tables {
+        for name in ask::<String>(connection, "index_list", &table, 1)? {
+            if !ask::<String>(connection, "index_xinfo", &name, 4)?.iter().all(|name| is_built_in(name)) {
+                found.push(name);
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn is_built_in(collation: &str) -> bool {
+    ["BINARY", "NOCASE", "RTRIM"].iter().any(|known| collation.eq_ignore_ascii_case(known))
+}
+
+/// Takes indexes with a missing collation out of all plans. SQLite does that when it first meets one, and remembers it until it reads
+/// the schema again. So without this, whether a statement succeeds would depend on the earlier statements of a process.
+pub fn deactivate(connection: &Connection, indexes: &[String]) -> rusqlite::Result<()> {
+    for index in indexes {
+        if let Err(error) = connection.prepare(&format!("REINDEX main.{}", quoted_name(index)))
+            && sqlite_error(&error).is_none_or(|error| error.code != rusqlite::ErrorCode::Unknown)
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
 /// Gives the connection a stand-in for each collation that its tables and indexes miss, and returns their names. The order of a
 /// stand-in is wrong, so a read must call [`check_comparisons`].
 pub fn add_collations(connection: &Connection) -> rusqlite::Result<Vec<String>> {
-    let tables = "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE instr(lower(sql), 'collate')";
-    if !connection.prepare(tables)?.exists([])? {
-        return Ok(Vec::new());
-    }
+    let indexes = unordered_indexes(connection)?;
     // SQLite lists the collations of columns, also missing ones, but not those that only an index names.
-    let sql = format!(
-        "SELECT name COLLATE NOCASE FROM pragma_collation_list() \
-         UNION SELECT coll FROM ({tables}), pragma_index_list(tbl_name) AS l, pragma_index_xinfo(l.name) \
-         EXCEPT VALUES ('BINARY'), ('NOCASE'), ('RTRIM')"
-    );
-    // A table of the user may hide these functions. Then SQLite's own errors stay.
-    let Ok(mut list) = connection.prepare(&sql) else { return Ok(Vec::new()) };
-    let names: Vec<String> = list.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    let mut names: Vec<String> = ask(connection, "collation_list", "", 1)?;
+    for index in indexes {
+        names.extend(ask(connection, "index_xinfo", &index, 4)?);
+    }
+    let mut seen = BTreeSet::new();
+    names.retain(|name| !is_built_in(name) && seen.insert(name.to_ascii_lowercase()));
     for name in &names {
         let shared: Arc<str> = name.as_str().into();
         connection.create_collation(name.as_str(), move |one, other| {

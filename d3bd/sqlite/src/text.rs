@@ -181,11 +181,6 @@ impl<'a> ColumnChange<'a> {
         Some(ColumnChange { table: table.name()?, column: column.name()?, definition: &sql[span(sql, definition)?] })
     }
 
-    /// Whether the new definition has a foreign key.
-    pub fn refers(&self) -> bool {
-        sql::tokens(self.definition).any(|token| token.is("REFERENCES"))
-    }
-
     /// Puts the new definition into a CREATE TABLE. `None` if that has no such column.
     pub fn apply_to(&self, table: &str) -> Option<String> {
         let words: Vec<_> = sql::tokens(table).filter(|token| token.kind != TokenKind::Space).collect();

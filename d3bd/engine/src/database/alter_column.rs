@@ -23,11 +23,11 @@ const LAYOUT: &str = "SELECT json_array((SELECT count(*) FROM sqlite_schema), \
         FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x)), \
     (SELECT dflt_value FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE)";
 
-/// Changes a column. `run` runs a statement as one of the user's, within the limits of the operation, and says whether it has rows.
+/// Changes a column. `run` runs a statement as one of the user's, within the limits of the operation, and returns its one number.
 pub(super) fn execute(
     database: &mut Database,
     change: &ColumnChange<'_>,
-    mut run: impl FnMut(&mut Database, String) -> Result<bool, OperationError>,
+    mut run: impl FnMut(&mut Database, String) -> Result<i64, OperationError>,
 ) -> Result<(), OperationError> {
     let refuse = |detail: String| Rejection::new(Code::SqlError, detail);
     let sql =
@@ -47,15 +47,24 @@ pub(super) fn execute(
         (database.counters(), database.connection.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)?);
     database.set_foreign_keys(false)?;
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
+    let orphans = format!(
+        "SELECT sum((SELECT count(*) FROM pragma_foreign_key_check(s.name))) FROM sqlite_schema AS s WHERE type = 'table' \
+         AND EXISTS (SELECT 1 FROM pragma_foreign_key_list(s.name) WHERE '{}' COLLATE NOCASE IN (s.name, \"table\"))",
+        change.table.replace('\'', "''")
+    );
     let mut alter = || -> Result<(), OperationError> {
+        // A key is mismatched while drizzle-kit has dropped its unique index. Then no key can be checked.
+        let orphans_before = match has_keys.then(|| run(database, orphans.clone())) {
+            Some(Err(OperationError::Rejected(refusal))) if refusal.code == Code::SqlError => None,
+            counted => counted.transpose()?,
+        };
         // Rows that are older than their column store no value, and show the default. Without a new default, this only asks
         // whether the user may write the column.
         run(database, format!("{rewrite} WHERE {}", u8::from(old_default != new_default)))?;
         define(database, row, &new)?;
         run(database, format!("REINDEX main.{table}"))?;
         run(database, rewrite.clone())?;
-        let orphans = format!("SELECT 1 FROM pragma_foreign_key_check('{}') LIMIT 1", change.table.replace('\'', "''"));
-        if has_keys && change.refers() && run(database, orphans)? {
+        if orphans_before.is_some() && Some(run(database, orphans.clone())?) > orphans_before {
             return Err(Rejection::new(Code::Constraint, "FOREIGN KEY constraint failed").into());
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use d3b::DatabaseId;
 use d3b::api::Complaint;
 use d3b_sqlite::error::{is_damage, sqlite_error};
-use d3b_sqlite::indexes::IndexDefinition;
+use d3b_sqlite::indexes::is_about;
 use d3b_sqlite::missing;
 use d3b_sqlite::text::quoted_name;
 use rusqlite::{Connection, ErrorCode, ffi};
@@ -52,7 +52,7 @@ impl Cause {
 pub(crate) fn find(
     connection: &Connection,
     check: &str,
-    excused: &[IndexDefinition],
+    excused: &[String],
 ) -> rusqlite::Result<Option<(Cause, String)>> {
     let lacks_collations = !missing::add_collations(connection)?.is_empty();
     let (mut worst, mut lacks_functions) = (None, false);
@@ -65,7 +65,7 @@ pub(crate) fn find(
             let cause = Cause::of(&problem);
             let is_excused = lacks_collations && problem.starts_with("row not in PRIMARY KEY order")
                 || lacks_functions && problem.starts_with("NULL value in")
-                || cause != Cause::Structure && excused.iter().any(|index| index.is_named_in(&problem));
+                || cause != Cause::Structure && excused.iter().any(|index| is_about(&problem, index));
             if problem != "ok" && !is_excused && worst.as_ref().is_none_or(|(known, _)| *known < cause) {
                 *worst = Some((cause, problem));
             }

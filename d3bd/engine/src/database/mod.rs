@@ -114,6 +114,8 @@ pub(crate) struct Database {
     pub touched_schema: bool,
     /// Whether the database has virtual tables; `None` if that is not known.
     has_virtual: Option<bool>,
+    /// The indexes with a missing collation. They are known when `has_virtual` is.
+    unordered_indexes: Vec<String>,
     /// See [`Database::indexes`]; `None` if that is not known.
     indexes: Option<Indexes>,
     /// Whether it keeps the rows that operations change, see [`crate::database::changes`].
@@ -218,6 +220,7 @@ impl Database {
             admission: Admission::default(),
             touched_schema: false,
             has_virtual: None,
+            unordered_indexes: Vec::new(),
             indexes: None,
             keeps_changes: false,
             has_long_tail: false,
@@ -458,6 +461,7 @@ impl Database {
         let names: Vec<String> = self.own(sql)?.query_map([], name)?.collect::<rusqlite::Result<_>>()?;
         let has_any = !names.is_empty();
         self.guard.set_virtual_tables(names.into_iter());
+        self.unordered_indexes = d3b_sqlite::missing::unordered_indexes(&self.connection)?;
         self.has_virtual = Some(has_any);
         Ok(has_any)
     }

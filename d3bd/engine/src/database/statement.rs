@@ -40,6 +40,8 @@ pub(crate) fn run(
         version = Some(database.schema_version()?);
     }
     let mut as_user = |database: &mut Database, statement: &Statement| {
+        database.guard.set(Mode::Internal);
+        d3b_sqlite::missing::deactivate(&database.connection, &database.unordered_indexes)?;
         database.guard.set(mode);
         let result = step(database, statement, kind, budget);
         database.guard.set_running(false);
@@ -52,7 +54,7 @@ pub(crate) fn run(
         Some(change) => {
             let run = |database: &mut Database, sql| {
                 let result = as_user(database, &Statement { sql, arguments: Arguments::default(), expect: None })?;
-                Ok(!result.rows.is_empty())
+                Ok(if let [Value::Integer(count)] = result.rows.concat()[..] { count } else { 0 })
             };
             alter_column::execute(database, &change, run).map(|()| StatementResult::default())
         }
@@ -63,6 +65,12 @@ pub(crate) fn run(
     changes::note_columns(database)?;
     if kind == Kind::Data && !text::only_reads(&statement.sql) {
         database.note_counted()?;
+    }
+    // OR FAIL keeps the rows before the one that has failed.
+    if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint)
+        && vector_index::take_changed()
+    {
+        check_vectors(database)?;
     }
     let result = StatementResult { counters: database.counters(), ..result? };
     if database.recorder.saw_greatest_rowid() {

@@ -59,8 +59,11 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     database.committed = copy.state;
     drop((copy, file));
     database.forget_transaction()?;
-    // This shortens the file. If an old read outlasts the busy timeout, a later checkpoint does it.
-    match database.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |_| Ok(())) {
+    // This shortens the file. Later writes wait meanwhile, so it gives up soon if an older read needs the pages.
+    database.connection.busy_timeout(connection::BUSY_MAX / 10)?;
+    let folded = database.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |_| Ok(()));
+    database.connection.busy_timeout(connection::BUSY_MAX)?;
+    match folded {
         Err(error) if !is_full(&error) => return Err(error.into()),
         Ok(()) | Err(_) => super::check_syncs()?,
     }

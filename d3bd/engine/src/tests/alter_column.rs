@@ -24,6 +24,9 @@ fn a_column_changes_and_the_rows_stay_sound() {
          ALTER TABLE p ALTER COLUMN other TO other REFERENCES sqlite_d3b_state !> d3b's own
          UPDATE u SET n = 5 && SELECT count(*) FROM p => 0
          INSERT INTO p VALUES(9, 9) !> FOREIGN KEY
+         CREATE TABLE k(c TEXT PRIMARY KEY) && CREATE TABLE l(c TEXT, FOREIGN KEY(c) REFERENCES k)
+         INSERT INTO k VALUES('01') && INSERT INTO l VALUES('01')
+         ALTER TABLE l ALTER COLUMN c TO c INTEGER !> FOREIGN KEY
          PRAGMA integrity_check => ok",
     );
 }

@@ -85,7 +85,9 @@ fn computed_indexes_fit_on_the_way_in_and_out() {
     let mut lab = Lab::new();
     let (path, download) = (lab.directory.path().join("theirs"), lab.directory.path().join("download"));
     let schema = "CREATE TABLE t(x REAL); INSERT INTO t VALUES(0.1 + 0.2), (2); CREATE INDEX exact ON t(x + 1);
-        CREATE INDEX digits ON t('EUR ' || x); CREATE UNIQUE INDEX sine ON t(sin(x)) WHERE x > 0 OR x < -1";
+        CREATE INDEX digits ON t('EUR ' || x); CREATE UNIQUE INDEX sine ON t(sin(x)) WHERE x > 0 OR x < -1;
+        CREATE TABLE pragma_index_list(x); CREATE VIRTUAL TABLE r USING rtree(a, b, c);
+        CREATE INDEX theirs ON t(x COLLATE backwards)";
     open_as_program(&path).execute_batch(schema).unwrap();
     upload_file(&mut lab, &path);
     let script = "PRAGMA integrity_check => ok
@@ -97,4 +99,16 @@ fn computed_indexes_fit_on_the_way_in_and_out() {
     assert_eq!(open_as_program(&download).query_row(sql, [], |row| row.get(0)), Ok("ok".to_owned()));
     upload_file(&mut lab, &download);
     play(&mut lab, script);
+}
+
+/// SQLite gives up after 25 indexes with a missing collation, and remembers them for the next statement.
+#[test]
+fn a_missing_collation_does_not_make_outcomes_depend_on_the_past() {
+    let mut lab = Lab::new();
+    let path = lab.directory.path().join("theirs");
+    let indexes: String = (0..30).map(|number| format!("CREATE INDEX i{number} ON t(x, c);")).collect();
+    let schema = "CREATE TABLE o(x); CREATE TABLE t(x, c COLLATE backwards); INSERT INTO t VALUES(1, 'a')";
+    open_as_program(&path).execute_batch(&format!("{schema}; {indexes}")).unwrap();
+    upload_file(&mut lab, &path);
+    play(&mut lab, &"INSERT INTO o SELECT x FROM t WHERE x = 1 RETURNING x => 1\n".repeat(2));
 }

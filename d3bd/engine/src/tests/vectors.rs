@@ -36,6 +36,7 @@ fn an_index_finds_the_nearest_rows_and_keeps_other_shapes_out() {
          SELECT t FROM vector_top_k('mi', '[1,1]', 2) JOIN m ON m.rowid = id => c a
          SELECT * FROM vector_top_k('ml', vector('[1,1]'), 3.0) => 2 4
          INSERT INTO m VALUES('d', vector('[1,0,3]')) !> dimensions are different: 3 != 2
+         INSERT OR FAIL INTO m(rowid, e) VALUES(9, vector('[1]')), (1, NULL) !> dimensions are different
          UPDATE m SET e = vector('[1]') WHERE t = 'b' !> dimensions are different
          SELECT * FROM vector_top_k('mi', '[1,1,1]', 3) !> dimensions are different
          DELETE FROM m WHERE rowid IN (SELECT id FROM vector_top_k('mi', '[1,1]', 1)) RETURNING t => c

@@ -497,7 +497,7 @@ fn only_reads(sql: &str) -> bool {
     let mut words = sql::tokens(sql).filter(|token| token.kind == TokenKind::Word);
     words.next().is_some_and(|first| {
         is_one_of(first, &["SELECT", "VALUES", "EXPLAIN", "PRAGMA"])
-            || first.is("WITH") && !words.any(|word| is_one_of(word, &["INSERT", "UPDATE", "DELETE", "REPLACE"]))
+            || first.is("WITH") && !words.any(|word| is_one_of(word, &["INTO", "UPDATE", "DELETE"]))
     })
 }
 
