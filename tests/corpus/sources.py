@@ -113,7 +113,7 @@ def make_firefox(source):
     assert source["sha256"] in next(Path("firefox/conda-meta").glob("firefox-*.json")).read_text()
     # Firefox needs GTK from the system. It runs without a network, because it would call its maker.
     firefox = ["unshare", "-rn", "env", f"HOME={Path.cwd()}", "firefox/bin/firefox", "--headless"]
-    install(*firefox, "--version")
+    install(*firefox, "--screenshot", "about:blank")
     Path("profile").mkdir()
     Path("profile/user.js").write_text('user_pref("dom.allow_scripts_to_close_windows", true);')
     Path("page.html").write_text("""<title>Birds</title><script>
