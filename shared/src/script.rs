@@ -3,6 +3,8 @@
 mod control;
 mod reader;
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::BlobReference;
@@ -14,6 +16,11 @@ pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 
 /// Clients and replicas wait for a script as if it ran at this speed.
 pub const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
+
+/// How long to wait for a script of `size` bytes, unless the user says otherwise.
+pub fn timeout(size: u64) -> Duration {
+    Duration::from_secs(60 + size / BYTES_PER_SECOND_MIN)
+}
 
 /// Where the text of a script is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

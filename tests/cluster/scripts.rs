@@ -122,6 +122,18 @@ fn a_dump_does_not_depend_on_encodings() {
 }
 
 #[test]
+fn a_dump_takes_many_tables_and_keeps_their_types() {
+    let cluster = one_replica();
+    let columns: String = (0..20).map(|index| format!(", a_rather_long_column_name_{index}")).collect();
+    let table = |index: usize| {
+        let kind = ["REAL", "INTEGER", "TEXT", ""][index % 4];
+        format!("CREATE TABLE t{index}(x {kind}{columns}); INSERT INTO t{index}(x) VALUES(1), (2.0), ('03');")
+    };
+    reset(&cluster, &format!("BEGIN; {} COMMIT", (0..520).map(table).collect::<String>()));
+    assert!(in_sqlite(&ctl(&cluster, 0, &["dump", "shop"], "").out).0 == content(&cluster));
+}
+
+#[test]
 fn a_long_transaction_is_one_entry() {
     let mut cluster = Cluster::start();
     cluster.create_with("shop", "t(x)");

@@ -110,19 +110,25 @@ impl DumpPlan {
         let width = self.tables.iter().map(|table| table.columns.len()).max().unwrap_or_default().max(SCHEMA_COLUMNS);
         let padding = |columns: usize| ",0".repeat(width - columns);
         let schema = schema_query(table);
-        let mut queries = vec![format!("SELECT 0, *{} FROM ({schema})", padding(SCHEMA_COLUMNS))];
+        let mut queries =
+            vec![format!("SELECT 0, +type, +name, +tbl_name, +sql{} FROM ({schema})", padding(SCHEMA_COLUMNS))];
         for (index, table) in self.tables.iter().enumerate() {
-            let columns: Vec<String> = table.columns.iter().map(|column| exact_text(&quoted_name(column))).collect();
-            let (columns, padding) = (columns.join(", "), padding(table.columns.len()));
+            // With the plus, a value takes no affinity from the column of another table.
+            let columns: Vec<String> = table.columns.iter().map(|column| format!("+{}", quoted_name(column))).collect();
+            let (columns, padding) = (columns.join(","), padding(table.columns.len()));
             // NOT INDEXED keeps the order of the rowids.
             let name = quoted_name(&table.name);
             queries.push(format!("SELECT {}, {columns}{padding} FROM {name} NOT INDEXED", index + 1));
         }
-        if queries.len() <= UNION_MAX {
-            return queries.join(" UNION ALL ");
-        }
         let groups = queries.chunks(UNION_MAX).map(|group| format!("SELECT * FROM ({})", group.join(" UNION ALL ")));
-        groups.collect::<Vec<_>>().join(" UNION ALL ")
+        let all = groups.collect::<Vec<_>>().join(" UNION ALL ");
+        let names: Vec<String> = (0..width).map(|index| format!("c{index}")).collect();
+        let values = names.iter().map(|name| exact_text(name)).collect::<Vec<_>>().join(",");
+        // OFFSET keeps SQLite from copying the expressions into the query of each table.
+        format!(
+            "WITH sqlite_rows(number,{}) AS ({all} LIMIT -1 OFFSET 0) SELECT number,{values} FROM sqlite_rows",
+            names.join(",")
+        )
     }
 
     /// Writes the dump. Returns false, before it has written anything, if the schema has changed.
@@ -277,10 +283,10 @@ impl DumpWriter<'_> {
     }
 }
 
-/// An expression for a column, whose texts come as hexadecimal digits. A text in SQLite may have any bytes, and JSON replaces
-/// those that are not UTF-8.
+/// An expression for a column of [`DumpPlan::sql`]. The texts of tables come as hexadecimal digits. A text in SQLite may have
+/// any bytes, and JSON replaces those that are not UTF-8.
 fn exact_text(column: &str) -> String {
-    format!("iif(typeof({column})='text',hex({column}),{column})")
+    format!("iif(number AND typeof({column})='text',hex({column}),{column})")
 }
 
 /// A value that was read by [`exact_text`] as SQL. `encoding` is that of the database.

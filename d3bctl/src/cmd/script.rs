@@ -1,10 +1,9 @@
 //! Sends scripts: SQL texts of any length, of which all takes effect, or nothing.
 
 use std::io::BufReader;
-use std::time::Duration;
 
 use d3b::client::{Body, ClientError, Request, Response};
-use d3b::script::{BYTES_PER_SECOND_MIN, ScriptError, ScriptReader, ScriptStatement};
+use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
 use d3b::sql;
 
 use crate::error::{CliError, ErrorPlace};
@@ -17,7 +16,7 @@ pub(super) fn request(db: &str, text: Body, session: &Session) -> Request {
 }
 
 pub(super) fn send(request: Request, session: &Session) -> Result<Option<Response>, CliError> {
-    let wait = session.settings.wait() + Duration::from_secs(request.body.length() / BYTES_PER_SECOND_MIN);
+    let wait = timeout(request.body.length());
     let mut sent = session.upload(request, "running SQL".to_owned(), wait, &[]);
     // The replica counts the lines of the request, which are not those of the user's file.
     if let Err(CliError::Client(ClientError::Problem { problem, .. })) = &mut sent

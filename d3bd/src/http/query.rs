@@ -1,8 +1,6 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: runs SQL.
 
-use std::time::Duration;
-
-use d3b::script::{BYTES_PER_SECOND_MIN, INLINE_BYTES_MAX, ScriptText};
+use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
 use d3b::{Counters, DatabaseName, Digest, Operation, Problem};
 use hyper::StatusCode;
 use warp::reply::Response;
@@ -13,9 +11,6 @@ use super::encode::{self, Form};
 use super::problem::bad_request;
 use super::results::{MakeWriteOptions, Run, of_write};
 use super::{statement, transactions};
-
-/// The default timeout of a short script, in seconds.
-const SCRIPT_SECONDS: u64 = 10;
 
 /// `GET /v1/db/{db}/query`.
 pub(crate) async fn get(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
@@ -76,8 +71,7 @@ pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response
     };
     let mut options = call.write_options(&db, request_digest(&[b"script", db.as_str().as_bytes(), &digest.0]))?;
     options.counters = counters;
-    options.deadline =
-        call.timeout.deadline_or(Duration::from_secs(SCRIPT_SECONDS + text.size() / BYTES_PER_SECOND_MIN));
+    options.deadline = call.timeout.deadline_or(timeout(text.size()));
     let answer = call.handle().write(Operation::Script { db, text }, options).await?;
     let changes = encode::results(&answer.answer).last().map_or(0, |summary| summary.counters.changes);
     let mut out = vec![b'{'];
