@@ -43,3 +43,4 @@ await db.migrate([
 ]);
 assert.equal(await count(), 5);
 await assert.rejects(db.execute("INSERT INTO sightings VALUES(99)"), { code: "SQLITE_CONSTRAINT" });
+db.close();
