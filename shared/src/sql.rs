@@ -296,6 +296,14 @@ pub fn parameters(sql: &str) -> Vec<Option<&str>> {
     names
 }
 
+/// Whether a statement is a PRAGMA, also after EXPLAIN.
+pub fn is_pragma(sql: &str) -> bool {
+    let mut words = tokens(sql).filter(|token| token.kind == TokenKind::Word);
+    words
+        .find(|word| !["EXPLAIN", "QUERY", "PLAN"].iter().any(|skipped| word.is(skipped)))
+        .is_some_and(|word| word.is("PRAGMA"))
+}
+
 /// A statement without its values and comments, for logs and bug reports: each text, number and blob becomes `?`. The
 /// result has at most `length_max` bytes, and ends with `...` if it was cut.
 ///

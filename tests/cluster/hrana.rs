@@ -496,3 +496,33 @@ fn odd_values_spoil_no_request_and_no_answer() {
         assert_eq!(answer["result"]["step_results"][0]["rows"][0][1]["value"], f64::MIN);
     }
 }
+
+/// The clients that are built on libsql for Rust 0.9 describe every statement before they run it, also those of a migration.
+#[test]
+fn a_description_knows_the_tables_of_its_transaction() {
+    let cluster = Cluster::start();
+    cluster.create_with("shop", "old(n)");
+    let describe = |sql: &str| json!({"type": "describe", "sql": sql});
+    let mut baton = Value::Null;
+    let migration = [
+        "BEGIN",
+        "CREATE TABLE new(m TEXT)",
+        "INSERT INTO new VALUES('a')",
+        "PRAGMA table_info(new)",
+        "ALTER TABLE new ALTER COLUMN m TO m TEXT NOT NULL",
+        "DROP TABLE old",
+        "ALTER TABLE new RENAME TO old",
+    ];
+    for (id, sql) in [1, 2, 3].into_iter().cycle().zip(migration) {
+        let answer = pipeline(cluster.replica(id), &baton, json!([describe(sql), execute(sql)]));
+        let _ = (result(&answer, 0), result(&answer, 1));
+        baton = answer["baton"].clone();
+    }
+    let requests =
+        [describe("SELECT * FROM old"), describe("DELETE FROM old"), describe("SELECT * FROM new"), execute("COMMIT")];
+    let answer = pipeline(cluster.replica(2), &baton, json!(requests));
+    assert_eq!(result(&answer, 0)["cols"], json!([{"name": "m", "decltype": "TEXT"}]));
+    assert_eq!([0, 1].map(|place| result(&answer, place)["is_readonly"].clone()), [true, false]);
+    assert_eq!(error(&answer, 2), "SQLITE_UNKNOWN");
+    assert_eq!(cluster.replica(3).run("shop", "SELECT m FROM old"), json!([["a"]]));
+}

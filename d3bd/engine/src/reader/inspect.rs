@@ -10,7 +10,7 @@ use super::connection::ReadConnection;
 use super::{CancelToken, Readers, query};
 
 /// The parameters and columns of a statement.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Inspection {
     /// The name of each parameter, with its sign; `None` for `?`.
     pub parameters: Vec<Option<String>>,
@@ -18,6 +18,22 @@ pub struct Inspection {
     pub columns: Vec<(String, Option<String>)>,
     pub is_explain: bool,
     pub is_readonly: bool,
+}
+
+impl Inspection {
+    pub(super) fn of(statement: &Statement<'_>, is_readonly: bool) -> Inspection {
+        Inspection {
+            parameters: (1..=statement.parameter_count())
+                .map(|index| statement.parameter_name(index).map(str::to_owned))
+                .collect(),
+            columns: statement
+                .columns()
+                .map(|column| (column.name().to_owned(), column.decl_type().map(str::to_owned)))
+                .collect(),
+            is_explain: statement.is_explain() != 0,
+            is_readonly,
+        }
+    }
 }
 
 impl Readers {
@@ -38,16 +54,5 @@ fn inspect(connection: &mut ReadConnection, sql: &str) -> Result<Inspection, Ope
         Kind::Read => (Kind::Read, query::mode(sql)),
         Kind::Write => (Kind::Write, Mode::Write),
     };
-    let inspection = connection.prepare(sql, mode, |statement: &Statement<'_>| Inspection {
-        parameters: (1..=statement.parameter_count())
-            .map(|index| statement.parameter_name(index).map(str::to_owned))
-            .collect(),
-        columns: statement
-            .columns()
-            .map(|column| (column.name().to_owned(), column.decl_type().map(str::to_owned)))
-            .collect(),
-        is_explain: statement.is_explain() != 0,
-        is_readonly: kind == Kind::Read,
-    })?;
-    Ok(inspection?)
+    Ok(connection.prepare(sql, mode, |statement| Inspection::of(statement, kind == Kind::Read))??)
 }

@@ -9,7 +9,7 @@ use d3b::{
 };
 use d3b_driver::{Event, Turn, TurnRequest};
 use d3b_engine::branch::Answered;
-use d3b_engine::reader::{Readers, timed_out};
+use d3b_engine::reader::{Inspection, Readers, timed_out};
 use d3b_paxos::types::Ticks;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -132,6 +132,26 @@ impl TransactionApi<'_> {
             Ok(other) => Err(unexpected(&other)),
             Err(rejection) => Err(about(&db, rejection)),
         }
+    }
+
+    /// Describes a statement as [`Handle::inspect`] does, with the tables that a transaction has created and dropped.
+    ///
+    /// # Errors
+    /// The statement is wrong or not allowed, or the transaction is lost.
+    pub async fn inspect(
+        self,
+        db: DatabaseName,
+        id: &TransactionId,
+        sql: String,
+        options: ReadOptions,
+    ) -> Result<Inspection, Problem> {
+        if !d3b::sql::is_pragma(&sql) {
+            let reply = self.act(&db, id, TransactionAction::Inspect { sql: sql.clone() }, options.deadline).await;
+            if let TransactionReply::Inspected(Some(found)) = reply.map_err(|rejection| about(&db, rejection))? {
+                return Ok(found);
+            }
+        }
+        self.handle.inspect(db, sql, options).await
     }
 
     /// Commits a transaction, and returns the slot at which it took effect. A client that did not get the answer can ask

@@ -25,7 +25,7 @@ use d3b::{
 use d3b_driver::Event;
 use d3b_driver::Turn;
 use d3b_engine::branch::{Answered, Branch, StepStamp, may_write};
-use d3b_engine::reader::{Readers, timed_out};
+use d3b_engine::reader::{Inspection, Readers, timed_out};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
@@ -346,6 +346,22 @@ impl Transactions {
             self.end(id);
         }
         Ok(answered)
+    }
+
+    /// Inspects a statement on the branch of a transaction. `None` if it has no branch.
+    async fn inspect(
+        &self,
+        id: &TransactionId,
+        db: &DatabaseName,
+        sql: String,
+        time_max: Duration,
+    ) -> Result<Option<Inspection>, Rejection> {
+        let mut stage = self.find(id, db)?.lock_stage(Instant::now() + time_max).await?;
+        blocking(move || {
+            let TransactionStage::Open { branch, .. } = &mut *stage else { return Ok(None) };
+            branch.inspect(&sql, time_max).inspect_err(|_| *stage = TransactionStage::Ended)?.map(Some)
+        })
+        .await?
     }
 
     /// Takes a transaction that its client commits. Its turn lasts until [`Transactions::end`].

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use d3b::{Code, DatabaseName, Rejection, ReplicaId, Shown, Statement, StatementResult};
 use d3b_engine::branch::Answered;
+use d3b_engine::reader::Inspection;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::HOST;
@@ -29,6 +30,7 @@ pub(crate) enum TransactionAction {
     Run { statement: Statement, shown: Shown, after: Option<u64> },
     Finish,
     End,
+    Inspect { sql: String },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,6 +47,7 @@ pub(crate) enum TransactionReply {
     Ran { result: Result<StatementResult, Rejection>, open: bool },
     Finished(Finished),
     Ended,
+    Inspected(Option<Inspection>),
 }
 
 impl Transactions {
@@ -63,6 +66,9 @@ impl Transactions {
                 TransactionReply::Ran { result, open }
             }
             TransactionAction::Finish => TransactionReply::Finished(self.finish(id, db, time_max).await?),
+            TransactionAction::Inspect { sql } => {
+                TransactionReply::Inspected(self.inspect(id, db, sql, time_max).await?)
+            }
             TransactionAction::End => {
                 self.find(id, db)?;
                 self.end(id);

@@ -168,23 +168,23 @@ impl Stream {
 
     /// Describes a statement without running it.
     pub async fn describe(&self, sql: String) -> Result<Inspection, Problem> {
-        if Control::of(&sql).is_some() {
-            return Ok(Inspection {
-                parameters: Vec::new(),
-                columns: Vec::new(),
-                is_explain: false,
-                is_readonly: true,
-            });
+        let is_readonly = Control::of(&sql).is_some();
+        // SQLite cannot prepare the ALTER COLUMN of libsql. No statement of these kinds has parameters or columns.
+        let first = sql::tokens(&sql).find(|token| token.kind == TokenKind::Word);
+        if is_readonly || first.is_some_and(|word| word.is("ALTER") || word.is("VACUUM")) {
+            return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
         }
-        self.handle().inspect(self.db.clone(), sql, self.read().options()).await
+        let (db, options) = (self.db.clone(), self.read().options());
+        match self.state.transaction.as_ref().filter(|transaction| !transaction.committing) {
+            Some(transaction) => self.handle().transactions().inspect(db, &transaction.id, sql, options).await,
+            None => self.handle().inspect(db, sql, options).await,
+        }
     }
 
     /// Whether the rows of a statement can be sent as they come. It must leave the stream as it is, because the baton is sent
     /// before them.
     pub fn can_stream(&self, sql: &str) -> bool {
-        let is_pragma =
-            sql::tokens(sql).find(|token| token.kind == TokenKind::Word).is_some_and(|word| word.is("PRAGMA"));
-        self.state.transaction.is_none() && only_reads(sql) && !is_pragma && !self.needs_counters(sql)
+        self.state.transaction.is_none() && only_reads(sql) && !sql::is_pragma(sql) && !self.needs_counters(sql)
     }
 
     /// Begins such a statement.

@@ -15,7 +15,9 @@ use d3b::{
     AnswerDigest, Code, Counters, DatabaseId, DatabaseName, Rejection, Shown, Slot, Statement, StatementResult,
     Transaction, TransactionStep,
 };
+use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::Limited;
+use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::rejection::deferred_violation;
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{connection, text};
@@ -25,7 +27,7 @@ use crate::database::files::fenced_rejection;
 use crate::database::transaction;
 use crate::database::{self, Database};
 use crate::error::DatabaseError;
-use crate::reader::{failed, timed_out};
+use crate::reader::{Inspection, failed, timed_out};
 use pages::Pages;
 
 /// The most statements of a transaction.
@@ -163,6 +165,26 @@ impl Branch {
             Err(_) if self.slice.has_preempted() => Answered { result: Err(timed_out()), open: false },
             Err(error) => Answered { result: Err(failed(&error)), open: false },
         }
+    }
+
+    /// Inspects a statement by the schema that the transaction has made. It must not be a PRAGMA, which may act when it is prepared.
+    ///
+    /// # Errors
+    /// The inner error refuses the statement. After the outer one the transaction cannot go on.
+    pub fn inspect(&mut self, sql: &str, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
+        self.slice.begin(Some(time_max));
+        let (connection, guard, _) = self.database.parts();
+        let inspection = {
+            let _limited = Limited::write(connection, Some(&self.slice), guard.steps_max());
+            guard.set(Mode::Write);
+            let prepared = prepare_single(connection, guard, sql);
+            guard.set(Mode::Internal);
+            let prepared =
+                prepared.map_err(|error| if self.slice.has_preempted() { timed_out() } else { failed(&error) })?;
+            prepared
+                .map(|it| Inspection::of(&it, !text::changes_schema(sql) && (it.readonly() || it.is_explain() != 0)))
+        };
+        if self.database.has_ended() { inspection.map(Ok) } else { Ok(inspection) }
     }
 
     /// Returns a function that ends the statement that runs now, and the transaction with it.
