@@ -44,6 +44,8 @@ fn files_mean_what_they_mean_in_sqlite() {
     for text in [
         DRIZZLE,
         PRISMA,
+        "PRAGMA foreign_keys=ON; DROP TABLE users;",
+        "CREATE TABLE t(a PRIMARY KEY, b REFERENCES t ON DELETE CASCADE); INSERT INTO t VALUES(1, 1), (2, 1); DROP TABLE t;",
         "PRAGMA foreign_keys('off'); DELETE FROM users WHERE id = 1; PRAGMA foreign_keys=1; DELETE FROM users;",
         "PRAGMA foreign_keys=0; WITH x AS (SELECT 1) DELETE FROM users;",
         "BEGIN; PRAGMA foreign_keys=OFF; DELETE FROM users WHERE id = 1; COMMIT; DELETE FROM users;",
@@ -78,11 +80,15 @@ fn migrations_keep_the_rows_that_refer_to_a_table() {
     reset(&cluster, FAMILY);
     let directory = cluster.directory().join("m");
     std::fs::create_dir_all(directory.join("20260101120000_b")).unwrap();
-    std::fs::write(directory.join("0001_a.sql"), DRIZZLE).unwrap();
+    std::fs::write(directory.join("0001_a.sql"), format!("{DRIZZLE}\n-- +goose Down\nDROP TABLE posts;")).unwrap();
     std::fs::write(directory.join("20260101120000_b/migration.sql"), PRISMA).unwrap();
     ctl(&cluster, 0, &["migrate", "shop", "m"], "");
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM d3b_migrations"), 2);
-    let too_late = ctl(&cluster, 1, &["shell", "shop"], &format!("BEGIN; {DRIZZLE} COMMIT;"));
+    // sqlite3 begins without foreign keys, and would keep the posts.
+    for command in [&["shell", "shop"][..], &["query", "shop", "-"]] {
+        ctl(&cluster, 1, command, "DROP TABLE main.\"Users\"; SELECT 1;");
+    }
+    let too_late = ctl(&cluster, 1, &["shell", "shop"], &format!("PRAGMA foreign_keys=ON; BEGIN; {DRIZZLE} COMMIT;"));
     assert!(too_late.errors.contains("put the PRAGMA before BEGIN"), "{too_late:?}");
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM posts"), 3);
 }

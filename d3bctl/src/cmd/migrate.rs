@@ -4,6 +4,7 @@
 //! that table, so a file takes effect once, even if several people run it at the same time.
 
 use std::collections::BTreeMap;
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 
 use d3b::api::SlotAnswer;
@@ -111,6 +112,22 @@ fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliErro
     Ok(pairs.collect())
 }
 
+/// The length of a file without the part that undoes it, as goose, sql-migrate and dbmate mark it.
+fn length_of_up(file: &InputFile) -> io::Result<u64> {
+    const MARKS: [&str; 3] = ["--+goosedown", "--+migratedown", "--migrate:down"];
+    let (mut lines, mut length) = (BufReader::new(file.rewound()?), 0);
+    loop {
+        let mut line = Vec::new();
+        let read = lines.by_ref().take(64).read_until(b'\n', &mut line)?;
+        line.retain(|byte| *byte != b' ');
+        line.make_ascii_lowercase();
+        if read == 0 || MARKS.iter().any(|mark| line.starts_with(mark.as_bytes())) {
+            return Ok(length);
+        }
+        length += (read + if line.ends_with(b"\n") { 0 } else { lines.skip_until(b'\n')? }) as u64;
+    }
+}
+
 impl Migration {
     /// The file and its SHA-256.
     fn open(&self, session: &Session) -> Result<(InputFile, String), CliError> {
@@ -131,7 +148,8 @@ impl Migration {
     /// Runs the file. Returns its slot, or `None` if another run has applied it.
     fn apply(&self, number: i64, session: &Session, db: &str) -> Result<Option<u64>, CliError> {
         const OWN: usize = 2;
-        let (file, sha256) = self.open(session)?;
+        let (mut file, sha256) = self.open(session)?;
+        file.length = length_of_up(&file).map_err(at(&self.path))?;
         let own = format!("{CREATE};\n{INSERT} VALUES({number}, {}, '{sha256}');\n", sql::quoted_text(&self.name));
         let text = Body::bytes(own).then(file.body().map_err(at(&self.path))?);
         match script::send(script::request(db, text, session), session) {

@@ -71,9 +71,11 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
 /// Whether a text is more than a query or a batch can take.
 fn is_script(text: &str) -> bool {
     let statements: Vec<&str> = sql::statements(text).collect();
-    let has_state =
-        |sql: &&str| ScriptControl::of(sql).is_some() || sql::is_vacuum(sql) || script::writes_reserved(sql);
-    statements.len() > BATCH_STATEMENTS_MAX || statements.len() > 1 && statements.iter().any(has_state)
+    let has_state = |sql: &&str| {
+        ScriptControl::of(sql).is_some() || sql::begins_with(sql, &["VACUUM", "DROP"]) || script::writes_reserved(sql)
+    };
+    let is_for_shell = statements.iter().any(|sql| sql.starts_with(['#', '.']));
+    is_for_shell || statements.len() > BATCH_STATEMENTS_MAX || statements.len() > 1 && statements.iter().any(has_state)
 }
 
 /// Runs a file of any size.

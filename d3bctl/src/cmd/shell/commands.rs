@@ -22,6 +22,7 @@ const DEPTH_MAX: u32 = 16;
 
 /// How each command is used, and what it does.
 const COMMANDS: &[(&str, &str)] = &[
+    (".bail on", "Stop at the first error, as this shell always does"),
     (".databases", "List the databases"),
     (".dump [TABLE]", "Show the database as SQL"),
     (".headers on|off", "Show the names of columns, or not"),
@@ -30,6 +31,7 @@ const COMMANDS: &[(&str, &str)] = &[
     (".log [TEXT]", "Show who changed the database last, or the changes with this text"),
     (".mode FORMAT", "Show results as table, csv, json, ndjson or line"),
     (".open DB", "Use another database"),
+    (".print TEXT", "Show a text"),
     (".quit", "End the shell, as Ctrl-D"),
     (".read FILE", "Run the statements of a file"),
     (".schema [TABLE]", "Show the SQL that creates the tables"),
@@ -111,8 +113,8 @@ impl Shell {
                 self.format = Format::from_str(mode, true).map_err(unknown)?;
             }
             [".headers" | ".header", on] => self.headers = on_or_off(on)?,
-            // Files for sqlite3 often begin with it. This shell always stops at the first error.
             [".bail", "on" | "ON"] => {}
+            [".print", text @ ..] => output.line(text.join(" ").as_bytes())?,
             [".timer", on] => self.timer = on_or_off(on)?,
             ["\\timing"] => self.timer = !self.timer,
             [".read" | "\\i", file] => {

@@ -237,7 +237,8 @@ impl Shell {
 fn needs_script(input: &InputStatement) -> bool {
     let is_ignored =
         !input.is_committed && input.control == Some(ScriptControl::Set(ScriptSetting::ForeignKeys, false));
-    is_ignored || input.statement.sql.len() >= GROUP_BYTES || script::writes_reserved(&input.statement.sql)
+    let drops = input.source.is_some() && sql::begins_with(&input.statement.sql, &["DROP"]);
+    is_ignored || drops || input.statement.sql.len() >= GROUP_BYTES || script::writes_reserved(&input.statement.sql)
 }
 
 fn temporary(error: io::Error) -> CliError {

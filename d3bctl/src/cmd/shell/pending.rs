@@ -48,9 +48,9 @@ impl InputStatement {
     }
 }
 
-/// The PRAGMAs that differ from those of a new connection. Each script and transaction begins with them.
+/// The PRAGMAs that are on, and `foreign_keys` if it was set. Each script and transaction begins with them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ShellSettings(Vec<ScriptSetting>);
+pub(super) struct ShellSettings(Vec<(ScriptSetting, bool)>);
 
 impl ShellSettings {
     /// Follows a statement that has succeeded.
@@ -62,22 +62,22 @@ impl ShellSettings {
             _ if input.is_committed => (ScriptSetting::DeferForeignKeys, false),
             _ => return,
         };
-        self.0.retain(|other| *other != setting);
-        self.0.extend((on != (setting == ScriptSetting::ForeignKeys)).then_some(setting));
+        self.0.retain(|(other, _)| *other != setting);
+        self.0.extend((on || setting == ScriptSetting::ForeignKeys).then_some((setting, on)));
     }
 
     pub fn has_foreign_keys(&self) -> bool {
-        !self.0.contains(&ScriptSetting::ForeignKeys)
+        !self.0.contains(&(ScriptSetting::ForeignKeys, false))
     }
 
     /// Whether `PRAGMA query_only` forbids a statement.
     pub fn forbid(&self, input: &InputStatement) -> bool {
         let writes = || Pragma::parse(&input.statement.sql).map_or(!input.only_reads(), |pragma| pragma.writes());
-        self.0.contains(&ScriptSetting::QueryOnly) && input.control.is_none() && writes()
+        self.0.contains(&(ScriptSetting::QueryOnly, true)) && input.control.is_none() && writes()
     }
 
     pub fn statements(&self) -> Vec<String> {
-        self.0.iter().map(|it| format!("PRAGMA {}={};\n", it.name(), *it != ScriptSetting::ForeignKeys)).collect()
+        self.0.iter().map(|(setting, on)| format!("PRAGMA {}={on};\n", setting.name())).collect()
     }
 }
 

@@ -102,6 +102,8 @@ struct ScriptRun {
     only_reads: bool,
     /// Whether the open transaction has asked in vain to switch foreign keys off.
     expects_no_keys: bool,
+    /// Whether the script has switched foreign keys on or off.
+    has_chosen_keys: bool,
     virtual_tables: VirtualTables,
     results: Vec<StatementResult>,
     /// How many bytes the results may still take.
@@ -120,6 +122,7 @@ impl ScriptRun {
             Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on)) => {
                 database.schema_changed();
                 database.set_foreign_keys(on)?;
+                self.has_chosen_keys = true;
             }
             Some(ScriptControl::Set(ScriptSetting::DeferForeignKeys, on)) => {
                 self.defers = on;
@@ -156,6 +159,10 @@ impl ScriptRun {
     }
 
     fn execute(&mut self, database: &mut Database, sql: String) -> Result<(), OperationError> {
+        if sql.starts_with('.') {
+            let rejection = Rejection::new(Code::SqlError, "this is a command of a shell, and no SQL");
+            return Err(rejection.with_hint("d3bctl shell DB < FILE runs files with commands").into());
+        }
         let statement = literals::statement(sql)?;
         let reserved = ReservedWrite::of(&statement.sql).filter(|_| !self.only_reads);
         if reserved.is_some() || Kind::of(&statement.sql) == Kind::Other {
@@ -170,9 +177,12 @@ impl ScriptRun {
         let result = statement::run(database, &statement, mode, &mut self.budget)?;
         // sqlite3 begins without foreign keys, so the author of such a script has never seen it lose rows.
         let has_cascaded = result.counters.total_changes.wrapping_sub(before) > result.counters.changes;
-        if self.expects_no_keys && has_cascaded && sql::begins_with(&statement.sql, &["DROP"]) {
-            let detail = "DROP TABLE would change the rows that refer to the table: PRAGMA foreign_keys=OFF has no effect within a transaction";
-            return Err(Rejection::new(Code::Constraint, detail).with_hint("put the PRAGMA before BEGIN").into());
+        if (self.expects_no_keys || !self.has_chosen_keys) && has_cascaded && drops_parent(database, &statement.sql)? {
+            let detail =
+                "DROP TABLE would delete or change the rows that refer to the table, because foreign keys are on";
+            let hint =
+                "PRAGMA foreign_keys=OFF keeps them; put the PRAGMA before BEGIN, or at the beginning of the file";
+            return Err(Rejection::new(Code::Constraint, detail).with_hint(hint).into());
         }
         if result.columns.is_empty() {
             self.rows_affected += result.rows_affected;
@@ -233,6 +243,14 @@ impl ScriptRun {
         }
         Ok(())
     }
+}
+
+/// Whether a statement has dropped a table to which another one refers with an ON DELETE action.
+fn drops_parent(database: &Database, statement: &str) -> rusqlite::Result<bool> {
+    const CHILDREN: &str = "/*d3b*/SELECT 1 FROM sqlite_schema s, pragma_foreign_key_list(s.name) k \
+        WHERE lower(k.\"table\") = ? AND k.on_delete NOT IN ('NO ACTION', 'RESTRICT')";
+    Ok(sql::begins_with(statement, &["DROP"])
+        && database.own(CHILDREN)?.exists([sql::plain_words(statement).last()])?)
 }
 
 /// Counts steps, and ends a script that must end. The progress handler does not see short statements.
