@@ -19,9 +19,12 @@ curl -sf --retry 30 --retry-delay 1 --retry-connrefused "$proxy/livez"
 
 "$d3bctl" -e "$proxy/" query shop 'CREATE TABLE proxied(n)'
 "$d3bctl" -e "$proxy" dump shop | grep proxied
+"$d3bctl" -e "$proxy" query shop 'DROP TABLE proxied'
 node --input-type=module -e '
   const stored = await fetch(process.argv[1], { method: "PUT", body: "cat" });
   if (new URL(stored.headers.get("location"), stored.url).href !== stored.url) throw new Error("a wrong Location");
 ' "$proxy/v1/db/shop/media/cat"
+curl -sSf -X DELETE "$proxy/v1/db/shop/media/cat"
+"$d3bctl" -e "$proxy" bench --clients 2 --duration 1s --warm-up 0
 node protocols.mjs "$proxy/v1/db/shop/"
 if command -v chromium; then node console.mjs "$proxy/v1/db/shop"; fi
