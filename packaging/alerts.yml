@@ -55,3 +55,13 @@ groups:
         expr: d3b_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations: { summary: "The certificate for {{ $labels.purpose }} of {{ $labels.instance }} expires soon" }
+      - alert: D3bBackupOld
+        expr: d3b_backup_age_seconds > 300
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "The newest backup is {{ $value | humanizeDuration }} old; d3bctl cluster status says why" }
+      - alert: D3bBackupFails
+        expr: d3b_backup_failing == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations: { summary: "A step of the backup keeps failing; d3bctl cluster status says which" }

@@ -76,7 +76,7 @@ pub enum RemoteCommand {
     Log(LogCommand),
     /// Back up all databases and media into one file, or verify such a file
     Backup(Backup),
-    /// Restore a backup into an empty cluster
+    /// Restore a backup into an empty cluster, or one database beside the others
     Restore(RestoreArguments),
     /// Show and change the members of the cluster, and compare their data
     #[command(subcommand)]
@@ -139,6 +139,8 @@ pub struct Download {
 
 #[derive(Debug, Args)]
 pub struct Backup {
+    #[command(subcommand)]
+    pub command: Option<BackupCommand>,
     /// The file to write; the default is d3b-SLOT.d3b; - is standard output
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
@@ -147,10 +149,53 @@ pub struct Backup {
     pub verify: Option<PathBuf>,
 }
 
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Try what the store of continuous backups can do
+    Check(StorePlace),
+    /// Show from when to when the continuous backup can restore
+    List(StorePlace),
+    /// Read and check all that a restore of the newest moment needs
+    Verify {
+        #[command(flatten)]
+        place: StorePlace,
+        /// All that any moment needs
+        #[arg(long)]
+        all: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct StorePlace {
+    /// s3://BUCKET/PREFIX or file:///DIRECTORY, which needs no cluster; the default is to ask the cluster
+    pub url: Option<String>,
+    #[command(flatten)]
+    pub options: StoreOptions,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct StoreOptions {
+    /// The S3 server; the default is AWS_ENDPOINT_URL, or AWS
+    #[arg(long, value_name = "URL")]
+    pub s3_endpoint: Option<String>,
+    /// The region of the bucket; the default is AWS_REGION
+    #[arg(long, value_name = "NAME")]
+    pub s3_region: Option<String>,
+    /// A file in the form of ~/.aws/credentials; the default is the AWS_* variables, or that file
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub s3_credentials_file: Option<PathBuf>,
+    /// The key of encrypted backups, as in backup.key_file
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub key_file: Option<PathBuf>,
+    /// The beginning of a cluster's id, if the URL has backups of several
+    #[arg(long, value_name = "ID")]
+    pub cluster: Option<String>,
+}
+
 #[derive(Debug, Args)]
 pub struct RestoreArguments {
-    /// The backup; - is standard input
-    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    /// A file of d3bctl backup, - for standard input, or the URL of a continuous backup
+    #[arg(value_name = "FILE|URL", value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
     /// Restore the state after this slot; the default is the slot of the backup
     #[arg(long, value_name = "SLOT")]
@@ -161,6 +206,14 @@ pub struct RestoreArguments {
     /// A later backup of the same cluster, to restore slots up to that one; can be repeated, the oldest first
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub log: Vec<PathBuf>,
+    /// Only this database, with its media files; the cluster need not be empty
+    #[arg(long, value_name = "NAME")]
+    pub db: Option<String>,
+    /// Its new name; with --db, --as after the word restore means this, too
+    #[arg(long = "new-name", value_name = "NEW", requires = "db")]
+    pub name: Option<String>,
+    #[command(flatten)]
+    pub options: StoreOptions,
 }
 
 #[derive(Debug, Args)]
@@ -537,7 +590,17 @@ pub fn command() -> clap::Command {
 
 /// Parses the command line of this process. Help and errors end the process.
 pub fn parse() -> Cli {
-    let matches = command().get_matches();
+    let mut matches = command().get_matches();
+    // Everywhere else, --as names an account.
+    if matches.subcommand_matches("restore").is_some_and(|restore| restore.contains_id("db")) {
+        let mut words: Vec<_> = std::env::args_os().collect();
+        for word in words.iter_mut().skip_while(|word| *word != "restore") {
+            if let Some(rest) = word.to_str().and_then(|word| word.strip_prefix("--as")) {
+                *word = format!("--new-name{rest}").into();
+            }
+        }
+        matches = command().get_matches_from(words);
+    }
     <Cli as clap::FromArgMatches>::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use d3b::{DatabaseName, ReplicaId};
+use d3b_bucket::cipher::Cipher;
+use d3b_bucket::store::{Bucket, StoreSettings};
 use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
@@ -147,6 +149,15 @@ settings! {
     "log.retain_age", "log-retain-age", "DURATION", "168h", "How long the replicated log is kept at most.";
     "snapshot.bytes_per_second", "snapshot-bytes-per-second", "SIZE", "64MiB",
         "How much is read and sent each second at most for replicas that need a snapshot; 0 sets no bound.";
+    "backup.url", "backup-url", "URL", "", "Where every write is backed up: s3://BUCKET/PREFIX, or file:///DIRECTORY.";
+    "backup.endpoint", "backup-endpoint", "URL", "", "The S3 server, if it is not that of AWS; the default is AWS_ENDPOINT_URL.";
+    "backup.region", "backup-region", "NAME", "", "The region of the bucket; the default is AWS_REGION.";
+    "backup.credentials_file", "backup-credentials-file", "FILE", "",
+        "File in the form of ~/.aws/credentials; the default is the AWS_* variables, that file, or the role of the machine.";
+    "backup.key_file", "backup-key-file", "FILE", "", "File with the key that encrypts backups; openssl rand -hex 32 makes one.";
+    "backup.keep", "backup-keep", "DURATION", "30d", "How far back every moment can be restored.";
+    "backup.log_max", "backup-log-max", "SIZE", "4GiB",
+        "How much of the log is kept while the store lacks it, but a tenth of the disk at most.";
     "security.insecure", "insecure", "", "false", "Allow listening beyond this machine without encryption.";
 }
 
@@ -223,6 +234,8 @@ pub fn environment(
     })
     .collect()
 }
+
+type StoreAndKey = (Arc<dyn Bucket>, Option<Arc<Cipher>>);
 
 /// The values that were found, by key.
 #[derive(Debug, Clone)]
@@ -321,6 +334,7 @@ impl Merged {
             snapshot_bytes_per_second: self.parse("snapshot.bytes_per_second", parse_snapshot_rate)?,
             database_memory: self.parse("limits.database_memory", parse_size)?,
             slow: self.parse("log.slow", parse_duration_or_none)?,
+            backup: self.backup()?,
         };
         let domain = self.parse("http.domain", parse_domain)?;
         let default_database = self
@@ -347,6 +361,39 @@ impl Merged {
         };
         check(&settings)?;
         Ok(settings)
+    }
+
+    fn backup(&self) -> Result<Option<d3b_replica::BackupSettings>, ConfigError> {
+        let keep = self.parse("backup.keep", |text| {
+            d3b::parse_duration(text)
+                .filter(|keep| keep.as_secs() > 0 && text.parse::<u64>().is_err())
+                .ok_or("must be a duration such as 30d or 12h")
+        })?;
+        let log_bytes_max = self.parse("backup.log_max", parse_size)?;
+        let keys = ["backup.url", "backup.endpoint", "backup.region", "backup.credentials_file", "backup.key_file"];
+        let url = self.get("backup.url").trim_end_matches('/').to_owned();
+        Ok(self.store(keys)?.map(|(store, cipher)| d3b_replica::BackupSettings {
+            url,
+            store,
+            cipher,
+            keep,
+            log_bytes_max,
+        }))
+    }
+
+    /// Opens the store and the key of a section; `None` without a URL.
+    fn store(&self, keys: [&'static str; 5]) -> Result<Option<StoreAndKey>, ConfigError> {
+        let [url, endpoint, region, credentials, key] =
+            keys.map(|key| Some(self.get(key).to_owned()).filter(|it| !it.is_empty()));
+        let Some(url) = url else {
+            let given = keys.iter().find(|key| !self.get(key).is_empty());
+            return given
+                .map_or(Ok(None), |key| conflict(format!("{key} is given, but {} is not", keys[0]), "give both"));
+        };
+        let settings = StoreSettings { url, endpoint, region, credentials_file: credentials.map(PathBuf::from) };
+        let store = self.parse(keys[0], |_| d3b_bucket::store::open(&settings).map_err(|problem| problem.detail))?;
+        let read = |path: String| Cipher::read(path.as_ref()).map(Arc::new).map_err(|problem| problem.detail);
+        Ok(Some((store, self.parse(keys[4], |_| key.map(read).transpose())?)))
     }
 
     /// Reads the certificates for a purpose; `None` if none of their settings is given.

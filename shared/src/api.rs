@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub mod access;
+pub mod backup;
 
 /// The answer of `GET /v1/db`: all databases but the catalogue, or one page of them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -299,6 +300,9 @@ pub struct ClusterInfo {
     /// The certificates of the replica, if it uses TLS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<Certificate>,
+    /// The continuous backup, if the replica has the settings for one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<backup::BackupStatus>,
 }
 
 /// The end of a certificate of the answering replica.

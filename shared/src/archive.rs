@@ -144,6 +144,25 @@ impl Header {
     }
 }
 
+/// Stands for an archive whose files a replica has in its blob store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StagedRestore {
+    /// Its `slot` is the one to restore.
+    pub header: Header,
+    /// The parts of the log, see [`log_part`].
+    pub log: Vec<(LogRange, Digest)>,
+    /// The slots whose entries must not be executed.
+    pub voided: Vec<u64>,
+}
+
+/// The first byte of a part of the log.
+pub const LOG_VERSION: u8 = 1;
+
+/// Makes a part of the log from a number of records, which postcard has encoded one after the other.
+pub fn log_part(count: u64, records: &[u8]) -> Vec<u8> {
+    [&postcard::to_extend(&count, vec![LOG_VERSION]).expect("a number can be written"), records].concat()
+}
+
 /// The last entry of an archive.
 #[derive(Debug, Serialize, Deserialize)]
 struct ArchiveEnd {

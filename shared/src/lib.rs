@@ -24,6 +24,7 @@ pub mod restore;
 pub mod script;
 pub mod shares;
 pub mod sql;
+pub mod time;
 
 mod digest;
 mod error;

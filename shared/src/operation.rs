@@ -135,6 +135,19 @@ pub enum CatalogueChange {
         /// A [`RestoreManifest`](crate::restore::RestoreManifest): the list of the files in the backup.
         manifest: BlobReference,
     },
+    /// Creates a database from its file in a backup; `exists` if there is one with that name.
+    RestoreDatabase {
+        /// The new name.
+        name: DatabaseName,
+        /// The owner in the backup.
+        owner: String,
+        /// The column `fileid` of the catalogue.
+        file_id: FileId,
+        /// The SQLite file, including the tables of d3b itself.
+        blob: BlobReference,
+        /// The media files that it names.
+        media: Vec<BlobReference>,
+    },
 }
 
 /// What a connection of SQLite remembers of earlier statements, for its functions of these names.
@@ -256,9 +269,11 @@ impl Operation {
     #[must_use]
     pub fn subject(&self) -> DatabaseName {
         match self {
-            Operation::Catalogue(CatalogueChange::Upload { name, .. } | CatalogueChange::Delete { name }) => {
-                name.clone()
-            }
+            Operation::Catalogue(
+                CatalogueChange::Upload { name, .. }
+                | CatalogueChange::Delete { name }
+                | CatalogueChange::RestoreDatabase { name, .. },
+            ) => name.clone(),
             _ => self.database(),
         }
     }
@@ -278,7 +293,11 @@ impl Operation {
             | Operation::Transaction(_)
             | Operation::Script { .. }
             | Operation::KeepChanges { .. } => false,
-            Operation::Catalogue(CatalogueChange::Upload { .. } | CatalogueChange::Delete { .. }) => false,
+            Operation::Catalogue(
+                CatalogueChange::Upload { .. }
+                | CatalogueChange::Delete { .. }
+                | CatalogueChange::RestoreDatabase { .. },
+            ) => false,
             Operation::Catalogue(_) | Operation::Access(_) => true,
         }
     }
@@ -323,7 +342,9 @@ impl Operation {
             | Operation::KeepChanges { .. } => None,
             Operation::Script { text: ScriptText::Blob(blob), .. } => Some(*blob),
             Operation::Catalogue(CatalogueChange::Upload { blob, .. }) => *blob,
-            Operation::Catalogue(CatalogueChange::RawUpload { blob, .. }) => Some(*blob),
+            Operation::Catalogue(
+                CatalogueChange::RawUpload { blob, .. } | CatalogueChange::RestoreDatabase { blob, .. },
+            ) => Some(*blob),
             Operation::Catalogue(CatalogueChange::Restore { manifest }) => Some(*manifest),
             Operation::Catalogue(CatalogueChange::Delete { .. } | CatalogueChange::RawDelete { .. }) => None,
         }

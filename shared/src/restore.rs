@@ -10,6 +10,17 @@ const VERSION: u8 = 1;
 /// The largest list that is read, enough for more than a million files.
 pub const BYTES_MAX: u64 = 256 << 20;
 
+/// The state to restore from a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestorePoint {
+    /// The state at its end. Of several archives, this is the end of the first one.
+    End,
+    /// The state after this slot.
+    Slot(u64),
+    /// The last state at this log time, in milliseconds since 1970.
+    Time(u64),
+}
+
 /// The files to restore, all as of the same slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreManifest {

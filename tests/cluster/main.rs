@@ -10,6 +10,7 @@ mod backup;
 mod bad_input;
 mod bench;
 mod blobs;
+mod bucket;
 mod changes;
 mod clients;
 mod connections;

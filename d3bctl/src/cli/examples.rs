@@ -52,7 +52,19 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("requests list", &["d3bctl requests list"]),
     ("requests cancel", &["d3bctl requests cancel 1-5f0c2a17-912"]),
     ("backup", &["d3bctl backup monday.d3b", "d3bctl backup --verify monday.d3b"]),
-    ("restore", &["d3bctl restore monday.d3b   # into an empty cluster"]),
+    (
+        "backup check",
+        &["d3bctl backup check", "d3bctl backup check s3://backups/d3b --s3-endpoint https://minio.example"],
+    ),
+    ("backup list", &["d3bctl backup list s3://backups/d3b"]),
+    ("backup verify", &["d3bctl backup verify s3://backups/d3b --key-file backup.key"]),
+    (
+        "restore",
+        &[
+            "d3bctl restore monday.d3b   # into an empty cluster",
+            "d3bctl restore s3://backups/d3b --to-time 2026-11-24T08:14:59Z --db shop --as shop-before",
+        ],
+    ),
     ("cluster status", &["d3bctl cluster status"]),
     ("cluster members", &["d3bctl cluster members"]),
     ("cluster verify", &["d3bctl cluster verify"]),

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Code;
-use d3b::api::{self, LeftOut};
+use d3b::api;
 use d3b::archive::{self, ArchiveError, Header};
 use d3b::client::{Request, Response};
 
+use super::bucket::{self, report_left_out};
 use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
 use crate::error::{CliError, Exit, at};
 use crate::output::{Output, columns, fields};
@@ -20,7 +21,10 @@ use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_tar
 const RESTORE_WAIT: Duration = Duration::from_secs(60);
 const RESTORE_BYTES_PER_SECOND: u64 = 1 << 20;
 
-pub(super) fn backup(arguments: &Backup, session: &Session) -> Result<(), CliError> {
+pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    if let Some(command) = &arguments.command {
+        return bucket::run(command, session, output);
+    }
     if let Some(file) = &arguments.verify {
         return verify(file, session);
     }
@@ -62,15 +66,6 @@ fn report_damage(header: &Header) -> Result<(), CliError> {
         }
     }
     report_left_out(&header.left_out)
-}
-
-fn report_left_out(databases: &[LeftOut]) -> Result<(), CliError> {
-    for LeftOut { name, problem, .. } in databases {
-        print_error(&format!("database {name} is left out: {problem}"));
-    }
-    let cause = format!("damaged databases are left out: {}; everything else is there", databases.len());
-    let hint = "see A DATABASE IS DAMAGED in d3b-recovery(7)";
-    if databases.is_empty() { Ok(()) } else { Err(Exit::Integrity.with_hint(cause, hint)) }
 }
 
 fn summary(header: &Header) -> String {
@@ -115,13 +110,14 @@ impl Read for Tee<'_> {
     }
 }
 
-pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let RestoreArguments { file, to_slot, to_time, log } = arguments;
+fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Option<Response>, CliError> {
+    let RestoreArguments { file, to_slot, to_time, log, db, name, .. } = arguments;
     let mut body = InputFile::open(file)?.into_body();
     for later in log {
         body = body.then(InputFile::open(later)?.into_body());
     }
     let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
+    request = request.optional("db", db.as_ref()).optional("as", name.as_ref());
     let mut curl = ["--data-binary".to_owned(), format!("@{}", file.display())];
     if !log.is_empty() {
         request = request.parameter("log", "true");
@@ -129,10 +125,21 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     }
     let wait = RESTORE_WAIT + Duration::from_secs(body.length() / RESTORE_BYTES_PER_SECOND);
     let request = session.change(request.body(archive::MEDIA_TYPE, body), CATALOGUE);
-    let response = match session.upload(request, format!("restoring {}", file.display()), wait, &curl) {
-        Err(error) if error.is(Code::Exists) => {
-            Err(Exit::Conflict.with_hint(error, "nothing was changed; restore into a new cluster"))
-        }
+    session.upload(request, format!("restoring {}", file.display()), wait, &curl)
+}
+
+pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let sent = match arguments.file.to_str().filter(|text| text.contains("://")) {
+        None => send_archives(arguments, session),
+        Some(_) if !arguments.log.is_empty() => Err(Exit::Usage.error("--log is for files: a URL has the whole log")),
+        Some(url) => bucket::stage(url, arguments, session)?.map_or(Ok(None), |(client, request)| {
+            let _progress = Indicator::waiting(&session.settings, "the cluster applies the log and installs the files");
+            session.write_with(&client, &request, &[])
+        }),
+    };
+    let response = match sent {
+        Err(error) if error.is(Code::Exists) => Err(Exit::Conflict
+            .with_hint(error, "nothing was changed; restore into a new cluster, or use --db NAME --as NEW")),
         sent => sent,
     };
     let Some(response) = response? else { return Ok(()) };

@@ -3,6 +3,7 @@
 mod accounts;
 mod backup;
 mod bench;
+mod bucket;
 mod cluster;
 mod context;
 mod database;
@@ -58,7 +59,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::List => database::list(session, output),
         RemoteCommand::Info(arguments) => database::info(&arguments.db, session, output),
         RemoteCommand::Schema(arguments) => database::schema(arguments, session, output),
-        RemoteCommand::Backup(arguments) => backup::backup(arguments, session),
+        RemoteCommand::Backup(arguments) => backup::backup(arguments, session, output),
         RemoteCommand::Restore(arguments) => backup::restore(arguments, session, output),
         RemoteCommand::Query(arguments) => query::run(arguments, session, output),
         RemoteCommand::Shell(arguments) => shell::run(arguments, session),

@@ -32,6 +32,9 @@ pub(super) struct EndpointStatus {
     pub(super) damaged: usize,
     /// Whether the replica refuses writes, because its disk is full.
     disk_full: bool,
+    /// The age of the continuous backup, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup_age_ms: Option<u64>,
     /// Why the replica is not ready, or what else is wrong with it.
     problem: Option<String>,
     /// The id of its cluster, unless that is not formed yet.
@@ -75,12 +78,13 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.divergent = !cluster.divergent.is_empty();
     status.damaged = cluster.damaged.len();
     status.disk_full = cluster.replicas.iter().any(|replica| replica.id == cluster.replica && replica.disk_full);
+    status.backup_age_ms = cluster.backup.as_ref().map(|backup| backup.age_ms);
     let ready = ask(&["readyz"]);
     status.ready = ready.is_ok();
     status.problem = match (ready, status.damaged) {
         (Err(error), _) => Some(cause(&error)),
         _ if status.disk_full => Some("the disk is full, and writes are refused: see d3b-recovery(7)".to_owned()),
-        (_, 0) => None,
+        (_, 0) => cluster.backup.filter(|backup| backup.is_late()).map(|backup| backup.to_string()),
         (_, 1) => Some("a database is damaged: see d3bctl cluster status".to_owned()),
         (_, several) => Some(format!("{several} databases are damaged: see d3bctl cluster status")),
     };

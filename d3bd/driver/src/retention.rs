@@ -7,6 +7,7 @@
 //! 3. A file without which an entry cannot be applied, such as an uploaded database, is kept until every member has
 //!    applied that entry. It may be dropped earlier if the log begins after the entry, because members that lack the
 //!    entry then take a snapshot. No other replica may have the file.
+//!    A backup needs all files of the entries that it has yet to copy.
 //! 4. Only a replica that is [settled](DriverStatus::settled_at) drops files. On any other, the entry that names a file
 //!    may still be on its way.
 
@@ -37,6 +38,8 @@ pub struct Retention {
     base: Slot,
     /// By slot, the files without which an entry cannot be applied. Covers the entries above `after` and up to `upto`.
     needed_to_apply: BTreeMap<Slot, Vec<Digest>>,
+    /// The same for media files.
+    media: BTreeMap<Slot, Vec<Digest>>,
     after: Slot,
     upto: Slot,
     #[cfg(feature = "planted-bugs")]
@@ -50,6 +53,7 @@ impl Retention {
             durable,
             base,
             needed_to_apply: BTreeMap::new(),
+            media: BTreeMap::new(),
             after: Slot::ZERO,
             upto: Slot::ZERO,
             #[cfg(feature = "planted-bugs")]
@@ -122,13 +126,14 @@ impl Retention {
         // During an update of SQLite, the driver may cut less than this has asked for.
         let base = if status.sqlite.is_witness { self.base } else { status.base };
         let after = applied.max(base.previous());
-        let after = copied.map_or(after, |slot| after.min(slot.previous()));
+        let after = copied.map_or(after, |slot| after.min(slot.max(base).previous()));
         #[cfg(feature = "planted-bugs")]
         let after = if self.breaks(crate::Planted::FileDroppedBeforeAll) { self.durable } else { after };
         if !self.look_through(log, files_of, after)? {
             return Ok(None);
         }
         let mut kept: HashSet<Digest> = self.needed_to_apply.values().flatten().copied().collect();
+        kept.extend(copied.into_iter().flat_map(|slot| self.media.range(slot..)).flat_map(|(_, files)| files));
         let mut next = self.durable.next();
         loop {
             let records = log.read(next, Slot(u64::MAX), CHUNK_BYTES)?;
@@ -141,6 +146,7 @@ impl Retention {
     /// Finds the files of the third rule in entries above `after`. Entries that an earlier call has searched are not
     /// read again. Returns false if more is left to search than one call may.
     fn look_through(&mut self, log: &impl Storage, files_of: FilesOf<'_>, after: Slot) -> Result<bool, StorageError> {
+        self.media.retain(|slot, _| *slot > after);
         if after >= self.durable {
             self.needed_to_apply.clear();
             (self.after, self.upto) = (self.durable, self.durable);
@@ -163,10 +169,10 @@ impl Retention {
             let Some(last) = records.last().map(|record| record.slot) else { break };
             for record in &records {
                 left = left.saturating_sub(record.entry.size());
-                let needed = files_of(record).into_iter().filter(|(needed, _)| *needed == Needed::ToApply);
-                let digests: Vec<Digest> = needed.map(|(_, file)| file.digest).collect();
-                if !digests.is_empty() {
-                    self.needed_to_apply.insert(record.slot, digests);
+                let files = files_of(record);
+                for (kind, found) in [(Needed::ToApply, &mut self.needed_to_apply), (Needed::Later, &mut self.media)] {
+                    let digests: Vec<Digest> = files.iter().filter(|it| it.0 == kind).map(|it| it.1.digest).collect();
+                    found.extend((!digests.is_empty()).then_some((record.slot, digests)));
                 }
             }
             self.upto = last;

@@ -100,9 +100,9 @@ pub fn need(operation: &Operation) -> Need {
             CatalogueChange::Delete { .. } | CatalogueChange::RawDelete { .. } => Need::Little,
             // An empty database in the place of another one makes room.
             CatalogueChange::Upload { blob: None, mode: InsertMode::Replace, .. } => Need::Removal,
-            CatalogueChange::Upload { blob: Some(blob), .. } | CatalogueChange::RawUpload { blob, .. } => {
-                Need::Blob { here: blob.size, elsewhere: 2 * blob.size }
-            }
+            CatalogueChange::Upload { blob: Some(blob), .. }
+            | CatalogueChange::RawUpload { blob, .. }
+            | CatalogueChange::RestoreDatabase { blob, .. } => Need::Blob { here: blob.size, elsewhere: 2 * blob.size },
             // The restore has already checked that there is room for all of its files.
             CatalogueChange::Upload { blob: None, .. } | CatalogueChange::Restore { .. } => Need::Write,
         },

@@ -16,7 +16,7 @@ use d3b_engine::reader::Readers;
 use d3b_paxos::types::{Configuration, Payload, Record};
 
 use crate::log::{LogError, LogReader};
-use crate::time::rfc3339;
+use d3b::time::rfc3339;
 use d3b_driver::DriverStatus;
 
 /// How many bytes of records are read from the log at once.
@@ -412,6 +412,9 @@ fn catalogue_words(change: &CatalogueChange) -> (String, String) {
         CatalogueChange::RawUpload { file_id, blob, .. } => {
             let words = format!("create database from {file_id}, {} bytes, sha256 {}", blob.size, blob.digest);
             (DatabaseName::CATALOGUE.to_owned(), words)
+        }
+        CatalogueChange::RestoreDatabase { name, blob, .. } => {
+            (name.to_string(), format!("restore database from a backup of {} bytes", blob.size))
         }
         CatalogueChange::Restore { manifest } => {
             let words = format!("restore a backup, manifest sha256 {}", manifest.digest);

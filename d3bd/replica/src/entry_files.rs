@@ -25,6 +25,9 @@ pub fn blobs_needed_by(operation: &Operation, blobs: &dyn Blobs) -> Vec<(Needed,
         all.extend(manifest.files().map(|file| (Needed::ToApply, file)));
         all.extend(manifest.media.iter().map(|file| (Needed::Later, *file)));
     }
+    if let Operation::Catalogue(CatalogueChange::RestoreDatabase { media, .. }) = operation {
+        all.extend(media.iter().map(|file| (Needed::Later, *file)));
+    }
     all
 }
 

@@ -37,7 +37,6 @@ mod shares;
 mod snapshot;
 mod start;
 mod steps;
-pub mod time;
 pub mod tls;
 mod transactions;
 
@@ -50,13 +49,13 @@ pub use api::{
     BackupStream, BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, Recorded, RestoreAnswer,
     WriteAnswer, WriteOptions, client,
 };
-pub use backup::RestorePoint;
+pub use backup::RestoreWish;
 pub use blocking::{BlockingTask, NoResult, blocking};
 pub use describe::PageAnchor;
 pub use disk::lacks_room;
 pub use error::ReplicaError;
 pub use peer::PeerStream;
-pub use settings::{ReplicaSettings, is_address};
+pub use settings::{BackupSettings, ReplicaSettings, is_address};
 pub use shares::{Share, Shares};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, TransactionId};

@@ -1,4 +1,5 @@
-//! Answers HTTP requests of other replicas: for blobs, for transactions that this replica holds, and for copies of databases.
+//! Answers HTTP requests of other replicas: for blobs, for transactions that this replica holds, for copies of databases, and for
+//! the state of the backup.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::backup::{BackupState, STATUS_PATH};
 use crate::blobs::{self, BlobStore, OnServed};
 use crate::repair::{self, Copier};
 use crate::transactions::{self, Transactions};
@@ -24,6 +26,7 @@ pub(crate) struct PeerService {
     pub transactions: Arc<Transactions>,
     /// `None` in tests without an engine.
     pub copier: Option<Copier>,
+    pub backup: Option<Arc<BackupState>>,
 }
 
 impl PeerService {
@@ -46,10 +49,12 @@ impl PeerService {
         if let Some(copy) = request.uri().path().strip_prefix(repair::PATH) {
             return self.copier.map_or_else(|| blobs::status(StatusCode::NOT_FOUND), |copier| copier.answer(copy));
         }
-        if request.uri().path() != transactions::PATH {
-            return blobs::answer(request, self.blobs, self.on_served).await;
-        }
-        match transactions::answer(request, &self.transactions).await {
+        let body = match request.uri().path() {
+            transactions::PATH => transactions::answer(request, &self.transactions).await,
+            STATUS_PATH => Ok(serde_json::json!(self.backup.and_then(|it| it.status())).to_string().into()),
+            _ => return blobs::answer(request, self.blobs, self.on_served).await,
+        };
+        match body {
             Ok(body) => Response::new(Full::new(body).map_err(|never| match never {}).boxed_unsync()),
             Err(status) => blobs::status(status),
         }

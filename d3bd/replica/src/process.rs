@@ -69,6 +69,6 @@ pub(crate) struct Clock {
 impl Clock {
     pub(crate) fn now(&self) -> Now {
         let ticks = Ticks(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX));
-        Now { ticks, clock_ms: crate::time::now_ms() }
+        Now { ticks, clock_ms: d3b::time::now_ms() }
     }
 }

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::ReplicaId;
+use d3b_bucket::cipher::Cipher;
+use d3b_bucket::repository::Repository;
+use d3b_bucket::store::Bucket;
 
 use crate::tls::Certificates;
 
@@ -51,6 +54,25 @@ pub struct ReplicaSettings {
     pub database_memory: u64,
     /// Statements that take at least this long are logged; `None` for none.
     pub slow: Option<Duration>,
+    pub backup: Option<BackupSettings>,
+}
+
+/// Where the continuous backup goes.
+#[derive(Debug, Clone)]
+pub struct BackupSettings {
+    pub url: String,
+    pub store: Arc<dyn Bucket>,
+    pub cipher: Option<Arc<Cipher>>,
+    /// How far back a restore must reach.
+    pub keep: Duration,
+    /// How much of the log is kept at most while the store lacks it.
+    pub log_bytes_max: u64,
+}
+
+impl BackupSettings {
+    pub(crate) fn repository(&self, cluster: String) -> Repository {
+        Repository { store: Arc::clone(&self.store), cluster, cipher: self.cipher.clone(), threads: 4 }
+    }
 }
 
 /// Whether a text has the form HOST:PORT.

@@ -23,6 +23,7 @@ use crate::api::{Handle, Parts};
 use crate::apply::marks::{self, Marks};
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
+use crate::backup::BackupState;
 use crate::blobs::{self, BlobStore, Fetcher, Forwarder, Prefetcher};
 use crate::copies::OneAtATime;
 use crate::disk::{Room, is_full, sync_directory};
@@ -210,6 +211,9 @@ impl OpenReplica {
             rate: Arc::clone(&rate),
             busy: OneAtATime::default(),
         };
+        let backup = Arc::new(BackupState::new(settings.backup.clone()));
+        // Until the leader has told how far the backup is, the whole log stays.
+        let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
         let peers = peer::start(
             PeerConfig {
@@ -225,7 +229,7 @@ impl OpenReplica {
                 http_address: http_address.clone(),
                 cluster: cluster_watch,
                 patience: Patience::for_elections(settings.election_timeout),
-                on_stream: peer_service(&blobs, &transactions, &published, &rate, copier),
+                on_stream: peer_service(&blobs, &transactions, &published, &rate, copier, &backup),
                 relays,
             },
             peer_events(&events),
@@ -352,7 +356,11 @@ impl OpenReplica {
             execution: execution(),
             applier_requests: applier_requests.clone(),
             slow: settings.slow,
+            backup,
         });
+        if let Some((published, held)) = held {
+            host.runtime.spawn(crate::api::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));
+        }
         let effects = EffectRunner {
             damages,
             data_dir: settings.data_dir.clone(),
@@ -613,12 +621,18 @@ fn peer_service(
     published: &PublishedSnapshot,
     rate: &Arc<Rate>,
     copier: Copier,
+    backup: &Arc<BackupState>,
 ) -> peer::OnStream {
     let (published, rate) = (published.clone(), Arc::clone(rate));
     let on_served: blobs::OnServed =
         Arc::new(move |digest| published.fetched(digest, Instant::now()).then(|| Arc::clone(&rate)));
-    let service =
-        PeerService { blobs: blobs.clone(), on_served, transactions: Arc::clone(transactions), copier: Some(copier) };
+    let service = PeerService {
+        blobs: blobs.clone(),
+        on_served,
+        transactions: Arc::clone(transactions),
+        copier: Some(copier),
+        backup: Some(Arc::clone(backup)),
+    };
     Arc::new(move |stream| Box::pin(service.clone().serve(stream)))
 }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use d3b::Slot;
 use d3b::api::EntrySteps;
 
-use crate::time::rfc3339;
+use d3b::time::rfc3339;
 
 /// How many moments are remembered for each step.
 const MOMENTS_MAX: usize = 16_384;

@@ -7,9 +7,9 @@ use d3b::api::access::{
     AccessChanged, AccountChanges, AccountInfo, AccountList, CreatedToken, Login, NewAccount, SessionInfo, TokenInfo,
     TokenList, TokenRequest,
 };
+use d3b::time::{now_ms, rfc3339};
 use d3b::{AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Problem, Rights, Slot};
 use d3b_replica::WriteOptions;
-use d3b_replica::time::{now_ms, rfc3339};
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 

@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use d3b::api::Restore;
-use d3b::{DatabaseName, Problem, archive};
+use d3b::restore::RestorePoint;
+use d3b::{Code, DatabaseName, Digest, Problem, archive};
 use hyper::StatusCode;
-use warp::reply::Response;
+use warp::reply::{Reply as _, Response};
 
-use super::body::check_encoding;
+use super::body::{check_digest, check_encoding};
 use super::call::{Call, json, request_digest, set_header, with_slot};
 use super::problem::bad_request;
 use super::results::of_write;
 use super::streams;
-use d3b_replica::RestorePoint;
+use d3b_bucket::restore::Inventory;
+use d3b_replica::RestoreWish;
 
 /// The default timeout of a restore, which waits until a majority holds all files and the databases are in place.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -29,6 +31,42 @@ pub(crate) async fn backup(call: &Call) -> Result<Response, Problem> {
     Ok(with_slot(response, slot))
 }
 
+/// `POST /v1/backup/check`.
+pub(crate) async fn check(call: &Call) -> Result<Response, Problem> {
+    Ok(json(StatusCode::OK, &call.handle().backups().on_store(|it| Ok(d3b_bucket::store::check(&*it.store))).await?))
+}
+
+/// `GET /v1/backup/list`.
+pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
+    Ok(json(StatusCode::OK, &call.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
+}
+
+/// `POST /v1/backup/verify`.
+pub(crate) async fn verify(call: &Call) -> Result<Response, Problem> {
+    let all = call.parameters.flag("all")?;
+    let verified =
+        call.handle().backups().on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
+    Ok(json(StatusCode::OK, &verified.await?))
+}
+
+/// `PUT /v1/restore/files/{sha256}`.
+pub(crate) async fn put_file(digest: Digest, call: &mut Call) -> Result<Response, Problem> {
+    check_encoding(&call.headers)?;
+    // A database may have grown beyond the limit of uploads. The room on the disk bounds it.
+    let (mut body, mut upload) = (call.take_body(), call.handle().begin_blob(u64::MAX).await?.local());
+    while let Some(piece) = body.next().await? {
+        upload.write(piece).await?;
+    }
+    check_digest(Some(digest), upload.finish().await?.digest)?;
+    keep_file(digest, call).await
+}
+
+/// `POST /v1/restore/files/{sha256}`.
+pub(crate) async fn keep_file(digest: Digest, call: &Call) -> Result<Response, Problem> {
+    let kept = call.handle().backups().stage(digest).then(|| StatusCode::NO_CONTENT.into_response());
+    kept.ok_or_else(|| Problem::new(Code::NotFound, "this replica has no such file").with_hint("send it with PUT"))
+}
+
 /// `POST /v1/restore`.
 pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
     let (slot, time) = (call.parameters.number("slot")?, call.parameters.text("time"));
@@ -43,8 +81,16 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
             return Err(bad_request("slot and time exclude each other: give only one of them"));
         }
     };
+    let name = |parameter| call.parameters.text(parameter).map(DatabaseName::new).transpose();
+    let database = match (name("db")?, name("as")?) {
+        (None, Some(_)) => return Err(bad_request("as is the new name of one database: give db, too")),
+        (old, new) => old.map(|old| (old.clone(), new.unwrap_or(old))),
+    };
+    let staged = call.parameters.text("staged").map(|digest| digest.parse()).transpose()?;
+    let wish = RestoreWish { point: wanted, database };
     let key = call.idempotency_key()?;
-    let mut intake = call.handle().backups().begin_restore(more, key.as_ref(), call.timeout.deadline()).await?;
+    let mut intake =
+        call.handle().backups().begin_restore(wish, (staged, more), key.as_ref(), call.timeout.deadline()).await?;
     let mut body = call.take_body();
     while let Some(piece) = body.next().await? {
         // Writing stops at the first error; `finish_restore` reports it.
@@ -58,12 +104,12 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
         options.deadline = call.timeout.deadline_or(RESTORE_TIMEOUT);
         Ok(options)
     };
-    let restored = handle.backups().finish_restore(intake, wanted, options).await?;
+    let restored = handle.backups().finish_restore(intake, options).await?;
     let body = Restore {
         slot: restored.write.slot.0,
         cluster: restored.cluster,
         restored_slot: restored.slot,
-        restored_time: d3b_replica::time::rfc3339(restored.time_ms),
+        restored_time: d3b::time::rfc3339(restored.time_ms),
         databases: restored.databases as u64,
         media: restored.media as u64,
         left_out: restored.left_out,
@@ -72,6 +118,6 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
 }
 
 fn milliseconds(time: &str) -> Result<u64, Problem> {
-    d3b_replica::time::parse(time)
+    d3b::time::parse(time)
         .ok_or_else(|| bad_request(format!("time must be a moment such as 2026-11-24T08:15:00Z, not {time:?}")))
 }

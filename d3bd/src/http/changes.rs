@@ -119,7 +119,7 @@ impl Lines for Feed {
 impl Feed {
     /// Writes a line for each changed row of an entry.
     fn write_entry(&self, out: &mut Vec<u8>, entry: &ChangedEntry) {
-        let time = d3b_replica::time::rfc3339(entry.time_ms);
+        let time = d3b::time::rfc3339(entry.time_ms);
         let head = json!({ "slot": entry.slot.0, "time": time, "account": entry.account }).to_string();
         let head = &head[..head.len() - 1];
         let changes = &entry.changes;

@@ -168,10 +168,14 @@ fn state(page: &mut Page, cluster: &ClusterInfo) {
     };
     replicas("d3b_replica_reachable", "1 while the member is heard from.", &|replica| Some(replica.reachable.into()));
     replicas("d3b_replica_lag_slots", "Chosen slots that the member has not applied.", &|replica| replica.lag);
+    if let Some(backup) = &cluster.backup {
+        page.gauge("d3b_backup_age_seconds", "Every write that is older can be restored.", backup.age_ms / 1_000);
+        page.gauge("d3b_backup_failing", "1 while a step of the backup fails.", backup.problem.is_some().into());
+    }
     let name = "d3b_certificate_expiry_timestamp_seconds";
     page.begin(name, "gauge", "When the certificate expires.");
     for certificate in &cluster.certificates {
-        let expires = d3b_replica::time::parse(&certificate.expires).unwrap_or_default() / 1_000;
+        let expires = d3b::time::parse(&certificate.expires).unwrap_or_default() / 1_000;
         let _ = writeln!(page.0, "{name}{{purpose=\"{}\"}} {expires}", certificate.purpose);
     }
 }
@@ -189,6 +193,7 @@ mod tests {
             "cluster": "c", "replica": 1, "leader": 1, "ballot": "1.1", "epoch": 3, "commit": 9, "applied": 8,
             "state": state, "divergent": [],
             "replicas": [{ "id": 2, "peer": "p:1", "role": "voter", "applied": 7, "lag": 2, "reachable": true }],
+            "backup": { "url": "s3://b", "age_ms": 2500, "settled": 0 },
             "certificates": [{ "purpose": "http", "expires": "2027-01-01T00:00:00Z", "days_left": 9 }],
         }))
         .unwrap();
@@ -223,6 +228,7 @@ mod tests {
     fn every_number_has_a_name_and_a_meaning() {
         let lines = [
             "d3b_leads 1",
+            "d3b_backup_age_seconds 2",
             "d3b_quarantined 0",
             "d3b_applied_slot 8",
             "d3b_replica_lag_slots{replica=\"2\"} 2",

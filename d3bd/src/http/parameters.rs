@@ -10,7 +10,8 @@ use percent_encoding::percent_decode_str;
 
 use super::encode::Rows;
 use super::problem::bad_request;
-use d3b_replica::{Level, ReadOptions, time};
+use d3b::time;
+use d3b_replica::{Level, ReadOptions};
 
 /// The default timeout of a request.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);

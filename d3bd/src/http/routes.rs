@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 use d3b::api::access::{
     AccessChanged, AccountChanges, AccountList, CreatedToken, Login, NewAccount, SessionInfo, TokenList, TokenRequest,
 };
+use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
 use d3b::api::{
     AddReplica, Begun, Cancelled, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList, DebugInfo,
     LogEntryInfo, LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome, Restore, Schema,
@@ -188,11 +189,20 @@ pub(super) const ROUTES: &[Route] = &[
     get("/v1/admin/debug", Admin, "Get settings and recent log lines for a bug report", handler!(admin::debug), json!(DebugInfo)),
     get("/v1/backup", Admin, "Back the cluster up", handler!(backup::backup), &[("application/vnd.d3b.backup", schema_of::<Binary>)])
         .with(&[&[parameter("whole", ParameterKind::Flag, "Fail if a database is damaged on this replica")], TIMEOUT]),
-    post("/v1/restore", Admin, "Restore a backup into an empty cluster", handler!(backup::restore))
+    post("/v1/backup/check", Admin, "Try what the store of the continuous backup can do", handler!(backup::check)).returns(200, json!(Vec<StoreCheck>)),
+    get("/v1/backup/list", Admin, "Tell from when to when the continuous backup can restore", handler!(backup::list), json!(Vec<BackupSpan>)),
+    post("/v1/backup/verify", Admin, "Read and check what a restore of the newest moment needs", handler!(backup::verify))
+        .with(&[&[parameter("all", ParameterKind::Flag, "What any moment needs")]]).returns(200, json!(BackupVerified)),
+    put("/v1/restore/files/{sha256}", Admin, "Send a file for a restore", handler!(backup::put_file, 0)).takes(&[(ANY, schema_of::<Binary>)]).returns(204, &[]),
+    post("/v1/restore/files/{sha256}", Admin, "Keep a file for a restore, if this replica has it", handler!(backup::keep_file, 0)).returns(204, &[]),
+    post("/v1/restore", Admin, "Restore a backup into an empty cluster, or one database of it into any", handler!(backup::restore))
         .with(&[&[
             parameter("slot", ParameterKind::Number, "Restore the state after this slot of the old log"),
             parameter("time", ParameterKind::Text, "Restore the last state at this time"),
             parameter("log", ParameterKind::Flag, "A second, later backup follows the first one"),
+            parameter("db", ParameterKind::Text, "Only this database"),
+            parameter("as", ParameterKind::Text, "Its new name"),
+            parameter("staged", ParameterKind::Text, "Instead of a body: the SHA-256 of a list of files that were sent before"),
         ], TIMEOUT])
         .takes(&[(ANY, schema_of::<Binary>)]).returns(200, json!(Restore)),
 

@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use d3b::api::{Begun, SlotAnswer};
+use d3b::time::{milliseconds, rfc3339};
 use d3b::{Counters, DatabaseName, Problem, Statement};
-use d3b_replica::time::{milliseconds, rfc3339};
 use d3b_replica::{Answered, BeginOptions, TRANSACTION_IDLE_MAX};
 use hyper::StatusCode;
 use schemars::JsonSchema;

@@ -433,7 +433,10 @@ impl StandInData {
             | Operation::KeepChanges { .. }
             | Operation::Script { .. }
             | Operation::Catalogue(
-                CatalogueChange::RawUpload { .. } | CatalogueChange::RawDelete { .. } | CatalogueChange::Restore { .. },
+                CatalogueChange::RawUpload { .. }
+                | CatalogueChange::RawDelete { .. }
+                | CatalogueChange::Restore { .. }
+                | CatalogueChange::RestoreDatabase { .. },
             ) => Err(Rejection::new(Code::BadRequest, "no client here asks for that")),
         }
     }

@@ -8,7 +8,7 @@ use d3b::{Answer, BlobReference, CatalogueChange, DatabaseId, DatabaseName, Oper
 use d3b_sqlite::error::OperationError;
 
 use super::Changed;
-use super::install::Plan;
+use super::install::{Plan, install_copy};
 use super::restore::{Gathered, LocalBackup};
 use super::revoked::Revoked;
 use crate::Blobs;
@@ -93,6 +93,11 @@ impl CatalogueWork {
             let blob = operation.blob().filter(|blob| blob.size > 0);
             match (blob, blob.and_then(|blob| blobs.path(&blob.digest))) {
                 (Some(missing), None) => Ok(Some(Obstacle::File(missing))),
+                (Some(blob), Some(path)) if matches!(change, CatalogueChange::RestoreDatabase { .. }) => {
+                    install_copy(&work.directory, changed.id, entry.slot, (blob, &path))
+                        .map_err(ApplyError::Install)?;
+                    Ok(None)
+                }
                 (blob, path) => work.make_files(catalogue, changed, entry, blob.zip(path.as_deref())).map(|()| None),
             }
         };

@@ -195,10 +195,11 @@ pub(crate) fn change(
 ) -> Result<Changed, OperationError> {
     let Entry { slot, keyed, .. } = entry;
     match change {
-        CatalogueChange::Upload { name, owner, file_id, mode, .. } => {
+        CatalogueChange::Upload { name, owner, file_id, .. }
+        | CatalogueChange::RestoreDatabase { name, owner, file_id, .. } => {
             check_reserved(name)?;
             let replaced = live(catalogue, name)?;
-            if matches!(mode, InsertMode::CreateOnly) && replaced.is_some() {
+            if !matches!(change, CatalogueChange::Upload { mode: InsertMode::Replace, .. }) && replaced.is_some() {
                 return Err(Rejection::new(Code::Exists, format!("there is a database {name} already"))
                     .with_hint("replace it explicitly, or choose another name")
                     .into());

@@ -9,13 +9,15 @@ use d3b::archive::{ArchivedMember, Header};
 use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Problem};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, stopping};
 use crate::apply::ApplierRequest;
-use crate::backup::{self, BackupRequest, PreparedBackup, RestorePoint, RestoredFiles, Unpacked};
+use crate::backup::{self, BackupRequest, PreparedBackup, RestoreWish, RestoredFiles, Unpacked};
 use crate::blocking::{BlockingTask, blocking};
 use crate::replies::UnsentWrite;
-use crate::snapshot::exchange::CopyPurpose;
+use crate::snapshot::exchange::{BackupSource, CopyPurpose};
+use d3b_bucket::repository::Repository;
 use d3b_driver::WriteRequest;
 use d3b_engine::reader::DatabasePage;
 
@@ -25,6 +27,19 @@ const PIECE: usize = 256 << 10;
 const PIECES_MAX: usize = 4;
 /// How many files are offered to the other replicas at once.
 const OFFERS_MAX: usize = 8;
+
+/// The most media files of a single restored database. Its entry lists them.
+const MEDIA_MAX: usize = 200_000;
+/// For how long an interrupted restore can go on.
+const STAGED_MAX: std::time::Duration = std::time::Duration::from_secs(86_400);
+
+/// The files that a client has sent for a restore.
+#[derive(Default)]
+pub(super) struct StagedFiles {
+    files: std::collections::HashMap<Digest, crate::blobs::Kept>,
+    /// The task that lets them go.
+    expiry: Option<AbortOnDropHandle<()>>,
+}
 
 /// A backup that is ready to be sent to a client.
 pub struct BackupStream {
@@ -71,6 +86,7 @@ impl Write for Pieces {
 
 /// Passes the bytes of an archive to the thread that unpacks it.
 pub struct Intake {
+    wish: RestoreWish,
     sender: mpsc::Sender<Bytes>,
     unpacked: BlockingTask<Result<Unpacked, Problem>>,
     _place: OwnedSemaphorePermit,
@@ -152,6 +168,30 @@ impl BackupApi<'_> {
         self.handle.read_index(deadline).await?;
         let place = self.handle.inner.limits.backup.begin();
         let place = place.ok_or_else(|| Problem::new(Code::Overloaded, "this replica is already taking a backup"))?;
+        let (source, about) = self.begin(whole, time).await?;
+        // `client` is dropped when the client gives up. The thread that makes the copies notices that and stops.
+        let (abandoned, client) = oneshot::channel::<()>();
+        let handle = self.handle.clone();
+        let runtime = tokio::runtime::Handle::current();
+        let others = self.handle.parts().other_replicas();
+        let prepared = blocking(move || {
+            let parts = handle.parts();
+            let context = backup::BackupContext {
+                log: &parts.log,
+                blobs: &parts.blobs,
+                applied: &|| parts.readers.progress().queued(),
+                abandoned: &|| abandoned.is_closed(),
+            };
+            let fetch = |blob| runtime.block_on(parts.fetcher.fetch(blob, &others)).map_err(|error| error.to_string());
+            backup::prepare(source, about, &context, &fetch)
+        })
+        .await?;
+        drop(client);
+        Ok(BackupStream { prepared: prepared?, place })
+    }
+
+    /// Waits for the checkpoint with which a backup begins.
+    pub(super) async fn begin(self, whole: bool, time: SystemTime) -> Result<(BackupSource, BackupRequest), Problem> {
         let (reply, source) = oneshot::channel();
         self.handle
             .parts()
@@ -171,41 +211,57 @@ impl BackupApi<'_> {
                 .map(|member| ArchivedMember { id: member.id, peer: member.peer, role: member.role })
                 .collect(),
         };
-        // `client` is dropped when the client gives up. The thread that makes the copies notices that and stops.
-        let (abandoned, client) = oneshot::channel::<()>();
-        let handle = self.handle.clone();
-        let runtime = tokio::runtime::Handle::current();
-        let others = self.handle.parts().other_replicas();
-        let prepared = blocking(move || {
-            let parts = handle.parts();
-            let context = backup::BackupContext {
-                log: &parts.log,
-                blobs: &parts.blobs,
-                fetch: &|reference| {
-                    runtime.block_on(parts.fetcher.fetch(reference, &others)).map_err(|error| error.to_string())
-                },
-                applied: &|| parts.readers.progress().queued(),
-                abandoned: &|| abandoned.is_closed(),
-            };
-            backup::prepare(source, about, &context)
-        })
-        .await?;
-        drop(client);
-        Ok(BackupStream { prepared: prepared?, place })
+        Ok((source, about))
     }
 
-    /// Begins to receive an archive. With `more`, archives of later backups follow directly after it, the oldest first.
+    /// Reads the store of the continuous backup, on a thread that may block.
+    ///
+    /// # Errors
+    /// `precondition` without `backup.url`, or if the store fails; `overloaded` while another request reads it.
+    pub async fn on_store<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&Repository) -> Result<T, Problem> + Send + 'static,
+    ) -> Result<T, Problem> {
+        let Some(settings) = &self.handle.parts().backup.settings else {
+            return Err(Problem::new(Code::Precondition, "this replica makes no continuous backups")
+                .with_hint("set backup.url, or give d3bctl the URL of a store"));
+        };
+        let repository = settings.repository(self.handle.cluster().cluster);
+        let place = super::place(&self.handle.inner.limits.stores, None).await?;
+        blocking(move || (read(&repository), place).0).await?
+    }
+
+    /// Keeps a file for a restore, until the restore ends or [`STAGED_MAX`] after the last call. Returns whether it is here.
+    pub fn stage(self, digest: Digest) -> bool {
+        let blobs = &self.handle.parts().blobs;
+        let (kept, is_here) = (blobs.keep(&digest), blobs.contains(&digest));
+        let weak = std::sync::Arc::downgrade(&self.handle.inner.staged);
+        let mut staged = self.handle.inner.staged.lock().expect("no panic while held");
+        staged.files.extend(is_here.then_some((digest, kept)));
+        staged.expiry = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            tokio::time::sleep(STAGED_MAX).await;
+            weak.upgrade().inspect(|staged| staged.lock().expect("no panic while held").files.clear());
+        })));
+        is_here
+    }
+
+    /// Begins to receive an archive, or takes the files of a [`d3b::archive::StagedRestore`] with the digest `staged`.
+    /// With `more`, archives of later backups follow directly after it, the oldest first.
     ///
     /// # Errors
     /// `exists` if this cluster already has a database, `overloaded` while this replica restores another backup.
     pub async fn begin_restore(
         self,
-        more: bool,
+        wish: RestoreWish,
+        (staged, more): (Option<Digest>, bool),
         key: Option<&IdempotencyKey>,
         deadline: Instant,
     ) -> Result<Intake, Problem> {
         let read = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
-        let databases = self.handle.databases().list(DatabasePage::default(), read).await?.databases;
+        wish.database.iter().flat_map(|(old, new)| [old, new]).try_for_each(super::databases::refuse_catalogue)?;
+        let only = wish.database.iter().map(|(_, name)| name.clone()).collect();
+        let databases =
+            self.handle.databases().list(DatabasePage { only, ..DatabasePage::default() }, read).await?.databases;
         if !databases.is_empty() {
             // The client may repeat a request that has succeeded. Then it gets the first answer and not this error.
             let repeated = match key {
@@ -215,7 +271,10 @@ impl BackupApi<'_> {
                 None => false,
             };
             if !repeated {
-                return Err(not_empty(databases.len()));
+                return Err(match &wish.database {
+                    Some((_, name)) => Problem::new(Code::Exists, format!("there is a database {name} already")),
+                    None => not_empty(databases.len()),
+                });
             }
         }
         let place = self.handle.inner.limits.restore.begin();
@@ -224,6 +283,9 @@ impl BackupApi<'_> {
         let (sender, receiver) = mpsc::channel(PIECES_MAX);
         let blobs = self.handle.parts().blobs.clone();
         let unpacked = blocking(move || {
+            if let Some(list) = staged {
+                return Unpacked::staged(&list, &blobs);
+            }
             let mut from = IncomingBytes { receiver, piece: Bytes::new() };
             let mut unpacked = Unpacked::first(&mut from, &blobs)?;
             if more {
@@ -240,7 +302,7 @@ impl BackupApi<'_> {
                     .with_hint("log=true announces that archives of later backups follow")),
             }
         });
-        Ok(Intake { sender, unpacked, _place: place })
+        Ok(Intake { wish, sender, unpacked, _place: place })
     }
 
     /// Restores the received archive, if this cluster is still empty.
@@ -251,19 +313,37 @@ impl BackupApi<'_> {
     pub async fn finish_restore(
         self,
         intake: Intake,
-        point: RestorePoint,
         options: impl FnOnce(&Digest) -> Result<WriteOptions, Problem>,
     ) -> Result<RestoreAnswer, Problem> {
-        let Intake { sender, unpacked, _place } = intake;
+        let Intake { wish, sender, unpacked, _place } = intake;
         drop(sender);
         let unpacked = unpacked.await??;
         let blobs = self.handle.parts().blobs.clone();
         // A repeated restore of the same archive must count as the same request, although the files that it makes may
         // differ in their bytes. So the identity of the request does not include these files.
-        let identity = serde_json::to_vec(&(&unpacked.header, format!("{point:?}")));
+        let identity = serde_json::to_vec(&(&unpacked.header, format!("{wish:?}")));
         let identity = Digest::of(&identity.map_err(|error| Problem::new(Code::Internal, error.to_string()))?);
-        let restored = blocking(move || backup::replay(&unpacked, point, &blobs)).await??;
-        let RestoredFiles { manifest, reference, time_ms, left_out, kept } = restored;
+        let name = wish.database.as_ref().map(|(_, name)| name.clone());
+        let restored = blocking(move || backup::replay(&unpacked, &wish, &blobs)).await??;
+        let RestoredFiles { manifest, reference, time_ms, owner, left_out, kept } = restored;
+        let change = match (name, manifest.databases.first()) {
+            (None, _) => CatalogueChange::Restore { manifest: reference },
+            (Some(_), Some(_)) if manifest.media.len() > MEDIA_MAX => {
+                return Err(Problem::new(
+                    Code::TooLarge,
+                    format!("the database has more than {MEDIA_MAX} media files"),
+                )
+                .with_hint("restore all databases into a new cluster"));
+            }
+            (Some(name), Some(only)) => {
+                let (file_id, media) = (super::databases::file_id(&name), manifest.media.clone());
+                CatalogueChange::RestoreDatabase { name, owner, file_id, blob: only.file, media }
+            }
+            (Some(_), None) => {
+                let problem = left_out.first().map_or("", |it| &it.problem);
+                return Err(Problem::new(Code::DigestMismatch, format!("the database cannot be restored: {problem}")));
+            }
+        };
         let options = options(&identity)?;
         let files: Vec<BlobReference> = manifest.files().chain(manifest.media.iter().copied()).collect();
         // With many files, the grace period of the first ones may be nearly over at the end. The second round renews
@@ -272,9 +352,9 @@ impl BackupApi<'_> {
             let offers = futures_util::stream::iter(files.clone()).map(Ok);
             offers.try_for_each_concurrent(OFFERS_MAX, |file| self.hold(file, options.deadline)).await?;
         }
-        let write =
-            self.handle.write(Operation::Catalogue(CatalogueChange::Restore { manifest: reference }), options).await?;
+        let write = self.handle.write(Operation::Catalogue(change), options).await?;
         drop(kept);
+        *self.handle.inner.staged.lock().expect("no panic while held") = StagedFiles::default();
         Ok(RestoreAnswer {
             write,
             cluster: manifest.cluster,

@@ -8,7 +8,7 @@ use d3b::access::Accounts;
 use d3b::{Author, Client, Code, Rejection, Rights};
 use tokio_util::sync::CancellationToken;
 
-use crate::time::now_ms;
+use d3b::time::now_ms;
 
 /// How often a long request checks whether its client is still connected.
 const LOOK: Duration = Duration::from_millis(250);

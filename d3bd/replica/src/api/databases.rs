@@ -96,7 +96,7 @@ impl DatabaseApi<'_> {
                 Ok(Recorded {
                     key,
                     slot: stored.slot,
-                    time: crate::time::rfc3339(stored.time_ms),
+                    time: d3b::time::rfc3339(stored.time_ms),
                     outcome: stored.outcome,
                 })
             })
@@ -273,13 +273,13 @@ impl ExportedFile {
 
 /// Makes the id that raw clients find in `tables.fileid`: a file name, or a digest if the database's name is too long
 /// for that.
-fn file_id(name: &DatabaseName) -> FileId {
+pub(super) fn file_id(name: &DatabaseName) -> FileId {
     FileId::new(format!("{name}.sqlite3"))
         .or_else(|_| FileId::new(Digest::of(name.as_str().as_bytes()).to_string()))
         .expect("a digest is a valid file id")
 }
 
-fn refuse_catalogue(name: &DatabaseName) -> Result<(), Problem> {
+pub(super) fn refuse_catalogue(name: &DatabaseName) -> Result<(), Problem> {
     if name.is_catalogue() {
         return Err(Problem::new(
             Code::Forbidden,

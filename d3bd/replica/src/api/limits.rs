@@ -24,6 +24,8 @@ pub(super) struct Limits {
     pub exports: Shares,
     /// Requests to other replicas on behalf of clients. Each has a connection.
     pub remote: Shares,
+    /// Requests that read the store of the backup.
+    pub stores: Shares,
     pub backup: OneAtATime,
     pub restore: OneAtATime,
     pub log_check: OneAtATime,
@@ -39,6 +41,7 @@ impl Default for Limits {
             checks: Shares::new("places for checks of uploaded databases", 4),
             exports: Shares::new("places for copies of databases", 16),
             remote: Shares::new("places for requests to other replicas", 256),
+            stores: Shares::new("places for requests to the store of the backup", 4),
             backup: OneAtATime::default(),
             restore: OneAtATime::default(),
             log_check: OneAtATime::default(),

@@ -4,6 +4,7 @@ mod access;
 mod admin;
 mod backup;
 pub mod client;
+pub(crate) mod continuous;
 mod databases;
 mod limits;
 mod log;
@@ -158,6 +159,7 @@ pub(crate) struct Parts {
     pub(crate) applier_requests: crate::apply::ApplierRequests,
     /// Statements that take at least this long are logged; `None` for none.
     pub(crate) slow: Option<Duration>,
+    pub(crate) backup: Arc<crate::backup::BackupState>,
 }
 
 impl Parts {
@@ -221,6 +223,7 @@ struct Inner {
     running: StatementList,
     next_ticket: AtomicU64,
     limits: Limits,
+    staged: Arc<Mutex<backup::StagedFiles>>,
 }
 
 /// Sends requests to the replica. It reads and writes by itself, and has a type for each other group of requests.
@@ -236,7 +239,9 @@ impl Handle {
         // before.
         let next_ticket = AtomicU64::new(parts.incarnation >> 1);
         let running = StatementList::new(parts.slow);
-        let handle = Handle { inner: Arc::new(Inner { parts, running, next_ticket, limits: Limits::default() }) };
+        let handle = Handle {
+            inner: Arc::new(Inner { parts, running, next_ticket, limits: Limits::default(), staged: Arc::default() }),
+        };
         handle.parts().transactions.start(WeakHandle(Arc::downgrade(&handle.inner)));
         handle
     }

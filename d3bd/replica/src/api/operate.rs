@@ -60,6 +60,7 @@ impl Handle {
             state: status.phase.name().to_owned(),
             replicas: replicas.collect(),
             damaged: damaged.into_iter().map(|(id, problem)| DamagedDatabase { id: id.to_string(), problem }).collect(),
+            backup: parts.backup.status(),
             complaints: parts.readers.all_complaints(),
             divergent: status.divergences.iter().map(crate::describe::divergence).collect(),
             certificates: parts.certificates.iter().map(|certificates| certificates.to_api()).collect(),

@@ -153,7 +153,7 @@ impl AdminApi<'_> {
                 id: request.id.clone(),
                 account: request.author.identity.name(),
                 db: statement.db.to_string(),
-                since: crate::time::rfc3339(u64::try_from(began.as_millis()).ok()?),
+                since: d3b::time::rfc3339(u64::try_from(began.as_millis()).ok()?),
                 kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
                 statement: d3b::beginning(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
             })

@@ -74,7 +74,7 @@ impl TransactionApi<'_> {
     ///
     /// # Errors
     /// `not-ready`: this replica has not heard a leader yet.
-    fn log_time_ms(self) -> Result<u64, Rejection> {
+    pub(super) fn log_time_ms(self) -> Result<u64, Rejection> {
         let Some((time, at)) = self.handle.status().log_time else {
             return Err(Rejection::new(Code::NotReady, "no leader has been heard from yet"));
         };

@@ -45,6 +45,15 @@ enum UploadState {
 }
 
 impl BlobUpload {
+    /// Keeps the file from the other replicas until an operation names it.
+    #[must_use]
+    pub fn local(mut self) -> BlobUpload {
+        if let UploadState::Idle(writer) = &mut self.state {
+            writer.forward_never();
+        }
+        self
+    }
+
     /// Takes the next bytes.
     ///
     /// # Errors

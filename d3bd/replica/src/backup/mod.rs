@@ -7,15 +7,20 @@
 //! 1. The replica that gets the request [unpacks](`Unpacked`) the archive.
 //! 2. It [replays](`replay`) the archive's log on the databases, with an engine that it only uses for that.
 //! 3. It offers the resulting files to the other replicas, and proposes the operation that restores them.
+//!
+//! A continuous backup (`api/continuous.rs`) has the same copies and the same log in a bucket. To restore it, d3bctl sends the files
+//! one by one, which takes the place of step 1.
 
 mod records;
 mod replay;
+mod status;
 mod take;
 mod unpack;
 
-pub use replay::RestorePoint;
+pub use replay::RestoreWish;
 pub(crate) use replay::{RestoredFiles, replay};
-pub(crate) use take::{BackupContext, BackupRequest, PreparedBackup, prepare};
+pub(crate) use status::{BackupState, STATUS_PATH};
+pub(crate) use take::{BackupContext, BackupRequest, CopySink, PreparedBackup, copy_all, prepare};
 pub(crate) use unpack::Unpacked;
 
 use d3b::archive::ArchiveError;

@@ -1,10 +1,7 @@
 //! The encoding of log records in an archive.
 
-use d3b::archive::LOG_BYTES_MAX;
+use d3b::archive::{LOG_BYTES_MAX, LOG_VERSION as VERSION};
 use d3b_paxos::types::Record;
-
-/// The version of the encoding, its first byte.
-const VERSION: u8 = 1;
 
 /// Encodes a range of the log.
 pub(super) fn encode(records: &[Record]) -> Vec<u8> {

@@ -1,29 +1,27 @@
 //! Brings the databases of an archive to one slot: a separate engine applies the archive's log to them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use d3b::api::LeftOut;
 use d3b::entry::ChosenEntry;
-use d3b::restore::{RestoreManifest, RestoredDatabase};
-use d3b::{BlobReference, Code, Problem, Slot};
+use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
+use d3b::{BlobReference, Code, DatabaseName, Problem, Slot};
 use d3b_engine::snapshot::leave_out;
 use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_restorable};
-use d3b_paxos::types::{Payload, Record, Voided};
+use d3b_paxos::types::{Payload, Record};
 
 use super::{Unpacked, records};
 use crate::blobs::{BlobStore, Kept};
 use crate::error::io_problem;
 use d3b_driver::entries::chosen_entry;
 
-/// The state to restore from an archive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RestorePoint {
-    /// The state at the end of the archive. If there is a later archive too, this is still the end of the first one.
-    End,
-    /// The state after this slot.
-    Slot(u64),
-    /// The last state at this log time, in milliseconds since 1970.
-    Time(u64),
+/// What to restore.
+#[derive(Debug, Clone)]
+pub struct RestoreWish {
+    pub point: RestorePoint,
+    /// Only the database with the first name, under the second one.
+    pub database: Option<(DatabaseName, DatabaseName)>,
 }
 
 /// The restored files, which are blobs now and all stand at one slot.
@@ -33,6 +31,8 @@ pub(crate) struct RestoredFiles {
     pub(crate) reference: BlobReference,
     /// The log time of the slot, in milliseconds since 1970.
     pub(crate) time_ms: u64,
+    /// The owner, if one database is restored.
+    pub(crate) owner: String,
     /// Databases that cannot be restored.
     pub(crate) left_out: Vec<LeftOut>,
     /// Protects the manifest and every file from garbage collection.
@@ -44,9 +44,9 @@ pub(crate) struct RestoredFiles {
 /// # Errors
 /// The archive does not contain the wanted state or a file that is needed for it, the archive is damaged, or this
 /// replica's disk is full.
-pub(crate) fn replay(unpacked: &Unpacked, point: RestorePoint, store: &BlobStore) -> Result<RestoredFiles, Problem> {
+pub(crate) fn replay(unpacked: &Unpacked, wish: &RestoreWish, store: &BlobStore) -> Result<RestoredFiles, Problem> {
     let log = ArchivedLog { unpacked };
-    let (slot, time_ms) = log.find(point)?;
+    let (slot, time_ms) = log.find(wish.point)?;
     let mut engine = Engine::open(&unpacked.databases(), d3b_engine::Options::default()).map_err(unusable)?;
     if engine.resume_after().0 != unpacked.header.from {
         return Err(damaged("its catalogue stands at another slot than its header says"));
@@ -56,21 +56,12 @@ pub(crate) fn replay(unpacked: &Unpacked, point: RestorePoint, store: &BlobStore
     if engine.applied() != slot {
         return Err(damaged("its log has gaps"));
     }
-    let mut media = std::collections::BTreeMap::new();
-    let mut gather = |reference: BlobReference| {
-        media.insert(reference.digest, reference);
-    };
-    engine.media(&mut gather).map_err(unusable)?;
-    let media: Vec<BlobReference> = media.into_values().collect();
-    let missing = media.iter().filter(|reference| unpacked.path(&reference.digest).is_none()).count();
-    if missing > 0 {
-        let detail = format!(
-            "{missing} media files that existed at slot {slot} are in no archive: they were deleted before the later \
-             backup was taken"
-        );
-        return Err(Problem::new(Code::NotFound, detail).with_hint("another slot may have all of its files"));
-    }
-    Collecting { unpacked, store, kept: Vec::new() }.collect(&mut engine, media, slot, time_ms)
+    let only = wish.database.as_ref().map(|(name, _)| name);
+    let described = only.map(|name| engine.readers().describe().database(name)).transpose().map_err(|rejection| {
+        Problem { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
+    })?;
+    let restored = Collecting { unpacked, store, kept: Vec::new() }.collect(engine, only, slot, time_ms)?;
+    Ok(RestoredFiles { owner: described.map(|database| database.owner).unwrap_or_default(), ..restored })
 }
 
 fn damaged(problem: &str) -> Problem {
@@ -94,13 +85,13 @@ fn unusable(fatal: Fatal) -> Problem {
     }
 }
 
-fn apply(engine: &mut Engine, records: &[Record], voided: &Voided, unpacked: &Unpacked) -> Result<(), Problem> {
+fn apply(engine: &mut Engine, records: &[Record], voided: &BTreeSet<Slot>, unpacked: &Unpacked) -> Result<(), Problem> {
     let last = records.last().map_or(engine.applied(), |record| record.slot);
     while engine.applied() < last {
         let queued = engine.queued();
         let rest = records.iter().filter(|record| record.slot > queued);
         let entries: Vec<ChosenEntry<'_>> =
-            rest.map(|record| chosen_entry(record, voided.contains(record.slot))).collect();
+            rest.map(|record| chosen_entry(record, voided.contains(&record.slot))).collect();
         let progress = engine.apply(&entries, unpacked).map_err(unusable)?;
         if engine.load().without_room > 0 {
             return Err(Problem::new(Code::DiskFull, "the disk has no room for the databases of the backup")
@@ -146,17 +137,17 @@ impl ArchivedLog<'_> {
 
     /// The entries that the cluster has voided. A voided entry would end the process that applies it, so this also
     /// reads the log after the wanted slot: the cluster voids an entry later than it chooses it.
-    fn voided(&self) -> Result<Voided, Problem> {
-        let mut newest = None;
+    fn voided(&self) -> Result<BTreeSet<Slot>, Problem> {
+        let mut voided: BTreeSet<Slot> = self.unpacked.voided.iter().copied().map(Slot).collect();
         self.each(self.last(), &mut |records| {
             for record in records {
                 if let Payload::Configuration(configuration) = &record.entry.payload {
-                    newest = Some(configuration.voided.clone());
+                    voided.extend(configuration.voided.slots());
                 }
             }
             Ok(())
         })?;
-        Ok(newest.unwrap_or_default())
+        Ok(voided)
     }
 
     fn last(&self) -> Slot {
@@ -206,7 +197,7 @@ impl ArchivedLog<'_> {
                 format!("slot {slot} cannot be restored: the archive reaches from slot {least} to {last}")
             }
             RestorePoint::Time(_) => {
-                let [from, to] = [least_ms, end_ms].map(crate::time::rfc3339);
+                let [from, to] = [least_ms, end_ms].map(d3b::time::rfc3339);
                 format!("that time cannot be restored: the archive reaches from {from} to {to}")
             }
         };
@@ -225,25 +216,49 @@ struct Collecting<'a> {
 impl Collecting<'_> {
     fn collect(
         mut self,
-        engine: &mut Engine,
-        media: Vec<BlobReference>,
+        mut engine: Engine,
+        only: Option<&DatabaseName>,
         slot: Slot,
         time_ms: u64,
     ) -> Result<RestoredFiles, Problem> {
         let mut source = engine.begin_snapshot().map_err(unusable)?;
+        // No connection may be open when a file is moved.
+        drop(engine);
         source.accept_damaged();
         let mut pace = |bytes| self.store.room()?.for_file(bytes);
         let copies = self.unpacked.copies();
         let path = copies.join("catalogue");
         let (_, listed) = source.copy_catalogue(&path, &mut pace).map_err(uncopied)?;
         let (mut databases, mut left_out, mut ids) = (Vec::new(), Vec::new(), Vec::new());
-        for one in listed {
-            let path = copies.join(one.id().to_string());
+        let staged = self.unpacked.header.databases.iter().filter(|it| self.unpacked.is_staged(&it.file.sha256));
+        let (staged, mut media): (BTreeMap<_, _>, _) = (staged.map(|it| (&it.id, it)).collect(), BTreeMap::new());
+        for one in listed.into_iter().filter(|one| only.is_none_or(|name| name == one.name())) {
+            let id = one.id().to_string();
+            let (path, known) = (copies.join(&id), staged.get(&id));
             let mut pace = |bytes| self.store.room()?.for_file(bytes);
-            let problem = match source.copy(&one, &path, |_| false, &mut pace) {
+            let copied = source.copy(
+                &one,
+                &path,
+                |slot| only.is_none() && known.is_some_and(|known| known.slot == slot.0),
+                &mut pace,
+            );
+            // If no entry has changed the database, the staged file is the result. Its working copy is checked in its place.
+            let unchanged = known.filter(|_| copied.as_ref().is_ok_and(|copied| !copied.written));
+            let working = self.unpacked.databases().join(format!("{id}.sqlite3"));
+            if unchanged.is_some() {
+                std::fs::rename(&working, &path).map_err(io_problem)?;
+            }
+            let problem = match copied {
                 Ok(_) => match check_restorable(&path, one.id()) {
                     Ok(()) => {
-                        let file = self.import(&path)?;
+                        d3b_engine::media_of_file(&path, &mut |file| _ = media.insert(file.digest, file))
+                            .map_err(|error| damaged(&error.to_string()))?;
+                        let file = match unchanged {
+                            Some(known) => self.keep(known.file.into()),
+                            None => self.import(&path)?,
+                        };
+                        // They only take room now.
+                        let _ = [&path, &working].map(std::fs::remove_file);
                         databases.push(RestoredDatabase { id: one.id(), name: one.name().clone(), file });
                         continue;
                     }
@@ -253,7 +268,7 @@ impl Collecting<'_> {
                 Err(damaged @ SnapshotError::Damaged { .. }) => damaged.to_string(),
                 Err(error) => return Err(uncopied(error)),
             };
-            let (id, name) = (one.id().to_string(), one.name().to_string());
+            let name = one.name().to_string();
             // The backup may know more about it.
             let known = self.unpacked.header.left_out.iter().find(|known| known.id == id);
             left_out.push(LeftOut { problem: known.map_or(problem, |known| known.problem.clone()), id, name });
@@ -263,9 +278,17 @@ impl Collecting<'_> {
             leave_out(&path, &ids).map_err(|error| damaged(&error.to_string()))?;
         }
         let catalogue = self.import(&path)?;
+        let media: Vec<BlobReference> = media.into_values().collect();
         for reference in &media {
-            let path = self.unpacked.path(&reference.digest).expect("it was looked for");
-            if self.import(&path)? != *reference {
+            let path = self.unpacked.path(&reference.digest).ok_or_else(|| {
+                let detail = format!(
+                    "media files that existed at slot {slot} are in no archive: they were deleted before the later backup \
+                     was taken"
+                );
+                Problem::new(Code::NotFound, detail).with_hint("another slot may have all of its files")
+            })?;
+            let is_staged = self.unpacked.is_staged(&reference.digest);
+            if *reference != if is_staged { self.keep(*reference) } else { self.import(&path)? } {
                 return Err(damaged("a media file has another size than its database says"));
             }
         }
@@ -273,7 +296,12 @@ impl Collecting<'_> {
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
         let (reference, kept) = self.store.put(&manifest.encode()).map_err(io_problem)?;
         self.kept.push(kept);
-        Ok(RestoredFiles { manifest, reference, time_ms, left_out, kept: self.kept })
+        Ok(RestoredFiles { manifest, reference, time_ms, owner: String::new(), left_out, kept: self.kept })
+    }
+
+    fn keep(&mut self, file: BlobReference) -> BlobReference {
+        self.kept.push(self.store.keep(&file.digest));
+        file
     }
 
     fn import(&mut self, path: &Path) -> Result<BlobReference, Problem> {

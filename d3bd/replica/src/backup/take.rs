@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use d3b::api::LeftOut;
-use d3b::archive::{self, ArchiveWriter, Header, LogRange};
+use d3b::archive::{self, ArchiveWriter, ArchivedDatabase, Header, LogRange};
 use d3b::{BlobReference, Code, Digest, Problem, Slot};
 use d3b_engine::SnapshotError;
 use d3b_engine::snapshot::Copied;
@@ -39,8 +39,6 @@ pub(crate) struct BackupRequest {
 pub(crate) struct BackupContext<'a> {
     pub(crate) log: &'a LogReader,
     pub(crate) blobs: &'a BlobStore,
-    /// Fetches a missing file from a peer.
-    pub(crate) fetch: &'a dyn Fn(BlobReference) -> Result<(), String>,
     /// The last slot that any copy of a database can contain by now.
     pub(crate) applied: &'a dyn Fn() -> Slot,
     /// Whether the client has given up.
@@ -67,46 +65,25 @@ pub(crate) fn prepare(
     mut backup: BackupSource,
     about: BackupRequest,
     context: &BackupContext<'_>,
+    fetch: &dyn Fn(BlobReference) -> Result<(), String>,
 ) -> Result<PreparedBackup, Problem> {
-    if !about.whole {
-        backup.source.accept_damaged();
-    }
-    let source = &backup.source;
-    let mut copies = Copies { context, files: Vec::new(), databases: Vec::new(), media: BTreeMap::new() };
-    let listed = copies.add(|to, pace| source.copy_catalogue(to, pace))?;
-    let mut left_out = Vec::new();
-    for one in &listed {
-        let added = copies.add(|to, pace| source.copy(one, to, |_| false, pace).map(|copied| (copied, ())));
-        match added {
-            Err(problem) if !about.whole && problem.code == Code::DatabaseFenced => {
-                tracing::warn!(problem = problem.detail, "a database is left out of a backup");
-                left_out.push(LeftOut {
-                    id: one.id().to_string(),
-                    name: one.name().to_string(),
-                    problem: problem.detail,
-                });
-            }
-            added => added?,
-        }
-    }
-    let Copies { files, databases, mut media, .. } = copies;
-    // No copy contains an entry above `slot`, and the log holds every entry up to there.
-    let from = source.slot();
-    let slot = (context.applied)();
+    let mut copies = Copies::default();
+    let header = copy_all(&mut backup, about, context, &mut copies)?;
+    let Copies { files, mut media } = copies;
     let mut kept = Vec::new();
     let mut blobs = Vec::new();
     for (digest, size) in &media {
         kept.push(context.blobs.keep(digest));
         let reference = BlobReference { digest: *digest, size: *size };
         if !context.blobs.contains(digest) {
-            (context.fetch)(reference).map_err(|error| {
+            fetch(reference).map_err(|error| {
                 Problem::new(Code::NotReady, format!("no reachable replica has a media file: {error}"))
                     .with_hint("see GET /v1/cluster for who is reachable")
             })?;
         }
         blobs.push(reference.into());
     }
-    let scanned = scan(context, from, slot, |reference| {
+    let first = scan(context, Slot(header.from), Slot(header.slot), |reference| {
         if media.insert(reference.digest, reference.size).is_none() {
             kept.push(context.blobs.keep(&reference.digest));
             if context.blobs.contains(&reference.digest) {
@@ -114,22 +91,7 @@ pub(crate) fn prepare(
             }
         }
     })?;
-    let header = Header {
-        format: archive::FORMAT,
-        d3b: env!("CARGO_PKG_VERSION").to_owned(),
-        execution: d3b_engine::EXECUTION,
-        cluster: about.cluster,
-        time: crate::time::rfc3339(crate::time::milliseconds(about.time)),
-        slot: slot.0,
-        time_ms: scanned.time_ms,
-        from: from.0,
-        from_ms: scanned.from_ms,
-        members: about.members,
-        databases,
-        left_out,
-        blobs,
-        log: LogRange { first: scanned.first.0, last: slot.0 },
-    };
+    let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
     let (log, blobs) = (context.log.clone(), context.blobs.clone());
     Ok(PreparedBackup { header, files, _kept: kept, _backup: backup, log, blobs })
 }
@@ -143,80 +105,148 @@ fn fenced(detail: String) -> Problem {
         .with_hint("another replica may have it whole; without whole=true it is left out")
 }
 
-/// The copies that were made so far.
-struct Copies<'a> {
-    context: &'a BackupContext<'a>,
+/// Takes the copies of a backup.
+pub(crate) trait CopySink {
+    /// An earlier copy of a database that the sink still has, and its media files.
+    fn earlier(&self, id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)>;
+    /// `copy` is `None` if the earlier one is still right.
+    fn add(&mut self, of: &ArchivedDatabase, copy: Option<Temporary>, media: Vec<BlobReference>)
+    -> Result<(), Problem>;
+}
+
+/// The copies for an archive.
+#[derive(Default)]
+struct Copies {
     files: Vec<Temporary>,
-    databases: Vec<archive::ArchivedDatabase>,
     /// The media files of these databases, with their sizes.
     media: BTreeMap<Digest, u64>,
 }
 
-impl Copies<'_> {
-    fn add<T>(
+impl CopySink for Copies {
+    fn earlier(&self, _id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)> {
+        None
+    }
+
+    fn add(
         &mut self,
-        copy: impl FnOnce(&Path, d3b_engine::snapshot::Pace<'_>) -> Result<(Copied, T), SnapshotError>,
-    ) -> Result<T, Problem> {
-        let to = Temporary::new(self.context.blobs);
-        let unlimited = Rate::new(0);
-        let mut pace = copies::pace(self.context.blobs, &unlimited, self.context.abandoned);
-        let (copied, rest) = copy(&to.0, &mut pace).map_err(|error| match error {
-            SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_problem(error),
-            SnapshotError::Damaged { .. } => fenced(error.to_string()),
-            other => internal(crate::error::with_causes(&other)),
-        })?;
-        let mut media = Vec::new();
-        d3b_engine::media_of_file(&to.0, &mut |reference| media.push((reference.digest, reference.size)))
-            .map_err(|error| fenced(format!("the media files of {} cannot be listed: {error}", copied.name)))?;
-        self.media.extend(media);
-        let hasher = File::open(&to.0).and_then(|file| hash_file(&file, &mut |_| pace(0))).map_err(io_problem)?;
-        let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
-        self.databases.push(archive::ArchivedDatabase {
-            name: copied.name.to_string(),
-            id: copied.id.to_string(),
-            slot: copied.slot.0,
-            fingerprint: copied.fingerprint.to_string(),
-            damage: copied.damage,
-            file,
-        });
-        self.files.push(to);
-        Ok(rest)
+        _of: &ArchivedDatabase,
+        copy: Option<Temporary>,
+        media: Vec<BlobReference>,
+    ) -> Result<(), Problem> {
+        self.files.extend(copy);
+        self.media.extend(media.iter().map(|blob| (blob.digest, blob.size)));
+        Ok(())
     }
 }
 
-struct Scanned {
-    first: Slot,
-    /// The log time of the slot `from`. If the log begins after it, that of the first entry.
-    from_ms: u64,
-    time_ms: u64,
+/// Copies all databases. Returns their header, without blobs. Blocks.
+pub(crate) fn copy_all(
+    backup: &mut BackupSource,
+    about: BackupRequest,
+    context: &BackupContext<'_>,
+    sink: &mut dyn CopySink,
+) -> Result<Header, Problem> {
+    if !about.whole {
+        backup.source.accept_damaged();
+    }
+    let (source, mut listed) = (&backup.source, Vec::new());
+    let catalogue = copy_one(context, sink, None, |to, _, pace| {
+        let copied;
+        (copied, listed) = source.copy_catalogue(to, pace)?;
+        Ok(copied)
+    })?;
+    let (mut databases, mut left_out) = (vec![catalogue], Vec::new());
+    for one in &listed {
+        let id = one.id().to_string();
+        match copy_one(context, sink, Some(&id), |to, known, pace| source.copy(one, to, |at| Some(at.0) == known, pace))
+        {
+            Err(problem) if !about.whole && problem.code == Code::DatabaseFenced => {
+                tracing::warn!(problem = problem.detail, "a database is left out of a backup");
+                left_out.push(LeftOut { id, name: one.name().to_string(), problem: problem.detail });
+            }
+            copied => databases.push(copied?),
+        }
+    }
+    // No copy contains an entry above `slot`, and the log holds every entry up to there.
+    let (from, slot) = (source.slot(), (context.applied)());
+    let time_at = |slot: Slot| {
+        let slot = slot.max(context.log.base());
+        let records = context.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;
+        Ok::<u64, Problem>(records.first().map_or(0, |record| record.entry.stamp.time_ms))
+    };
+    Ok(Header {
+        format: archive::FORMAT,
+        d3b: env!("CARGO_PKG_VERSION").to_owned(),
+        execution: d3b_engine::EXECUTION,
+        cluster: about.cluster,
+        time: d3b::time::rfc3339(d3b::time::milliseconds(about.time)),
+        slot: slot.0,
+        time_ms: time_at(slot)?,
+        from: from.0,
+        from_ms: time_at(from)?,
+        members: about.members,
+        databases,
+        left_out,
+        blobs: Vec::new(),
+        log: LogRange { first: from.0 + 1, last: slot.0 },
+    })
 }
 
-/// Reads the log up to `slot`, and calls `named` with each file to which an entry refers.
+/// `copy` gets the slot at which no copy is needed.
+fn copy_one(
+    context: &BackupContext<'_>,
+    sink: &mut dyn CopySink,
+    id: Option<&str>,
+    mut copy: impl FnMut(&Path, Option<u64>, d3b_engine::snapshot::Pace<'_>) -> Result<Copied, SnapshotError>,
+) -> Result<ArchivedDatabase, Problem> {
+    let (to, unlimited) = (Temporary::new(context.blobs), Rate::new(0));
+    let mut pace = copies::pace(context.blobs, &unlimited, context.abandoned);
+    let earlier = id.and_then(|id| sink.earlier(id));
+    let copied = copy(&to.0, earlier.as_ref().map(|(it, _)| it.slot), &mut pace).map_err(|error| match error {
+        SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_problem(error),
+        SnapshotError::Damaged { .. } => fenced(error.to_string()),
+        other => internal(crate::error::with_causes(&other)),
+    })?;
+    let fingerprint = copied.fingerprint.to_string();
+    match earlier.filter(|_| !copied.written) {
+        Some((earlier, media)) if earlier.fingerprint == fingerprint => {
+            return sink.add(&earlier, None, media).map(|()| earlier);
+        }
+        // The earlier copy was of a replica that has been repaired since.
+        Some(_) => return copy_one(context, sink, None, copy),
+        None => {}
+    }
+    let mut media = Vec::new();
+    d3b_engine::media_of_file(&to.0, &mut |reference| media.push(reference))
+        .map_err(|error| fenced(format!("the media files of {} cannot be listed: {error}", copied.name)))?;
+    let hasher = File::open(&to.0).and_then(|file| hash_file(&file, &mut |_| pace(0))).map_err(io_problem)?;
+    let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
+    let (name, id) = (copied.name.to_string(), copied.id.to_string());
+    let database = ArchivedDatabase { name, id, slot: copied.slot.0, fingerprint, damage: copied.damage, file };
+    sink.add(&database, Some(to), media).map(|()| database)
+}
+
+/// Reads the log up to `slot`, and calls `named` with each file to which an entry refers. Returns its first slot.
 fn scan(
     context: &BackupContext<'_>,
     from: Slot,
     slot: Slot,
     mut named: impl FnMut(BlobReference),
-) -> Result<Scanned, Problem> {
-    let mut scanned = Scanned { first: context.log.base().max(Slot(1)).min(from.next()), from_ms: 0, time_ms: 0 };
-    let mut next = scanned.first;
+) -> Result<Slot, Problem> {
+    let mut first = context.log.base().max(Slot(1)).min(from.next());
+    let mut next = first;
     while next <= slot {
         let records = match context.log.records(next, slot, LOG_BYTES) {
             Ok(records) => records,
             // A cut of the log was under way when the backup began.
             Err(LogError::Compacted { base, .. }) if base <= from.next() => {
-                scanned.first = base;
+                first = base;
                 next = base;
                 continue;
             }
             Err(error) => return Err(internal(format!("the log cannot be read: {error}"))),
         };
         for record in &records {
-            // Log time never falls, except that some entries have none.
-            scanned.time_ms = scanned.time_ms.max(record.entry.stamp.time_ms);
-            if record.slot <= from || scanned.from_ms == 0 {
-                scanned.from_ms = scanned.time_ms;
-            }
             blobs_of(record, context.blobs).into_iter().for_each(|(_, reference)| named(reference));
         }
         let Some(last) = records.last() else {
@@ -224,7 +254,7 @@ fn scan(
         };
         next = last.slot.next();
     }
-    Ok(scanned)
+    Ok(first)
 }
 
 impl PreparedBackup {

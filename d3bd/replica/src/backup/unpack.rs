@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufRead, Write as _};
+use std::io::{self, BufRead, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use d3b::archive::{self, Header, Part, Visitor};
-use d3b::{Code, Digest, Problem};
+use d3b::archive::{self, Header, Part, StagedRestore, Visitor};
+use d3b::{Code, DatabaseId, Digest, Problem};
 
 use super::archive_problem;
-use crate::blobs::BlobStore;
+use crate::blobs::{BlobStore, Kept};
+use crate::error::io_problem;
 
 /// The files of an archive, in a temporary directory that is removed when this is dropped.
 pub(crate) struct Unpacked {
@@ -24,6 +25,10 @@ pub(crate) struct Unpacked {
     /// The parts of the log by their first slots: the last slot and the file of each.
     pub(crate) log: BTreeMap<u64, (u64, PathBuf)>,
     blobs: BTreeSet<Digest>,
+    /// Slots that the cluster has voided after the end of this log.
+    pub(crate) voided: Vec<u64>,
+    /// For a [`StagedRestore`]: its files, which are in the blob store.
+    staged: BTreeMap<Digest, Kept>,
 }
 
 impl Unpacked {
@@ -32,19 +37,61 @@ impl Unpacked {
     /// # Errors
     /// The archive is damaged, or the disk is full. No files are left behind then.
     pub(crate) fn first(from: &mut dyn BufRead, store: &BlobStore) -> Result<Unpacked, Problem> {
-        let make = || -> io::Result<tempfile::TempDir> {
-            let directory = tempfile::Builder::new().prefix("restore-").tempdir_in(store.temporary_directory())?;
-            for name in ["databases", "blobs", "log", "copies"] {
-                std::fs::create_dir(directory.path().join(name))?;
-            }
-            Ok(directory)
-        };
-        let directory = make().map_err(crate::error::io_problem)?;
+        let directory = make_directory(store).map_err(io_problem)?;
         let mut unpacker = Unpacker::new(directory.path(), store, None);
         let header = archive::read(from, &mut unpacker).map_err(archive_problem)?;
         let Unpacker { log, blobs, .. } = unpacker;
         let (last, taken_ms) = (header.slot, taken_ms(&header));
-        Ok(Unpacked { directory, store: store.clone(), header, last, taken_ms, log, blobs })
+        Ok(Unpacked {
+            directory,
+            store: store.clone(),
+            header,
+            last,
+            taken_ms,
+            log,
+            blobs,
+            voided: Vec::new(),
+            staged: BTreeMap::new(),
+        })
+    }
+
+    /// Takes the files of the [`StagedRestore`] with this digest from the blob store.
+    ///
+    /// # Errors
+    /// One of them is missing, or the disk is full.
+    pub(crate) fn staged(list: &Digest, store: &BlobStore) -> Result<Unpacked, Problem> {
+        let mut staged = BTreeMap::new();
+        let mut path = |digest: &Digest| {
+            staged.insert(*digest, store.keep(digest));
+            store.path(digest).ok_or_else(|| {
+                Problem::new(Code::NotFound, format!("this replica lacks the file {digest}")).with_hint("restore again")
+            })
+        };
+        let malformed =
+            |cause: String| Problem::new(Code::BadRequest, format!("the list of files is malformed: {cause}"));
+        let list = File::open(path(list)?).map_err(io_problem)?.take(d3b::restore::BYTES_MAX);
+        let StagedRestore { header, log, voided } =
+            serde_json::from_reader(io::BufReader::new(list)).map_err(|error| malformed(error.to_string()))?;
+        if header.slot < header.from || header.slot > i64::MAX as u64 || log.iter().any(|(it, _)| it.last > header.slot)
+        {
+            return Err(malformed("its slots do not fit".to_owned()));
+        }
+        let log = log.iter().map(|(range, digest)| Ok((range.first, (range.last, path(digest)?))));
+        let log = log.collect::<Result<_, Problem>>()?;
+        header.blobs.iter().try_for_each(|file| path(&file.sha256).map(drop))?;
+        let directory = make_directory(store).map_err(io_problem)?;
+        for database in &header.databases {
+            let to = directory.path().join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
+            let (from, room) = (path(&database.file.sha256)?, store.room().map_err(io_problem)?);
+            room.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_problem)?;
+        }
+        let (last, blobs) = (header.slot, BTreeSet::new());
+        Ok(Unpacked { directory, store: store.clone(), header, last, taken_ms: 0, log, blobs, voided, staged })
+    }
+
+    /// Whether a file is in the blob store already.
+    pub(crate) fn is_staged(&self, digest: &Digest) -> bool {
+        self.staged.contains_key(digest)
     }
 
     /// Adds the log and the blobs of a later archive of the same cluster.
@@ -81,12 +128,23 @@ impl Unpacked {
     }
 }
 
+fn make_directory(store: &BlobStore) -> io::Result<tempfile::TempDir> {
+    let directory = tempfile::Builder::new().prefix("restore-").tempdir_in(store.temporary_directory())?;
+    for name in ["databases", "blobs", "log", "copies"] {
+        std::fs::create_dir(directory.path().join(name))?;
+    }
+    Ok(directory)
+}
+
 fn taken_ms(header: &Header) -> u64 {
-    crate::time::parse(&header.time).unwrap_or_default()
+    d3b::time::parse(&header.time).unwrap_or_default()
 }
 
 impl d3b_engine::Blobs for Unpacked {
     fn path(&self, digest: &Digest) -> Option<PathBuf> {
+        if self.is_staged(digest) {
+            return self.store.path(digest);
+        }
         self.blobs.contains(digest).then(|| self.directory.path().join("blobs").join(digest.to_string()))
     }
 

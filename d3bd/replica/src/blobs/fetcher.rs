@@ -334,6 +334,7 @@ pub(super) mod tests {
                     on_served: Arc::clone(&on_served),
                     transactions: Transactions::new(ReplicaId(1)),
                     copier: None,
+                    backup: None,
                 };
                 tokio::spawn(service.serve(stream));
             }

@@ -410,6 +410,10 @@ impl BlobWriter {
         self
     }
 
+    pub(crate) fn forward_never(&mut self) {
+        self.forward = Forward::Never;
+    }
+
     fn forward(&mut self) {
         let length = self.partial.length();
         if let Forward::Later(forwarder) = &self.forward

@@ -10,7 +10,7 @@ use d3b_engine::Engine;
 use crate::apply::marks;
 use crate::log::{LogError, Survivor};
 use crate::quarantine;
-use crate::time::rfc3339;
+use d3b::time::rfc3339;
 
 /// Why no new cluster was made.
 #[derive(Debug, thiserror::Error)]

@@ -83,7 +83,9 @@ impl Oracle {
             CatalogueChange::RawUpload { statement, blob, .. } => {
                 (name(statement.sql.split('\'').nth(1).unwrap()), Some(*blob))
             }
-            CatalogueChange::Restore { .. } => unreachable!("no generated log restores a backup"),
+            CatalogueChange::Restore { .. } | CatalogueChange::RestoreDatabase { .. } => {
+                unreachable!("no generated log restores a backup")
+            }
             // It is not known which database this was, so none is compared any more.
             CatalogueChange::RawDelete { .. } => {
                 self.files.clear();

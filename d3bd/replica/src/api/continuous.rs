@@ -1,0 +1,357 @@
+//! The continuous backup. The leader runs the shipper and the keeper of [`d3b_bucket`], each on a thread that may wait for the
+//! store for any time. Every other replica asks the leader how far they are, and keeps the log that a successor would need.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use d3b::api::backup::BackupStatus;
+use d3b::archive::{ArchivedDatabase, Header};
+use d3b::{BlobReference, Code, Problem, ReplicaId, Slot};
+use d3b_bucket::keeper::{DatabaseSource, Keeper, SnapshotUpload};
+use d3b_bucket::repository::{BackupFile, LoggedEntry, Repository};
+use d3b_bucket::shipper::{LogSource, Shipper};
+use d3b_driver::Phase;
+use d3b_driver::entries::{Needed, operation_on_files};
+use d3b_paxos::types::{Ballot, Record};
+use http_body_util::{BodyExt as _, Empty, Limited};
+
+use super::{Handle, stopping};
+use crate::backup::{self, BackupContext, CopySink, STATUS_PATH};
+use crate::blobs::FetchError;
+use crate::copies::Temporary;
+use crate::entry_files::blobs_needed_by;
+use crate::error::io_problem;
+use crate::process::Stop;
+use crate::settings::BackupSettings;
+use crate::snapshot::{PublishedSnapshot, Reservation};
+
+/// How often the log is uploaded, and how often the other replicas ask.
+const TICK: Duration = Duration::from_secs(1);
+/// How often a waiting thread looks whether its term is over.
+const LOOK: Duration = Duration::from_millis(100);
+/// The pause between two rounds of the keeper.
+const ROUND: Duration = Duration::from_secs(120);
+/// How many bytes of entries a segment has, unless one entry is larger.
+const SEGMENT_BYTES: usize = 4 << 20;
+
+/// Runs on every replica until it stops. `held` keeps the log.
+pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
+    let (parts, mut led, mut asked) = (handle.parts(), None, Instant::now());
+    let Some(settings) = &parts.backup.settings else { return };
+    while !stop.asked() {
+        let status = Arc::clone(&parts.status.borrow());
+        if let (Phase::Leader, Some(cluster)) = (&status.phase, status.cluster)
+            && led != Some(status.ballot)
+        {
+            let term = Term {
+                handle: handle.clone(),
+                repository: settings.repository(cluster.to_string()),
+                settings: settings.clone(),
+                ballot: status.ballot,
+                stop: Arc::clone(&stop),
+                runtime: tokio::runtime::Handle::current(),
+                state: Mutex::default(),
+                has_met_damage: AtomicBool::new(false),
+            };
+            let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
+            led = thread.spawn(move || term.run()).ok().map(|_| status.ballot);
+        }
+        if asked.elapsed() >= TICK {
+            asked = Instant::now();
+            if let Some(leader) = status.leader.filter(|leader| *leader != parts.replica)
+                && let Ok(Some(told)) = tokio::time::timeout(TICK, ask(&handle, leader)).await
+            {
+                parts.backup.learn(told);
+            }
+            drop(std::mem::replace(&mut held, published.reserve(first_needed(&handle, settings))));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Asks the leader. The inner `None` says that it makes no backups.
+async fn ask(handle: &Handle, leader: ReplicaId) -> Option<Option<BackupStatus>> {
+    let request = hyper::Request::get(STATUS_PATH).header(hyper::header::HOST, "peer").body(Empty::new()).ok()?;
+    let body = handle.parts().fetcher.ask(leader, request).await.ok()?.into_body();
+    serde_json::from_slice(&Limited::new(body, 64 << 10).collect().await.ok()?.to_bytes()).ok()
+}
+
+/// The slot from which the log and its files are kept. The writes of users come first: a disk that fills up keeps nothing.
+fn first_needed(handle: &Handle, settings: &BackupSettings) -> Slot {
+    let parts = handle.parts();
+    let Some(room) = parts.blobs.room().ok().filter(|room| room.for_forwarded(0).is_ok()) else {
+        return Slot(parts.backup.status().and_then(|it| it.slot.filter(|_| !it.is_late())).unwrap_or(u64::MAX));
+    };
+    let bound = parts.log.cut_due(room.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
+    Slot(parts.backup.status().map_or(0, |status| status.settled)).max(bound)
+}
+
+/// The backup for as long as this replica leads with one ballot.
+struct Term {
+    handle: Handle,
+    repository: Repository,
+    settings: BackupSettings,
+    ballot: Ballot,
+    stop: Arc<Stop>,
+    runtime: tokio::runtime::Handle,
+    state: Mutex<TermState>,
+    /// Whether a damaged database has ended the last snapshot. The next one takes it as it is, or leaves it out.
+    has_met_damage: AtomicBool,
+}
+
+/// What the two threads tell each other.
+#[derive(Default)]
+struct TermState {
+    /// [`Shipper::shipped`]; `None` until the shipper has resumed.
+    shipped: Option<u64>,
+    skipped: u64,
+    /// The store has all entries that were chosen at this moment.
+    complete: Option<Instant>,
+    /// [`Keeper::base`]
+    base: Option<u64>,
+    settled: u64,
+    /// What has failed last: in the shipper, and in the keeper.
+    problems: [Option<String>; 2],
+}
+
+impl Term {
+    fn run(&self) {
+        d3b_engine::ThreadPriority::of_this_thread().lower(2);
+        std::thread::scope(|scope| {
+            let keeper = std::thread::Builder::new().name("d3bd-keeper".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+            if let Err(error) = keeper.spawn_scoped(scope, || self.keep()) {
+                self.report(1, Err(io_problem(error)));
+            }
+            let mut shipper = None;
+            while !self.is_over() {
+                let began = Instant::now();
+                self.report(0, self.ship(&mut shipper, began));
+                self.wait(|| began.elapsed() >= TICK);
+            }
+        });
+    }
+
+    fn is_over(&self) -> bool {
+        let status = self.handle.parts().status.borrow();
+        self.stop.asked() || status.ballot != self.ballot || status.phase != Phase::Leader
+    }
+
+    fn wait(&self, is_due: impl Fn() -> bool) {
+        while !self.is_over() && !is_due() {
+            std::thread::sleep(LOOK / 2);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, TermState> {
+        self.state.lock().expect("no panic while held")
+    }
+
+    /// Waits for a request to the replica. Its runtime may end meanwhile.
+    fn call<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Result<T, Problem> {
+        let (reply, answer) = tokio::sync::oneshot::channel();
+        self.runtime.spawn(async move { drop(reply.send(request.await)) });
+        answer.blocking_recv().map_err(|_| stopping())
+    }
+
+    /// Uploads all entries that were chosen at `began`.
+    fn ship(&self, shipper: &mut Option<Shipper>, began: Instant) -> Result<(), Problem> {
+        // This also proves that no other replica leads, and waits until this one has the entries.
+        let handle = self.handle.clone();
+        let chosen = self.call(async move { handle.read_index(began + 5 * TICK).await })??;
+        let shipper = match shipper {
+            Some(shipper) => shipper,
+            none => none.insert(Shipper::resume(&self.repository, self)?),
+        };
+        let upto = self.range().1;
+        while shipper.shipped < upto {
+            shipper.ship(&self.repository, self, upto)?;
+            let mut state = self.state();
+            (state.shipped, state.skipped) = (Some(shipper.shipped), shipper.skipped);
+        }
+        let mut state = self.state();
+        (state.shipped, state.complete) = (Some(upto), (chosen.0 <= upto).then_some(began).or(state.complete));
+        Ok(())
+    }
+
+    fn keep(&self) {
+        d3b_engine::ThreadPriority::of_this_thread().lower(10);
+        let settled = self.handle.parts().backup.status().map_or(0, |status| status.settled);
+        let mut keeper = Keeper::new(self.settings.keep.as_millis() as u64, settled);
+        let (round, mut back_off) = (ROUND.min(self.settings.keep / 4), TICK);
+        self.wait(|| self.state().shipped.is_some());
+        while !self.is_over() {
+            let TermState { shipped, skipped, .. } = *self.state();
+            let done = keeper.round(&self.repository, self, shipped.unwrap_or(0));
+            back_off = if done.is_ok() && keeper.base.is_some() { TICK } else { back_off.min(round) * 2 };
+            let mut state = self.state();
+            (state.base, state.settled) = (keeper.base, keeper.settled);
+            drop(state);
+            self.report(1, done);
+            let due = Instant::now() + if back_off == TICK { round } else { back_off.min(round) };
+            self.wait(|| Instant::now() >= due || self.state().skipped > skipped);
+        }
+    }
+
+    /// Publishes the state, with the last result of one of the two threads.
+    fn report(&self, thread: usize, result: Result<(), Problem>) {
+        if self.is_over() {
+            return;
+        }
+        let mut state = self.state();
+        let words = |it: Problem| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
+        let problem = result.err().map(words);
+        match (&state.problems[thread], &problem) {
+            (None, Some(problem)) => tracing::warn!(problem, "the backup fails, and is tried again"),
+            (Some(_), None) => tracing::info!("the backup goes on"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        state.problems[thread] = problem;
+        let is_whole = state.base.is_some_and(|base| state.skipped <= base);
+        let reached = state.shipped.zip(state.complete).filter(|_| is_whole);
+        self.handle.parts().backup.learn(Some(BackupStatus {
+            url: self.settings.url.clone(),
+            uploader: Some(self.handle.replica().0),
+            slot: reached.map(|(slot, _)| slot),
+            age_ms: reached.map_or(0, |(_, complete)| complete.elapsed().as_millis() as u64),
+            settled: state.settled,
+            problem: state.problems.iter().flatten().next().cloned(),
+        }));
+    }
+
+    /// Makes sure that a file is on this disk. Returns false if no replica has it.
+    fn fetch(&self, blob: BlobReference) -> Result<bool, Problem> {
+        let parts = self.handle.parts();
+        if parts.blobs.contains(&blob.digest) {
+            return Ok(true);
+        }
+        let (fetcher, others) = (parts.fetcher.clone(), parts.other_replicas());
+        match self.call(async move { fetcher.fetch(blob, &others).await })? {
+            Ok(()) => Ok(true),
+            Err(error @ FetchError::Disk(_)) => Err(Problem::new(Code::DiskFull, error.to_string())),
+            // The keeper asks again. The log must not wait for a replica that is down.
+            Err(_) => Ok(false),
+        }
+    }
+
+    fn logged(&self, record: Record) -> Result<LoggedEntry, Problem> {
+        let mut files = Vec::new();
+        if let Some(operation) = operation_on_files(&record) {
+            // The files of a restore are only known from its manifest.
+            operation.blob().filter(|_| operation.changes_accounts()).map(|blob| self.fetch(blob)).transpose()?;
+            for (needed, blob) in blobs_needed_by(&operation, &self.handle.parts().blobs) {
+                let is_media = needed == Needed::Later;
+                let db = (is_media && !operation.may_concern_any()).then(|| operation.subject().to_string());
+                files.push(BackupFile { blob, tag: record.slot.0, db, is_media });
+            }
+        }
+        // Replicas may have accepted the entry at different ballots.
+        let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
+        let bytes = Bytes::from(postcard::to_allocvec(&record).expect("plain data can be written"));
+        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files })
+    }
+}
+
+impl LogSource for Term {
+    fn range(&self) -> (u64, u64) {
+        (self.handle.parts().log.base().0, self.handle.newest_slot().0)
+    }
+
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, Problem> {
+        if self.is_over() {
+            return Err(stopping());
+        }
+        let records = self.handle.parts().log.records(Slot(first), Slot(last), SEGMENT_BYTES);
+        let records =
+            records.map_err(|error| Problem::new(Code::Internal, format!("the log cannot be read: {error}")))?;
+        records.into_iter().map(|record| self.logged(record)).collect()
+    }
+
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, Problem> {
+        if self.is_over() {
+            return Err(stopping());
+        }
+        let blobs = &self.handle.parts().blobs;
+        let _kept = blobs.keep(&blob.digest);
+        // A file that is damaged here would stop the log for good.
+        if let Ok((_, false)) = blobs.check(&blob.digest, &mut |_| Ok(())) {
+            blobs.set_aside(&blob.digest);
+        }
+        let file = self.fetch(*blob)?.then(|| blobs.open_file(&blob.digest)).transpose().map_err(io_problem)?;
+        Ok(file.map(|file| Box::new(file) as _))
+    }
+
+    fn voided(&self) -> Vec<u64> {
+        self.handle.parts().status.borrow().voided.slots().map(|slot| slot.0).collect()
+    }
+}
+
+impl DatabaseSource for Term {
+    fn now_ms(&self) -> u64 {
+        self.handle.transactions().log_time_ms().unwrap_or(0)
+    }
+
+    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem> {
+        let (handle, whole) = (self.handle.clone(), !self.has_met_damage.load(Ordering::Relaxed));
+        let (mut source, about) =
+            self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
+        let parts = self.handle.parts();
+        let context = BackupContext {
+            log: &parts.log,
+            blobs: &parts.blobs,
+            applied: &|| self.handle.newest_slot(),
+            abandoned: &|| self.is_over(),
+        };
+        let header = backup::copy_all(&mut source, about, &context, &mut BucketSink::new(upload, &self.handle));
+        let is_damaged = header.as_ref().is_err_and(|problem| problem.code == Code::DatabaseFenced);
+        self.has_met_damage.store(is_damaged, Ordering::Relaxed);
+        header
+    }
+}
+
+/// Uploads each copy at once, so that the disk needs room for one only.
+struct BucketSink<'a, 'u> {
+    upload: &'a mut SnapshotUpload<'u>,
+    handle: &'a Handle,
+    /// The databases of the last snapshot that the store still has, with their media files, by their ids.
+    earlier: HashMap<&'u str, (&'u ArchivedDatabase, Vec<BlobReference>)>,
+}
+
+impl<'a, 'u> BucketSink<'a, 'u> {
+    fn new(upload: &'a mut SnapshotUpload<'u>, handle: &'a Handle) -> BucketSink<'a, 'u> {
+        let mut media: HashMap<_, Vec<_>> = HashMap::new();
+        for file in upload.previous.into_iter().flat_map(|list| &list.files).filter(|file| file.is_media) {
+            media.entry(file.db.as_deref()).or_default().push(file.blob);
+        }
+        let databases = upload.previous.into_iter().flat_map(|list| &list.header.databases);
+        let sound = databases.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
+        let earlier =
+            sound.map(|it| (&*it.id, (it, media.get(&Some(&*it.name)).cloned().unwrap_or_default()))).collect();
+        BucketSink { upload, handle, earlier }
+    }
+}
+
+impl CopySink for BucketSink<'_, '_> {
+    fn earlier(&self, id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)> {
+        self.earlier.get(id).map(|(database, media)| ((*database).clone(), media.clone()))
+    }
+
+    fn add(
+        &mut self,
+        of: &ArchivedDatabase,
+        copy: Option<Temporary>,
+        media: Vec<BlobReference>,
+    ) -> Result<(), Problem> {
+        let _kept: Vec<_> = media.iter().map(|blob| self.handle.parts().blobs.keep(&blob.digest)).collect();
+        let content: &mut dyn Read = match &copy {
+            Some(copy) => &mut File::open(&copy.0).map_err(io_problem)?,
+            None => &mut io::empty(),
+        };
+        let db = Some(&*of.name).filter(|name| *name != d3b::DatabaseName::CATALOGUE);
+        self.upload.add(db, (of.file.into(), content), &media)
+    }
+}

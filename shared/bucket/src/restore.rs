@@ -1,0 +1,243 @@
+//! Finds and reads what the restore of a moment needs. It refuses gaps and forks, and never restores another moment instead.
+
+use std::collections::{BTreeMap, HashSet};
+
+use d3b::api::backup::{BackupSpan, BackupVerified};
+use d3b::restore::RestorePoint;
+use d3b::time::rfc3339;
+use d3b::{Code, Problem};
+
+use crate::repository::{
+    BackupFile, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
+};
+
+/// How many snapshots are tried if the newest one before a moment is damaged.
+const SNAPSHOTS_TRIED: usize = 3;
+
+/// The names of all snapshots and segments.
+pub struct Inventory {
+    repository: Repository,
+    snapshots: Vec<SnapshotName>,
+    segments: Vec<SegmentName>,
+}
+
+impl Inventory {
+    pub fn read(repository: &Repository) -> Result<Inventory, Problem> {
+        let snapshots = repository.snapshots()?;
+        let segments = snapshots.first().map(|oldest| repository.segments(oldest.from, u64::MAX)).transpose()?;
+        Ok(Inventory { repository: repository.clone(), snapshots, segments: segments.unwrap_or_default() })
+    }
+
+    /// The last slot of the log. A snapshot may reach further, while the entries that it needs are on their way.
+    fn end(&self) -> u64 {
+        let ends = self.segments.iter().map(|it| it.last).chain(self.snapshots.iter().map(|it| it.from));
+        ends.max().unwrap_or(0)
+    }
+
+    /// From when to when the names promise a restore, the oldest first.
+    pub fn spans(&self) -> Vec<BackupSpan> {
+        let (gaps, mut spans) = (gaps(&self.segments, 0, u64::MAX), Vec::<BackupSpan>::new());
+        for snapshot in &self.snapshots {
+            let gap = gaps.iter().find(|(_, last)| *last > snapshot.from);
+            let last_slot = gap.map_or(snapshot.from, |(first, _)| snapshot.from.max(first - 1));
+            match spans.last_mut() {
+                _ if last_slot < snapshot.slot => {}
+                Some(span) if span.last_slot == last_slot => span.snapshots += 1,
+                _ => {
+                    let log = self.segments.iter().filter(|it| it.last > snapshot.from && it.last <= last_slot);
+                    spans.push(BackupSpan {
+                        cluster: self.repository.cluster.clone(),
+                        first_slot: snapshot.slot,
+                        first_time: rfc3339(snapshot.time_ms),
+                        last_slot,
+                        last_time: rfc3339(log.clone().map(|it| it.time_ms).fold(snapshot.time_ms, u64::max)),
+                        snapshots: 1,
+                        log_bytes: log.map(|it| it.size).sum(),
+                    });
+                }
+            }
+        }
+        spans
+    }
+
+    /// The last slot whose log time is not after a moment.
+    fn slot_at(&self, time_ms: u64) -> Result<u64, Problem> {
+        let Some(later) = self.segments.iter().find(|segment| segment.time_ms > time_ms) else { return Ok(self.end()) };
+        let entries = self.repository.read_segment(later)?.entries;
+        Ok(later.first - 1 + entries.iter().take_while(|entry| entry.time_ms <= time_ms).count() as u64)
+    }
+
+    /// Plans the restore of all databases or of one, and asks the cluster to keep the objects.
+    ///
+    /// # Errors
+    /// The backup does not reach that moment, or has a gap before it.
+    pub fn plan(&self, point: RestorePoint, db: Option<&str>, now_ms: u64) -> Result<RestorePlan, Problem> {
+        let (slot, time_ms) = match point {
+            RestorePoint::End => (self.end(), u64::MAX),
+            RestorePoint::Slot(slot) => (slot, u64::MAX),
+            RestorePoint::Time(time_ms) => (self.slot_at(time_ms)?, time_ms),
+        };
+        let is_reached = slot <= self.end() && (time_ms == u64::MAX || time_ms <= now_ms);
+        let before = self.snapshots.iter().rev().filter(|it| is_reached && it.slot <= slot && it.time_ms <= time_ms);
+        let mut first_problem = None;
+        for snapshot in before.take(SNAPSHOTS_TRIED) {
+            match self.plan_from(snapshot, slot, db, now_ms) {
+                Err(problem) if problem.code == Code::DigestMismatch => _ = first_problem.get_or_insert(problem),
+                planned => return planned,
+            }
+        }
+        Err(first_problem.unwrap_or_else(|| {
+            Problem::new(Code::NotFound, "the backup does not reach that moment")
+                .with_hint("d3bctl backup list shows from when to when it can restore; times without an offset are UTC")
+        }))
+    }
+
+    fn plan_from(&self, name: &SnapshotName, slot: u64, db: Option<&str>, now_ms: u64) -> Result<RestorePlan, Problem> {
+        let repository = &self.repository;
+        check_gaps(&self.segments, name.from, slot)?;
+        // With credentials that only read, the grace period must suffice.
+        let reader = repository.put("readers", &[name.from, now_ms], &[]).ok();
+        let reader = ReaderLease { repository: repository.clone(), key: reader };
+        if repository.horizon()? > name.from {
+            return Err(Problem::new(Code::NotFound, "that moment has expired just now"));
+        }
+        let (mut snapshot, index) = (repository.read_snapshot(name)?, repository.files()?);
+        snapshot.files.retain(|file| is_needed(file, db));
+        snapshot
+            .header
+            .databases
+            .retain(|it| db.is_none_or(|db| [db, d3b::DatabaseName::CATALOGUE].contains(&&*it.name)));
+        snapshot.files.iter().try_for_each(|file| repository.parts(&index, file).map(drop))?;
+        // The cluster voids an entry later than it chooses it.
+        let voided = self.segments.iter().rev().take(3).find_map(|last| repository.read_segment(last).ok());
+        Ok(RestorePlan {
+            snapshot,
+            slot,
+            voided: voided.map(|last| last.voided).unwrap_or_default(),
+            index,
+            db: db.map(str::to_owned),
+            mark: name.mark,
+            segments: self.segments.iter().filter(|it| it.last > name.from && it.first <= slot).cloned().collect(),
+            reader,
+        })
+    }
+
+    /// Reads and checks every object that the newest moment needs, or with `all` that any moment needs. `progress` gets the bytes.
+    pub fn verify(&self, all: bool, now_ms: u64, progress: &(dyn Fn(u64) + Sync)) -> Result<BackupVerified, Problem> {
+        let repository = &self.repository;
+        let newest = self.plan(RestorePoint::End, None, now_ms)?;
+        let first = newest.snapshot.header.from;
+        let (mut seen, mut entries) = (HashSet::new(), 0);
+        let mut check = |plan: &RestorePlan| {
+            let mut files = plan.read_log(|_, _| {
+                entries += 1;
+                Ok::<(), Problem>(())
+            })?;
+            files.retain(|file| seen.insert((file.tag, file.blob.digest, file.blob.size)));
+            let count = |part: Vec<u8>| {
+                progress(part.len() as u64);
+                Ok::<(), Problem>(())
+            };
+            repository.each(&files, |file| plan.read_file(file, count))
+        };
+        check(&newest)?;
+        for pair in self.snapshots.windows(2).filter(|pair| all && pair[0].from < first) {
+            check(&self.plan_from(&pair[0], pair[1].slot.min(self.end()), None, now_ms)?)?;
+        }
+        Ok(BackupVerified {
+            first_slot: if all { self.snapshots[0].slot } else { newest.snapshot.header.slot },
+            last_slot: newest.slot,
+            entries,
+            files: seen.len() as u64,
+            bytes: seen.iter().map(|(.., size)| size).sum(),
+            left_out: newest.snapshot.header.left_out.clone(),
+        })
+    }
+}
+
+fn check_gaps(segments: &[SegmentName], after: u64, upto: u64) -> Result<(), Problem> {
+    let Some(&(first, last)) = gaps(segments, after, upto).first() else { return Ok(()) };
+    Err(Problem::new(Code::DigestMismatch, format!("the backup has a gap: the slots {first} to {last} are missing"))
+        .with_hint(format!("--to-slot {} restores the state before it", first - 1)))
+}
+
+fn is_needed(file: &BackupFile, db: Option<&str>) -> bool {
+    db.is_none() || file.db.is_none() || file.db.as_deref() == db
+}
+
+/// Tells the keeper that a restore reads a snapshot, until it is dropped.
+struct ReaderLease {
+    repository: Repository,
+    key: Option<String>,
+}
+
+impl Drop for ReaderLease {
+    fn drop(&mut self) {
+        // Otherwise it ends by itself.
+        let _ = self.key.as_ref().map(|key| self.repository.store.delete(key));
+    }
+}
+
+/// A snapshot, and the log from there to the wanted slot.
+pub struct RestorePlan {
+    /// With the wanted databases only.
+    pub snapshot: SnapshotList,
+    pub slot: u64,
+    /// The slots whose entries must not be executed.
+    pub voided: Vec<u64>,
+    index: FileIndex,
+    db: Option<String>,
+    /// The mark of the snapshot.
+    mark: u64,
+    segments: Vec<SegmentName>,
+    reader: ReaderLease,
+}
+
+impl RestorePlan {
+    /// Passes each entry with its slot to `visit`, in order. They are only right if this succeeds. Returns the files that the snapshot
+    /// and the entries need, each once.
+    pub fn read_log<E: From<Problem>>(
+        &self,
+        mut visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
+    ) -> Result<Vec<BackupFile>, E> {
+        let (repository, from) = (&self.reader.repository, self.snapshot.header.from);
+        // All segments must agree wherever one begins or ends, and at the wanted slot.
+        let mut marks = BTreeMap::from([(self.slot, None), (from, Some(self.mark))]);
+        let agree = |known: &mut Option<u64>, slot, mark| {
+            if *known.get_or_insert(mark) == mark { Ok(()) } else { Err(fork(slot)) }
+        };
+        let ends = self.segments.iter().flat_map(|it| [(it.first - 1, it.before), (it.last, it.mark)]);
+        for (slot, mark) in ends.filter(|(slot, _)| *slot <= self.slot) {
+            agree(marks.entry(slot).or_default(), slot, mark)?;
+        }
+        let (mut next, mut files) = (from + 1, self.snapshot.files.clone());
+        for names in self.segments.chunks(2 * repository.threads) {
+            for (name, segment) in names.iter().zip(repository.each(names, |name| repository.read_segment(name))?) {
+                for (slot, entry) in (name.first..=self.slot).zip(segment.entries) {
+                    marks.get_mut(&slot).map_or(Ok(()), |known| agree(known, slot, entry.mark()))?;
+                    if slot == next {
+                        visit(slot, &entry)?;
+                        files.extend(entry.files.into_iter().filter(|file| is_needed(file, self.db.as_deref())));
+                        next += 1;
+                    }
+                }
+            }
+        }
+        let mut seen = HashSet::new();
+        files.retain(|file| seen.insert(file.blob.digest));
+        files.iter().try_for_each(|file| repository.parts(&self.index, file).map(drop))?;
+        Ok(files)
+    }
+
+    /// Reads a file in parts. They are only right if this succeeds.
+    pub fn read_file<E: From<Problem>>(
+        &self,
+        file: &BackupFile,
+        write: impl FnMut(Vec<u8>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let repository = &self.reader.repository;
+        // Several files are read at once.
+        let few = Repository { threads: repository.threads.min(3), ..repository.clone() };
+        few.read_file(file, &repository.parts(&self.index, file)?, write)
+    }
+}

@@ -1,0 +1,84 @@
+//! A directory as a store, for example on a NAS. An object is synced before it gets its name.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use d3b::{Code, Problem};
+
+use super::{Bucket, FolderListing};
+
+#[derive(Debug)]
+pub(super) struct DirectoryStore(pub PathBuf);
+
+impl DirectoryStore {
+    fn at<T>(&self, key: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, Problem> {
+        work(&self.0.join(key)).map_err(|error| {
+            let code = if error.kind() == ErrorKind::NotFound { Code::NotFound } else { Code::NotReady };
+            Problem::new(code, format!("{}: {error}", self.0.join(key).display()))
+        })
+    }
+}
+
+/// Creates a folder and its parents, durably.
+fn make_folder(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
+    make_folder(parent)?;
+    fs::create_dir_all(path)?;
+    File::open(parent)?.sync_all()
+}
+
+fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+impl Bucket for DirectoryStore {
+    fn put(&self, key: &str, bytes: Bytes) -> Result<(), Problem> {
+        self.at(key, |path| {
+            let folder = path.parent().unwrap_or(path);
+            make_folder(folder)?;
+            let mut file = tempfile::NamedTempFile::new_in(folder)?;
+            file.write_all(&bytes)?;
+            file.as_file().sync_all()?;
+            file.persist(path)?;
+            File::open(folder)?.sync_all()
+        })
+    }
+
+    fn get(&self, key: &str) -> Result<Vec<u8>, Problem> {
+        self.at(key, |path| fs::read(path))
+    }
+
+    fn list(&self, folder: &str) -> Result<FolderListing, Problem> {
+        self.at(folder, |path| {
+            let mut listing = FolderListing::default();
+            for entry in if_there(fs::read_dir(path))?.into_iter().flatten() {
+                let entry = entry?;
+                let name = entry.file_name().to_string_lossy().into_owned();
+                match if_there(entry.metadata())? {
+                    Some(found) if found.is_dir() => listing.folders.push(name),
+                    Some(found) if !name.starts_with('.') => listing.objects.push((name, found.len())),
+                    // A process has ended while it wrote this file.
+                    Some(found)
+                        if name.starts_with(".tmp")
+                            && found.modified()?.elapsed().is_ok_and(|age| age.as_secs() > 86_400) =>
+                    {
+                        let _ = fs::remove_file(entry.path());
+                    }
+                    Some(_) | None => {}
+                }
+            }
+            Ok(listing)
+        })
+    }
+
+    fn delete(&self, key: &str) -> Result<(), Problem> {
+        self.at(key, |path| {
+            if_there(fs::remove_file(path))?;
+            // This only succeeds for an empty folder.
+            let _ = path.parent().filter(|folder| *folder != self.0).map(fs::remove_dir);
+            Ok(())
+        })
+    }
+}

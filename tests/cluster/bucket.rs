@@ -1,0 +1,200 @@
+//! Continuous backups, with a directory as the store.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use d3b::api::backup::BackupStatus;
+use d3b_tests::sample::{Noise, SHOP, database_bytes};
+use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
+use serde_json::json;
+
+struct Shelf(tempfile::TempDir);
+
+impl Shelf {
+    fn new() -> Shelf {
+        Shelf(tempfile::tempdir().expect("a temporary directory"))
+    }
+
+    fn path(&self) -> PathBuf {
+        self.0.path().join("bucket")
+    }
+
+    fn url(&self) -> String {
+        format!("file://{}", self.path().display())
+    }
+
+    fn options(&self, replicas: u32) -> ClusterOptions {
+        ClusterOptions::replicas(replicas).flag("--backup-url", &self.url())
+    }
+
+    /// The objects with a part in their paths, in order.
+    fn objects(&self, part: &str) -> Vec<PathBuf> {
+        let mut all = files(&self.path());
+        all.retain(|path| path.strip_prefix(self.path()).is_ok_and(|it| it.to_string_lossy().contains(part)));
+        all.sort();
+        all
+    }
+}
+
+fn files(path: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(path) else { return vec![path.to_owned()] };
+    let whole = entries.flatten().filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+    whole.flat_map(|entry| files(&entry.path())).collect()
+}
+
+/// Runs d3bctl, checks its exit code, and returns all that it has printed.
+#[track_caller]
+fn ctl(cluster: &Cluster, code: i32, line: &str) -> String {
+    let output = cluster.d3bctl_at(&cluster.live()).args(line.split(' ')).output().expect("d3bctl can be run");
+    let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{line}: {said}");
+    said
+}
+
+/// Waits until a replica tells of such a backup.
+fn wait_for_backup(cluster: &Cluster, holds: impl Fn(&BackupStatus) -> bool) -> BackupStatus {
+    wait_for("the backup", || cluster.replica(cluster.live()[0]).cluster_info().backup.filter(&holds))
+}
+
+/// Writes to the database `db`, waits until the backup has that, and returns the slot.
+fn write(cluster: &Cluster, sql: &str) -> u64 {
+    let slot = cluster.replica(cluster.leader()).try_sql("db", sql, json!([])).expect(200).slot();
+    wait_for_backup(cluster, |backup| backup.slot >= Some(slot));
+    slot
+}
+
+fn rows(cluster: &Cluster, db: &str) -> String {
+    let rows = cluster.replica(cluster.leader()).value(db, "SELECT coalesce(group_concat(x), '') FROM t");
+    rows.as_str().expect("a text").to_owned()
+}
+
+#[test]
+fn the_moment_before_a_mistake_comes_back_although_the_uploader_has_died() {
+    let (shelf, film) = (Shelf::new(), Noise::new(5, 9 << 20).bytes());
+    let (url, key) = (shelf.url(), shelf.0.path().join("key").display().to_string());
+    fs::write(&key, "5a".repeat(32)).expect("the key can be written");
+    let mut cluster = Cluster::with(shelf.options(3).flag("--backup-key-file", &key));
+    cluster.create_with("db", "t(x)");
+    cluster.replica(1).put("/v1/db/shop/file", &database_bytes(SHOP)).expect(201);
+    cluster.replica(2).put("/v1/db/db/media/film", &film).expect(201);
+    write(&cluster, "INSERT INTO t VALUES(1)");
+    let leader = cluster.leader();
+    cluster.replica(leader).run("db", "INSERT INTO t VALUES(2)");
+    cluster.replica_mut(leader).kill();
+    let slot = write(&cluster, "INSERT INTO t VALUES(3)");
+    let replica = cluster.replica(cluster.leader());
+    let entry: d3b::api::LogEntryInfo = replica.get(&format!("/v1/log/{slot}")).json();
+    replica.delete("/v1/db/db/media/film").expect(200);
+    write(&cluster, "DELETE FROM t");
+
+    let mut next = None;
+    for segment in shelf.objects("/log/") {
+        let name = segment.file_name().expect("a name").to_string_lossy().into_owned();
+        let [first, last] = [0, 14].map(|at| name[at..at + 13].parse::<u64>().expect("a slot"));
+        assert_eq!(next.replace(last + 1).unwrap_or(first), first, "no slot is missing, or stored twice");
+    }
+    let shows_film = |path: &PathBuf| fs::read(path).expect("a file").windows(16).take(999).any(|it| it == &film[..16]);
+    assert!(!shelf.objects("").iter().any(shows_film));
+    ctl(&cluster, 0, "backup check");
+    ctl(&cluster, 0, "backup verify --all");
+    assert!(ctl(&cluster, 1, &format!("backup verify {url}")).contains("encrypted"));
+
+    let restore = format!("restore {url} --key-file {key}");
+    ctl(&cluster, 6, &restore);
+    ctl(&cluster, 6, &format!("{restore} --db db"));
+    ctl(&cluster, 5, &format!("{restore} --db nothing"));
+    ctl(&cluster, 5, &format!("{restore} --db db --as old --to-time 2020-01-01"));
+    assert!(
+        ctl(&cluster, 0, &format!("{restore} --db db --as old --to-time {}", entry.time)).contains("restored from")
+    );
+    assert_eq!([rows(&cluster, "old"), rows(&cluster, "db")], ["1,2,3", ""]);
+    write(&cluster, "INSERT INTO t VALUES(4)");
+    cluster.revive(leader);
+    cluster.assert_same_everywhere();
+    drop(cluster);
+
+    // It has the same settings, and so a backup of its own at that URL.
+    let fresh = Cluster::with(shelf.options(1).flag("--backup-key-file", &key));
+    wait_for_backup(&fresh, |backup| backup.slot.is_some());
+    ctl(&fresh, 0, &restore);
+    assert_eq!([rows(&fresh, "old"), rows(&fresh, "db")], ["1,2,3", "4"]);
+    assert!(fresh.replica(1).get("/v1/db/old/media/film").body == film);
+    write(&fresh, "INSERT INTO t VALUES(5)");
+    ctl(&fresh, 0, &format!("{restore} --db db --as again"));
+    assert_eq!(rows(&fresh, "again"), "4,5");
+}
+
+#[test]
+fn gaps_and_damage_are_refused_and_an_interrupted_restore_goes_on() {
+    let shelf = Shelf::new();
+    let (cluster, url) = (Cluster::with(shelf.options(1)), shelf.url());
+    cluster.create_with("db", "t(x)");
+    let first = write(&cluster, "INSERT INTO t VALUES(1)");
+    write(&cluster, "INSERT INTO t VALUES(2)");
+    let middle = shelf.objects("/log/").pop().expect("a segment");
+    cluster.replica(1).put("/v1/db/db/media/a", b"the last file").expect(201);
+    write(&cluster, "INSERT INTO t VALUES(3)");
+    drop(cluster);
+    let (fresh, aside) = (Cluster::with(ClusterOptions::replicas(1)), shelf.0.path().join("aside"));
+    fs::rename(&middle, &aside).expect("it can be moved");
+    for command in ["restore", "backup verify"] {
+        assert!(ctl(&fresh, 9, &format!("{command} {url}")).contains(&format!("--to-slot {first}")));
+    }
+    fs::rename(&aside, &middle).expect("it can be moved");
+    let flip = |path: &PathBuf| {
+        let mut bytes = fs::read(path).expect("a file");
+        bytes[12] ^= 1;
+        fs::write(path, bytes).expect("it can be written");
+    };
+    let files = shelf.objects("/files/");
+    files.last().into_iter().for_each(flip);
+    assert!(ctl(&fresh, 9, &format!("restore {url}")).contains("damaged"));
+    // Now only the last file is sound. The cluster has the others from the first attempt.
+    files.iter().for_each(flip);
+    ctl(&fresh, 0, &format!("restore {url}"));
+    assert_eq!(rows(&fresh, "db"), "1,2,3");
+}
+
+#[test]
+fn the_log_waits_for_a_store_that_is_away() {
+    let shelf = Shelf::new();
+    let (cluster, aside) = (Cluster::with(shelf.options(3)), shelf.0.path().join("aside"));
+    cluster.create_with("db", "t(x)");
+    write(&cluster, "INSERT INTO t VALUES(1)");
+    fs::rename(shelf.path(), &aside).and_then(|()| fs::write(shelf.path(), "")).expect("it can be replaced");
+    let slot = cluster.replica(1).try_sql("db", "INSERT INTO t VALUES(2)", json!([])).expect(200).slot();
+    cluster.replica(1).run("db", "DELETE FROM t");
+    wait_for_backup(&cluster, |backup| backup.problem.is_some() && backup.age_ms > 2_000);
+    assert!(ctl(&cluster, 0, "status").contains("s old, and reaches slot"));
+    for id in cluster.ids() {
+        cluster.http.send("POST", &cluster.replica(id).url("/v1/admin/compact"), &[], "").expect(200);
+    }
+    let link = shelf.0.path().join("link");
+    std::os::unix::fs::symlink(&aside, &link).and_then(|()| fs::rename(&link, shelf.path())).expect("it comes back");
+    write(&cluster, "INSERT INTO t VALUES(3)");
+    ctl(&cluster, 0, &format!("restore {} --db db --as old --to-slot {slot}", shelf.url()));
+    assert_eq!(rows(&cluster, "old"), "1,2");
+}
+
+#[test]
+fn old_objects_go_and_unchanged_databases_are_stored_once() {
+    let shelf = Shelf::new();
+    let cluster = Cluster::with(shelf.options(1).flag("--backup-keep", "2s"));
+    cluster.create_with("db", "t(x)");
+    cluster.create_with("still", "t(x)");
+    cluster.replica(1).run("still", "INSERT INTO t VALUES(randomblob(300000))");
+    cluster.replica(1).put("/v1/db/still/media/a", b"stays").expect(201);
+    let large = || shelf.objects("/files/").into_iter().filter(|it| it.metadata().is_ok_and(|it| it.len() > 300_000));
+    let copy = wait_for("a snapshot", || large().next());
+    let first = write(&cluster, "INSERT INTO t VALUES(1)");
+    let old = [shelf.objects("/snapshots/"), shelf.objects("/log/")].concat();
+    write(&cluster, "INSERT INTO t VALUES(2)");
+    wait_until("the old objects are gone", || !old.iter().any(|path| path.exists()));
+    assert_eq!(large().collect::<Vec<_>>(), [copy]);
+    drop(cluster);
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    ctl(&fresh, 5, &format!("restore {} --to-slot {first}", shelf.url()));
+    ctl(&fresh, 0, &format!("restore {}", shelf.url()));
+    assert_eq!(rows(&fresh, "db"), "1,2");
+    assert_eq!(fresh.replica(1).get("/v1/db/still/media/a").body, b"stays");
+}
