@@ -1,13 +1,16 @@
 //! Stores of objects.
 
+mod check;
 mod directory;
+mod s3;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use d3b::api::backup::StoreCheck;
 use d3b::{Code, Problem};
+
+pub use check::check;
 
 /// A bucket or a directory, from a prefix on. Keys have letters, digits, `-`, `.` and `/`, and none is the folder of another one.
 ///
@@ -45,22 +48,12 @@ pub struct StoreSettings {
 pub fn open(settings: &StoreSettings) -> Result<Arc<dyn Bucket>, Problem> {
     match settings.url.split_once("://") {
         Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(directory::DirectoryStore(path.into()))),
+        Some(("s3", place)) => Ok(Arc::new(s3::S3Store::open(place, settings)?)),
         _ => Err(Problem::new(Code::BadRequest, "the URL must be s3://BUCKET/PREFIX or file:///DIRECTORY")),
     }
 }
 
-/// Tries what backups need of a store.
-pub fn check(store: &dyn Bucket) -> Vec<StoreCheck> {
-    let (key, content) = (format!("check/{}", d3b::time::now_ms()), Bytes::from_static(b"d3b"));
-    let report = |tried: &str, found: Result<bool, Problem>| StoreCheck {
-        tried: tried.to_owned(),
-        ok: found == Ok(true),
-        result: found.map_or_else(|problem| problem.detail, |ok| if ok { "works" } else { "is wrong" }.to_owned()),
-    };
-    vec![
-        report("write", store.put(&key, content.clone()).map(|()| true)),
-        report("read", store.get(&key).map(|read| read == content)),
-        report("list", store.list("check").map(|found| found.objects.iter().any(|(name, _)| key.ends_with(name)))),
-        report("delete", store.delete(&key).map(|()| store.get(&key).is_err())),
-    ]
+/// The cause and the hint, for places that show one text.
+pub fn in_one_line(problem: Problem) -> String {
+    [Some(problem.detail), problem.hint].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
