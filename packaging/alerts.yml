@@ -65,3 +65,8 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations: { summary: "A step of the backup keeps failing; d3bctl cluster status says which" }
+      - alert: D3bMediaFails
+        expr: d3b_media_failing == 1 or d3b_media_absent_files > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations: { summary: "The bucket for media fails, or lacks files; see the log of {{ $labels.instance }}" }

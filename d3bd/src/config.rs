@@ -158,6 +158,16 @@ settings! {
     "backup.keep", "backup-keep", "DURATION", "30d", "How far back every moment can be restored.";
     "backup.log_max", "backup-log-max", "SIZE", "4GiB",
         "How much of the log is kept while the store lacks it, but a tenth of the disk at most.";
+    "media.url", "media-url", "URL", "", "Where large media files are stored: s3://BUCKET/PREFIX, or file:///DIRECTORY.";
+    "media.endpoint", "media-endpoint", "URL", "", "As backup.endpoint, for media.";
+    "media.region", "media-region", "NAME", "", "As backup.region, for media.";
+    "media.credentials_file", "media-credentials-file", "FILE", "", "As backup.credentials_file, for media.";
+    "media.key_file", "media-key-file", "FILE", "", "File with the key that encrypts media in the bucket; they are lost without it.";
+    "media.size_min", "media-size-min", "SIZE", "1MiB", "Smaller media files stay on the disks of all replicas.";
+    "media.cache_max", "media-cache-max", "SIZE", "10GiB", "How much this disk keeps of the files that are safe in the bucket.";
+    "media.keep", "media-keep", "DURATION", "24h", "How long a deleted media file stays in the bucket at least.";
+    "media.signed_urls", "media-signed-urls", "DURATION", "0",
+        "How long the signed URL is valid to which a GET with redirect=true leads; 0 signs none.";
     "security.insecure", "insecure", "", "false", "Allow listening beyond this machine without encryption.";
 }
 
@@ -335,6 +345,7 @@ impl Merged {
             database_memory: self.parse("limits.database_memory", parse_size)?,
             slow: self.parse("log.slow", parse_duration_or_none)?,
             backup: self.backup()?,
+            media: self.media()?,
         };
         let domain = self.parse("http.domain", parse_domain)?;
         let default_database = self
@@ -379,6 +390,22 @@ impl Merged {
             keep,
             log_bytes_max,
         }))
+    }
+
+    fn media(&self) -> Result<Option<d3b_replica::MediaSettings>, ConfigError> {
+        let (size_min, keep) = (self.parse("media.size_min", parse_size)?, self.parse("media.keep", parse_duration)?);
+        let cache_bytes_max = self.parse("media.cache_max", parse_rate)?;
+        let signed_urls = self.parse("media.signed_urls", parse_duration_or_none)?;
+        let keys = ["media.url", "media.endpoint", "media.region", "media.credentials_file", "media.key_file"];
+        let Some((store, cipher)) = self.store(keys)? else { return Ok(None) };
+        let [url, backups] = ["media.url", "backup.url"].map(|key| Path::new(self.get(key)));
+        if url == backups {
+            return conflict("media.url and backup.url are the same", "give each a prefix of its own");
+        }
+        if signed_urls.is_some_and(|valid| cipher.is_some() || !url.starts_with("s3:") || valid.as_secs() > 604_800) {
+            return conflict("media.signed_urls cannot work", "it needs s3://, no media.key_file, and 168h at most");
+        }
+        Ok(Some(d3b_replica::MediaSettings { store, cipher, size_min, cache_bytes_max, keep, signed_urls }))
     }
 
     /// Opens the store and the key of a section; `None` without a URL.
@@ -546,139 +573,4 @@ fn check_exposure(settings: &DaemonSettings) -> Result<(), ConfigError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    fn merge(flags: Flags, environment: &[(&str, &str)]) -> Result<DaemonSettings, ConfigError> {
-        let environment = environment.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        Merged::collect(&flags, &environment)?.settings()
-    }
-
-    fn file(text: &str) -> (tempfile::TempDir, Flags) {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("d3b.toml");
-        std::fs::write(&path, text).unwrap();
-        (directory, Flags { config: Some(path), ..Flags::default() })
-    }
-
-    fn given(values: &[(&'static str, &str)]) -> Flags {
-        let values = values.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
-        Flags { config: None, values }
-    }
-
-    #[track_caller]
-    fn check_error(result: Result<DaemonSettings, ConfigError>, expected: &str) {
-        use std::error::Error as _;
-        let error = result.expect_err("these settings are wrong");
-        let text = format!("{error}: {}", error.source().map(ToString::to_string).unwrap_or_default());
-        assert!(text.contains(expected), "{text:?} should tell {expected:?}");
-    }
-
-    #[test]
-    fn without_anything_said_it_is_a_cluster_of_one_on_loopback() {
-        let settings = merge(Flags::default(), &[]).unwrap();
-        assert_eq!(settings.replica.replicas, BTreeMap::from([(ReplicaId(1), "127.0.0.1:8124".to_owned())]));
-        assert!(settings.listen.ip().is_loopback());
-        assert_eq!(settings.http.upload_max, 64 << 30);
-    }
-
-    #[test]
-    fn a_flag_beats_the_environment_which_beats_the_file() {
-        let (_directory, mut flags) =
-            file("[replica]\nid = 3\n[http]\nlisten = '127.0.0.1:1'\n[paxos]\nheartbeat = '20ms'");
-        flags.values.insert("http.listen", "127.0.0.1:3".to_owned());
-        let settings = merge(flags, &[("D3BD_HTTP_LISTEN", "127.0.0.1:2"), ("D3BD_REPLICA_ID", "2")]).unwrap();
-        assert_eq!(settings.replica.id, ReplicaId(2));
-        assert_eq!(settings.listen.port(), 3);
-        assert_eq!(settings.replica.heartbeat, Duration::from_millis(20));
-    }
-
-    #[test]
-    fn unknown_keys_are_refused_with_their_place() {
-        let (_directory, flags) = file("[http]\nlistn = '127.0.0.1:1'");
-        check_error(merge(flags, &[]), "line 2, column 1");
-        check_error(merge(Flags::default(), &[("D3BD_LISTEN", "127.0.0.1:2")]), "did you mean D3BD_HTTP_LISTEN?");
-    }
-
-    #[test]
-    fn variables_that_describe_a_service_are_ignored() {
-        for service in ["D3BD", "D3BD_PEERS", "D3BD_HTTP", "D3BD_0"] {
-            for (name, value) in [
-                ("SERVICE_HOST", "10.96.0.7"),
-                ("SERVICE_PORT", "8055"),
-                ("SERVICE_PORT_HTTP_API", "8055"),
-                ("PORT", "tcp://10.96.0.7:8055"),
-                ("PORT_8055_TCP", "tcp://10.96.0.7:8055"),
-                ("PORT_8055_UDP_ADDR", "10.96.0.7"),
-                ("NAME", "/app/d3bd"),
-                ("ENV_D3BD_REPLICA_ID", "2"),
-            ] {
-                merge(Flags::default(), &[(&format!("{service}_{name}"), value)]).unwrap();
-            }
-        }
-        check_error(merge(Flags::default(), &[("D3BD_PORT", "8055")]), "names no setting");
-    }
-
-    #[test]
-    fn values_that_make_no_sense_are_named() {
-        let flags = |id: &str, replicas: &str| given(&[("replica.id", id), ("peer.replicas", replicas)]);
-        check_error(merge(flags("0", ""), &[]), "must be a number from 1 up");
-        check_error(merge(flags("2", "1=127.0.0.1:1"), &[]), "does not name it");
-        check_error(merge(flags("1", "1=127.0.0.1:1,1=127.0.0.1:2"), &[]), "named twice");
-        check_error(merge(flags("1", "1=127.0.0.1:1,2=127.0.0.1:1"), &[]), "two replicas have the address");
-        check_error(merge(flags("1", "1=127.0.0.1"), &[]), "must be HOST:PORT");
-        check_error(merge(Flags::default(), &[("D3BD_PAXOS_HEARTBEAT", "fast")]), "must be a duration");
-        check_error(merge(Flags::default(), &[("D3BD_LIMITS_UPLOAD_MAX", "many")]), "must be a number of bytes");
-        let slow = [("D3BD_SNAPSHOT_BYTES_PER_SECOND", "64KiB")];
-        check_error(merge(Flags::default(), &slow), "at least 1MiB");
-        check_error(merge(Flags::default(), &[("D3BD_HTTP_DOMAIN", "*.db.example")]), "such as db.example");
-        check_error(merge(Flags::default(), &[("D3BD_LOG_FORMAT", "xml")]), "must be text or json");
-        check_error(merge(Flags::default(), &[("D3BD_HTTP_ORIGINS", "*")]), "such as https://app.example");
-    }
-
-    #[test]
-    fn slow_statements_are_logged_unless_the_bound_is_zero() {
-        let slow = |value| merge(given(&[("log.slow", value)]), &[]).unwrap().replica.slow;
-        assert_eq!((slow("0"), slow("0s"), slow("20ms")), (None, None, Some(Duration::from_millis(20))));
-        check_error(merge(given(&[("log.slow", "often")]), &[]), "must be a duration");
-    }
-
-    #[test]
-    fn durations_that_would_overflow_are_refused() {
-        for key in ["D3BD_PAXOS_HEARTBEAT", "D3BD_PAXOS_ELECTION_TIMEOUT", "D3BD_BLOBS_GRACE"] {
-            check_error(merge(Flags::default(), &[(key, "2500000000000000h")]), "up to 366 days");
-        }
-        check_error(merge(Flags::default(), &[("D3BD_BLOBS_GRACE", "10ms")]), "at least 1s");
-    }
-
-    #[test]
-    fn the_environment_may_hold_anything_under_the_names_of_others() {
-        use std::os::unix::ffi::OsStringExt as _;
-        let junk = || OsString::from_vec(vec![0xff]);
-        let variables = |name: &str| [(junk(), junk()), ("D3BD_REPLICA_ID".into(), "2".into()), (name.into(), junk())];
-        let found = environment(variables("LANG").into_iter()).unwrap();
-        assert_eq!(found, BTreeMap::from([("D3BD_REPLICA_ID".to_owned(), "2".to_owned())]));
-        let error = environment(variables("D3BD_LOG_LEVEL").into_iter()).unwrap_err();
-        assert_eq!(error.to_string(), "the environment variable D3BD_LOG_LEVEL is not UTF-8");
-    }
-
-    #[test]
-    fn the_network_is_closed_unless_told_otherwise() {
-        let open = given(&[("http.listen", "0.0.0.0:8055")]);
-        check_error(merge(open, &[]), "--insecure");
-        assert!(merge(given(&[("http.listen", "0.0.0.0:8055"), ("security.insecure", "true")]), &[]).is_ok());
-        let peers = given(&[("peer.listen", "0.0.0.0:8124")]);
-        check_error(merge(peers, &[]), "--peer-tls-cert");
-    }
-
-    #[test]
-    fn values_of_a_file_have_types() {
-        let (_directory, flags) = file("[peer]\nreplicas = ['1=127.0.0.1:1', '2=127.0.0.1:2']\n[repair]\nauto = true");
-        let settings = merge(flags, &[]).unwrap();
-        assert_eq!((settings.replica.replicas.len(), settings.replica.repair_auto), (2, true));
-        let (_directory, flags) = file("[replica]\nid = 1.5");
-        check_error(merge(flags, &[]), "line 2, column 6");
-    }
-}
+mod tests;

@@ -8,18 +8,18 @@ use d3b_tests::sample::{Noise, SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
 
-struct Shelf(tempfile::TempDir);
+pub(crate) struct Shelf(tempfile::TempDir);
 
 impl Shelf {
-    fn new() -> Shelf {
+    pub(crate) fn new() -> Shelf {
         Shelf(tempfile::tempdir().expect("a temporary directory"))
     }
 
-    fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.0.path().join("bucket")
     }
 
-    fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("file://{}", self.path().display())
     }
 
@@ -28,7 +28,7 @@ impl Shelf {
     }
 
     /// The objects with a part in their paths, in order.
-    fn objects(&self, part: &str) -> Vec<PathBuf> {
+    pub(crate) fn objects(&self, part: &str) -> Vec<PathBuf> {
         let mut all = files(&self.path());
         all.retain(|path| path.strip_prefix(self.path()).is_ok_and(|it| it.to_string_lossy().contains(part)));
         all.sort();
@@ -44,7 +44,7 @@ fn files(path: &Path) -> Vec<PathBuf> {
 
 /// Runs d3bctl, checks its exit code, and returns all that it has printed.
 #[track_caller]
-fn ctl(cluster: &Cluster, code: i32, line: &str) -> String {
+pub(crate) fn ctl(cluster: &Cluster, code: i32, line: &str) -> String {
     let output = cluster.d3bctl_at(&cluster.live()).args(line.split(' ')).output().expect("d3bctl can be run");
     let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
     assert_eq!(output.status.code(), Some(code), "{line}: {said}");
@@ -52,7 +52,7 @@ fn ctl(cluster: &Cluster, code: i32, line: &str) -> String {
 }
 
 /// Waits until a replica tells of such a backup.
-fn wait_for_backup(cluster: &Cluster, holds: impl Fn(&BackupStatus) -> bool) -> BackupStatus {
+pub(crate) fn wait_for_backup(cluster: &Cluster, holds: impl Fn(&BackupStatus) -> bool) -> BackupStatus {
     wait_for("the backup", || cluster.replica(cluster.live()[0]).cluster_info().backup.filter(&holds))
 }
 

@@ -26,6 +26,7 @@ mod hrana;
 mod large;
 mod lifecycle;
 mod media;
+mod media_bucket;
 mod membership;
 mod migrations;
 mod old_disk;

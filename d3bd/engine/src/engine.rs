@@ -51,6 +51,7 @@ pub struct Engine {
     /// The newest execution version that it applies.
     execution: u32,
     queued: Slot,
+    media_unlisted: std::cell::Cell<u64>,
     durable: Slot,
     /// About how much memory the answers take that wait for [`Engine::publish`], in bytes.
     answer_bytes: usize,
@@ -102,6 +103,7 @@ impl Engine {
             readers,
             execution: options.execution,
             queued: durable,
+            media_unlisted: 0.into(),
             durable,
             answer_bytes: 0,
             dirty: BTreeMap::new(),
@@ -500,6 +502,11 @@ impl Engine {
         self.media_in_part(None, None, &|| false, visit).map(|_| ())
     }
 
+    /// How often [`Engine::media_in_part`] has left out a database that it could not read.
+    pub fn media_unlisted(&self) -> u64 {
+        self.media_unlisted.get()
+    }
+
     /// Calls `visit` with the media files of the databases after one of them, ordered by the ids of the databases. With
     /// `created_after`, only reads databases that were created after that slot. Asks `enough` after each database. If it
     /// is true, stops and returns that database.
@@ -531,6 +538,7 @@ impl Engine {
                         return Err(sqlite_failed(error, self.queued, id));
                     }
                     Err(problem) => {
+                        self.media_unlisted.set(self.media_unlisted.get() + 1);
                         tracing::warn!(database = %id, ?problem, "the media of a database cannot be listed")
                     }
                     Ok(()) => {}

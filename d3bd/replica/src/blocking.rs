@@ -14,6 +14,17 @@ pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
     BlockingTask(result)
 }
 
+/// The same for work that waits for a bucket. A store that hangs then takes no thread from other work, and does not delay the end
+/// of the process. The caller bounds how many run at once.
+pub(crate) fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
+    let (sender, result) = oneshot::channel();
+    let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(LOWERED.with(|()| work()))));
+    if let Err(error) = std::thread::Builder::new().name("d3bd-bucket".to_owned()).spawn(work) {
+        tracing::error!(%error, "the system refuses a thread");
+    }
+    BlockingTask(result)
+}
+
 /// Tokio's code for a task is large. Because all work has the same type here, the compiler makes this code only once.
 fn start(work: Box<dyn FnOnce() + Send>) {
     drop(tokio::task::spawn_blocking(|| {

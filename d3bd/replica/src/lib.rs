@@ -55,7 +55,7 @@ pub use describe::PageAnchor;
 pub use disk::lacks_room;
 pub use error::ReplicaError;
 pub use peer::PeerStream;
-pub use settings::{BackupSettings, ReplicaSettings, is_address};
+pub use settings::{BackupSettings, MediaSettings, ReplicaSettings, is_address};
 pub use shares::{Share, Shares};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
 pub use transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, TransactionId};

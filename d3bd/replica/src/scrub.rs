@@ -304,6 +304,9 @@ impl ScrubRound {
 
     /// Fetches a blob from a peer. If no peer can send it now, the next round tries again.
     fn fetch(&mut self, digest: Digest, length: Option<u64>, attempts: u32) {
+        if self.scrubber.blobs.is_in_bucket(&digest) {
+            return;
+        }
         let sources = self.sources();
         let Scrubber { fetcher, runtime, stop, .. } = &self.scrubber;
         let fetched = async {

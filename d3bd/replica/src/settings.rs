@@ -55,6 +55,22 @@ pub struct ReplicaSettings {
     /// Statements that take at least this long are logged; `None` for none.
     pub slow: Option<Duration>,
     pub backup: Option<BackupSettings>,
+    pub media: Option<MediaSettings>,
+}
+
+/// Where large media files go.
+#[derive(Debug, Clone)]
+pub struct MediaSettings {
+    pub store: Arc<dyn Bucket>,
+    pub cipher: Option<Arc<Cipher>>,
+    /// Smaller files stay on the disks. At least 1.
+    pub size_min: u64,
+    /// How many bytes of larger files this disk keeps once they are safe in the bucket.
+    pub cache_bytes_max: u64,
+    /// How long the object of a deleted file stays at least.
+    pub keep: Duration,
+    /// How long a signed URL is valid; `None` if clients get none.
+    pub signed_urls: Option<Duration>,
 }
 
 /// Where the continuous backup goes.

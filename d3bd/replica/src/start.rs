@@ -24,7 +24,7 @@ use crate::apply::marks::{self, Marks};
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
 use crate::backup::BackupState;
-use crate::blobs::{self, BlobStore, Fetcher, Forwarder, Prefetcher};
+use crate::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
 use crate::copies::OneAtATime;
 use crate::disk::{Room, is_full, sync_directory};
 use crate::error::ReplicaError;
@@ -200,6 +200,9 @@ impl OpenReplica {
             );
         }
         let (cluster, cluster_watch) = watch::channel(configuration.as_ref().map(|formed| formed.cluster));
+        if let Some(media) = settings.media.clone() {
+            blobs.set_bucket(MediaBucket::new(media, settings.blob_grace, cluster_watch.clone()));
+        }
         let http_address = http_url(host, &peer_address);
         // All work for snapshots shares this limit.
         let rate = Arc::new(Rate::new(settings.snapshot_bytes_per_second));
@@ -361,6 +364,7 @@ impl OpenReplica {
         if let Some((published, held)) = held {
             host.runtime.spawn(crate::api::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));
         }
+        crate::api::media_mover::spawn(&handle, &stop, host.runtime)?;
         let effects = EffectRunner {
             damages,
             data_dir: settings.data_dir.clone(),

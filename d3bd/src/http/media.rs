@@ -68,6 +68,18 @@ pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Pr
             return Ok(response);
         }
     };
+    // The store has other entity tags, so it cannot decide conditions.
+    if call.method == Method::GET && call.header(&IF_MATCH)?.or(call.header(&IF_RANGE)?).is_none() {
+        let disposition = if is_shown(&media.info.r#type) { "inline" } else { "attachment" };
+        let headers =
+            vec![("content-type", media.info.r#type.clone()), ("content-disposition", disposition.to_owned())];
+        if let Some(url) = call.handle().media().signed_url(media, headers).await {
+            let mut response = StatusCode::TEMPORARY_REDIRECT.into_response();
+            set_header(&mut response, "location", &url);
+            set_header(&mut response, "cache-control", "no-store");
+            return Ok(with_slot(response, Slot(media.info.slot)));
+        }
+    }
     let mut response = if call.method == Method::HEAD || length == 0 {
         status.into_response()
     } else {

@@ -125,6 +125,8 @@ pub(super) fn text(cluster: &ClusterInfo, measured: &Measurements, requests: &Re
     page.gauge("d3b_transactions_open", "Interactive transactions.", measured.transactions_open as u64);
     page.gauge("d3b_databases_open", "Databases that are open for writing.", measured.databases_open);
     page.gauge("d3b_log_size_bytes", "The size of the replicated log, roughly.", measured.log_bytes);
+    page.gauge("d3b_media_absent_files", "Large media files that their bucket lacks.", measured.media_absent);
+    page.gauge("d3b_media_failing", "1 while the bucket for media fails.", measured.is_media_failing.into());
     page.begin("d3b_disk_free_bytes", "gauge", "Free space on the disk of the data directory.");
     if let Some((free, _)) = measured.disk {
         let _ = writeln!(page.0, "d3b_disk_free_bytes {free}");
@@ -209,6 +211,8 @@ mod tests {
             databases_open: 0,
             disk: Some((1, 2)),
             log_bytes: 0,
+            media_absent: 0,
+            is_media_failing: false,
         };
         text(&cluster, &measured, requests)
     }

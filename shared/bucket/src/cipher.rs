@@ -12,6 +12,8 @@ use ring::{hkdf, rand};
 
 const PLAIN: u8 = 1;
 const ENCRYPTED: u8 = 2;
+/// How many bytes [`seal`] adds with a key.
+pub(crate) const SEAL_BYTES: u64 = 16 + 32 + 4 + 1;
 
 /// The key of the operator.
 pub struct Cipher(hkdf::Prk);

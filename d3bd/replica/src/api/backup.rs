@@ -182,7 +182,7 @@ impl BackupApi<'_> {
                 applied: &|| parts.readers.progress().queued(),
                 abandoned: &|| abandoned.is_closed(),
             };
-            let fetch = |blob| runtime.block_on(parts.fetcher.fetch(blob, &others)).map_err(|error| error.to_string());
+            let fetch = |blob| runtime.block_on(parts.fetcher.secure(blob, &others)).map_err(|error| error.to_string());
             backup::prepare(source, about, &context, &fetch)
         })
         .await?;

@@ -281,6 +281,14 @@ impl LogSource for Term {
         if let Ok((_, false)) = blobs.check(&blob.digest, &mut |_| Ok(())) {
             blobs.set_aside(&blob.digest);
         }
+        // All media files together may not fit on this disk.
+        let bucket = blobs.bucket().filter(|bucket| bucket.takes(blob) && !blobs.contains(&blob.digest));
+        match bucket.map_or(Ok(None), |bucket| bucket.open(*blob, 0..blob.size)) {
+            Ok(Some(reader)) => return Ok(Some(Box::new(reader))),
+            // A bucket that is away has not lost the file.
+            Err(problem) if problem.code == Code::NotReady && !self.fetch(*blob)? => return Err(problem),
+            Ok(None) | Err(_) => {}
+        }
         let file = self.fetch(*blob)?.then(|| blobs.open_file(&blob.digest)).transpose().map_err(io_problem)?;
         Ok(file.map(|file| Box::new(file) as _))
     }

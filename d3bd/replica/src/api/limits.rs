@@ -26,6 +26,9 @@ pub(super) struct Limits {
     pub remote: Shares,
     /// Requests that read the store of the backup.
     pub stores: Shares,
+    /// Media files that are read from the bucket, and those that are sent there. Each needs a thread and some MiB of memory.
+    pub bucket_reads: Shares,
+    pub bucket_uploads: Shares,
     pub backup: OneAtATime,
     pub restore: OneAtATime,
     pub log_check: OneAtATime,
@@ -42,6 +45,8 @@ impl Default for Limits {
             exports: Shares::new("places for copies of databases", 16),
             remote: Shares::new("places for requests to other replicas", 256),
             stores: Shares::new("places for requests to the store of the backup", 4),
+            bucket_reads: Shares::new("places for reads from the bucket", 128),
+            bucket_uploads: Shares::new("places for uploads to the bucket", 32),
             backup: OneAtATime::default(),
             restore: OneAtATime::default(),
             log_check: OneAtATime::default(),

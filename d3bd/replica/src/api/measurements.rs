@@ -29,6 +29,9 @@ pub struct Measurements {
     pub disk: Option<(u64, u64)>,
     /// Bytes of the log that are kept. This leaves out older entries until they are counted, soon after the start.
     pub log_bytes: u64,
+    /// How many large media files the bucket lacks, and whether moving them fails. Without a bucket, none and no.
+    pub media_absent: u64,
+    pub is_media_failing: bool,
 }
 
 impl AdminApi<'_> {
@@ -48,6 +51,8 @@ impl AdminApi<'_> {
             databases_open: measure::DATABASES_OPEN.load(Relaxed),
             disk: parts.blobs.room().ok().and_then(|room| room.bytes()),
             log_bytes: parts.log.bytes(),
+            media_absent: parts.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
+            is_media_failing: parts.blobs.bucket().is_some_and(|bucket| bucket.is_failing.load(Relaxed)),
         }
     }
 }

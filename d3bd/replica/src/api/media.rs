@@ -1,14 +1,18 @@
 //! The requests that read media files.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::{MediaInfo, MediaList};
-use d3b::{BlobReference, Code, DatabaseName, Digest, FileId, Problem};
-use futures_util::Stream;
+use d3b::{BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Problem};
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt as _};
 
 use super::{Handle, Level, ReadOptions, about, holding, place};
-use crate::blocking::blocking;
+use crate::blobs::Kept;
+use crate::blocking::{blocking, on_own_thread};
 use crate::error::io_problem;
 
 /// Reads media files.
@@ -67,10 +71,10 @@ impl MediaApi<'_> {
         self.info(db, file_id, options).await
     }
 
-    /// Streams the bytes of a media file from the local disk, or else from a peer that has them.
+    /// Streams the bytes of a media file from the local disk, or else from the bucket or a peer.
     ///
     /// # Errors
-    /// `not-ready` if neither this replica nor a reachable peer has the bytes.
+    /// `not-ready` if none of them sends the bytes.
     pub async fn bytes(
         self,
         media: &MediaFile,
@@ -82,22 +86,97 @@ impl MediaApi<'_> {
         let (blobs, digest) = (parts.blobs.clone(), media.digest);
         let local = blocking(move || blobs.open_file(&digest)).await?;
         let blob = BlobReference { digest, size: media.info.size };
+        if let Some(bucket) = parts.blobs.bucket() {
+            bucket.known().entry(digest).and_modify(|copy| copy.used = Some(SystemTime::now()));
+        }
         match local {
             Ok(file) => Ok(Either::Left(crate::blobs::blob_stream(&parts.blobs, file, blob, offset, length))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let place = place(&self.handle.inner.limits.remote, None).await?;
-                let remote = parts
-                    .fetcher
-                    .open_remote(media.digest, offset, length, &self.handle.parts().other_replicas())
-                    .await;
-                let remote = remote.map_err(|error| {
-                    Problem::new(Code::NotReady, format!("no reachable replica has the file's bytes: {error}"))
-                })?;
-                Ok(Either::Right(holding(place, remote)))
+                // The place that probably has the file is asked first. The bucket's error tells more.
+                let (peer, bucket) = (self.read_peer(blob, offset, length), self.read_bucket(blob, offset, length));
+                let stream = if parts.blobs.is_in_bucket(&digest) {
+                    match bucket.await.transpose() {
+                        Some(Ok(stream)) => stream,
+                        Some(Err(problem)) => peer.await.map_err(|_| problem)?,
+                        None => peer.await?,
+                    }
+                } else {
+                    match peer.await {
+                        Ok(stream) => stream,
+                        Err(problem) => bucket.await?.ok_or(problem)?,
+                    }
+                };
+                Ok(Either::Right(stream))
             }
             Err(error) => Err(io_problem(error)),
         }
     }
+
+    async fn read_peer(self, blob: BlobReference, offset: u64, length: u64) -> Result<MediaBytes, Problem> {
+        let (parts, place) = (self.handle.parts(), place(&self.handle.inner.limits.remote, None).await?);
+        let remote = parts.fetcher.open_remote(blob.digest, offset, length, &parts.other_replicas()).await;
+        let remote = remote.map_err(|error| {
+            Problem::new(Code::NotReady, format!("no reachable replica has the file's bytes: {error}"))
+        })?;
+        Ok(holding(place, remote).boxed())
+    }
+
+    /// Returns `None` if no bucket has the file.
+    async fn read_bucket(self, blob: BlobReference, offset: u64, length: u64) -> Result<Option<MediaBytes>, Problem> {
+        let blobs = &self.handle.parts().blobs;
+        let Some(bucket) = blobs.bucket() else { return Ok(None) };
+        // The threads hold the place, because they go on when the client gives up.
+        let (asked, place) = (Arc::clone(&bucket), place(&self.handle.inner.limits.bucket_reads, None).await?);
+        let (reader, place) = on_own_thread(move || (asked.open(blob, offset..offset + length), place)).await?;
+        let Some(reader) = reader.map_err(bucket_problem)? else { return Ok(None) };
+        bucket.cache(blob, blobs.clone());
+        let stream = futures_util::stream::try_unfold((reader, place), |mut state| async move {
+            let (bytes, state) = on_own_thread(move || (state.0.next_bytes(), state)).await?;
+            let bytes = bytes.map_err(|problem| std::io::Error::other(bucket_problem(problem).detail))?;
+            Ok((!bytes.is_empty()).then_some((bytes, state)))
+        });
+        Ok(Some(stream.boxed()))
+    }
+
+    /// A URL at which the store sends a file with these headers, if the operator wants that and the store has the file.
+    pub async fn signed_url(self, media: &MediaFile, headers: Vec<(&'static str, String)>) -> Option<String> {
+        let blob = BlobReference { digest: media.digest, size: media.info.size };
+        let bucket = self.handle.parts().blobs.bucket().filter(|bucket| bucket.takes(&blob))?;
+        let valid = bucket.settings.signed_urls.filter(|_| !bucket.is_failing.load(Ordering::Relaxed))?;
+        let place = place(&self.handle.inner.limits.bucket_reads, None).await.ok()?;
+        let sign = move || bucket.settings.store.signed_url(&bucket.lasting(&blob).ok()??.key, valid, &headers);
+        on_own_thread(move || (sign(), place).0).await.ok()?
+    }
+
+    /// Puts the file of an upload into the bucket, if it belongs there. As with the request's body, that time does not count.
+    pub(super) async fn send_to_bucket(
+        self,
+        operation: &Operation,
+        deadline: &mut Instant,
+    ) -> Result<Option<Kept>, Problem> {
+        let Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } = *operation else { return Ok(None) };
+        let (blobs, began) = (self.handle.parts().blobs.clone(), Instant::now());
+        let Some(bucket) = blobs.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(None) };
+        let kept = self.handle.parts().keep_blob(&blob)?;
+        let place = place(&self.handle.inner.limits.bucket_uploads, Some(*deadline)).await?;
+        on_own_thread(move || {
+            let _place = place;
+            bucket.upload(&blob, &blobs).map_err(bucket_problem)?;
+            blobs.renew(&blob.digest).map_err(io_problem)
+        })
+        .await??;
+        *deadline += began.elapsed();
+        Ok(Some(kept))
+    }
+}
+
+type MediaBytes = BoxStream<'static, std::io::Result<Bytes>>;
+
+/// The cause may name the operator's bucket and account, so only the log has it.
+fn bucket_problem(cause: Problem) -> Problem {
+    tracing::warn!(problem = cause.detail, "the bucket for media files fails");
+    Problem::new(Code::NotReady, "the bucket for media files fails")
+        .with_hint("try again later; the log of this replica has the cause")
 }
 
 /// A media file that this replica knows of.

@@ -10,6 +10,7 @@ mod limits;
 mod log;
 mod measurements;
 mod media;
+pub(crate) mod media_mover;
 mod members;
 mod operate;
 mod reads;
@@ -297,12 +298,13 @@ impl Handle {
     /// # Errors
     /// The replicated outcome is a rejection, or there is no outcome. `outcome-unknown` carries the key with which the
     /// client can ask for the outcome later.
-    pub async fn write(&self, operation: Operation, options: WriteOptions) -> Result<WriteAnswer, Problem> {
+    pub async fn write(&self, operation: Operation, mut options: WriteOptions) -> Result<WriteAnswer, Problem> {
         self.check_quarantine()?;
         client::check(client::current().as_deref())?;
         let author = Some(options.author.map_err(|refusal| *refusal)?);
         let db = operation.subject();
         self.check_served(&operation.database(), options.deadline).await?;
+        let _kept = self.media().send_to_bucket(&operation, &mut options.deadline).await?;
         let (blob, need) = (operation.blob(), d3b_driver::need(&operation));
         let ticket = self.ticket();
         let parts = self.parts();

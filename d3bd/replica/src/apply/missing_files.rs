@@ -136,7 +136,7 @@ impl MissingFiles {
         let mut look = self.look.take().unwrap_or_default();
         let began = Instant::now();
         let mut show = |reference: BlobReference| {
-            if !blobs.contains(&reference.digest) {
+            if !blobs.contains(&reference.digest) && !blobs.is_in_bucket(&reference.digest) {
                 look.missing += 1;
                 prefetcher.want(reference);
             }

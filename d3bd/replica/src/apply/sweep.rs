@@ -6,8 +6,8 @@
 //! To read the media rows of thousands of databases takes seconds. So a sweep reads them in parts, and entries are applied
 //! in between. The sweep also keeps the blobs of these entries.
 
-use std::collections::HashSet;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::{BlobReference, DatabaseId, Digest, Slot};
@@ -16,6 +16,7 @@ use d3b_paxos::types::Record;
 
 use super::ApplierParts;
 use super::missing_files::{PART, PART_PAUSE, SWEEP_PAUSE};
+use crate::blobs::Census;
 use crate::entry_files::blobs_of;
 use crate::error::Failure;
 
@@ -56,6 +57,17 @@ pub(super) struct Sweep {
     seen: Option<Slot>,
     /// The time that the sweep has taken so far.
     took: Duration,
+    census: Option<CensusRequest>,
+}
+
+/// What a sweep gathers for the thread that moves media files to the bucket.
+#[derive(Debug)]
+struct CensusRequest {
+    reply: mpsc::Sender<Census>,
+    size_min: u64,
+    large: HashMap<Digest, u64>,
+    /// [`Engine::media_unlisted`] when the sweep began.
+    unlisted: u64,
 }
 
 impl Sweep {
@@ -71,6 +83,9 @@ impl Sweep {
             let begins = self.after.is_none();
             let mut visit = |reference: BlobReference| {
                 self.referenced.insert(reference.digest);
+                if let Some(census) = self.census.as_mut().filter(|census| reference.size >= census.size_min) {
+                    census.large.insert(reference.digest, reference.size);
+                }
             };
             let enough = || began.elapsed() >= PART;
             self.after = engine.media_in_part(self.created_after, self.after, &enough, &mut visit)?;
@@ -95,8 +110,10 @@ impl ApplierParts {
         // A blob may only be deleted once the operation that removed its last reference is durable. Uploads whose
         // operation never came are found by the regular sweep.
         let deletion_is_durable = sweeps.deleted_at.is_some_and(|slot| slot <= self.retention.durable());
-        let is_due =
-            deletion_is_durable || sweeps.sweep.is_some() || began - sweeps.swept >= self.grace.min(SWEEP_INTERVAL);
+        let is_due = deletion_is_durable
+            || sweeps.sweep.is_some()
+            || began - sweeps.swept >= self.grace.min(SWEEP_INTERVAL)
+            || self.blobs.bucket().is_some_and(|bucket| bucket.census().is_some());
         // While this replica may not delete files, a sweep would be useless.
         if !is_due || began < sweeps.sweep_after || !self.status.borrow().is_settled(self.clock.now().ticks) {
             return Ok(());
@@ -128,20 +145,25 @@ impl ApplierParts {
     /// Returns `None` if the blob store is empty, or if no blob may be deleted now.
     fn begin_sweep(&mut self, sweeps: &mut Sweeps) -> Result<Option<Sweep>, Failure> {
         // If the store cannot be listed, the end of the sweep logs why.
-        let is_empty = self.blobs.is_empty().unwrap_or(false);
+        let is_empty = self.blobs.bucket().is_none() && self.blobs.is_empty().unwrap_or(false);
         let referenced = if is_empty { Some(HashSet::new()) } else { self.files_of_entries()? };
         let Some(referenced) = referenced else { return Ok(None) };
         sweeps.swept = Instant::now();
         sweeps.deleted_at = sweeps.deleted_at.filter(|slot| *slot > self.retention.durable());
         let began_at = self.engine.applied();
-        let sweep = Sweep { referenced, created_after: None, after: None, began_at, seen: None, took: Duration::ZERO };
+        let census = self.blobs.bucket().and_then(|bucket| {
+            let (reply, size_min) = (bucket.census().take()?, bucket.settings.size_min);
+            Some(CensusRequest { reply, size_min, large: HashMap::new(), unlisted: self.engine.media_unlisted() })
+        });
+        let sweep =
+            Sweep { referenced, created_after: None, after: None, began_at, seen: None, took: Duration::ZERO, census };
         Ok(Some(sweep).filter(|_| !is_empty))
     }
 
     /// Deletes the blobs that do not stay. Returns false if none may be deleted now.
     fn delete_unused(&mut self, sweep: &mut Sweep) -> Result<bool, Failure> {
         let Some(files) = self.files_of_entries()? else { return Ok(false) };
-        sweep.referenced.extend(files);
+        sweep.referenced.extend(&files);
         match self.blobs.collect(&|digest| sweep.referenced.contains(digest), self.grace, SystemTime::now()) {
             Ok(collected) if collected.count > 0 => {
                 tracing::info!(
@@ -152,6 +174,10 @@ impl ApplierParts {
             }
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "unused files could not be deleted"),
+        }
+        if let Some(CensusRequest { reply, large, unlisted, .. }) = sweep.census.take() {
+            let referenced = (unlisted == self.engine.media_unlisted()).then(|| std::mem::take(&mut sweep.referenced));
+            drop(reply.send(Census { large, of_entries: files, referenced }));
         }
         Ok(true)
     }

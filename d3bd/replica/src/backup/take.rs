@@ -77,20 +77,29 @@ pub(crate) fn prepare(
         let reference = BlobReference { digest: *digest, size: *size };
         if !context.blobs.contains(digest) {
             fetch(reference).map_err(|error| {
-                Problem::new(Code::NotReady, format!("no reachable replica has a media file: {error}"))
+                Problem::new(Code::NotReady, format!("a media file cannot be fetched: {error}"))
                     .with_hint("see GET /v1/cluster for who is reachable")
             })?;
         }
         blobs.push(reference.into());
     }
+    let mut elsewhere = Vec::new();
     let first = scan(context, Slot(header.from), Slot(header.slot), |reference| {
         if media.insert(reference.digest, reference.size).is_none() {
             kept.push(context.blobs.keep(&reference.digest));
             if context.blobs.contains(&reference.digest) {
                 blobs.push(reference.into());
+            } else {
+                elsewhere.push(reference);
             }
         }
     })?;
+    if let Some(bucket) = context.blobs.bucket() {
+        for blob in elsewhere.into_iter().filter(|blob| bucket.takes(blob)) {
+            // A copy with a tombstone could go before it is sent.
+            blobs.extend(bucket.folder()?.lasting(&blob)?.map(|_| archive::File::from(blob)));
+        }
+    }
     let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
     let (log, blobs) = (context.log.clone(), context.blobs.clone());
     Ok(PreparedBackup { header, files, _kept: kept, _backup: backup, log, blobs })
@@ -287,6 +296,11 @@ impl PreparedBackup {
 
     fn blob(&self, writer: &mut ArchiveWriter<impl Write>, file: &archive::File) -> io::Result<()> {
         let digest: Digest = file.sha256;
+        if let Some(bucket) = self.blobs.bucket().filter(|_| !self.blobs.contains(&digest)) {
+            let reader =
+                bucket.open((*file).into(), 0..file.size).map_err(|problem| io::Error::other(problem.detail))?;
+            return writer.blob(file, &mut reader.ok_or(io::ErrorKind::NotFound)?);
+        }
         let written = writer.blob(file, &mut self.blobs.open_file(&digest)?);
         if let Err(error) = &written
             && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)

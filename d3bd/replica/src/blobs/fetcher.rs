@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::BlobStore;
 use super::partial::Partial;
-use crate::blocking::{NoResult, blocking};
+use crate::blocking::{NoResult, blocking, on_own_thread};
 use crate::peer::PeerStream;
 
 const CONCURRENT_MAX: usize = 4;
@@ -48,6 +48,8 @@ pub enum FetchError {
     /// This replica's disk refused the blob.
     #[error("it cannot be written here: {0}")]
     Disk(String),
+    #[error("the bucket may have it: {0}")]
+    Bucket(String),
     /// The shared fetch ended without a result.
     #[error("the fetch was given up")]
     GivenUp,
@@ -112,6 +114,20 @@ impl Fetcher {
         let fetch =
             self.under_way.lock().expect("no panic while held").entry(reference.digest).or_insert_with(begin).clone();
         fetch.await
+    }
+
+    /// Makes sure that a media file is on this disk, or belongs into the bucket and is there.
+    pub(crate) async fn secure(&self, blob: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
+        let Some(bucket) = self.store.bucket() else { return self.fetch(blob, sources).await };
+        let (asked, store) = (Arc::clone(&bucket), self.store.clone());
+        let settled =
+            if bucket.takes(&blob) { on_own_thread(move || asked.has_settled(&blob)).await? } else { Ok(false) };
+        if settled == Ok(true) {
+            return Ok(());
+        }
+        let Err(error) = self.fetch(blob, sources).await else { return Ok(()) };
+        let found = on_own_thread(move || settled.and_then(|_| bucket.download(blob, &store))).await?;
+        if found.map_err(|problem| FetchError::Bucket(problem.detail))? { Ok(()) } else { Err(error) }
     }
 
     async fn fetch_from_any(&self, reference: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use d3b::ReplicaId;
 
+mod bucket;
 mod buffers;
 mod fetcher;
 mod forward;
@@ -16,6 +17,7 @@ mod store;
 mod stream;
 mod writeback;
 
+pub(crate) use bucket::{Census, MediaBucket};
 pub(crate) use fetcher::send;
 pub use fetcher::{Connect, FetchError, Fetcher};
 pub use forward::Forwarder;

@@ -107,7 +107,7 @@ impl PrefetchQueue {
             {
                 let (reference, attempt) = entry.remove();
                 let (fetcher, sources) = (self.fetcher.clone(), (self.sources)());
-                running.spawn(async move { (reference, attempt, fetcher.fetch(reference, &sources).await) });
+                running.spawn(async move { (reference, attempt, fetcher.secure(reference, &sources).await) });
             }
             let next = self.due.first_key_value().map(|((at, _), _)| *at);
             let next = next.filter(|_| running.len() < CONCURRENT_MAX);

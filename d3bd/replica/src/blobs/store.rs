@@ -9,11 +9,12 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use d3b::{BlobReference, Digest};
 
+use super::MediaBucket;
 use super::forward::{self, Forwarder, Forwarding, Travelling};
 use super::partial::Partial;
 use super::sound::{FileStamp, Sound};
@@ -41,6 +42,7 @@ struct StoreState {
     kept: Mutex<BTreeMap<Digest, usize>>,
     sound: Sound,
     travelling: Travelling,
+    bucket: OnceLock<Arc<MediaBucket>>,
 }
 
 /// Protects a blob from being collected while this value lives.
@@ -99,8 +101,29 @@ impl BlobStore {
             kept: Mutex::default(),
             sound: Sound::default(),
             travelling: Travelling::default(),
+            bucket: OnceLock::new(),
         };
         Ok(BlobStore { shared: Arc::new(shared) })
+    }
+
+    pub(crate) fn set_bucket(&self, bucket: MediaBucket) {
+        self.shared.bucket.set(Arc::new(bucket)).expect("a replica starts once");
+    }
+
+    /// The bucket for large media files, if there is one.
+    pub(crate) fn bucket(&self) -> Option<Arc<MediaBucket>> {
+        self.shared.bucket.get().cloned()
+    }
+
+    /// Whether a file was seen in the bucket, so that this disk need not have it.
+    pub(crate) fn is_in_bucket(&self, digest: &Digest) -> bool {
+        self.shared.bucket.get().is_some_and(|bucket| bucket.known().contains_key(digest))
+    }
+
+    /// Removes a file that is safe in the bucket, unless it is kept or its grace period was not over at `now`.
+    pub(crate) fn evict(&self, digest: &Digest, grace: Duration, now: SystemTime) -> bool {
+        let kept = self.shared.kept();
+        !kept.contains_key(digest) && self.remove_if_old(&self.place(digest), grace, now).is_some()
     }
 
     /// A directory for files that need not outlive this process.

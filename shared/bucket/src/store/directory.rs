@@ -1,13 +1,13 @@
 //! A directory as a store, for example on a NAS. An object is synced before it gets its name.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use d3b::{Code, Problem};
 
-use super::{Bucket, FolderListing};
+use super::{Bucket, FolderListing, ObjectPieces};
 
 #[derive(Debug)]
 pub(super) struct DirectoryStore(pub PathBuf);
@@ -35,11 +35,17 @@ fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 impl Bucket for DirectoryStore {
     fn put(&self, key: &str, bytes: Bytes) -> Result<(), Problem> {
+        self.put_pieces(key, bytes.len() as u64, &mut std::iter::once(Ok(bytes.into())))
+    }
+
+    fn put_pieces(&self, key: &str, _size: u64, pieces: ObjectPieces<'_>) -> Result<(), Problem> {
         self.at(key, |path| {
             let folder = path.parent().unwrap_or(path);
             make_folder(folder)?;
             let mut file = tempfile::NamedTempFile::new_in(folder)?;
-            file.write_all(&bytes)?;
+            for piece in pieces {
+                file.write_all(&piece.map_err(|problem| io::Error::other(problem.detail))?)?;
+            }
             file.as_file().sync_all()?;
             file.persist(path)?;
             File::open(folder)?.sync_all()
@@ -48,6 +54,14 @@ impl Bucket for DirectoryStore {
 
     fn get(&self, key: &str) -> Result<Vec<u8>, Problem> {
         self.at(key, |path| fs::read(path))
+    }
+
+    fn get_range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Vec<u8>, Problem> {
+        self.at(key, |path| {
+            let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+            file.seek(io::SeekFrom::Start(range.start))?;
+            file.take(range.end - range.start).read_to_end(&mut bytes).map(|_| bytes)
+        })
     }
 
     fn list(&self, folder: &str) -> Result<FolderListing, Problem> {

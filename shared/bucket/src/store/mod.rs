@@ -24,7 +24,24 @@ pub trait Bucket: Send + Sync + std::fmt::Debug {
     fn list(&self, folder: &str) -> Result<FolderListing, Problem>;
     /// Deletes an object, if it exists.
     fn delete(&self, key: &str) -> Result<(), Problem>;
+
+    /// Creates an object of `size` bytes, unless a piece is an error. A real store does not hold all of them in memory.
+    fn put_pieces(&self, key: &str, _size: u64, pieces: ObjectPieces<'_>) -> Result<(), Problem> {
+        self.put(key, pieces.collect::<Result<Vec<_>, _>>()?.concat().into())
+    }
+
+    /// Reads a range of an object. If the object is too short, it fails or returns fewer bytes.
+    fn get_range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Vec<u8>, Problem> {
+        Ok(self.get(key)?.get(range.start as usize..range.end as usize).unwrap_or_default().to_vec())
+    }
+
+    /// A URL at which a client without credentials gets an object with these headers; `None` if the store has no such URLs.
+    fn signed_url(&self, _key: &str, _valid: std::time::Duration, _headers: &[(&str, String)]) -> Option<String> {
+        None
+    }
 }
+
+pub type ObjectPieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Problem>>;
 
 /// What is directly in a folder, in any order. The names are without the folder.
 #[derive(Debug, Default)]
