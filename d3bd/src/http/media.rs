@@ -69,7 +69,10 @@ pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Pr
         }
     };
     // The store has other entity tags, so it cannot decide conditions.
-    if call.method == Method::GET && call.header(&IF_MATCH)?.or(call.header(&IF_RANGE)?).is_none() {
+    if call.parameters.flag("redirect")?
+        && call.method == Method::GET
+        && call.header(&IF_MATCH)?.or(call.header(&IF_RANGE)?).is_none()
+    {
         let disposition = if is_shown(&media.info.r#type) { "inline" } else { "attachment" };
         let headers =
             vec![("content-type", media.info.r#type.clone()), ("content-disposition", disposition.to_owned())];

@@ -116,7 +116,8 @@ pub(super) const ROUTES: &[Route] = &[
     delete("/v1/db/{db}/transactions/{id}", READ, "Roll a transaction back", handler!(transactions::roll_back, 0, 1)).with(&[TIMEOUT]).returns(204, &[]),
     post("/v1/db/{db}/transactions/{id}/commit", READ, "Commit a transaction", handler!(transactions::commit, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
 
-    get("/v1/db/{db}/media/{file_id}", READ, "Get a media file", handler!(media::get, 0, 1), &[(ANY, schema_of::<Binary>)]).with(&[LEVEL, TIMEOUT]),
+    get("/v1/db/{db}/media/{file_id}", READ, "Get a media file", handler!(media::get, 0, 1), &[(ANY, schema_of::<Binary>)])
+        .with(&[&[parameter("redirect", ParameterKind::Flag, "Answer 307 with a signed URL of the bucket, if there is one")], LEVEL, TIMEOUT]),
     put("/v1/db/{db}/media/{file_id}", WRITE, "Store a media file", handler!(media::put, 0, 1)).with(&[TIMEOUT]).takes(&[(ANY, schema_of::<Binary>)]).returns(201, json!(MediaInfo)),
     delete("/v1/db/{db}/media/{file_id}", WRITE, "Delete a media file", handler!(media::delete, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
     get("/v1/db/{db}/media", READ, "List the media files", handler!(media::list, 0), json!(MediaList))

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::time::now_ms;
@@ -12,7 +12,6 @@ use d3b_bucket::media::{MediaFolder, MediaReader};
 use tokio::sync::watch;
 
 use super::BlobStore;
-use crate::copies::OneAtATime;
 use crate::error::io_problem;
 use crate::settings::MediaSettings;
 
@@ -28,7 +27,8 @@ pub(crate) struct MediaBucket {
     census: Mutex<Option<mpsc::Sender<Census>>>,
     /// How many bytes reads may still add to the cache.
     pub cache_room: AtomicU64,
-    filling: OneAtATime,
+    /// Held while a file is on its way into the cache.
+    filling: Arc<tokio::sync::Mutex<()>>,
     /// How many large files the bucket lacked at the end of the last round.
     pub absent: AtomicU64,
     pub is_failing: AtomicBool,
@@ -147,9 +147,9 @@ impl MediaBucket {
     }
 
     /// Copies a file to this disk in the background, if the cache has room and no other file is on its way.
-    pub fn cache(self: std::sync::Arc<Self>, blob: BlobReference, blobs: BlobStore) {
+    pub fn cache(self: Arc<Self>, blob: BlobReference, blobs: BlobStore) {
         let take = |room: u64| room.checked_sub(blob.size);
-        if let Some(place) = self.filling.begin()
+        if let Ok(place) = Arc::clone(&self.filling).try_lock_owned()
             && self.cache_room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
         {
             drop(crate::blocking::on_own_thread(move || (self.download(blob, &blobs), place).0));
