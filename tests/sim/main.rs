@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use d3b_tests::sim::scenario::{Fault, Scale};
-use d3b_tests::sim::{MachineKind, RunFailure, RunOptions, RunReport, run};
+use d3b_tests::sim::{MachineKind, RunFailure, RunOptions, RunReport, backups};
 
 /// Simulates clusters under faults, one for each seed, and checks them
 #[derive(Debug, Parser)]
@@ -53,6 +53,8 @@ enum RunSize {
     Poison,
     /// A few seconds, with updates of SQLite
     Releases,
+    /// Weeks of continuous backups in a bad store; the operations are restores
+    Backups,
 }
 
 /// Which state machine applies the entries.
@@ -93,19 +95,23 @@ fn main() -> ExitCode {
     }
 }
 
-fn options(arguments: &SimCli, seed: u64) -> RunOptions {
+fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
     let scale = match arguments.scale {
         RunSize::Short => Scale::Short,
         RunSize::Long => Scale::Long,
         RunSize::Files => Scale::Files,
         RunSize::Poison => Scale::Poison,
         RunSize::Releases => Scale::Releases,
+        RunSize::Backups => return backups::run(seed, arguments.trace),
     };
-    RunOptions { engine: arguments.machine.of(seed), scale, tell: arguments.trace, planted: None }
+    d3b_tests::sim::run(
+        seed,
+        RunOptions { engine: arguments.machine.of(seed), scale, tell: arguments.trace, planted: None },
+    )
 }
 
 fn replay(arguments: &SimCli, seed: u64) -> ExitCode {
-    match run(seed, options(arguments, seed)) {
+    match run(arguments, seed) {
         Ok(report) => {
             print!("{}", report.story);
             let RunReport {
@@ -203,7 +209,7 @@ fn explore(arguments: &SimCli) -> ExitCode {
                         break;
                     }
                     let seed = from.wrapping_add(index);
-                    let result = run(seed, options(arguments, seed));
+                    let result = run(arguments, seed);
                     let mut totals = totals.lock().expect("no panic while held");
                     if let Err(failure) = &result {
                         println!("{failure}");
@@ -228,6 +234,7 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
         RunSize::Files => "files",
         RunSize::Poison => "poison",
         RunSize::Releases => "releases",
+        RunSize::Backups => "backups",
     };
     let machine = arguments.machine.name();
     format!("cargo run --release --bin sim -- --machine {machine} --scale {scale} --seed {seed} --trace")

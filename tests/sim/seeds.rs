@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::Instant;
 
+use d3b_bucket::planted::{BackupBug, PLANTED};
 use d3b_paxos::CoreBug;
 use d3b_tests::sim::scenario::Scale;
 use d3b_tests::sim::{self, MachineKind, RunFailure, RunOptions, RunReport, run, run_planted};
@@ -57,6 +58,33 @@ fn fixed_seeds_with_updates_of_sqlite() {
         }
         println!("{engine:?}: {switches} switches, {copies} copies");
         assert!(switches > 0 && copies > 0, "such runs check nothing");
+    }
+}
+
+#[test]
+fn fixed_seeds_with_backups() {
+    let run = |seed| sim::backups::run(seed, false).unwrap_or_else(|failure| panic!("{failure}"));
+    let restores: usize = (0..60).map(|seed| run(seed).answered).sum();
+    assert!(restores > 1_000, "only {restores} restores have succeeded");
+    (0..3).for_each(|seed| assert_eq!(run(seed), run(seed)));
+}
+
+#[test]
+fn planted_bugs_of_backups_are_found() {
+    for (bug, sign) in [
+        (BackupBug::OneUploaderAssumed, "never agreed"),
+        (BackupBug::GapIgnored, "never agreed"),
+        (BackupBug::ForkIgnored, "never agreed"),
+        (BackupBug::SettledAtOnce, "cannot be restored"),
+        (BackupBug::ReaderIgnored, "while a restore reads it"),
+    ] {
+        let run = |seed, planted| {
+            PLANTED.set(planted);
+            sim::backups::run(seed, false)
+        };
+        let mut failures = (0..SEEDS_MAX).filter_map(|seed| run(seed, Some(bug)).err());
+        let found = failures.find(|it| it.violation.contains(sign) && run(it.seed, None).is_ok());
+        println!("{bug:?}: {}", found.unwrap_or_else(|| panic!("{bug:?} is not found")));
     }
 }
 

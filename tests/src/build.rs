@@ -29,7 +29,8 @@ fn build() -> Programs {
     command.arg(target).current_dir(workspace());
     if profile == "dev" {
         // With the features of the tests, most of it is built already. A planted bug does nothing until a test plants it.
-        command.args(["-p", "d3b-driver", "-p", "d3b-engine", "-p", "d3b-paxos", "--features", "planted-bugs"]);
+        command.args(["-p", "d3b-bucket", "-p", "d3b-driver", "-p", "d3b-engine", "-p", "d3b-paxos"]);
+        command.args(["--features", "planted-bugs"]);
     }
     // Cargo describes the package of the running test in the environment. Some build scripts depend on these variables, so
     // everything above them would be built again, here and by the next call of cargo.

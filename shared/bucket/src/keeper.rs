@@ -13,6 +13,7 @@ use std::io::Read;
 use d3b::archive::Header;
 use d3b::{BlobReference, Code, Digest, Problem};
 
+use crate::planted::BackupBug;
 use crate::repository::{BackupFile, FileIndex, Repository, SegmentName, SnapshotList, SnapshotName, gaps, run_folder};
 use crate::shipper::{LogSource, check_history, last_unavailable, mark_at, put_files, put_segment};
 
@@ -36,14 +37,32 @@ pub trait DatabaseSource: LogSource {
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem>;
 }
 
+/// A whole snapshot that the log continues. `from` and `slot` are those of [`SnapshotName`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BaseSnapshot {
+    pub from: u64,
+    pub slot: u64,
+    /// Nothing is missing up to this slot. The keeper may have found a file that the shipper had to skip.
+    checked: u64,
+}
+
+impl BaseSnapshot {
+    /// Whether the last slot of a [shipper](crate::shipper::Shipper) can be restored.
+    pub fn restores(self, shipped: u64, skipped: u64) -> bool {
+        skipped <= self.from.max(self.checked) && self.slot <= shipped
+    }
+}
+
 #[derive(Debug)]
 pub struct Keeper {
     /// How far back a restore must reach, in milliseconds.
     keep_ms: u64,
     /// The backup needs no entry up to this slot from the replicas any more.
     pub settled: u64,
-    /// The `from` of the newest snapshot, if the last round has found that the log continues it.
-    pub base: Option<u64>,
+    /// The newest snapshot, if the last round has found that the log continues it.
+    pub base: Option<BaseSnapshot>,
+    /// The damaged databases that this snapshot lacks.
+    pub left_out: Vec<String>,
     /// When the last rounds began, and what was shipped then.
     rounds: VecDeque<(u64, u64)>,
 }
@@ -51,7 +70,7 @@ pub struct Keeper {
 impl Keeper {
     /// `settled` is that of the last keeper, or 0.
     pub fn new(keep_ms: u64, settled: u64) -> Keeper {
-        Keeper { keep_ms, settled, base: None, rounds: VecDeque::new() }
+        Keeper { keep_ms, settled, base: None, left_out: Vec::new(), rounds: VecDeque::new() }
     }
 
     /// Makes one round. The shipper has come up to `shipped`.
@@ -61,33 +80,52 @@ impl Keeper {
         let oldest = snapshots.first().map_or(shipped, |oldest| oldest.from);
         let after = from.min(self.settled.max(oldest).max(last_unavailable(source)));
         let (segments, files) = (repository.segments(after, u64::MAX)?, repository.files()?);
+        let had_base = self.base.is_some();
+        // The store may have lost the base.
+        self.base = self.base.filter(|base| base.from <= from);
+        if let Some(newest) = snapshots.last() {
+            check_history(source, newest.slot, newest.mark).inspect_err(|_| self.base = None)?;
+        }
         let broken = self.mend(repository, source, (&segments, &files), (after, shipped))?;
         let newest =
             snapshots.last().map(|newest| unless_damaged(repository.read_snapshot(newest))).transpose()?.flatten();
         let usable = newest.as_ref().filter(|list| broken <= from && is_whole(repository, &files, list));
-        self.base = usable.map(|_| from);
+        self.set_base(usable.map(|list| &list.header), shipped);
+        if had_base && usable.is_none() {
+            // A snapshot may take hours, and the status must tell the truth meanwhile.
+            return Err(Problem::new(Code::NotReady, "the backup lacks objects, and needs a new snapshot"));
+        }
         if usable.is_none_or(|list| self.is_due(list, &segments, now_ms)) {
             let header = take_snapshot(repository, source, newest.as_ref(), &files, snapshots.last())?;
-            if header.from < broken {
-                return Err(Problem::new(
-                    Code::NotReady,
-                    format!("no snapshot after slot {broken} could be taken yet"),
-                ));
+            let least = snapshots.last().map_or(broken, |newest| broken.max(newest.from));
+            if header.from < least {
+                return Err(Problem::new(Code::NotReady, format!("no snapshot after slot {least} could be taken yet")));
             }
             // The databases may be at an older slot than the one with which the first shipper began.
             let segments = repository.segments(header.from, after)?;
             let broken = self.mend(repository, source, (&segments, &files), (header.from, after))?;
-            self.base = (broken <= header.from).then_some(header.from);
+            self.set_base((broken <= header.from).then_some(&header), shipped);
         }
         while let Some(&(then_ms, slot)) = self.rounds.front()
-            && then_ms + SETTLE_MS <= now_ms
+            && (then_ms + SETTLE_MS <= now_ms || BackupBug::SettledAtOnce.is_planted())
         {
             self.settled = self.settled.max(slot);
             self.rounds.pop_front();
         }
         self.rounds.push_back((source.now_ms(), shipped));
-        self.announce(repository, &snapshots, &files, now_ms)?;
+        self.announce(repository, source, (&snapshots, &files), now_ms)?;
         self.delete(repository, now_ms)
+    }
+
+    fn set_base(&mut self, header: Option<&Header>, checked: u64) {
+        self.base = header.map(|header| BaseSnapshot { from: header.from, slot: header.slot, checked });
+        self.left_out = header.iter().flat_map(|header| &header.left_out).map(|it| it.name.clone()).collect();
+    }
+
+    /// Called before a missing object is uploaded. The upload may fail, and the new object must settle, too.
+    fn note_loss(&mut self) {
+        self.base = None;
+        self.rounds.clear();
     }
 
     /// Uploads what is missing after a slot and up to another one. Returns the last slot that cannot be mended; 0 if none.
@@ -98,9 +136,10 @@ impl Keeper {
         (segments, files): (&[SegmentName], &FileIndex),
         (after, upto): (u64, u64),
     ) -> Result<u64, Problem> {
-        let mut broken = 0;
-        for segment in segments.iter().filter(|segment| segment.last > self.settled) {
-            check_history(log, segment).inspect_err(|_| self.base = None)?;
+        // Settled entries may lack files that the base does not need. Another snapshot may need them.
+        let (checked, mut broken) = (self.base.map_or(0, |_| self.settled), 0);
+        for segment in segments.iter().filter(|segment| segment.last > checked) {
+            check_history(log, segment.last, segment.mark).inspect_err(|_| self.base = None)?;
             if !segment.has_files {
                 continue;
             }
@@ -109,12 +148,14 @@ impl Keeper {
                 continue;
             };
             let named = read.entries.iter().flat_map(|entry| &entry.files);
-            let missing: Vec<_> = named.filter(|it| it.tag > after && repository.parts(files, it).is_err()).collect();
-            let lost = put_files(repository, log, &missing)?;
-            if lost == 0 && !missing.is_empty() {
-                self.rounds.clear();
+            for missing in named.filter(|it| it.tag > after && repository.parts(files, it).is_err()) {
+                if let Some(mut content) = log.file(&missing.blob)? {
+                    self.note_loss();
+                    repository.put_file(missing, &mut content)?;
+                } else {
+                    broken = broken.max(missing.tag);
+                }
             }
-            broken = broken.max(lost);
         }
         for (first, last) in gaps(segments, after, upto) {
             let mut next = first.max(last_unavailable(log) + 1);
@@ -123,9 +164,10 @@ impl Keeper {
             }
             while next <= last {
                 tracing::warn!(from = next, to = last, "the backup lacks these slots, so they are uploaded now");
-                // The new objects must settle, too.
-                self.rounds.clear();
-                let run = repository.runs()?.into_iter().rfind(|run| *run <= next).unwrap_or(next);
+                self.note_loss();
+                let runs = repository.runs()?;
+                let run = runs.iter().copied().rfind(|run| *run <= next).unwrap_or(next);
+                let last = runs.iter().find(|run| **run > next).map_or(last, |later| last.min(later - 1));
                 let (end, lost) = put_segment(repository, log, run, (next, last))?;
                 (next, broken) = (end + 1, broken.max(lost));
             }
@@ -145,18 +187,21 @@ impl Keeper {
     fn announce(
         &self,
         repository: &Repository,
-        snapshots: &[SnapshotName],
-        files: &FileIndex,
+        source: &dyn DatabaseSource,
+        (snapshots, files): (&[SnapshotName], &FileIndex),
         now_ms: u64,
     ) -> Result<(), Problem> {
-        let kept = snapshots.iter().rfind(|snapshot| snapshot.time_ms.saturating_add(self.keep_ms) <= now_ms);
+        let mut durable =
+            snapshots.iter().filter(|it| it.taken_ms.saturating_add(SETTLE_MS.min(self.keep_ms)) <= now_ms);
+        let kept = durable.rfind(|snapshot| snapshot.time_ms.saturating_add(self.keep_ms) <= now_ms);
         let Some(kept) = kept.filter(|kept| snapshots[0].from < kept.from) else {
             return Ok(());
         };
         if unless_damaged(repository.read_snapshot(kept))?.is_some_and(|list| is_whole(repository, files, &list))
             && gaps(&repository.segments(kept.from, kept.slot)?, kept.from, kept.slot).is_empty()
         {
-            repository.put("expired", &[kept.from, now_ms], &[])?;
+            // The grace period begins now. The round may have begun hours ago.
+            repository.put("expired", &[kept.from, source.now_ms().max(now_ms)], &[])?;
         }
         Ok(())
     }
@@ -168,10 +213,10 @@ impl Keeper {
             return Ok(());
         };
         // A restore writes its object and then looks for announcements, and this goes the other way. So one sees the other.
-        let (readers, ended): (Vec<_>, Vec<_>) = repository
-            .list::<2>("readers")?
-            .into_iter()
-            .partition(|it| it.numbers[1].saturating_add(READER_MS) > now_ms);
+        let (readers, ended): (Vec<_>, Vec<_>) =
+            repository.list_all::<2>("readers")?.into_iter().map(|(it, _)| it).partition(|it| {
+                it.numbers[1].saturating_add(READER_MS) > now_ms && !BackupBug::ReaderIgnored.is_planted()
+            });
         let limit = readers.iter().map(|reader| reader.numbers[0]).fold(due.numbers[0], u64::min);
         let old = repository.list_all::<5>("snapshots")?.into_iter().filter(|(it, _)| it.numbers[0] < limit);
         let old: Vec<String> = old.map(|(it, _)| it.key).collect();
@@ -187,7 +232,8 @@ impl Keeper {
             used.extend(files.filter(|file| file.tag <= limit).map(|file| (file.tag, repository.id(&file.blob))));
         }
         let mut keys: Vec<String> = ended.into_iter().map(|it| it.key).collect();
-        keys.extend(announced.iter().filter(|it| it.numbers[0] < limit).map(|it| it.key.clone()));
+        let announced = repository.list_all::<2>("expired")?.into_iter();
+        keys.extend(announced.filter(|(it, _)| it.numbers[0] < limit).map(|(it, _)| it.key));
         for (part, _) in repository.list_all("files")? {
             let [tag, high, low, _] = part.numbers;
             keys.extend((tag <= limit && !used.contains(&(tag, [high, low]))).then_some(part.key));
@@ -210,7 +256,7 @@ fn is_whole(repository: &Repository, files: &FileIndex, list: &SnapshotList) -> 
     list.files.iter().all(|file| repository.parts(files, file).is_ok())
 }
 
-fn unless_damaged<T>(read: Result<T, Problem>) -> Result<Option<T>, Problem> {
+pub(crate) fn unless_damaged<T>(read: Result<T, Problem>) -> Result<Option<T>, Problem> {
     read.map(Some).or_else(|problem| if problem.code == Code::DigestMismatch { Ok(None) } else { Err(problem) })
 }
 
@@ -227,7 +273,7 @@ fn take_snapshot(
     let mut upload = SnapshotUpload { previous, repository, log: source, index, after, tag, tags, files: Vec::new() };
     let list = SnapshotList { header: source.snapshot(&mut upload)?, files: upload.files };
     let Header { from, slot, time_ms, .. } = list.header;
-    let name = [from, slot, time_ms, mark_at(source, from)?, source.now_ms()];
+    let name = [from, slot, time_ms, mark_at(source, slot)?, source.now_ms()];
     repository.put("snapshots", &name, &serde_json::to_vec(&list).expect("plain data is JSON"))?;
     tracing::info!(slot, bytes = list.header.bytes(), "uploaded a snapshot");
     Ok(list.header)

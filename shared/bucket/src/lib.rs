@@ -11,6 +11,7 @@
 pub mod cipher;
 pub mod keeper;
 pub mod media;
+pub mod planted;
 pub mod repository;
 pub mod restore;
 pub mod shipper;

@@ -78,8 +78,10 @@ pub struct SnapshotName {
     pub slot: u64,
     /// The log time of `slot`, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The mark of `from`.
+    /// The mark of `slot`. That of `from` would not show that a clone has made the later copies.
     pub mark: u64,
+    /// The log time of its upload, in milliseconds since 1970.
+    pub taken_ms: u64,
     pub key: String,
 }
 
@@ -226,12 +228,13 @@ impl Repository {
 
     /// The snapshots from a slot on, the oldest first.
     pub(crate) fn snapshots_from(&self, least: u64) -> Result<Vec<SnapshotName>, Problem> {
-        let name = |Named { numbers: [from, slot, time_ms, mark, _], key, .. }| {
+        let name = |Named { numbers: [from, slot, time_ms, mark, taken_ms], key, .. }| {
             (least <= from && from <= slot && slot < u64::MAX).then_some(SnapshotName {
                 from,
                 slot,
                 time_ms,
                 mark,
+                taken_ms,
                 key,
             })
         };

@@ -7,12 +7,14 @@ use d3b::restore::RestorePoint;
 use d3b::time::rfc3339;
 use d3b::{Code, Problem};
 
+use crate::keeper::unless_damaged;
+use crate::planted::BackupBug;
 use crate::repository::{
     BackupFile, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
 };
 
-/// How many snapshots are tried if the newest one before a moment is damaged.
-const SNAPSHOTS_TRIED: usize = 3;
+/// How many of the last segments are asked for the voided slots, if some are damaged.
+const SEGMENTS_TRIED: usize = 3;
 
 /// The names of all snapshots and segments.
 pub struct Inventory {
@@ -80,7 +82,7 @@ impl Inventory {
         let is_reached = slot <= self.end() && (time_ms == u64::MAX || time_ms <= now_ms);
         let before = self.snapshots.iter().rev().filter(|it| is_reached && it.slot <= slot && it.time_ms <= time_ms);
         let mut first_problem = None;
-        for snapshot in before.take(SNAPSHOTS_TRIED) {
+        for snapshot in before {
             match self.plan_from(snapshot, slot, db, now_ms) {
                 Err(problem) if problem.code == Code::DigestMismatch => _ = first_problem.get_or_insert(problem),
                 planned => return planned,
@@ -94,7 +96,9 @@ impl Inventory {
 
     fn plan_from(&self, name: &SnapshotName, slot: u64, db: Option<&str>, now_ms: u64) -> Result<RestorePlan, Problem> {
         let repository = &self.repository;
-        check_gaps(&self.segments, name.from, slot)?;
+        if !BackupBug::GapIgnored.is_planted() {
+            check_gaps(&self.segments, name.from, slot)?;
+        }
         // With credentials that only read, the grace period must suffice.
         let reader = repository.put("readers", &[name.from, now_ms], &[]).ok();
         let reader = ReaderLease { repository: repository.clone(), key: reader };
@@ -108,18 +112,28 @@ impl Inventory {
             .databases
             .retain(|it| db.is_none_or(|db| [db, d3b::DatabaseName::CATALOGUE].contains(&&*it.name)));
         snapshot.files.iter().try_for_each(|file| repository.parts(&index, file).map(drop))?;
-        // The cluster voids an entry later than it chooses it.
-        let voided = self.segments.iter().rev().take(3).find_map(|last| repository.read_segment(last).ok());
         Ok(RestorePlan {
             snapshot,
             slot,
-            voided: voided.map(|last| last.voided).unwrap_or_default(),
+            voided: self.voided(slot)?,
             index,
             db: db.map(str::to_owned),
             mark: name.mark,
             segments: self.segments.iter().filter(|it| it.last > name.from && it.first <= slot).cloned().collect(),
             reader,
         })
+    }
+
+    /// The voided slots, for the restore of a slot. The cluster voids an entry later than it chooses it, so the last segment knows best.
+    fn voided(&self, slot: u64) -> Result<Vec<u64>, Problem> {
+        let mut later: Vec<_> = self.segments.iter().filter(|it| it.last >= slot).collect();
+        later.sort_by_key(|it| it.last);
+        for name in later.iter().rev().take(SEGMENTS_TRIED).chain(later.first()) {
+            if let Some(segment) = unless_damaged(self.repository.read_segment(name))? {
+                return Ok(segment.voided);
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// Reads and checks every object that the newest moment needs, or with `all` that any moment needs. `progress` gets the bytes.
@@ -202,9 +216,13 @@ impl RestorePlan {
     ) -> Result<Vec<BackupFile>, E> {
         let (repository, from) = (&self.reader.repository, self.snapshot.header.from);
         // All segments must agree wherever one begins or ends, and at the wanted slot.
-        let mut marks = BTreeMap::from([(self.slot, None), (from, Some(self.mark))]);
+        let mut marks = BTreeMap::from([(self.slot, None), (self.snapshot.header.slot, Some(self.mark))]);
         let agree = |known: &mut Option<u64>, slot, mark| {
-            if *known.get_or_insert(mark) == mark { Ok(()) } else { Err(fork(slot)) }
+            if *known.get_or_insert(mark) == mark || BackupBug::ForkIgnored.is_planted() {
+                Ok(())
+            } else {
+                Err(fork(slot))
+            }
         };
         let ends = self.segments.iter().flat_map(|it| [(it.first - 1, it.before), (it.last, it.mark)]);
         for (slot, mark) in ends.filter(|(slot, _)| *slot <= self.slot) {
@@ -215,10 +233,10 @@ impl RestorePlan {
             for (name, segment) in names.iter().zip(repository.each(names, |name| repository.read_segment(name))?) {
                 for (slot, entry) in (name.first..=self.slot).zip(segment.entries) {
                     marks.get_mut(&slot).map_or(Ok(()), |known| agree(known, slot, entry.mark()))?;
-                    if slot == next {
+                    if slot >= next || slot > from && BackupBug::OneUploaderAssumed.is_planted() {
                         visit(slot, &entry)?;
                         files.extend(entry.files.into_iter().filter(|file| is_needed(file, self.db.as_deref())));
-                        next += 1;
+                        next = slot + 1;
                     }
                 }
             }

@@ -4,7 +4,7 @@ use std::io::Read;
 
 use d3b::{BlobReference, Code, Problem};
 
-use crate::repository::{BackupFile, LogSegment, LoggedEntry, Repository, SegmentName, fork, run_folder};
+use crate::repository::{BackupFile, LogSegment, LoggedEntry, Repository, fork, run_folder};
 
 /// How many segments a run has. One answer to a listing has up to 1,000 names.
 const RUN_SEGMENTS: u32 = 500;
@@ -30,6 +30,9 @@ pub struct Shipper {
     pub skipped: u64,
     /// The current run, and how many segments it has.
     run: (u64, u32),
+    /// The runs that begin after `shipped`, the last one first. The store has lost their segments. The shipper fills them again,
+    /// because a slot is only looked for in the last runs before it.
+    later_runs: Vec<u64>,
     /// After a failure: up to which slot that attempt went. The next one writes the same name, so nothing is stored twice.
     retry: Option<u64>,
 }
@@ -42,7 +45,7 @@ impl Shipper {
     pub fn resume(repository: &Repository, log: &dyn LogSource) -> Result<Shipper, Problem> {
         let last = repository.last_segment()?;
         if let Some(last) = &last {
-            check_history(log, last)?;
+            check_history(log, last.last, last.mark)?;
             if let Err(problem) = repository.read_segment(last)
                 && problem.code != Code::DigestMismatch
             {
@@ -50,7 +53,8 @@ impl Shipper {
             }
         }
         let shipped = last.map_or(log.range().1.saturating_sub(1), |last| last.last);
-        Ok(Shipper { shipped, skipped: 0, run: (shipped + 1, 0), retry: None })
+        let later_runs = repository.runs()?.into_iter().rev().take_while(|run| *run > shipped).collect();
+        Ok(Shipper { shipped, skipped: 0, run: (shipped + 1, 0), later_runs, retry: None })
     }
 
     /// Uploads the next segment, which ends at `upto` or before. Does nothing if the store has that slot.
@@ -63,6 +67,10 @@ impl Shipper {
         if self.shipped >= upto {
             return Ok(());
         }
+        while let Some(run) = self.later_runs.pop_if(|run| *run <= self.shipped + 1) {
+            self.run = (run, 0);
+        }
+        let upto = self.later_runs.last().map_or(upto, |next| upto.min(next - 1));
         if self.run.1 == RUN_SEGMENTS {
             self.run = (self.shipped + 1, 0);
         }
@@ -84,14 +92,14 @@ pub(crate) fn mark_at(log: &dyn LogSource, slot: u64) -> Result<u64, Problem> {
     Ok(if slot == 0 { 0 } else { log.entries(slot, slot)?.first().map_or(0, LoggedEntry::mark) })
 }
 
-/// Checks that a segment belongs to the history of this log, as far as the log reaches back.
-pub(crate) fn check_history(log: &dyn LogSource, segment: &SegmentName) -> Result<(), Problem> {
+/// Checks that the mark of a slot belongs to the history of this log, as far as the log reaches back.
+pub(crate) fn check_history(log: &dyn LogSource, slot: u64, mark: u64) -> Result<(), Problem> {
     let (base, chosen) = log.range();
-    if segment.last > chosen {
-        let detail = format!("the backup has slot {}, and this replica has only {chosen}", segment.last);
-        return Err(Problem { detail, ..fork(segment.last) });
+    if slot > chosen {
+        let detail = format!("the backup has slot {slot}, and this replica has only {chosen}");
+        return Err(Problem { detail, ..fork(slot) });
     }
-    if segment.last >= base && mark_at(log, segment.last)? != segment.mark { Err(fork(segment.last)) } else { Ok(()) }
+    if slot >= base && mark_at(log, slot)? != mark { Err(fork(slot)) } else { Ok(()) }
 }
 
 /// Uploads a segment with the first of these slots. Returns its last slot, and the result of [`put_files`].

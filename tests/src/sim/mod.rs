@@ -18,7 +18,10 @@
 //!
 //! The state machine is the real engine ([`engine`]) or a small stand-in ([`machine`]), which is so much faster that
 //! many more schedules can be tried. Equal seeds give equal runs, event by event; [`RunReport::digest`] shows it.
+//!
+//! Continuous backups need weeks instead of seconds, and have runs of their own ([`backups`]).
 
+pub mod backups;
 mod blobs;
 mod clients;
 pub mod disk;
@@ -112,7 +115,7 @@ pub struct RunOptions {
 }
 
 /// What a run did.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RunReport {
     pub seed: u64,
     /// A digest of all events. Equal runs have equal digests.

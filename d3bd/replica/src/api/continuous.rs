@@ -12,7 +12,7 @@ use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
 use d3b::archive::{ArchivedDatabase, Header};
 use d3b::{BlobReference, Code, Problem, ReplicaId, Slot};
-use d3b_bucket::keeper::{DatabaseSource, Keeper, SnapshotUpload};
+use d3b_bucket::keeper::{BaseSnapshot, DatabaseSource, Keeper, SnapshotUpload};
 use d3b_bucket::repository::{BackupFile, LoggedEntry, Repository};
 use d3b_bucket::shipper::{LogSource, Shipper};
 use d3b_driver::Phase;
@@ -113,7 +113,7 @@ struct TermState {
     /// The store has all entries that were chosen at this moment.
     complete: Option<Instant>,
     /// [`Keeper::base`]
-    base: Option<u64>,
+    base: Option<BaseSnapshot>,
     settled: u64,
     /// What has failed last: in the shipper, and in the keeper.
     problems: [Option<String>; 2],
@@ -169,9 +169,10 @@ impl Term {
         };
         let upto = self.range().1;
         while shipper.shipped < upto {
-            shipper.ship(&self.repository, self, upto)?;
+            let done = shipper.ship(&self.repository, self, upto);
             let mut state = self.state();
             (state.shipped, state.skipped) = (Some(shipper.shipped), shipper.skipped);
+            done?;
         }
         let mut state = self.state();
         (state.shipped, state.complete) = (Some(upto), (chosen.0 <= upto).then_some(began).or(state.complete));
@@ -191,7 +192,10 @@ impl Term {
             let mut state = self.state();
             (state.base, state.settled) = (keeper.base, keeper.settled);
             drop(state);
-            self.report(1, done);
+            let lacks = |db| {
+                Err(Problem::new(Code::DatabaseFenced, format!("the newest snapshot lacks the damaged database {db}")))
+            };
+            self.report(1, done.and(keeper.left_out.first().map_or(Ok(()), lacks)));
             let due = Instant::now() + if back_off == TICK { round } else { back_off.min(round) };
             self.wait(|| Instant::now() >= due || self.state().skipped > skipped);
         }
@@ -211,7 +215,8 @@ impl Term {
             (None, None) | (Some(_), Some(_)) => {}
         }
         state.problems[thread] = problem;
-        let is_whole = state.base.is_some_and(|base| state.skipped <= base);
+        let is_whole =
+            state.base.zip(state.shipped).is_some_and(|(base, shipped)| base.restores(shipped, state.skipped));
         let reached = state.shipped.zip(state.complete).filter(|_| is_whole);
         self.handle.parts().backup.learn(Some(BackupStatus {
             url: self.settings.url.clone(),
