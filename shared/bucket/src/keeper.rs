@@ -180,7 +180,9 @@ impl Keeper {
         let cost: u64 = later.map(|it| SEGMENT_COST + it.size + (it.last + 1 - it.first) * ENTRY_COST).sum();
         // Deleted rows leave the store only when a snapshot without them is as old as `keep_ms`.
         let is_old = newest.header.time_ms + DAY_MS.min(self.keep_ms / 2) <= now_ms;
-        cost >= LOG_COST_MIN.max(newest.header.bytes()) || cost > 0 && is_old
+        // The copies may lack any entry after `from`.
+        let has_changed = segments.iter().any(|segment| segment.last > newest.header.from);
+        cost >= LOG_COST_MIN.max(newest.header.bytes()) || has_changed && is_old
     }
 
     /// Announces the end of all snapshots before the one that restores the oldest moment to keep.

@@ -248,13 +248,13 @@ impl BackupSim {
     }
 
     fn keep(&self, cluster: usize) {
-        let (mut keeper, shipped, losses) = {
+        let (mut keeper, shipped, losses, is_shipping) = {
             let world = &mut *self.world();
             let uploader = &mut world.uploaders[cluster];
             let Some((shipped, _)) = uploader.progress.filter(|_| !uploader.is_keeping) else { return };
             uploader.is_keeping = true;
             let new = Keeper::new(world.keep_ms, world.logs[cluster].settled);
-            (uploader.keeper.take().unwrap_or(new), shipped, world.store.losses)
+            (uploader.keeper.take().unwrap_or(new), shipped, world.store.losses, uploader.is_shipping)
         };
         let actor = self.actor(StoreRole::Keeper, cluster);
         let done = keeper.round(&actor.repository(), &*actor, shipped);
@@ -266,7 +266,8 @@ impl BackupSim {
             }
             world.logs[cluster].settled = keeper.settled;
             let uploader = &mut world.uploaders[cluster];
-            if done.is_ok() || actor.has_put.load(Relaxed) {
+            // The keeper cannot notice a lost file of a segment that is still on its way.
+            if !is_shipping && (done.is_ok() || actor.has_put.load(Relaxed)) {
                 uploader.losses_seen = losses;
             }
             (uploader.base, uploader.keeper, uploader.is_keeping) = (keeper.base, Some(keeper), false);
