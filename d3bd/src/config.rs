@@ -305,7 +305,11 @@ impl Merged {
         let (value, source) = self.values.get(key).expect("every setting has a value");
         parse(value).map_err(|problem| ConfigError::Value {
             key,
-            value: value.clone(),
+            // A URL may have a password, and errors go to the journal.
+            value: match (value.split_once("://"), value.rsplit_once('@')) {
+                (Some((scheme, _)), Some((_, place))) => format!("{scheme}://...@{place}"),
+                _ => value.clone(),
+            },
             source_of_value: source.clone(),
             problem: problem.to_string(),
         })
@@ -418,7 +422,8 @@ impl Merged {
                 .map_or(Ok(None), |key| conflict(format!("{key} is given, but {} is not", keys[0]), "give both"));
         };
         let settings = StoreSettings { url, endpoint, region, credentials_file: credentials.map(PathBuf::from) };
-        let store = self.parse(keys[0], |_| d3b_bucket::store::open(&settings).map_err(|problem| problem.detail))?;
+        let store =
+            self.parse(keys[0], |_| d3b_bucket::store::open(&settings).map_err(d3b_bucket::store::in_one_line))?;
         let read = |path: String| Cipher::read(path.as_ref()).map(Arc::new).map_err(|problem| problem.detail);
         Ok(Some((store, self.parse(keys[4], |_| key.map(read).transpose())?)))
     }

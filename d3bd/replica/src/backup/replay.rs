@@ -47,6 +47,9 @@ pub(crate) struct RestoredFiles {
 pub(crate) fn replay(unpacked: &Unpacked, wish: &RestoreWish, store: &BlobStore) -> Result<RestoredFiles, Problem> {
     let log = ArchivedLog { unpacked };
     let (slot, time_ms) = log.find(wish.point)?;
+    // The restore of one database lacks the files of the others, and the engine would log them as damage of this replica.
+    let _quiet =
+        wish.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
     let mut engine = Engine::open(&unpacked.databases(), d3b_engine::Options::default()).map_err(unusable)?;
     if engine.resume_after().0 != unpacked.header.from {
         return Err(damaged("its catalogue stands at another slot than its header says"));

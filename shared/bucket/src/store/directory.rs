@@ -16,7 +16,9 @@ impl DirectoryStore {
     fn at<T>(&self, key: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, Problem> {
         work(&self.0.join(key)).map_err(|error| {
             let code = if error.kind() == ErrorKind::NotFound { Code::NotFound } else { Code::NotReady };
-            Problem::new(code, format!("{}: {error}", self.0.join(key).display()))
+            let hint = (error.kind() == ErrorKind::ReadOnlyFilesystem)
+                .then(|| "under systemd, the directory must exist and be in ReadWritePaths of the unit".to_owned());
+            Problem { hint, ..Problem::new(code, format!("{}: {error}", self.0.join(key).display())) }
         })
     }
 }
