@@ -72,4 +72,4 @@ class Handler(http.server.BaseHTTPRequestHandler):
         elif fault != "drop the answer":
             self.answer(answer.status, content, answer.getheaders(), fault == "cut the answer")
 
-    do_GET = do_PUT = do_DELETE = forward
+    do_GET = do_POST = do_PUT = do_DELETE = forward
