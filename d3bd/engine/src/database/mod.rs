@@ -26,7 +26,7 @@ use d3b::pragma::{PRAGMAS, PragmaRule};
 use d3b::{Counters, DatabaseId, Slot};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
-use d3b_sqlite::limits::{READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
+use d3b_sqlite::limits::{Limited, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::{Admission, OWN};
 use d3b_sqlite::text::{self, quoted_name};
 use d3b_sqlite::{connection, vfs, wal_index};
@@ -456,6 +456,8 @@ impl Database {
         if let Some(known) = self.has_virtual {
             return Ok(known);
         }
+        // Another replica may have the answer in memory, so this work must not count for the operation.
+        let _limited = Limited::apart();
         let sql = "/*d3b*/SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
         let name = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
         let names: Vec<String> = self.own(sql)?.query_map([], name)?.collect::<rusqlite::Result<_>>()?;
