@@ -188,7 +188,7 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
         fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
     }
     if !info.missing.is_empty() {
-        fields.push(("missing", text(&info.missing.join(", "))));
+        fields.push(("missing", text(info.missing.join(", "))));
     }
     output.object(&body, fields)
 }
