@@ -25,6 +25,7 @@ node --input-type=module -e '
   if (new URL(stored.headers.get("location"), stored.url).href !== stored.url) throw new Error("a wrong Location");
 ' "$proxy/v1/db/shop/media/cat"
 curl -sSf -X DELETE "$proxy/v1/db/shop/media/cat"
-"$d3bctl" -e "$proxy" bench --clients 2 --duration 1s --warm-up 0
+# 10 says that a replica could not be verified: the leader is killed while this runs.
+"$d3bctl" -e "$proxy" bench --clients 2 --duration 1s --warm-up 0 || [ $? = 10 ]
 node protocols.mjs "$proxy/v1/db/shop/"
 if command -v chromium; then node console.mjs "$proxy/v1/db/shop"; fi
