@@ -6,7 +6,7 @@ use std::process::Command;
 use d3b_tests::build::programs;
 use d3b_tests::cluster::without_settings;
 use d3b_tests::sample::make_database;
-use d3b_tests::{Cluster, ClusterOptions};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
 
 /// What the examples need. `sqlite3` and `jq` need not be installed; `timeout` ends commands that follow something, and no
 /// terminal answers questions.
@@ -34,16 +34,25 @@ const SKIPPED: &[&str] = &[
     "cluster rebuild",
     "token delete",
     "--join",
+    "--s3-endpoint",
     "--duration 30s",
 ];
 
 struct ExampleShell {
     cluster: Cluster,
+    /// Stands for the bucket of the examples.
+    store: tempfile::TempDir,
 }
 
 impl ExampleShell {
     fn new() -> ExampleShell {
-        let cluster = Cluster::with(ClusterOptions::replicas(3));
+        let store = tempfile::tempdir().expect("a directory");
+        let key = store.path().join("backup.key");
+        std::fs::write(&key, "7".repeat(64)).expect("a file");
+        let options = ClusterOptions::replicas(3).flag("--backup-url", &format!("file://{}", store.path().display()));
+        let cluster = Cluster::with(options.flag("--backup-key-file", &key.display().to_string()));
+        let has_backup = || cluster.replica(1).cluster_info().backup.is_some_and(|backup| backup.slot.is_some());
+        wait_until("there is a backup", has_backup);
         let directory = cluster.directory();
         make_database(
             &directory.join("shop.sqlite3"),
@@ -62,13 +71,15 @@ impl ExampleShell {
         write("cover.jpg", "a cover");
         // The example of `context save` names a certificate.
         write("ca.crt", "");
-        ExampleShell { cluster }
+        write("backup.key", &"7".repeat(64));
+        ExampleShell { cluster, store }
     }
 
     /// Runs a script, which may ask for a password.
     fn run(&self, script: &str) {
         let directory: &Path = self.cluster.directory();
-        let text = format!("{PRELUDE}{script}\n");
+        let url = format!("file://{}", self.store.path().display());
+        let text = format!("{PRELUDE}{script}\n").replace("s3://backups/d3b", &url);
         let mut command = without_settings(Command::new("bash"), directory);
         command.args(["-c", &text]).env("D3BCTL", &programs().d3bctl);
         command.env("D3B_ENDPOINTS", self.cluster.endpoints().join(","));
