@@ -2,12 +2,16 @@
 //!
 //! The replica that receives a request encodes the command once. The log keeps these bytes, and every replica decodes them.
 
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use crate::{Author, Counters, DatabaseName, Digest, IdempotencyKey, KeyedOperation, Operation, ReplicaId};
 
 /// The first byte of every encoded command.
 const VERSION: u8 = 1;
+
+/// The room with which the buffer of an encoded command begins.
+const USUAL_BYTES: usize = 256;
 
 /// The prefix of the keys that replicas make for operations that came without one.
 pub const REPLICAS_KEY: &str = "d3bd-";
@@ -59,14 +63,14 @@ impl Origin {
     /// # Panics
     /// Never: the key is well formed.
     pub fn key(&self) -> IdempotencyKey {
-        // Every replica makes the key of every write several times, and `format!` would take ten times as long.
+        // Every replica makes the key of every write, and `format!` would take ten times as long.
         let mut key = String::with_capacity(64);
         key.push_str(REPLICAS_KEY);
-        key.push_str(&self.replica.0.to_string());
+        key.push_str(itoa::Buffer::new().format(self.replica.0));
         for (number, digits_min) in [(self.incarnation, 16), (self.ticket.0, 1)] {
+            let digits = (u64::BITS - number.leading_zeros()).div_ceil(4).max(digits_min) as usize;
             key.push('-');
-            let digits = (u64::BITS - number.leading_zeros()).div_ceil(4).max(digits_min);
-            key.extend((0..digits).rev().map(|at| char::from(b"0123456789abcdef"[(number >> (4 * at)) as usize & 15])));
+            key.push_str(&HEXLOWER.encode_mut_str(&number.to_be_bytes(), &mut [0; 16])[16 - digits..]);
         }
         IdempotencyKey::new(key).expect("digits and dashes are printable ASCII")
     }
@@ -111,7 +115,9 @@ pub fn encode(command: &Command) -> Vec<u8> {
         _ => 0,
     };
     let repeated = serial.map_or_else(|| Repeated::Key(key.clone(), *request), Repeated::Serial);
-    postcard::to_extend(&(earliest_ms, repeated, counters, author, origin, operation), vec![VERSION])
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    bytes.push(VERSION);
+    postcard::to_io(&(earliest_ms, repeated, counters, author, origin, operation), bytes)
         .expect("a command is made of what postcard can write")
 }
 
@@ -146,6 +152,15 @@ const SCRIPT: u32 = 5;
 pub fn is_script(bytes: &[u8]) -> bool {
     let head = postcard::take_from_bytes::<(CommandHead, u32)>(bytes.get(1..).unwrap_or_default());
     matches!(head, Ok(((_, SCRIPT), _)))
+}
+
+/// The first statement of an encoded command that has a [`Serial`], and so is plain SQL. Reads only its beginning.
+pub fn first_sql(bytes: &[u8]) -> Option<&str> {
+    // The variant of the operation, its database, the number of its statements, and the text of the first one.
+    match postcard::take_from_bytes::<(CommandHead, (u32, &str, usize, &str))>(bytes.get(1..)?).ok()? {
+        (((_, Repeated::Serial(_), ..), (0, _, 1.., sql)), _) => Some(sql),
+        _ => None,
+    }
 }
 
 /// The idempotency key of an encoded command, if it has one, and the database that it writes to. Reads only the beginning
@@ -227,6 +242,7 @@ mod tests {
         let serial = Some(Serial { number: 300, oldest: 299 });
         let bytes = encode(&Command { serial, ..signed.clone() });
         assert!(may_concern_files(&encode(&signed)) && !may_concern_files(&bytes));
+        assert_eq!((first_sql(&encode(&signed)), first_sql(&bytes)), (None, Some("INSERT INTO t VALUES(?, ?)")));
         let numbered = decode(&bytes).unwrap();
         assert_eq!((numbered.serial, numbered.author), (serial, signed.author));
         assert_eq!(numbered.keyed.operation, signed.keyed.operation);

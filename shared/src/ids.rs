@@ -214,7 +214,8 @@ fn check_idempotency_key(text: &str) -> Result<(), String> {
     if text.len() > 128 {
         return Err("must have at most 128 characters".to_owned());
     }
-    if !text.bytes().all(|b| (b' '..=b'~').contains(&b)) {
+    // Without an early end, the compiler checks many bytes at once.
+    if !text.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte)) {
         return Err("may hold printable ASCII characters only".to_owned());
     }
     Ok(())

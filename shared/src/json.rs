@@ -101,6 +101,7 @@ pub fn parse_value(raw: &RawValue) -> Result<Value, JsonError> {
         Some(b'n') => Ok(Value::Null),
         Some(b't') => Ok(Value::Integer(1)),
         Some(b'f') => Ok(Value::Integer(0)),
+        Some(b'"') if !text.as_bytes().contains(&b'\\') => Ok(Value::Text(text[1..text.len() - 1].to_owned())),
         Some(b'"') => Ok(Value::Text(serde_json::from_str(&well_formed(text))?)),
         Some(b'[') => Err(JsonError::Array),
         Some(b'{') => parse_tagged(text),
@@ -150,7 +151,7 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
         Some(b'[') => {
             let values: Vec<&RawValue> = serde_json::from_str(text)?;
             let values = values.iter().enumerate();
-            let values = values.map(|(index, value)| parse_argument(&(index + 1).to_string(), value));
+            let values = values.map(|(index, value)| parse_argument(index + 1, value));
             values.collect::<Result<_, _>>().map(Arguments::Positional)
         }
         Some(b'{') => {
@@ -171,9 +172,9 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
     }
 }
 
-fn parse_argument(place: &str, value: &RawValue) -> Result<Value, JsonError> {
-    parse_value(value)
-        .map_err(|problem| JsonError::Argument { place: shortened(place, SHOWN_MAX), problem: Box::new(problem) })
+fn parse_argument(place: impl fmt::Display, value: &RawValue) -> Result<Value, JsonError> {
+    let place = || shortened(&place.to_string(), SHOWN_MAX);
+    parse_value(value).map_err(|problem| JsonError::Argument { place: place(), problem: Box::new(problem) })
 }
 
 /// The members of an object in their order, including those with equal names.
@@ -258,17 +259,22 @@ impl serde_json::ser::Formatter for OneLine {
 
 /// Writes a string with its quotes.
 pub fn write_string(out: &mut Vec<u8>, text: &str) {
-    write(out, text);
+    // Without an early end, the compiler checks many bytes at once.
+    let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\');
+    if !text.bytes().fold(true, |all, byte| all & is_plain(byte)) {
+        return write(out, text);
+    }
+    out.push(b'"');
+    out.extend_from_slice(text.as_bytes());
+    out.push(b'"');
 }
 
 /// Writes an integer.
 pub fn write_integer(out: &mut Vec<u8>, integer: i64, integers: Integers) {
-    use std::io::Write as _;
-    match integers {
-        Integers::Numbers => write!(out, "{integer}"),
-        Integers::Strings => write!(out, "\"{integer}\""),
-    }
-    .expect("writing into memory does not fail");
+    let quote = (integers == Integers::Strings).then_some(b'"');
+    out.extend(quote);
+    out.extend_from_slice(itoa::Buffer::new().format(integer).as_bytes());
+    out.extend(quote);
 }
 
 /// Writes one value.
@@ -335,7 +341,7 @@ pub(crate) fn write_separated<I: IntoIterator>(out: &mut Vec<u8>, items: I, writ
 
 /// Writes an array of strings.
 pub fn write_strings(out: &mut Vec<u8>, texts: &[String]) {
-    write(out, texts);
+    write_list(out, texts, |out, text| write_string(out, text));
 }
 
 /// The names of the columns of a result, encoded once to write many rows as objects. Of columns with equal names, only the
