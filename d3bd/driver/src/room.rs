@@ -200,14 +200,18 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         let Stage::Active(active) = &self.stage else { return None };
         let (_, disk) = self.disks.least_room?;
         let under_way = active.core.last().0.saturating_sub(active.taken.0);
+        // Most commands need not be decoded.
+        let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !d3b::sql::removes(sql));
         // The usual limits of a long script grow with its length, so no room is ample for it.
-        if d3b::command::is_script(command)
+        if !is_usual
+            && d3b::command::is_script(command)
             && let Some(blob) = d3b::command::decode(command).ok()?.keyed.operation.blob()
         {
             return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
         }
         budget(disk.writes, disk.database, under_way)?;
-        let need = d3b::command::decode(command).map_or(Need::Write, |command| need(&command.keyed.operation));
+        let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
+        let need = decoded.map_or(Need::Write, |command| need(&command.keyed.operation));
         budget(disk.left_for(need, command.len())?, disk.database, under_way)
     }
 }

@@ -1,13 +1,21 @@
 //! Counts what a quorum has in common.
 
+use crate::configuration::MEMBERS_MAX;
+
 /// The highest value that at least `majority` of the values have reached, or `None` if there are fewer values.
 ///
 /// It computes the commit (from the ends of the runs), the clock of a quorum, the heartbeat round that confirms reads,
 /// and when a quorum was last heard.
 pub(crate) fn reached<T: Ord + Copy>(values: impl IntoIterator<Item = T>, majority: usize) -> Option<T> {
-    let mut values: Vec<T> = values.into_iter().collect();
+    // This runs several times for each write, so it allocates nothing. A leader may be no member any more.
+    let (mut room, mut count) = ([None; MEMBERS_MAX + 1], 0);
+    for value in values {
+        room[count] = Some(value);
+        count += 1;
+    }
+    let values = &mut room[..count];
     values.sort_unstable_by(|left, right| right.cmp(left));
-    values.get(majority.checked_sub(1)?).copied()
+    *values.get(majority.checked_sub(1)?)?
 }
 
 #[cfg(test)]
