@@ -9,6 +9,7 @@ use d3b_paxos::Replica;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{PersistId, ProposalId, Ticks};
 
+use crate::gathering::Gathering;
 use crate::leadership::Leadership;
 use crate::offers::Offers;
 use crate::reads::Reads;
@@ -37,6 +38,7 @@ pub(crate) struct Active<S> {
     pub(crate) writing_since: Option<Ticks>,
     /// Chosen entries that the engine has not been given yet.
     pub(crate) to_apply: Option<RangeInclusive<Slot>>,
+    pub(crate) gathering: Gathering,
     /// The end of the last range that the engine has taken. It gets the next one when this equals `handed`.
     pub(crate) taken: Slot,
     /// The last slot that the engine was given, or that was applied before this process started.
@@ -59,6 +61,7 @@ impl<S> Active<S> {
             dependent: BTreeMap::new(),
             writing_since: None,
             to_apply: None,
+            gathering: Gathering::default(),
             taken: applied,
             handed: applied,
         }

@@ -7,12 +7,12 @@ use d3b_paxos::{Input, Storage, StorageError};
 use crate::{ApplyReport, Driver, DurabilityProof, Effect, Stage, WriteFailure};
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
-    /// Gives the next range of entries to the engine, unless the engine has not taken all of the last one. The range ends before
-    /// the entry at which this replica is stalled.
+    /// Gives the next range of entries to the engine, unless the engine has not taken all of the last one, or entries are
+    /// gathered. The range ends before the entry at which this replica is stalled.
     pub(crate) fn apply_next(&mut self) {
         let stalled = self.local.stalled();
         let Stage::Active(active) = &mut self.local.stage else { return };
-        if active.taken < active.handed {
+        if active.taken < active.handed || self.local.now.ticks < active.gathering.until {
             return;
         }
         let Some(range) = active.to_apply.take() else { return };
@@ -26,6 +26,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let voided = in_range(&active.core.configuration().voided);
         debug_assert!(start > active.handed, "the engine gets each entry once");
         active.handed = end;
+        active.gathering.begin(self.local.now.ticks);
         self.local.effects.push(Effect::Apply { range: start..=end, voided });
     }
 

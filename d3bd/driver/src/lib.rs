@@ -13,6 +13,7 @@ pub mod entries;
 mod event;
 mod fingerprints;
 mod forming;
+mod gathering;
 mod leadership;
 mod local;
 mod members;
@@ -364,6 +365,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             self.tick()?;
         }
         self.update_leadership();
+        let me = self.local.me();
+        if let Stage::Active(active) = &mut self.local.stage
+            && (active.writes.len() + active.reads.len() > 0
+                || active.turn_requests.next_deadline().is_some()
+                || active.leadership.leader == Some(me))
+        {
+            active.gathering.hurry(now.ticks);
+        }
         self.requests().route_writes()?;
         self.requests().route_turns();
         self.requests().run_turns()?;
@@ -404,6 +413,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                     retries.then_some(retry_at),
                     leads.then_some(self.members.look_at),
                     self.local.releases.next_deadline(),
+                    active.to_apply.as_ref().map(|_| active.gathering.until).filter(|at| *at > self.local.now.ticks),
                 ];
                 let others = [core.next_deadline(), writes.next_deadline(), reads.next_deadline()];
                 let turns = [turns.next_deadline(), turn_requests.next_deadline()];
