@@ -1,9 +1,9 @@
 //! Delivers the driver's answers to the tasks that wait for them.
 
-use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 
 use d3b::{Outcome, Serial, Slot, Ticket};
+use foldhash::HashMap;
 use tokio::sync::oneshot;
 
 use crate::blobs::Kept;
@@ -116,7 +116,7 @@ pub(crate) struct Waiters<T>(Mutex<Option<HashMap<Ticket, oneshot::Sender<T>>>>)
 
 impl<T> Default for Waiters<T> {
     fn default() -> Waiters<T> {
-        Waiters(Mutex::new(Some(HashMap::new())))
+        Waiters(Mutex::new(Some(HashMap::default())))
     }
 }
 

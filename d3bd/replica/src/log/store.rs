@@ -179,7 +179,7 @@ impl Store {
                 .query_row("SELECT round, replica FROM records WHERE slot = ?", [slot], ballot_of)
                 .optional()?;
             if found.is_none_or(|found| found < record.ballot) {
-                insert(&transaction, disk, record)?;
+                insert(&transaction, disk, std::slice::from_ref(record))?;
             }
             put_sealed(&transaction, disk, "base", &record.slot)?;
             put_sealed(&transaction, disk, "ahead", snapshot_applied_max)?;
@@ -198,19 +198,27 @@ impl Store {
 
     /// Writes a batch in one transaction. When this returns, the batch is on disk.
     pub(super) fn persist(&mut self, batch: &PersistBatch) -> Result<(), LogError> {
-        let transaction = self.connection.transaction().map_err(sqlite("beginning a batch"))?;
+        // `Connection::transaction` would parse these statements for each batch.
+        let run = |sql| self.connection.prepare_cached(sql)?.execute([]).map(drop);
+        run("BEGIN").map_err(sqlite("beginning a batch"))?;
+        let written = self.write(batch).and_then(|()| run("COMMIT").map_err(sqlite("committing a batch")));
+        if written.is_err() {
+            // SQLite may have rolled back by itself.
+            let _ = run("ROLLBACK");
+        }
+        written
+    }
+
+    fn write(&self, batch: &PersistBatch) -> Result<(), LogError> {
+        let Store { connection, disk, .. } = self;
         if let Some(promised) = batch.promised {
-            put_sealed(&transaction, self.disk, "promised", &promised).map_err(sqlite("writing a promise"))?;
+            put_sealed(connection, *disk, "promised", &promised).map_err(sqlite("writing a promise"))?;
         }
         if let Some(configuration) = &batch.configuration {
             let adopted = Adopted { configuration: configuration.clone(), covered_by_log: true };
-            put_sealed(&transaction, self.disk, "configuration", &adopted)
-                .map_err(sqlite("writing the configuration"))?;
+            put_sealed(connection, *disk, "configuration", &adopted).map_err(sqlite("writing the configuration"))?;
         }
-        for record in &batch.records {
-            insert(&transaction, self.disk, record).map_err(sqlite("writing records"))?;
-        }
-        transaction.commit().map_err(sqlite("committing a batch"))
+        insert(connection, *disk, &batch.records).map_err(sqlite("writing records"))
     }
 
     /// Writes what this replica knows about starts. When this returns, it is on disk.
@@ -248,19 +256,17 @@ pub struct Beginning {
     pub snapshot_applied_max: Slot,
 }
 
-fn insert(connection: &Connection, disk: DiskId, record: &Record) -> rusqlite::Result<()> {
-    let entry = encode(&record.entry);
-    let checksum = checksum(disk, record.slot, record.ballot, &entry);
-    connection
-        .prepare_cached("INSERT OR REPLACE INTO records(slot, round, replica, entry, checksum) VALUES(?, ?, ?, ?, ?)")?
-        .execute(params![
-            slot_to_sql(record.slot),
-            record.ballot.round.cast_signed(),
-            record.ballot.replica.0,
-            entry,
-            checksum.cast_signed()
-        ])
-        .map(|_| ())
+fn insert(connection: &Connection, disk: DiskId, records: &[Record]) -> rusqlite::Result<()> {
+    let sql = "INSERT OR REPLACE INTO records(slot, round, replica, entry, checksum) VALUES(?, ?, ?, ?, ?)";
+    let (mut insert, mut bytes) = (connection.prepare_cached(sql)?, Vec::new());
+    for Record { slot, ballot, entry } in records {
+        bytes.clear();
+        bytes.reserve(entry.size());
+        encode_to(&mut bytes, entry);
+        let checksum = checksum(disk, *slot, *ballot, &bytes).cast_signed();
+        insert.execute(params![slot_to_sql(*slot), ballot.round.cast_signed(), ballot.replica.0, bytes, checksum])?;
+    }
+    Ok(())
 }
 
 /// Reads the ballot from the first two columns.
@@ -513,7 +519,14 @@ fn checksum(disk: DiskId, slot: Slot, ballot: Ballot, entry: &[u8]) -> u64 {
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, vec![ENTRY_VERSION]).expect("plain data can be written")
+    let mut bytes = Vec::new();
+    encode_to(&mut bytes, value);
+    bytes
+}
+
+fn encode_to<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
+    bytes.push(ENTRY_VERSION);
+    postcard::to_io(value, bytes).expect("plain data can be written");
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

@@ -43,7 +43,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 pub(super) fn encode_to<T: Serialize>(frames: &mut Vec<u8>, value: &T) {
     let at = frames.len();
     frames.extend_from_slice(&[0, 0, 0, 0, VERSION]);
-    *frames = postcard::to_extend(value, std::mem::take(frames)).expect("plain data can be written");
+    postcard::to_io(value, &mut *frames).expect("plain data can be written");
     let length = u32::try_from(frames.len() - at - 4).unwrap_or(u32::MAX);
     frames[at..at + 4].copy_from_slice(&length.to_le_bytes());
 }
