@@ -1,11 +1,11 @@
 //! Prepares users' statements, and decides which of them stay in a connection's cache of prepared statements.
 
-use std::collections::HashSet;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use d3b::pragma::{NO_OPERATION, Pragma};
 use d3b::{Code, Rejection};
+use foldhash::HashSet;
 use rusqlite::{CachedStatement, Connection, Statement};
 
 use crate::error::OperationError;

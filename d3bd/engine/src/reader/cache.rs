@@ -1,12 +1,12 @@
 //! What readers remember instead of finding it out again: the databases behind names, the accounts, and
 //! what statements do.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use d3b::access::Accounts;
 use d3b::{DatabaseId, DatabaseName};
+use foldhash::HashMap;
 
 /// How many names are cached. When there are more, all are dropped.
 const NAMES_MAX: usize = 16_384;

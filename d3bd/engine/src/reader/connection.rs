@@ -9,7 +9,7 @@ use d3b_sqlite::limits::{self, Limited};
 use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
 use d3b_sqlite::{connection, missing};
 use rusqlite::limits::Limit;
-use rusqlite::{CachedStatement, Connection, Statement};
+use rusqlite::{CachedStatement, Connection, Statement, ffi};
 
 use super::cancel_token::CancelToken;
 use super::quick::{QuickStatements, VALUE_BYTES_MAX};
@@ -32,6 +32,8 @@ pub(super) struct ReadConnection {
     admission: Admission,
     /// Which cached statements may run on a thread that must not block.
     pub quick: QuickStatements,
+    /// A value of [`ReadConnection::data_version`], and the last slot that the database had applied at that version.
+    seen: Option<(u32, Slot)>,
 }
 
 impl ReadConnection {
@@ -39,7 +41,8 @@ impl ReadConnection {
         let (connection, guard) = connection::open_reader(path)?;
         missing::add_collations(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-        Ok(ReadConnection { id, connection, guard, admission: Admission::default(), quick: QuickStatements::default() })
+        let (admission, quick) = Default::default();
+        Ok(ReadConnection { id, connection, guard, admission, quick, seen: None })
     }
 
     /// The connection itself, with d3b's rights.
@@ -53,6 +56,12 @@ impl ReadConnection {
         debug_assert!(sql.starts_with(OWN), "{sql}");
         self.guard.set(Mode::Internal);
         self.connection.prepare_cached(sql)
+    }
+
+    /// Takes a user's read from the cache.
+    pub fn cached(&self, sql: &str) -> rusqlite::Result<(CachedStatement<'_>, &Guard)> {
+        self.guard.set(Mode::Read);
+        Ok((self.connection.prepare_cached(sql)?, &self.guard))
     }
 
     /// Borrows at once what a user's statement needs.
@@ -131,6 +140,29 @@ impl ReadConnection {
             self.own("/*d3b*/COMMIT")?.execute([])?;
         }
         result
+    }
+
+    /// The last slot that the database had applied for the statement that has just ended; `None` if it has changed since.
+    /// Mostly this needs no statement, and never one transaction around both.
+    pub fn slot_of_last_read(&mut self) -> rusqlite::Result<Option<Slot>> {
+        let version = self.data_version();
+        if self.seen.is_none_or(|(seen, _)| seen != version) {
+            let slot = self.state()?.0;
+            self.seen = Some((self.data_version(), slot));
+        }
+        Ok(self.seen.filter(|(seen, _)| *seen == version).map(|(_, slot)| slot))
+    }
+
+    /// A number that changes when a statement begins to read, and finds that the database has changed.
+    fn data_version(&self) -> u32 {
+        let mut version = 0_u32;
+        // SAFETY: the handle is that of an open connection, and SQLite writes an unsigned integer.
+        let code = unsafe {
+            let (handle, main) = (self.connection.handle(), std::ptr::null());
+            ffi::sqlite3_file_control(handle, main, ffi::SQLITE_FCNTL_DATA_VERSION, (&raw mut version).cast())
+        };
+        debug_assert_eq!(code, ffi::SQLITE_OK, "SQLite itself answers this");
+        version
     }
 
     /// The last slot that the database has applied, and its fingerprint after it.

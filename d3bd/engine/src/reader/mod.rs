@@ -325,13 +325,13 @@ impl Readers {
         }
         let mut lease = self.shared.pool.take_idle(id)?;
         let connection = lease.connection();
-        let answer = if connection.quick.contains(&statement.sql) {
-            let query = |connection: &mut _| query::query(connection, statement, applied, Some(QUICK_BYTES), sink);
-            let answer = connection.at_once(query)?;
+        let answer = if connection.quick.get(&statement.sql).is_some() {
+            let answer =
+                connection.at_once(|connection| query::query_quick(connection, statement, QUICK_BYTES, sink))?;
             if answer.is_none() {
                 self.shared.cache.set_slow(id, &statement.sql);
             }
-            answer
+            answer.flatten().map(|slot| slot.max(applied))
         } else {
             None
         };

@@ -1,12 +1,13 @@
 //! The connections of all reads. Idle connections stay open for the next read, and their number is bounded.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Rejection};
 use d3b_sqlite::error::sqlite_error;
+use foldhash::HashMap;
 use rusqlite::ErrorCode;
 
 use super::connection::ReadConnection;
@@ -54,7 +55,7 @@ impl Pool {
             directory: directory.to_owned(),
             connections_max: connections_max.max(1),
             state: Mutex::new(PoolState {
-                idle: HashMap::new(),
+                idle: HashMap::default(),
                 open: 0,
                 fenced: BTreeMap::new(),
                 fenced_at: None,

@@ -1,11 +1,11 @@
 //! How far each database is committed. Every read that needs a certain state waits for [`CommitProgress::ask`] to be true.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use d3b::{DatabaseId, DatabaseName, Slot};
+use foldhash::HashMap;
 
 /// What the engine and its readers tell each other. No call blocks, unless it says so.
 #[derive(Default)]

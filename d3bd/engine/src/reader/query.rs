@@ -3,7 +3,7 @@
 use d3b::pragma::Pragma;
 use d3b::{Code, Rejection, RowSink, Slot, Statement, ValueRef};
 use d3b_sqlite::error::{OperationError, sqlite_error};
-use d3b_sqlite::guard::Mode;
+use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::{arguments, missing, text};
@@ -12,6 +12,10 @@ use rusqlite::{ErrorCode, StatementStatus};
 use super::cache::Kind;
 use super::connection::ReadConnection;
 use super::pool::timed_out;
+use super::quick::{ProgramKind, ResultColumns, analyse};
+
+/// How often a quick read runs, if a write commits each time before its slot is known.
+const QUICK_TRIES: usize = 3;
 
 /// Whether a statement reads or writes, according to the current schema.
 pub(super) fn classify(connection: &mut ReadConnection, sql: &str) -> Result<Kind, OperationError> {
@@ -68,6 +72,31 @@ pub(super) fn mode(sql: &str) -> Mode {
     if text::first_word(sql).eq_ignore_ascii_case("EXPLAIN") { Mode::Write } else { Mode::Read }
 }
 
+/// Runs a statement that is known to be quick, as it was prepared. Returns the last slot that its snapshot had applied.
+pub(super) fn query_quick(
+    connection: &mut ReadConnection,
+    statement: &Statement,
+    result_bytes_max: u64,
+    sink: &mut dyn RowSink,
+) -> Result<Option<Slot>, OperationError> {
+    for _ in 0..QUICK_TRIES {
+        let Some((kind, columns)) = connection.quick.get(&statement.sql) else { break };
+        if *kind == ProgramKind::Constant {
+            connection.state()?;
+        }
+        let (mut prepared, guard) = connection.cached(&statement.sql)?;
+        arguments::bind(&mut prepared, &statement.arguments, guard)?;
+        send_columns(columns, sink)?;
+        send_rows(&mut prepared, guard, Some(result_bytes_max), sink, |_, _| Ok(()))?;
+        drop(prepared);
+        let slot = connection.slot_of_last_read()?;
+        if slot.is_some() || !sink.restart() {
+            return Ok(slot);
+        }
+    }
+    Ok(None)
+}
+
 fn run(
     connection: &mut ReadConnection,
     statement: &Statement,
@@ -76,31 +105,51 @@ fn run(
 ) -> Result<(), OperationError> {
     let (connection, guard, admission, quick) = connection.parts();
     guard.set(mode(&statement.sql));
+    let known = quick.take(&statement.sql);
     let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
-    if matches!(prepared, Prepared::Cached(_)) && !quick.knows(&statement.sql) {
-        guard.set(Mode::Internal);
-        quick.learn(connection, &statement.sql)?;
-        guard.set(Mode::Read);
-    }
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
+    // SQLite may prepare the statement again in its first step, so the columns are only known after it.
+    let mut columns = None;
+    send_rows(&mut prepared, guard, result_bytes_max, sink, |prepared, sink| {
+        send_columns(columns.insert(ResultColumns::of(prepared)), sink)
+    })?;
+    if columns.is_none() {
+        send_columns(columns.insert(ResultColumns::of(&prepared)), sink)?;
+    }
+    if let (Prepared::Cached(prepared), Some(columns)) = (prepared, columns) {
+        // A statement that SQLite has prepared again may have another program.
+        let is_same = prepared.reset_status(StatementStatus::RePrepare) == 0;
+        guard.set(Mode::Internal);
+        // The rows are sent, so the read does not fail if this is interrupted.
+        if let Some(kind) = known.filter(|_| is_same).or_else(|| analyse(connection, &statement.sql).ok()) {
+            quick.insert(&statement.sql, kind, columns);
+        }
+    }
+    Ok(())
+}
+
+/// Runs a statement to its end. Calls `begin` before the first row.
+fn send_rows(
+    prepared: &mut rusqlite::Statement<'_>,
+    guard: &Guard,
+    result_bytes_max: Option<u64>,
+    sink: &mut dyn RowSink,
+    begin: impl FnOnce(&rusqlite::Statement<'_>, &mut dyn RowSink) -> Result<(), OperationError>,
+) -> Result<(), OperationError> {
     prepared.reset_status(StatementStatus::VmStep);
     // Earlier comparisons on this thread do not concern these rows.
     let _ = missing::check_comparisons();
-    let mut rows = prepared.raw_query();
-    let mut width = None;
+    let (mut rows, mut begin) = (prepared.raw_query(), Some(begin));
     let mut bytes = 0_u64;
     loop {
         let row = match (rows.next(), missing::check_comparisons()) {
             (Ok(Some(row)), Ok(())) => row,
-            (Ok(None), Ok(())) => break,
+            (Ok(None), Ok(())) => return Ok(()),
             (Err(error), _) if is_interrupt(&error) => return Err(timed_out().into()),
             (_, Err(error)) | (Err(error), _) => return Err(rejection(error, guard)?.into()),
         };
-        // SQLite may prepare the statement again in its first step, so the columns are only known after it.
-        let width = match width {
-            Some(width) => width,
-            None => *width.insert(columns(row.as_ref(), sink)?),
-        };
+        begin.take().map_or(Ok(()), |begin| begin(row.as_ref(), sink))?;
+        let width = row.as_ref().column_count();
         let mut values = Vec::with_capacity(width);
         for column in 0..width {
             values.push(value(row.get_ref(column)?));
@@ -113,25 +162,10 @@ fn run(
         }
         sink.row(&values).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?;
     }
-    drop(rows);
-    if prepared.reset_status(StatementStatus::RePrepare) > 0 {
-        quick.forget(&statement.sql);
-    }
-    if width.is_none() {
-        columns(&prepared, sink)?;
-    }
-    Ok(())
 }
 
-/// Passes the columns to the sink, and returns their number.
-fn columns(statement: &rusqlite::Statement<'_>, sink: &mut dyn RowSink) -> Result<usize, OperationError> {
-    let (mut names, mut types) = (Vec::new(), Vec::new());
-    for column in statement.columns() {
-        names.push(column.name().to_owned());
-        types.push(column.decl_type().unwrap_or_default().to_owned());
-    }
-    sink.columns(&names, &types).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?;
-    Ok(names.len())
+fn send_columns(ResultColumns { names, types }: &ResultColumns, sink: &mut dyn RowSink) -> Result<(), OperationError> {
+    Ok(sink.columns(names, types).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?)
 }
 
 fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
@@ -139,7 +173,10 @@ fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
         rusqlite::types::ValueRef::Null => ValueRef::Null,
         rusqlite::types::ValueRef::Integer(integer) => ValueRef::Integer(integer),
         rusqlite::types::ValueRef::Real(real) => ValueRef::Real(real),
-        rusqlite::types::ValueRef::Text(bytes) => ValueRef::Text(String::from_utf8_lossy(bytes)),
+        // The first check is several times faster than the second.
+        rusqlite::types::ValueRef::Text(bytes) => {
+            ValueRef::Text(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into))
+        }
         rusqlite::types::ValueRef::Blob(bytes) => ValueRef::Blob(bytes),
     }
 }

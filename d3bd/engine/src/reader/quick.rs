@@ -4,9 +4,8 @@
 //! or run a module. So a statement is quick only if every instruction of its program takes constant time on small
 //! values.
 
-use std::collections::HashMap;
-
-use rusqlite::Connection;
+use foldhash::HashMap;
+use rusqlite::{Column, Connection, Statement};
 
 /// The largest value that a quick read may use, in bytes.
 pub(super) const VALUE_BYTES_MAX: i32 = 16 << 10;
@@ -29,40 +28,60 @@ const INSTRUCTIONS: &str = "\
 /// The functions that do so too.
 const FUNCTIONS: &str = "abs avg count length lower max min round sum total typeof upper";
 
-/// Whether the cached statements of a connection are quick.
+/// The names of the columns of a result, and their declared types.
+#[derive(Debug)]
+pub(super) struct ResultColumns {
+    pub names: Vec<String>,
+    pub types: Vec<String>,
+}
+
+impl ResultColumns {
+    pub fn of(statement: &Statement<'_>) -> ResultColumns {
+        let describe =
+            |column: Column<'_>| (column.name().to_owned(), column.decl_type().unwrap_or_default().to_owned());
+        let (names, types) = statement.columns().map(describe).unzip();
+        ResultColumns { names, types }
+    }
+}
+
+/// What the program of a statement tells.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProgramKind {
+    Slow,
+    Quick,
+    /// It is quick, and never opens the database. So it does not notice if a view that it uses has changed.
+    Constant,
+}
+
+/// What is known of the cached statements of a connection.
 #[derive(Debug, Default)]
 pub(super) struct QuickStatements {
-    known: HashMap<Box<str>, bool>,
+    /// By the trimmed text, as in the cache of prepared statements. Invariant: SQLite has not prepared a statement anew since it
+    /// was put here.
+    known: HashMap<Box<str>, (ProgramKind, ResultColumns)>,
 }
 
 impl QuickStatements {
-    /// Whether a statement is known to be quick.
-    pub fn contains(&self, sql: &str) -> bool {
-        self.known.get(sql).copied().unwrap_or_default()
+    /// A statement that is known to be quick.
+    pub fn get(&self, sql: &str) -> Option<&(ProgramKind, ResultColumns)> {
+        self.known.get(sql.trim()).filter(|(kind, _)| *kind != ProgramKind::Slow)
     }
 
-    /// Whether a statement is known to be quick or not.
-    pub fn knows(&self, sql: &str) -> bool {
-        self.known.contains_key(sql)
+    /// Takes a statement out before SQLite may prepare it anew.
+    pub fn take(&mut self, sql: &str) -> Option<ProgramKind> {
+        self.known.remove(sql.trim()).map(|(kind, _)| kind)
     }
 
-    /// Forgets a statement that SQLite has prepared again: its program may have changed.
-    pub fn forget(&mut self, sql: &str) {
-        self.known.remove(sql);
-    }
-
-    /// Analyses the program of a statement.
-    pub fn learn(&mut self, connection: &Connection, sql: &str) -> rusqlite::Result<()> {
-        let quick = is_quick(connection, sql)?;
+    pub fn insert(&mut self, sql: &str, kind: ProgramKind, columns: ResultColumns) {
         if self.known.len() >= TEXTS_MAX {
             self.known.clear();
         }
-        self.known.insert(sql.into(), quick);
-        Ok(())
+        self.known.insert(sql.trim().into(), (kind, columns));
     }
 }
 
-fn is_quick(connection: &Connection, sql: &str) -> rusqlite::Result<bool> {
+pub(super) fn analyse(connection: &Connection, sql: &str) -> rusqlite::Result<ProgramKind> {
+    let mut kind = ProgramKind::Constant;
     let mut explained = connection.prepare(&format!("EXPLAIN {sql}"))?;
     let mut program = explained.raw_query();
     while let Some(instruction) = program.next()? {
@@ -76,10 +95,13 @@ fn is_quick(connection: &Connection, sql: &str) -> rusqlite::Result<bool> {
             name => has_word(INSTRUCTIONS, name),
         };
         if !quick {
-            return Ok(false);
+            return Ok(ProgramKind::Slow);
+        }
+        if name == "Transaction" && instruction.get::<_, i64>("p1")? == 0 {
+            kind = ProgramKind::Quick;
         }
     }
-    Ok(true)
+    Ok(kind)
 }
 
 fn has_word(words: &str, word: &str) -> bool {

@@ -251,6 +251,41 @@ fn only_quick_statements_run_without_blocking() {
 }
 
 #[test]
+fn a_quick_read_tells_the_slot_that_it_saw() {
+    let (mut lab, readers) = shop();
+    let text = "SELECT x FROM t WHERE id = 1";
+    now(&readers, text, vec![]).unwrap();
+    for value in ["one", "two"] {
+        let slot = lab.one(sql("shop", &[&format!("UPDATE t SET x = '{value}'")])).slot;
+        let mut lease = readers.shared.pool.take_idle(readers.known_id(&name("shop")).unwrap()).unwrap();
+        for _ in 0..2 {
+            let mut kept = KeptRows::default();
+            let found = query::query_quick(lease.connection(), &statement(text, vec![]), 100, &mut kept).unwrap();
+            assert_eq!((found, kept.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
+        }
+        lease.give_back();
+    }
+}
+
+#[test]
+fn a_quick_read_never_has_an_old_schema() {
+    let (mut lab, readers) = shop();
+    let at_once = |text| {
+        let mut kept = KeptRows::default();
+        readers.query_now(&name("shop"), &statement(text, vec![]), &mut kept).map(|_| kept.names)
+    };
+    // SQLite has one prepared statement for both texts.
+    let (plain, padded) = ("SELECT * FROM t", "SELECT * FROM t ");
+    assert!(now(&readers, plain, vec![]).and(now(&readers, padded, vec![])).is_some());
+    results(&lab.one(sql("shop", &["ALTER TABLE t ADD y", "CREATE VIEW v AS SELECT * FROM (SELECT 1 AS old)"])));
+    assert!(now(&readers, plain, vec![]).is_some());
+    assert_eq!(at_once(padded).unwrap(), ["id", "x", "y"]);
+    assert!(now(&readers, "SELECT * FROM v", vec![]).is_some());
+    results(&lab.one(sql("shop", &["DROP VIEW v", "CREATE VIEW v AS SELECT 2 AS new"])));
+    assert_eq!(at_once("SELECT * FROM v"), None);
+}
+
+#[test]
 fn results_are_bounded() {
     let (_lab, readers) = shop();
     let many =

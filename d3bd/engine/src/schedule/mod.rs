@@ -15,7 +15,7 @@ pub(crate) mod job;
 pub(crate) mod record;
 pub(crate) mod router;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +24,7 @@ use d3b::entry::Applied;
 use d3b::shares::may_take;
 use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot};
 use d3b_sqlite::room::RoomRetry;
+use foldhash::HashMap;
 
 use crate::Options;
 use crate::database::files::fenced_rejection;
@@ -107,7 +108,7 @@ impl Scheduler {
             options,
             directory: directory.into(),
             readers,
-            records: HashMap::new(),
+            records: HashMap::default(),
             fenced: BTreeMap::new(),
             without_room: BTreeMap::new(),
             without_file: BTreeMap::new(),

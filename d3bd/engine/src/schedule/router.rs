@@ -5,10 +5,9 @@
 //! database waits until that one has committed its entries. No other database is waited for. Only an entry that may concern any
 //! database, such as a change of the accounts, holds up all later ones until the catalogue has come to it.
 
-use std::collections::HashMap;
-
 use d3b::entry::{Applied, ChosenEntry};
 use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot, command};
+use foldhash::HashMap;
 
 use super::Scheduler;
 use super::job::{Ending, Job};
@@ -41,7 +40,15 @@ pub(crate) struct Router {
 impl Router {
     pub fn new(catalogue: Database) -> rusqlite::Result<Router> {
         let (serials, revoked) = (catalogue::serials(&catalogue)?, catalogue::revoked(&catalogue)?);
-        Ok(Router { catalogue, serials, revoked, names: HashMap::new(), barrier: None, planned: None, was_last: false })
+        Ok(Router {
+            catalogue,
+            serials,
+            revoked,
+            names: HashMap::default(),
+            barrier: None,
+            planned: None,
+            was_last: false,
+        })
     }
 
     /// Puts the next entry of the log into a queue, or gives it a result if there is nothing to do.
