@@ -23,6 +23,7 @@ mod examples;
 mod failures;
 mod hostile_peer;
 mod hrana;
+mod http2;
 mod large;
 mod lifecycle;
 mod media;

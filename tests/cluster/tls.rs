@@ -17,13 +17,13 @@ use serde_json::json;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 /// A CA with its certificates.
-struct Authority {
+pub(crate) struct Authority {
     directory: tempfile::TempDir,
 }
 
 impl Authority {
     /// With certificates for a replica, `node`, and for a client, `client`.
-    fn new() -> Authority {
+    pub(crate) fn new() -> Authority {
         let authority = Authority { directory: tempfile::tempdir().expect("a temporary directory") };
         for kind in ["ca", "node", "client"] {
             let mut command = d3bd(authority.directory.path());
@@ -33,7 +33,7 @@ impl Authority {
         authority
     }
 
-    fn path(&self, file: &str) -> PathBuf {
+    pub(crate) fn path(&self, file: &str) -> PathBuf {
         self.directory.path().join(file)
     }
 
@@ -42,7 +42,7 @@ impl Authority {
     }
 
     /// Flags of d3bd for the certificate of a replica.
-    fn flags(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn flags(&self, prefix: &str) -> Vec<String> {
         let flag = |what: &str, file: &str| [format!("--{prefix}-{what}"), self.path(file).display().to_string()];
         [flag("cert", "node.crt"), flag("key", "node.key")].concat()
     }
@@ -52,7 +52,7 @@ impl Authority {
     }
 
     /// How the tests send requests.
-    fn client(&self) -> TlsConfig {
+    pub(crate) fn client(&self) -> TlsConfig {
         let certificate = |file| Certificate::from_pem(&self.read(file)).expect("a certificate");
         let key = PrivateKey::from_pem(&self.read("client.key")).expect("a key");
         TlsConfig::builder()

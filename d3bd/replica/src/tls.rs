@@ -159,7 +159,7 @@ impl Loaded {
             .with_client_cert_verifier(verifier)
             .with_single_cert(identity.chain.clone(), identity.key.clone_key())
             .map_err(|error| identity.refused(error))?;
-        server.alpn_protocols = vec![b"http/1.1".to_vec()];
+        server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let expires = expiry(&identity.chain[0])
             .ok_or_else(|| identity.refused(rustls::Error::InvalidCertificate(CertificateError::BadEncoding)))?;
         Ok(Loaded { server: Arc::new(server), client, roots, expires })

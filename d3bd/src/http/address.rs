@@ -20,7 +20,11 @@ impl Addressing {
     /// # Errors
     /// The request names no database, or asks for a route of libsql-server that d3b lacks.
     pub(super) fn resolve(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, Problem> {
-        let segments: Vec<&str> = uri.path().split('/').filter(|segment| !segment.is_empty()).collect();
+        // No path of these clients has more than five.
+        let mut first = [""; 6];
+        let segments = uri.path().split('/').filter(|segment| !segment.is_empty());
+        let count = first.iter_mut().zip(segments).map(|(place, segment)| *place = segment).count();
+        let has_empty = uri.path().as_bytes().windows(2).any(|pair| pair == b"//");
         let is_post = method == Method::POST;
         let of_root = |rest: &[&str]| {
             let db = match self.of_host(uri, headers) {
@@ -29,8 +33,9 @@ impl Addressing {
             };
             Ok::<_, Problem>(format!("/v1/db/{}/{}", db.in_path(), rest.join("/")))
         };
-        let path = match segments.as_slice() {
-            ["v1", "db", ..] if uri.path().contains("/v1/db//") => return Ok(None),
+        let path = match &first[..count] {
+            ["v1", "db", ..] if has_empty && uri.path().contains("/v1/db//") => return Ok(None),
+            ["v1", "db", _, rest @ ..] if is_hrana(rest) && !has_empty => return Ok(Some(uri.clone())),
             ["v1", "db", db, rest @ ..] if is_hrana(rest) => format!("/v1/db/{db}/{}", rest.join("/")),
             ["v1", "db", db] if is_post || wants_websocket(method, headers) => format!("/v1/db/{db}"),
             // A client has resolved a relative URL. `/v1/db/v1/batch` is a route of the database `v1`.

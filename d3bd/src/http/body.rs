@@ -6,9 +6,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use d3b::{BlobReference, Code, Digest, Problem};
 use futures_util::{Stream, StreamExt, TryStreamExt as _};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyDataStream, BodyExt as _};
 use hyper::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderName};
@@ -96,21 +98,17 @@ impl Body for Patient {
     }
 }
 
+/// The body of a request that may be passed on.
+pub(super) type RelayedBody = BoxBody<Bytes, BodyError>;
+
 /// The body of a request, as handlers read it.
 pub(crate) struct RequestBody {
-    stream: Pin<Box<dyn Stream<Item = Result<Bytes, warp::Error>> + Send + Sync>>,
+    stream: BodyDataStream<RelayedBody>,
 }
 
 impl RequestBody {
-    pub(crate) fn new<B: Buf>(
-        stream: impl Stream<Item = Result<B, warp::Error>> + Send + Sync + 'static,
-    ) -> RequestBody {
-        let bytes = |mut buffer: B| buffer.copy_to_bytes(buffer.remaining());
-        RequestBody { stream: Box::pin(stream.map(move |piece| piece.map(bytes))) }
-    }
-
-    pub(crate) fn empty() -> RequestBody {
-        RequestBody { stream: Box::pin(futures_util::stream::empty()) }
+    pub(super) fn new(body: RelayedBody) -> RequestBody {
+        RequestBody { stream: body.into_data_stream() }
     }
 
     /// The next piece; `None` at the end.
@@ -122,7 +120,10 @@ impl RequestBody {
     }
 
     fn pieces(&mut self) -> impl BodyPieces {
-        self.stream.as_mut().map_err(|error| arrival_problem(&error))
+        // HTTP/2 may end a body with an empty frame.
+        (&mut self.stream)
+            .try_filter(|piece| std::future::ready(!piece.is_empty()))
+            .map_err(|error| arrival_problem(&error))
     }
 
     /// Reads the whole body, of at most `bytes_max` bytes.
@@ -168,7 +169,7 @@ impl RequestBody {
     }
 
     /// The pieces as a stream, for the multipart parser.
-    pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, warp::Error>> + Send {
+    pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, BodyError>> + Send {
         self.stream
     }
 }

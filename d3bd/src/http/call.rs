@@ -9,10 +9,10 @@ use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use warp::reply::{Reply, Response};
+use warp::reply::Response;
 
 use super::access::{Caller, Gate, Permission};
-use super::body::{JSON_BYTES_MAX, RequestBody, STRANGERS_BYTES_MAX, utf8};
+use super::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, STRANGERS_BYTES_MAX, utf8};
 use super::encode::Form;
 use super::memory::Memory;
 use super::metrics::RequestCounters;
@@ -34,6 +34,8 @@ pub(crate) struct Shared {
     pub(crate) settings: String,
     /// Becomes true when the daemon stops. Responses without an end, such as a followed log, then end.
     pub(crate) drain: watch::Receiver<bool>,
+    /// Places for connections, and for the streams of HTTP/2.
+    pub(super) connections: Shares,
     /// KiB of memory for JSON bodies.
     pub(crate) body_memory: Shares,
     /// KiB of memory for buffered results. A result counts until its client has received it.
@@ -76,11 +78,12 @@ impl Head {
 pub(crate) struct Call {
     pub(crate) shared: Arc<Shared>,
     pub(super) head: Arc<Head>,
-    pub(crate) caller: Arc<Caller>,
+    pub(crate) caller: Caller,
     /// Those of the query string. They are set before the handler runs, and the operation has all of them.
     pub(crate) parameters: Parameters,
     pub(crate) timeout: Timeout,
-    body: Option<RequestBody>,
+    /// `None` once it was taken.
+    pub(super) body: Option<RelayedBody>,
     /// The largest JSON body.
     json_bytes_max: u64,
     /// The memory of the body; released when the request is answered.
@@ -100,8 +103,8 @@ impl Call {
     pub(super) fn new(
         shared: Arc<Shared>,
         head: Arc<Head>,
-        (caller, need): (Arc<Caller>, Permission),
-        body: RequestBody,
+        (caller, need): (Caller, Permission),
+        body: RelayedBody,
     ) -> Call {
         let body_memory = Memory::new(&shared.body_memory, caller.client());
         let json_bytes_max = if need == Permission::Nothing { STRANGERS_BYTES_MAX } else { JSON_BYTES_MAX };
@@ -120,7 +123,7 @@ impl Call {
 
     /// Takes the body. A second call returns an empty one.
     pub(crate) fn take_body(&mut self) -> RequestBody {
-        self.body.take().unwrap_or_else(RequestBody::empty)
+        RequestBody::new(self.body.take().unwrap_or_default())
     }
 
     /// Reads a whole body of JSON or protobuf. The memory of all such bodies together is bounded.
@@ -155,17 +158,20 @@ impl Call {
 
     /// The options of a write to a database. The timeout runs from now, so the body must have been read.
     pub(crate) fn write_options(&self, db: &DatabaseName, request: Digest) -> Result<WriteOptions, Problem> {
-        Ok(self.make_write_options(db, move || request)?())
+        Ok(WriteOptions { request, ..self.make_write_options(db, move || request)?() })
     }
 
-    /// The same for a statement that may write. `request` computes the digest if it does.
+    /// The same for SQL, which may turn out to write. `request` computes the digest if it does, and has an idempotency key.
     pub(crate) fn make_write_options<F: FnOnce() -> Digest + Send + 'static>(
         &self,
         db: &DatabaseName,
         request: F,
     ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>, Problem> {
         let (key, author, deadline) = (self.idempotency_key()?, self.caller.author_for(db), self.timeout.deadline());
-        Ok(move || WriteOptions { key, request: request(), author, deadline, counters: d3b::Counters::default() })
+        Ok(move || {
+            let request = if key.is_some() { request() } else { Digest([0; 32]) };
+            WriteOptions { key, request, author, deadline, counters: d3b::Counters::default() }
+        })
     }
 
     /// The form of the result, chosen by the `Accept` header.
@@ -214,8 +220,8 @@ pub(crate) fn request_digest(parts: &[&[u8]]) -> Digest {
     hasher.finish()
 }
 
-pub(crate) fn respond(status: StatusCode, content_type: &'static str, body: impl Reply) -> Response {
-    let mut response = body.into_response();
+pub(crate) fn respond(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response {
+    let mut response = Response::new(body.into().into());
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response

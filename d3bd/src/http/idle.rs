@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 /// A connection, as the others see it.
 #[derive(Debug)]
 pub(super) struct Connection {
-    client: Client,
+    pub(super) client: Client,
     opened: Instant,
     /// Milliseconds after `opened` at which the server last sent something; `BUSY` while it handles a request.
     last_sent: AtomicU64,

@@ -13,7 +13,7 @@ use tokio::time::Sleep;
 use super::idle::Connection;
 
 /// How long a client may read nothing of its response.
-const STALL_MAX: Duration = Duration::from_secs(30);
+pub(super) const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// A connection that fails if its client does not read.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! A request passes through these steps:
 //!
 //! 1. `server` accepts connections, bounds their number, and closes them when the daemon stops. With HTTPS, `tls` runs
-//!    the handshake before.
+//!    the handshake before, and `http2` serves the clients that choose that protocol.
 //! 2. `service` finds out with `proxies` who has sent the request, checks with `pages` that no foreign web page did,
 //!    assigns a request id, and writes out problems.
 //! 3. `address` completes the path for clients of libsql, `routes` finds the operation, and
@@ -28,6 +28,7 @@ mod db;
 mod encode;
 mod follow;
 mod hrana;
+mod http2;
 mod idle;
 mod io;
 mod log;

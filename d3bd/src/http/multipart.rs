@@ -12,7 +12,7 @@ use futures_util::{Stream, StreamExt as _};
 use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
 
-use super::body::{self, JSON_BYTES_MAX, announced_digest, arrival_problem, check_digest, media_type};
+use super::body::{self, BodyError, JSON_BYTES_MAX, announced_digest, arrival_problem, check_digest, media_type};
 use super::call::{Call, essence};
 use super::problem::bad_request;
 
@@ -99,7 +99,7 @@ struct Bounded<S> {
 #[error("no part of the form was found in {UNPARSED_MAX} bytes")]
 struct Unparsed;
 
-impl<S: Stream<Item = Result<Bytes, warp::Error>> + Unpin> Stream for Bounded<S> {
+impl<S: Stream<Item = Result<Bytes, BodyError>> + Unpin> Stream for Bounded<S> {
     type Item = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {

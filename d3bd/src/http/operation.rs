@@ -1,6 +1,10 @@
 //! An operation of the HTTP API: who may use it, which function handles it, what it takes, and what it returns.
 
-use d3b::Problem;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use d3b::{Code, Problem};
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use schemars::{Schema, SchemaGenerator};
 use warp::reply::Response;
@@ -27,7 +31,7 @@ pub(super) struct Route {
 }
 
 /// Handles a call. It also gets the segments of the path for which the table has names in braces.
-type RouteHandler = for<'a> fn(&'a [String], &'a mut Call) -> Result<BoxFuture<'a, Result<Response, Problem>>, Problem>;
+type RouteHandler = for<'a> fn([&str; 2], &'a mut Call) -> Result<BoxFuture<'a, Result<Response, Problem>>, Problem>;
 
 /// A parameter of the query.
 pub(super) struct Parameter {
@@ -89,7 +93,12 @@ pub(super) const fn delete(
 
 impl Route {
     pub(super) async fn run(&self, call: &mut Call) -> Response {
-        self.handle(call).await.unwrap_or_else(problem::response)
+        let handled = AssertUnwindSafe(self.handle(call)).catch_unwind().await.unwrap_or_else(|panic| {
+            let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+            tracing::error!(panic = text, "a handler panicked");
+            Err(Problem::new(Code::Internal, "a bug in the server stopped this request"))
+        });
+        handled.unwrap_or_else(problem::response)
     }
 
     async fn handle(&self, call: &mut Call) -> Result<Response, Problem> {
@@ -98,10 +107,27 @@ impl Route {
             call.parameters.check(self.parameters.iter().copied().flatten().map(|parameter| parameter.name))?;
             call.timeout = call.parameters.timeout()?;
         }
-        let pairs = self.path.split('/').zip(call.uri.path().split('/'));
-        let segments = pairs.filter(|(name, _)| name.starts_with('{')).map(|(_, segment)| segment.to_owned());
-        let segments: Vec<String> = segments.collect();
-        (self.handler)(&segments, call)?.await
+        let head = Arc::clone(&call.head);
+        (self.handler)(self.arguments(head.uri.path()).unwrap_or_default(), call)?.await
+    }
+
+    /// If a path is one of this route: its segments for the names in braces. A slash at the end does not matter.
+    pub(super) fn arguments<'p>(&self, path: &'p str) -> Option<[&'p str; 2]> {
+        let mut route = self.path.strip_suffix('/').unwrap_or(self.path).as_bytes();
+        let mut path = path.strip_suffix('/').unwrap_or(path);
+        let mut arguments = [""; 2];
+        let mut places = arguments.iter_mut();
+        loop {
+            let same =
+                route.iter().zip(path.as_bytes()).take_while(|(wanted, byte)| wanted == byte && **byte != b'{').count();
+            (route, path) = (&route[same..], &path[same..]);
+            let length = path.bytes().take_while(|byte| route.first() == Some(&b'{') && *byte != b'/').count();
+            if length == 0 {
+                return (route.is_empty() && path.is_empty()).then_some(arguments);
+            }
+            (*places.next()?, path) = path.split_at(length);
+            route = &route[route.iter().position(|byte| *byte == b'}')? + 1..];
+        }
     }
 
     /// Whether its clients expect errors in the form of the protocol Hrana.

@@ -1,5 +1,6 @@
 //! Reads the parameters in paths and query strings.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
@@ -20,11 +21,18 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// How many bytes of values a result may have that is collected in memory.
 pub(crate) const RESULT_BYTES_MAX: u64 = 64 << 20;
 
-fn decode(segment: &str) -> Result<String, Problem> {
-    match percent_decode_str(segment).decode_utf8() {
-        Ok(text) => Ok(text.into_owned()),
-        Err(_) => Err(bad_request(format!("the path segment {segment:?} is not percent-encoded UTF-8"))),
+fn decode(segment: &str) -> Result<Cow<'_, str>, Problem> {
+    if !segment.bytes().any(|byte| byte == b'%') {
+        return Ok(segment.into());
     }
+    let text = percent_decode_str(segment).decode_utf8();
+    text.map_err(|_| bad_request(format!("the path segment {segment:?} is not percent-encoded UTF-8")))
+}
+
+/// The same for a part of a query string. As in HTML forms, `+` is a space.
+fn decode_form(text: &str) -> Result<String, Problem> {
+    let spaced = if text.bytes().any(|byte| byte == b'+') { text.replace('+', " ").into() } else { Cow::from(text) };
+    Ok(decode(&spaced)?.into_owned())
 }
 
 /// Reads a segment of a path.
@@ -44,12 +52,11 @@ pub(crate) struct Parameters {
 }
 
 impl Parameters {
-    /// Parses a query string. As in HTML forms, `+` is a space.
     pub(crate) fn parse(query: &str) -> Result<Parameters, Problem> {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (name, value) = (decode(&name.replace('+', " "))?, decode(&value.replace('+', " "))?);
+            let (name, value) = (decode_form(name)?, decode_form(value)?);
             if pairs.iter().any(|(known, _)| *known == name) {
                 return Err(bad_request(format!("the parameter {name:?} is given twice")));
             }
@@ -58,8 +65,12 @@ impl Parameters {
         Ok(Parameters { pairs })
     }
 
+    fn get(&self, name: &str) -> Option<&str> {
+        self.pairs.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+    }
+
     pub(crate) fn text(&self, name: &str) -> Option<String> {
-        self.pairs.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
+        self.get(name).map(str::to_owned)
     }
 
     /// Reads `limit`, the size of a page.
@@ -71,7 +82,7 @@ impl Parameters {
 
     /// Reads a boolean parameter. Without a value it is true.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
-        match self.text(name).as_deref() {
+        match self.get(name) {
             None | Some("false" | "0") => Ok(false),
             Some("" | "true" | "1") => Ok(true),
             Some(other) => Err(bad_request(format!("{name} must be true or false, not {other:?}"))),
@@ -111,8 +122,7 @@ impl Parameters {
     pub(crate) fn level(&self) -> Result<Option<Level>, Problem> {
         let slot = self.number("slot")?;
         let max_staleness = self.duration("max_staleness")?;
-        let level = self.text("level");
-        match (level.as_deref(), slot, max_staleness) {
+        match (self.get("level"), slot, max_staleness) {
             (None, None, None) => Ok(None),
             (Some("linearizable"), None, None) => Ok(Some(Level::Linearizable)),
             (Some("stale"), None, max_staleness) => Ok(Some(Level::Stale { max_staleness })),
@@ -135,7 +145,7 @@ impl Parameters {
     }
 
     pub(crate) fn form(&self) -> Result<(Rows, Integers), Problem> {
-        let rows = match self.text("format").as_deref() {
+        let rows = match self.get("format") {
             None | Some("arrays") => Rows::Arrays,
             Some("objects") => Rows::Objects,
             Some(other) => {
@@ -148,7 +158,7 @@ impl Parameters {
 
     /// Reads how integers are written.
     pub(crate) fn integers(&self) -> Result<Integers, Problem> {
-        match self.text("ints").as_deref() {
+        match self.get("ints") {
             None | Some("number") => Ok(Integers::Numbers),
             Some("string") => Ok(Integers::Strings),
             Some(other) => Err(bad_request(format!("ints must be number or string, not {other:?}"))),

@@ -74,7 +74,7 @@ fn sender_in_element(element: &str) -> Option<&str> {
 fn address(node: &str) -> Option<IpAddr> {
     let node = node.trim();
     let plain = node.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(node);
-    let address = plain.parse().ok().or_else(|| node.parse::<SocketAddr>().ok().map(|address| address.ip()))?;
+    let address = node.parse::<SocketAddr>().map(|address| address.ip()).or_else(|_| plain.parse()).ok()?;
     Some(address.to_canonical())
 }
 
@@ -89,7 +89,8 @@ pub(super) fn is_forwarded(server: Option<IpAddr>, version: Version, headers: &H
 /// `Via`, `Forwarded`, `X-Forwarded-Proto`, `X-Real-IP`, `CF-Connecting-IP`, `True-Client-IP` and their like.
 fn is_added_by_proxies(name: &HeaderName) -> bool {
     let name = name.as_str();
-    name == "via" || name.contains("forwarded") || name.ends_with("-ip") || name.starts_with("x-envoy-")
+    let says_forwarded = name.as_bytes().windows(9).any(|word| word == b"forwarded");
+    name == "via" || says_forwarded || name.ends_with("-ip") || name.starts_with("x-envoy-")
 }
 
 /// Whether `Host` shows that the client has not connected to `server` itself, but to a proxy that passes `Host` on.

@@ -29,7 +29,7 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
     let body = call.json_body().await?;
     let statement = statement::read_query(&utf8(&body)?)?;
     if let Some(id) = transaction {
-        return transactions::query(db, &id, statement, form, call).await;
+        return Box::pin(transactions::query(db, &id, statement, form, call)).await;
     }
     let name = db.clone();
     let request = move || request_digest(&[b"query", name.as_str().as_bytes(), &body]);
@@ -42,7 +42,8 @@ pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response,
     let (rows, integers) = call.parameters.form()?;
     let body = call.json_body().await?;
     let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
-    let options = call.write_options(&db, request_digest(&[b"batch", db.as_str().as_bytes(), &body]))?;
+    let name = db.clone();
+    let options = call.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
     let answer = call.handle().write(operation, options).await?;
     let out = encode::batch(&answer.answer, Form::Json(rows, integers), answer.slot);

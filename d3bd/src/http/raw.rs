@@ -2,8 +2,8 @@
 //! console.
 
 use d3b::{
-    Arguments, Code, DatabaseName, FileId, MediaChange, Operation, Problem, Role, RowSink, SinkClosed, Statement,
-    Value, ValueRef,
+    Arguments, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Problem, Role, RowSink, SinkClosed,
+    Statement, Value, ValueRef,
 };
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -50,36 +50,46 @@ enum MediaRequest {
 pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
     let read = call.parameters.read()?;
     if multipart::is_form(call) {
-        return upload(call).await;
+        return Box::pin(upload(call)).await;
     }
     let body = call.json_body().await?;
     let text = utf8(&body)?;
     let RawRequest { table, statement, media } = match read_request(&text) {
         Err(_) if older::is_plain(&text) => {
-            let response = of_libsql(&text, call).await.unwrap_or_else(problem::response);
+            let response = Box::pin(of_libsql(&text, call)).await.unwrap_or_else(problem::response);
             return Ok(hrana::problem::write_out(response, &call.request_id));
         }
         request => request?,
     };
     let request = move || request_digest(&[b"raw", &body]);
     call.caller.check(Role::Reader, &table)?;
+    if let Some(media) = media {
+        return Box::pin(with_media(table, statement, media, request(), call)).await;
+    }
+    let statement = statement.ok_or_else(|| bad_request("\"query\" is empty"))?;
+    let write: MakeWriteOptions = Box::new(call.make_write_options(&table, request)?);
+    Run { db: table, statement, read, write: Some(write), form: Form::Legacy }.run(call).await
+}
+
+async fn with_media(
+    table: DatabaseName,
+    statement: Option<Statement>,
+    media: MediaRequest,
+    request: Digest,
+    call: &Call,
+) -> Result<Response, Problem> {
     match media {
-        None => {
-            let statement = statement.ok_or_else(|| bad_request("\"query\" is empty"))?;
-            let write: MakeWriteOptions = Box::new(call.make_write_options(&table, request)?);
-            Run { db: table, statement, read, write: Some(write), form: Form::Legacy }.run(call).await
-        }
-        Some(MediaRequest::Get(file_id)) if table.is_catalogue() => {
+        MediaRequest::Get(file_id) if table.is_catalogue() => {
             let db = database_of(call, &file_id).await?;
             call.caller.check(Role::Reader, &db)?;
             super::db::send_copy(call, db).await
         }
-        Some(MediaRequest::Get(file_id)) => {
+        MediaRequest::Get(file_id) => {
             let media = call.handle().media().open(table, file_id).await?;
             media::serve(call, &media).await
         }
-        Some(MediaRequest::Delete(file_id)) => {
-            let options = call.write_options(&table, request())?;
+        MediaRequest::Delete(file_id) => {
+            let options = call.write_options(&table, request)?;
             let answer = if table.is_catalogue() {
                 let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
                 call.handle().databases().raw_delete(statement, file_id, options).await?
@@ -88,7 +98,7 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
             };
             Ok(written(Form::Legacy, &answer))
         }
-        Some(MediaRequest::Upload(_)) => Err(bad_request("\"media_op\":\"upload\" needs the file")
+        MediaRequest::Upload(_) => Err(bad_request("\"media_op\":\"upload\" needs the file")
             .with_hint("send multipart/form-data with the parts \"json\" and \"file\"")),
     }
 }

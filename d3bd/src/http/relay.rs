@@ -10,11 +10,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use d3b::{Code, DatabaseName, Problem, ReplicaId};
 use d3b_replica::{Handle, Share, Shares};
 use futures_util::StreamExt as _;
-use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -24,7 +22,7 @@ use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 
 use super::access::{Caller, Permission, Sender};
-use super::body::BodyError;
+use super::body::RelayedBody;
 use super::call::Head;
 use super::operation::Route;
 use super::{parameters, problem, streams};
@@ -40,9 +38,6 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const OF_CATALOGUE: [&str; 4] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore"];
 /// How many connections are kept for the next requests.
 const IDLE_MAX: usize = 64;
-
-/// The body of a request that may be passed on.
-pub(super) type RelayedBody = BoxBody<Bytes, BodyError>;
 
 /// The databases without which a request cannot be answered.
 pub(super) enum Concern {

@@ -38,7 +38,7 @@ pub(crate) struct Run {
 
 impl Run {
     pub(crate) async fn run(self, call: &Call) -> Result<Response, Problem> {
-        if self.form.is_streamed() { self.run_streamed(call).await } else { self.run_buffered(call).await }
+        if self.form.is_streamed() { Box::pin(self.run_streamed(call)).await } else { self.run_buffered(call).await }
     }
 
     async fn run_buffered(self, call: &Call) -> Result<Response, Problem> {
@@ -159,7 +159,7 @@ fn whole(form: Form, mut bytes: Vec<u8>, slot: Slot) -> Response {
 }
 
 pub(crate) fn written(form: Form, answer: &WriteAnswer) -> Response {
-    let mut out = Vec::new();
+    let mut out = Vec::with_capacity(encode::USUAL_BYTES);
     let none = StatementResult::default();
     let result = encode::results(&answer.answer).first().unwrap_or(&none);
     encode::write_result(&mut out, result, form, Some(answer.slot));

@@ -36,7 +36,7 @@ const WRITE: Permission = Permission::Database(Role::Writer);
 /// Makes the handler of an operation from a function. The numbers tell which segments it takes.
 macro_rules! handler {
     ($function:path $(, $index:literal)*) => {
-        |_segments, call| Ok(Box::pin($function($(segment(&_segments[$index])?,)* call)))
+        |_segments, call| Ok(Box::pin($function($(segment(_segments[$index])?,)* call)))
     };
 }
 
@@ -227,11 +227,11 @@ async fn document(_call: &Call) -> Result<Response, Problem> {
 /// The answer to an unknown path, to a method that the path does not take, and to OPTIONS.
 pub(crate) fn find(method: &Method, path: &str) -> Result<usize, Box<Response>> {
     let method = if *method == Method::HEAD { &Method::GET } else { method };
-    let operations = || ROUTES.iter().enumerate().filter(|(_, operation)| fits(operation.path, path));
-    if let Some((index, _)) = operations().find(|(_, operation)| operation.method == method.as_str()) {
+    let fits = |operation: &Route| operation.arguments(path).is_some();
+    if let Some(index) = ROUTES.iter().position(|operation| operation.method == method.as_str() && fits(operation)) {
         return Ok(index);
     }
-    let mut allowed: Vec<&str> = operations().map(|(_, operation)| operation.method).collect();
+    let mut allowed: Vec<&str> = ROUTES.iter().filter(|it| fits(it)).map(|operation| operation.method).collect();
     if allowed.is_empty() {
         let problem = Problem::new(Code::NotFound, "there is no such route");
         return Err(Box::new(problem::response(problem.with_hint("d3b-http(7) lists the routes"))));
@@ -249,17 +249,6 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<usize, Box<Response>> 
     };
     response.headers_mut().insert(ALLOW, HeaderValue::from_str(&allowed).expect("methods are plain text"));
     Err(Box::new(response))
-}
-
-/// Whether a path is one of a route. A name in braces stands for any segment, and a slash at the end does not matter.
-fn fits(route: &str, path: &str) -> bool {
-    let mut segments = path.strip_suffix('/').unwrap_or(path).split('/');
-    let is_named = |wanted: &str, segment: &str| wanted == segment || (wanted.starts_with('{') && !segment.is_empty());
-    route
-        .trim_end_matches('/')
-        .split('/')
-        .all(|wanted| segments.next().is_some_and(|segment| is_named(wanted, segment)))
-        && segments.next().is_none()
 }
 
 #[cfg(test)]
@@ -285,11 +274,17 @@ mod tests {
         check(Method::PUT, "/v1/db/shop/media/a%2Fb/", Ok(WRITE));
         check(Method::DELETE, "/v1/db/query", Ok(Owner));
         check(Method::GET, "/v1/log/follow", Ok(Account));
+        check(Method::GET, "/v1/db/{db}x/media/{", Ok(READ));
         check(Method::OPTIONS, "/v1/backup", Err((204, "GET, HEAD, OPTIONS")));
         check(Method::PATCH, "/v1/db/shop", Err((405, "POST, GET, DELETE, HEAD, OPTIONS")));
         for unknown in ["//", "/v1", "/v1//db", "/v1/db//query", "/v1/db/shop/query/x", "/V1/db", "/v1/backup//"] {
             check(Method::GET, unknown, Err((404, "")));
         }
+    }
+
+    #[test]
+    fn every_route_has_room_for_its_arguments() {
+        ROUTES.iter().for_each(|route| assert!(route.arguments(route.path).is_some(), "{}", route.path));
     }
 
     #[test]

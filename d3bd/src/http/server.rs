@@ -1,9 +1,8 @@
 //! Accepts HTTP connections, bounds their number and their waiting times, and closes them when the daemon stops.
 
 use std::convert::Infallible;
-use std::future::{Future, poll_fn};
 use std::os::fd::{AsRawFd, RawFd};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -22,16 +21,17 @@ use tokio_util::either::Either;
 use super::access::{Gate, Sender};
 use super::address::Addressing;
 use super::call::{Shared, draining};
-use super::hrana;
-use super::idle::{Connection, Connections};
+use super::idle::Connections;
 use super::io::Impatient;
 use super::metrics::RequestCounters;
 use super::pages::AllowedPages;
 use super::proxies::Proxies;
 use super::routes::ROUTES;
-use super::service::Layer;
+use super::service::{AcceptedClient, HEADER_BYTES_MAX, Layer};
 use super::tls::{Securing, Spoken};
 use super::upgrade::Upgrade;
+use super::{hrana, http2};
+use d3b_replica::client::ClientLink;
 use d3b_replica::tls::Certificates;
 use d3b_replica::{Handle, PeerStream, Shares};
 
@@ -39,8 +39,6 @@ use d3b_replica::{Handle, PeerStream, Shares};
 const CONNECTIONS_MAX: u64 = 4_096;
 /// How many connections are refused with an answer at a time. Further ones are closed without an answer.
 const REFUSALS_MAX: usize = 64;
-/// The largest head of a request.
-const HEADER_BYTES_MAX: usize = 64 << 10;
 /// How long the server still reads and drops what a client sends after the last answer. If the connection were closed
 /// at once, the kernel would reset it, and the client might never see the answer.
 const LINGER: Duration = Duration::from_secs(2);
@@ -81,25 +79,24 @@ pub async fn serve(
     drain: watch::Receiver<bool>,
 ) {
     let mut relayed = handle.relay().take_relayed();
+    let connections_max = connections_max();
     let shared = Shared {
         gate: Arc::new(Gate::new(handle.clone(), options.insecure)),
         handle,
         upload_max: options.upload_max,
         settings: options.settings,
         drain: drain.clone(),
+        connections: Shares::new("connections", connections_max),
         body_memory: Shares::new("KiB of memory for bodies", 256 << 10),
         result_memory: Shares::new("KiB of memory for results", 1 << 20),
         socket_memory: Shares::new("KiB of memory for WebSockets", 512 << 10),
         followers: Shares::new("places for clients that follow changes or the log", 1_024),
         requests: RequestCounters::new(ROUTES.iter().map(|operation| (operation.method, operation.path))),
     };
-    let connections_max = connections_max();
     let mut server = HttpServer {
         layer: Arc::new(Layer::new(shared, options.pages.clone(), options.proxies.clone(), options.addressing.clone())),
-        places: Shares::new("connections", connections_max),
         spare: connections_max / 4,
         refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
-        drain: drain.clone(),
         connections: Connections::default(),
         keep_alive: options.keep_alive,
         tasks: JoinSet::new(),
@@ -185,11 +182,9 @@ fn prepare(stream: &tokio::net::TcpStream) {
 
 struct HttpServer {
     layer: Arc<Layer>,
-    places: Shares,
     /// If a client may open fewer further connections than this, each new one closes an idle one.
     spare: u64,
     refusals: Arc<Semaphore>,
-    drain: watch::Receiver<bool>,
     connections: Connections,
     keep_alive: Duration,
     tasks: JoinSet<()>,
@@ -215,17 +210,25 @@ impl HttpServer {
 
     fn connect(&mut self, socket: RawFd, stream: ClientStream, sender: Sender, is_replica: bool) {
         let client = Client::of(&Identity::Anyone, sender.address);
-        if self.places.take(&client, self.spare).is_err() {
+        let places = &self.layer.shared.connections;
+        if places.take(&client, self.spare).is_err() {
             self.connections.evict();
         }
-        let place = match self.places.take(&client, 1) {
+        let place = match places.take(&client, 1) {
             Ok(place) => place,
             Err(problem) => return self.refuse(stream, problem),
         };
+        let is_http2 =
+            matches!(&stream, Either::Left(Either::Right(tls)) if tls.get_ref().1.alpn_protocol() == Some(b"h2"));
         let (connection, layer) = (self.connections.add(client), Arc::clone(&self.layer));
-        let (drain, keep_alive) = (self.drain.clone(), self.keep_alive);
+        let stream = Impatient::new(stream, Arc::clone(&connection));
+        let client = Arc::new(AcceptedClient { layer, sender, socket, connection, keep_alive: self.keep_alive });
         self.tasks.spawn(async move {
-            serve_connection((socket, stream), layer, (sender, is_replica), connection, keep_alive, drain).await;
+            if is_http2 && !is_replica {
+                Box::pin(http2::serve(stream, client)).await;
+            } else {
+                serve_http1(stream, &client, is_replica).await;
+            }
             drop(place);
         });
     }
@@ -237,48 +240,36 @@ impl HttpServer {
     }
 }
 
-async fn serve_connection(
-    (socket, stream): (RawFd, ClientStream),
-    layer: Arc<Layer>,
-    (sender, is_replica): (Sender, bool),
-    state: Arc<Connection>,
-    keep_alive: Duration,
-    drain: watch::Receiver<bool>,
-) {
-    let stream = Impatient::new(stream, Arc::clone(&state));
-    let upgrade = Arc::new(OnceLock::<Upgrade>::new());
-    let for_requests = (Arc::clone(&layer), Arc::clone(&state), Arc::clone(&upgrade));
-    let service = service_fn(move |request: Request<Incoming>| {
-        let (layer, state, upgrade) = for_requests.clone();
-        // Boxed, because a connection that is taken apart at its end needs a future that is `Unpin`.
-        let answer: Pin<Box<dyn Future<Output = Result<_, Infallible>> + Send>> = Box::pin(async move {
-            state.begin();
-            let response = if is_replica {
-                layer.answer_replica(request, socket).await
-            } else {
-                layer.answer(request, sender, socket).await
-            };
-            if let Some(accepted) = response.extensions().get::<Upgrade>() {
-                upgrade.get_or_init(|| accepted.clone());
-            }
-            state.end();
-            Ok(response)
-        });
-        answer
+async fn serve_http1(stream: Impatient<ClientStream>, client: &AcceptedClient, is_replica: bool) {
+    let AcceptedClient { layer, sender, socket, connection: state, keep_alive } = client;
+    let (drain, upgrade) = (&layer.shared.drain, &OnceLock::<Upgrade>::new());
+    let service = service_fn(move |request: Request<Incoming>| async move {
+        state.begin();
+        let link = ClientLink::new(*socket);
+        let response = if is_replica {
+            Box::pin(layer.answer_replica(request, link)).await
+        } else {
+            layer.answer(request, *sender, link).await
+        };
+        if let Some(accepted) = response.extensions().get::<Upgrade>() {
+            upgrade.get_or_init(|| accepted.clone());
+        }
+        state.end();
+        Ok::<_, Infallible>(response)
     });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(keep_alive)
-        .max_header_size(HEADER_BYTES_MAX)
+        .header_read_timeout(*keep_alive)
+        .max_header_size(HEADER_BYTES_MAX.into())
         .half_close(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut draining = pin!(draining(drain.clone()));
     let served = tokio::select! {
-        served = poll_fn(|cx| connection.poll_without_shutdown(cx)) => served,
+        served = &mut connection => served,
         () = state.evicted() => return,
         () = &mut draining => {
-            Pin::new(&mut connection).graceful_shutdown();
-            poll_fn(|cx| connection.poll_without_shutdown(cx)).await
+            std::pin::Pin::new(&mut connection).graceful_shutdown();
+            (&mut connection).await
         }
     };
     match served {
@@ -287,7 +278,8 @@ async fn serve_connection(
             let mut stream = io.into_inner();
             if let Some(upgrade) = upgrade.get().cloned() {
                 // Boxed, so that other connections do not have its size.
-                Box::pin(hrana::socket::serve((socket, &mut stream), read_buf, upgrade, layer, &state)).await;
+                Box::pin(hrana::socket::serve((*socket, &mut stream), read_buf, upgrade, Arc::clone(layer), state))
+                    .await;
             }
             linger(stream, if *drain.borrow() { LINGER_DRAINING } else { LINGER }).await;
         }

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::{Code, Problem};
-use futures_util::FutureExt;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{
@@ -16,28 +15,25 @@ use hyper::header::{
     WWW_AUTHENTICATE,
 };
 use hyper::http::request::Parts;
-use hyper::service::Service as _;
 use hyper::{Method, Request, StatusCode, Uri};
-use hyper_util::service::TowerToHyperService;
-use warp::Filter as _;
-use warp::filters::BoxedFilter;
 use warp::reply::{Reply as _, Response};
 
 use super::access::{Caller, Permission, Sender, challenge};
 use super::address::{Addressing, wants_websocket};
-use super::body::{Patient, RequestBody};
+use super::body::{Patient, RelayedBody};
 use super::call::{Call, Head, Shared};
 use super::hrana;
+use super::idle::Connection;
 use super::memory::SMALL;
 use super::operation::Route;
 use super::pages::AllowedPages;
 use super::problem;
 use super::proxies::Proxies;
-use super::relay::{Concern, RELAYED_FOR, RelayedBody, RelayedFor, Relays};
+use super::relay::{Concern, RELAYED_FOR, RelayedFor, Relays};
 use super::routes::{self, ROUTES};
 use super::streams;
 use super::upgrade;
-use d3b_replica::client;
+use d3b_replica::client::{self, ClientLink, ClientRequest};
 
 /// How long a request waits for a replica whose release of SQLite counts, and how often it looks for one.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
@@ -46,26 +42,21 @@ const RELEASE_LOOK: Duration = Duration::from_millis(25);
 /// How long a large answer waits until its client has received earlier ones.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A request that may be carried out.
-#[derive(Clone)]
-struct Admitted {
-    head: Arc<Head>,
-    operation: &'static Route,
-    caller: Arc<Caller>,
-}
+/// The largest head of a request.
+pub(super) const HEADER_BYTES_MAX: u16 = u16::MAX;
 
-/// Carries out requests that are admitted. Any other request does nothing.
-fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
-    let call = move |Admitted { head, operation, caller }, body| {
-        let mut call = Call::new(Arc::clone(&shared), head, (caller, operation.need), RequestBody::new(body));
-        async move { operation.run(&mut call).await }
-    };
-    warp::ext::get::<Admitted>().and(warp::body::stream()).then(call).boxed()
+/// A connection, as its requests see it.
+pub(super) struct AcceptedClient {
+    pub layer: Arc<Layer>,
+    pub sender: Sender,
+    pub socket: RawFd,
+    pub connection: Arc<Connection>,
+    /// How long the connection may be idle.
+    pub keep_alive: Duration,
 }
 
 /// Answers requests; shared by all connections.
 pub(crate) struct Layer {
-    filter: BoxedFilter<(Response,)>,
     pub(super) shared: Arc<Shared>,
     relays: Relays,
     pages: AllowedPages,
@@ -82,7 +73,6 @@ impl Layer {
         let (id, shared) = (shared.handle.replica(), Arc::new(shared));
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         Layer {
-            filter: filter(Arc::clone(&shared)),
             shared,
             relays: Relays::new(),
             pages,
@@ -95,7 +85,7 @@ impl Layer {
     }
 
     /// Answers one request, which came from a socket. The caller keeps the socket open until the whole answer is sent.
-    pub(crate) async fn answer(&self, request: Request<Incoming>, sender: Sender, socket: RawFd) -> Response {
+    pub(crate) async fn answer(&self, request: Request<Incoming>, sender: Sender, link: ClientLink) -> Response {
         static REPLICA: HeaderName = HeaderName::from_static("d3b-replica");
         static REQUEST_ID: HeaderName = HeaderName::from_static("d3b-request-id");
         let (request_id, started) = (self.next_request_id(), Instant::now());
@@ -115,7 +105,7 @@ impl Layer {
             Ok(()) if is_libsql && index.is_some() && wants_websocket(&head.method, &head.headers) => {
                 upgrade::accept(&head, version, sender).unwrap_or_else(problem::response)
             }
-            Ok(()) => self.carry_out(&head, (sender, true), found, (patient(body, index), socket)).await,
+            Ok(()) => self.carry_out(&head, (sender, true), found, (patient(body, index), link)).await,
             Err(refusal) => *refusal,
         };
         let mut response = write_out(response, &head, is_libsql);
@@ -147,7 +137,7 @@ impl Layer {
         let found = routes::find(&method, uri.path());
         let index = found.as_ref().ok().copied();
         let head = Arc::new(Head { method, uri, headers, request_id, default_database: None, json: OnceLock::new() });
-        let response = self.carry_out(&head, (sender, true), found, (complete(body), socket)).await;
+        let response = self.carry_out(&head, (sender, true), found, (complete(body), ClientLink::new(socket))).await;
         let response = problem::write_out(response, &head.request_id);
         self.note(&head, index, &response, started);
         response
@@ -155,7 +145,7 @@ impl Layer {
 
     fn next_request_id(&self) -> String {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        [&self.request_prefix[..], &number.to_string()].concat()
+        [&self.request_prefix[..], itoa::Buffer::new().format(number)].concat()
     }
 
     /// Counts and logs a request for the operation at a place of [`ROUTES`].
@@ -174,7 +164,7 @@ impl Layer {
 
     /// Answers another replica: the request of a client that it passes on, or, if it names no client, whether this replica would
     /// answer such a request.
-    pub(crate) async fn answer_replica(&self, request: Request<Incoming>, socket: RawFd) -> Response {
+    pub(crate) async fn answer_replica(&self, request: Request<Incoming>, link: ClientLink) -> Response {
         let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
         let found = routes::find(&method, uri.path());
         let Some(client) = headers.remove(&RELAYED_FOR) else {
@@ -193,7 +183,7 @@ impl Layer {
         let head = Arc::new(Head { method, uri, headers, request_id, default_database, json: OnceLock::new() });
         let index = found.as_ref().ok().copied();
         let (is_libsql, body) = (index.is_some_and(|index| ROUTES[index].is_hrana()), patient(body, index));
-        let response = self.carry_out(&head, (sender, false), found, (body, socket)).await;
+        let response = self.carry_out(&head, (sender, false), found, (body, link)).await;
         write_out(response, &head, is_libsql)
     }
 
@@ -217,99 +207,91 @@ impl Layer {
         head: &Arc<Head>,
         (sender, may_relay): (Sender, bool),
         found: Result<usize, Box<Response>>,
-        (body, socket): (RelayedBody, RawFd),
+        (body, link): (RelayedBody, ClientLink),
     ) -> Response {
         let operation = match found {
             Ok(index) => &ROUTES[index],
             Err(answer) => return *answer,
         };
         let caller = match self.shared.gate.admit(sender, operation.need, head.uri.path(), &head.headers).await {
-            Ok(caller) => Arc::new(caller),
+            Ok(caller) => caller,
             Err(problem) => return problem::response(problem),
         };
         let rights = (operation.need != Permission::Nothing).then(|| caller.rights().clone());
-        let known = client::ClientRequest::new(head.request_id.clone(), caller.author(), rights, socket);
-        let admitted = Admitted { head: Arc::clone(head), operation, caller };
+        let known = ClientRequest::new(head.request_id.clone(), caller.author(), rights, link);
+        let mut call = Call::new(Arc::clone(&self.shared), Arc::clone(head), (caller, operation.need), body);
         client::serve(known, async {
-            let response = if may_relay {
-                self.route_or_relay(&admitted, body).await
-            } else {
-                self.route(admitted.clone(), body).await
-            };
-            self.count(response, &admitted.caller).await
+            let handle = &self.shared.handle;
+            // The rare paths are boxed, so that they do not make the future of every request large.
+            if may_relay
+                && !(handle.takes_requests() && handle.relay().serves_all())
+                && let Some(response) = Box::pin(self.relay_first(operation, &mut call)).await
+            {
+                return response;
+            }
+            let response = operation.run(&mut call).await;
+            if may_relay && problem::code(&response) == Some(Code::DatabaseFenced) {
+                return Box::pin(self.relay_again(operation, &call)).await.unwrap_or(response);
+            }
+            match response.body().size_hint().exact() {
+                Some(bytes) if bytes > SMALL as u64 => Box::pin(self.count(response, bytes, &call.caller)).await,
+                Some(_) | None => response,
+            }
         })
         .await
     }
 
-    /// Has another replica answer if this one does not serve the database, or finds that out on the way.
-    async fn route_or_relay(&self, admitted: &Admitted, mut body: RelayedBody) -> Response {
-        let Admitted { head, operation, caller } = admitted;
-        let (handle, relays) = (&self.shared.handle, &self.relays);
-        let is_served = match Concern::of(operation, head.uri.path()) {
-            Concern::Nothing => return self.route(admitted.clone(), body).await,
+    /// Has another replica answer if this one does not serve the database. `None` if this one shall try.
+    async fn relay_first(&self, operation: &Route, call: &mut Call) -> Option<Response> {
+        let handle = &self.shared.handle;
+        let is_served = match Concern::of(operation, call.uri.path()) {
+            Concern::Nothing => return None,
             Concern::Database(db) => handle.relay().serves(Some(&db)).await,
             Concern::All => handle.relay().serves(None).await,
         };
-        let mut deadline = None;
+        let deadline = Instant::now() + RELEASE_PATIENCE;
         while !handle.takes_requests() {
-            match relays.pass_on(handle, head, caller, body).await {
-                Ok(response) => return response,
-                Err(unsent) => body = unsent,
+            if let Some(response) = self.relay(call).await {
+                return Some(response);
             }
-            if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + RELEASE_PATIENCE) {
+            if Instant::now() >= deadline {
                 let problem = Problem::new(Code::NotReady, "SQLite is being updated, and no replica answers now");
-                return problem::response(problem.with_hint("try again; d3bctl cluster status shows the releases"));
+                return Some(problem::response(
+                    problem.with_hint("try again; d3bctl cluster status shows the releases"),
+                ));
             }
             tokio::time::sleep(RELEASE_LOOK).await;
         }
         // A stale read can get what is left here.
-        if !is_served && !head.is_stale() {
-            match relays.pass_on(handle, head, caller, body).await {
-                Ok(response) => return response,
-                Err(unsent) => body = unsent,
-            }
-        }
-        let response = self.route(admitted.clone(), body).await;
-        // Nothing was carried out then.
-        if problem::code(&response) != Some(Code::DatabaseFenced) {
-            return response;
-        }
-        let body = match head.json.get() {
+        if is_served || call.is_stale() { None } else { self.relay(call).await }
+    }
+
+    /// Passes a call on. If no replica takes it, it keeps its body.
+    async fn relay(&self, call: &mut Call) -> Option<Response> {
+        let body = call.body.take()?;
+        let passed = self.relays.pass_on(&self.shared.handle, &call.head, &call.caller, body).await;
+        passed.map_err(|unsent| call.body = Some(unsent)).ok()
+    }
+
+    /// Has another replica answer after the handler has found its database damaged. Nothing was carried out then.
+    async fn relay_again(&self, operation: &Route, call: &Call) -> Option<Response> {
+        let body = match call.json.get() {
+            _ if matches!(Concern::of(operation, call.uri.path()), Concern::Nothing) => return None,
             Some(json) => json.clone(),
-            None if matches!(head.method, Method::GET | Method::HEAD | Method::DELETE) => Bytes::new(),
-            None => return response,
+            None if matches!(call.method, Method::GET | Method::HEAD | Method::DELETE) => Bytes::new(),
+            None => return None,
         };
-        relays.pass_on(handle, head, caller, complete(body)).await.unwrap_or(response)
+        self.relays.pass_on(&self.shared.handle, &call.head, &call.caller, complete(body)).await.ok()
     }
 
     /// Counts a large answer that was made as a whole, such as the rows of a write, until its client has received it.
-    async fn count(&self, response: Response, caller: &Caller) -> Response {
-        let Some(bytes) = response.body().size_hint().exact().filter(|bytes| *bytes > SMALL as u64) else {
-            return response;
-        };
+    async fn count(&self, response: Response, bytes: u64, caller: &Caller) -> Response {
         let memory = &self.shared.result_memory;
         match memory.wait(&caller.client(), bytes.div_ceil(1 << 10), Instant::now() + PATIENCE).await {
             Ok(share) => streams::holding(share, bytes, response),
             Err(refusal) => {
                 let detail = format!("the request was carried out, but its answer cannot be sent: {refusal}");
                 problem::response(Problem::new(Code::OutcomeUnknown, detail).with_hint("read earlier answers sooner"))
-            }
-        }
-    }
-
-    async fn route(&self, admitted: Admitted, body: RelayedBody) -> Response {
-        // The filter finds everything else in `admitted`.
-        let mut request = Request::new(body);
-        request.extensions_mut().insert(admitted);
-        let answer = TowerToHyperService::new(warp::service(self.filter.clone())).call(request);
-        match std::panic::AssertUnwindSafe(answer).catch_unwind().await {
-            Ok(Ok(response)) => response,
-            Ok(Err(impossible)) => match impossible {},
-            Err(panic) => {
-                let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-                let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-                tracing::error!(panic = text, "a handler panicked");
-                problem::response(Problem::new(Code::Internal, "a bug in the server stopped this request"))
             }
         }
     }

@@ -9,10 +9,12 @@ use d3b_replica::Share;
 use d3b_replica::client::Answering;
 use futures_util::{Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
+use hyper::StatusCode;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use warp::reply::{Reply, Response};
 
-use super::memory::{Memory, held};
+use super::call::respond;
+use super::memory::{Memory, SMALL, held};
 
 /// A response whose body is produced while it is sent. An error cuts the connection. After a status of 200, that is the
 /// only way to tell the client that the body is incomplete.
@@ -24,6 +26,9 @@ pub(crate) fn response(stream: impl Stream<Item = std::io::Result<Bytes>> + Send
 /// A response whose body is complete, and is freed as soon as it was sent.
 pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, memory: Memory) -> Response {
     let length = bytes.len();
+    if length <= SMALL {
+        return respond(StatusCode::OK, content_type, bytes);
+    }
     let mut response = self::response(futures_util::stream::once(std::future::ready(Ok(held(bytes, memory)))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response.headers_mut().insert(CONTENT_LENGTH, length.into());

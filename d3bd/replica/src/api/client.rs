@@ -1,7 +1,7 @@
 //! The request that a task serves: its account, whether its client is still connected, and whether it was cancelled.
 
 use std::os::fd::RawFd;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use d3b::access::Accounts;
@@ -27,26 +27,50 @@ pub struct ClientRequest {
     rights: Option<Rights>,
     /// Whose share it uses of what is limited.
     client: Client,
+    link: ClientLink,
+}
+
+/// The two ways in which a client gives a request up: it closes the connection, or it cancels the request.
+#[derive(Debug)]
+pub struct ClientLink {
     socket: RawFd,
-    cancelled: CancellationToken,
+    /// Made when it is first needed. Most requests end before that.
+    cancelled: OnceLock<CancellationToken>,
+}
+
+impl ClientLink {
+    /// The caller must keep the socket open until the whole answer is sent, also if the answer is a stream.
+    #[must_use]
+    pub fn new(socket: RawFd) -> ClientLink {
+        ClientLink { socket, cancelled: OnceLock::new() }
+    }
+
+    /// The same for a request that its client can reset, as in HTTP/2.
+    #[must_use]
+    pub fn resettable(socket: RawFd, reset: CancellationToken) -> ClientLink {
+        ClientLink { socket, cancelled: reset.into() }
+    }
+
+    fn token(&self) -> &CancellationToken {
+        self.cancelled.get_or_init(CancellationToken::new)
+    }
 }
 
 impl ClientRequest {
-    /// The caller must keep the socket open until the whole answer is sent, also if the answer is a stream.
     #[must_use]
-    pub fn new(id: String, author: Author, rights: Option<Rights>, socket: RawFd) -> ClientRequest {
+    pub fn new(id: String, author: Author, rights: Option<Rights>, link: ClientLink) -> ClientRequest {
         let client = Client::of(&author.identity, author.address);
-        ClientRequest { id, author, rights, client, socket, cancelled: CancellationToken::new() }
+        ClientRequest { id, author, rights, client, link }
     }
 
     pub(super) fn cancel(&self) {
-        self.cancelled.cancel();
+        self.link.token().cancel();
     }
 }
 
 /// Does the work of a request.
-pub async fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> R {
-    REQUEST.scope(Arc::new(request), work).await
+pub fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> impl Future<Output = R> {
+    REQUEST.scope(Arc::new(request), work)
 }
 
 /// The request of this task.
@@ -81,7 +105,7 @@ impl Answering {
 
 /// Refuses to begin or to go on with anything for a request that was cancelled.
 pub(super) fn check(request: Option<&ClientRequest>) -> Result<(), Rejection> {
-    if request.is_some_and(|request| request.cancelled.is_cancelled()) {
+    if request.and_then(|request| request.link.cancelled.get()).is_some_and(CancellationToken::is_cancelled) {
         return Err(Rejection::new(Code::Cancelled, "the request was cancelled"));
     }
     Ok(())
@@ -105,7 +129,7 @@ pub(super) fn check_rights(request: Option<&ClientRequest>, accounts: &Accounts)
 /// Waits until a request is cancelled.
 pub(super) async fn cancelled(request: Option<&ClientRequest>) {
     match request {
-        Some(request) => request.cancelled.cancelled().await,
+        Some(request) => request.link.token().cancelled().await,
         None => std::future::pending().await,
     }
 }
@@ -115,7 +139,7 @@ pub(super) async fn cancelled(request: Option<&ClientRequest>) {
 /// [`LOOK`].
 pub(super) async fn gone(request: Option<&ClientRequest>) {
     while tokio::time::timeout(LOOK, cancelled(request)).await.is_err() {
-        if request.is_some_and(|request| is_closed(request.socket)) {
+        if request.is_some_and(|request| is_closed(request.link.socket)) {
             return;
         }
     }

@@ -304,7 +304,10 @@ impl Handle {
         let author = Some(options.author.map_err(|refusal| *refusal)?);
         let db = operation.subject();
         self.check_served(&operation.database(), options.deadline).await?;
-        let _kept = self.media().send_to_bucket(&operation, &mut options.deadline).await?;
+        let _kept = match operation.blob() {
+            Some(_) => Box::pin(self.media().send_to_bucket(&operation, &mut options.deadline)).await?,
+            None => None,
+        };
         let (blob, need) = (operation.blob(), d3b_driver::need(&operation));
         let ticket = self.ticket();
         let parts = self.parts();

@@ -49,7 +49,7 @@ impl Handle {
             Ok(Kind::Write) => Some(write()),
             Err(rejection) => {
                 let write = write();
-                let kind = self.classify_again(&db, &statement, rejection, read, &write).await?;
+                let kind = Box::pin(self.classify_again(&db, &statement, rejection, read, &write)).await?;
                 (kind == Kind::Write).then_some(write)
             }
         };
@@ -61,7 +61,7 @@ impl Handle {
             Some(write) => {
                 let operation =
                     Operation::Sql { db, statements: vec![statement], deferred_foreign_keys: false, media: None };
-                Ok(Executed::Write(self.write(operation, write).await?))
+                Ok(Executed::Write(Box::pin(self.write(operation, write)).await?))
             }
         }
     }
@@ -95,11 +95,15 @@ impl Handle {
         if let Some(kind) = readers.known_kind(db, &statement.sql) {
             return Ok(kind);
         }
-        let place = place(&self.inner.limits.reads, Some(deadline)).await.map_err(Rejection::from)?;
-        let (readers, db, sql) = (readers.clone(), db.clone(), statement.sql.clone());
-        run_cancellable(deadline, move |token| {
-            let _place = place;
-            readers.classify(&db, &sql, token)
+        // Boxed, as the other rare paths here, so that the future of every request stays small.
+        Box::pin(async {
+            let place = place(&self.inner.limits.reads, Some(deadline)).await.map_err(Rejection::from)?;
+            let (readers, db, sql) = (readers.clone(), db.clone(), statement.sql.clone());
+            run_cancellable(deadline, move |token| {
+                let _place = place;
+                readers.classify(&db, &sql, token)
+            })
+            .await
         })
         .await
     }
@@ -160,6 +164,16 @@ impl Handle {
                 ReadOptions { level, ..options }
             }
         };
+        Box::pin(self.query_on_thread(db, statement, options, sink)).await
+    }
+
+    async fn query_on_thread<S: RowSink + 'static>(
+        &self,
+        db: DatabaseName,
+        statement: Statement,
+        options: ReadOptions,
+        mut sink: S,
+    ) -> Result<(S, Slot), Problem> {
         let stream = match options.result_bytes_max {
             Some(_) => None,
             None => {
@@ -248,7 +262,7 @@ impl Handle {
         if progress.ask(demand, slot) {
             return Ok(());
         }
-        let waited = self.wait_for_engine(deadline, || progress.ask(demand, slot)).await;
+        let waited = Box::pin(self.wait_for_engine(deadline, || progress.ask(demand, slot))).await;
         self.check_quarantine()?;
         let here = progress.reported();
         // Unless the database itself takes long, this replica is only late, and another one may answer in time.

@@ -15,12 +15,18 @@ pub struct RelayApi<'h> {
 }
 
 impl RelayApi<'_> {
+    /// Whether no database is damaged here.
+    #[must_use]
+    pub fn serves_all(self) -> bool {
+        self.handle.parts().readers.damaged().is_empty()
+    }
+
     /// Whether this replica serves a database, or all of them without `db`. It does not serve one that is under repair.
     pub async fn serves(self, db: Option<&DatabaseName>) -> bool {
-        let readers = self.handle.parts().readers.clone();
-        if readers.damaged().is_empty() {
+        if self.serves_all() {
             return true;
         }
+        let readers = self.handle.parts().readers.clone();
         let Some(db) = db.cloned() else { return false };
         let checked = blocking(move || readers.check_served(&db)).await;
         !matches!(checked, Ok(Err(rejection)) if rejection.code == Code::DatabaseFenced)

@@ -1,9 +1,7 @@
 //! The parts of a result as the protocol Hrana has them: every value says its type.
 
-use std::io::Write as _;
-
 use d3b::ValueRef;
-use d3b::json::{self, Style, write_base64, write_list, write_string};
+use d3b::json::{self, Integers, Style, write_base64, write_integer, write_list, write_string};
 
 use super::RowCounts;
 use super::dialect::Dialect;
@@ -30,7 +28,8 @@ fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>, dialect: Dialect) {
     match value {
         ValueRef::Null => out.extend_from_slice(b"{\"type\":\"null\""),
         ValueRef::Integer(integer) => {
-            write!(out, "{{\"type\":\"integer\",\"value\":\"{integer}\"").expect("writing into memory does not fail");
+            out.extend_from_slice(b"{\"type\":\"integer\",\"value\":");
+            write_integer(out, *integer, Integers::Strings);
         }
         ValueRef::Real(real) => {
             out.extend_from_slice(b"{\"type\":\"float\",\"value\":");
@@ -72,10 +71,11 @@ fn write_blob(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Writes the counts, without braces.
 pub(super) fn write_end(out: &mut Vec<u8>, end: RowCounts) {
-    write!(out, "\"affected_row_count\":{},\"last_insert_rowid\":", end.rows_affected)
-        .and_then(|()| match end.last_insert_rowid {
-            0 => write!(out, "null"),
-            rowid => write!(out, "\"{rowid}\""),
-        })
-        .expect("writing into memory does not fail");
+    out.extend_from_slice(b"\"affected_row_count\":");
+    json::write(out, &end.rows_affected);
+    out.extend_from_slice(b",\"last_insert_rowid\":");
+    match end.last_insert_rowid {
+        0 => out.extend_from_slice(b"null"),
+        rowid => write_integer(out, rowid, Integers::Strings),
+    }
 }

@@ -8,7 +8,9 @@ mod hrana_protobuf;
 mod sink;
 
 use d3b::csv;
-use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_list, write_strings};
+use d3b::json::{
+    self, Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_list, write_strings,
+};
 use d3b::operation::StatementResult;
 use d3b::{Answer, Problem, Shown, Slot, Value, ValueRef};
 
@@ -16,6 +18,9 @@ use self::dialect::Dialect;
 use self::hrana_protobuf::write_entry;
 use super::protobuf::{write_message, write_number};
 pub(crate) use sink::{BufferSink, StreamSink};
+
+/// The room with which the buffer of a result begins. Most results fit.
+pub(crate) const USUAL_BYTES: usize = 512;
 
 /// Whether rows are arrays or objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -225,7 +230,7 @@ impl Encoder {
         match self.form {
             Form::Lines(..) => {
                 let mut line = Vec::new();
-                d3b::json::write(&mut line, &serde_json::json!({ "error": problem.to_json() }));
+                json::write(&mut line, &serde_json::json!({ "error": problem.to_json() }));
                 line.push(b'\n');
                 Some(line)
             }
@@ -246,12 +251,12 @@ fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
 /// Writes the members that describe the end of a result, without braces.
 fn write_end(out: &mut Vec<u8>, end: RowCounts, integers: Integers) {
     out.extend_from_slice(b"\"rows_affected\":");
-    out.extend_from_slice(end.rows_affected.to_string().as_bytes());
+    json::write(out, &end.rows_affected);
     out.extend_from_slice(b",\"last_insert_rowid\":");
     write_integer(out, end.last_insert_rowid, integers);
     if let Some(slot) = end.slot {
         out.extend_from_slice(b",\"slot\":");
-        out.extend_from_slice(slot.0.to_string().as_bytes());
+        json::write(out, &slot.0);
     }
 }
 

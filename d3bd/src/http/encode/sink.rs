@@ -8,7 +8,7 @@ use d3b::{Problem, RowSink, SinkClosed, ValueRef};
 use tokio::sync::mpsc;
 
 use super::super::memory::Memory;
-use super::{Encoder, Form, RowCounts};
+use super::{Encoder, Form, RowCounts, USUAL_BYTES};
 
 /// How many bytes are collected before they are sent.
 const PIECE: usize = 64 << 10;
@@ -62,7 +62,7 @@ pub(crate) struct BufferSink {
 impl BufferSink {
     /// A sink that ends the read once the result has more than `bytes_max` encoded bytes, or no memory is left for it.
     pub(crate) fn new(form: Form, bytes_max: usize, memory: Memory) -> BufferSink {
-        let (encoder, out, overflow) = (Encoder::new(form), Vec::new(), Overflow::default());
+        let (encoder, out, overflow) = (Encoder::new(form), Vec::with_capacity(USUAL_BYTES), Overflow::default());
         BufferSink { form, encoder, out, bytes_max, memory, overflow }
     }
 

@@ -5,6 +5,7 @@ use d3b::json::{self, write_list};
 use d3b_replica::Inspection;
 use serde_json::json;
 
+use super::super::encode::USUAL_BYTES;
 use super::super::encode::dialect::Dialect;
 use super::super::encode::hrana_error::{Error, encode_error};
 use super::super::protobuf::{write_bytes, write_message, write_number};
@@ -95,7 +96,11 @@ pub(super) struct PipelineAnswer {
 
 impl PipelineAnswer {
     pub fn new(dialect: Dialect) -> PipelineAnswer {
-        PipelineAnswer { dialect, out: if dialect.is_protobuf() { Vec::new() } else { b"{\"results\":[".to_vec() } }
+        let mut out = Vec::with_capacity(2 * USUAL_BYTES);
+        if !dialect.is_protobuf() {
+            out.extend_from_slice(b"{\"results\":[");
+        }
+        PipelineAnswer { dialect, out }
     }
 
     /// Adds the result of a request of this type.
@@ -109,7 +114,9 @@ impl PipelineAnswer {
             }
             (Err(problem), true) => write_message(out, 3, |out| write_bytes(out, 2, encode_error(&problem, dialect))),
             (Ok(response), false) => {
-                out.extend_from_slice(format!("{{\"type\":\"ok\",\"response\":{{\"type\":\"{name}\",").as_bytes());
+                out.extend_from_slice(b"{\"type\":\"ok\",\"response\":{\"type\":");
+                json::write_string(out, name);
+                out.push(b',');
                 response.write_json(out);
                 out.pop_if(|last| *last == b',');
                 out.extend_from_slice(b"}},");
@@ -125,7 +132,9 @@ impl PipelineAnswer {
     pub fn finish(mut self, baton: Option<String>) -> Vec<u8> {
         if !self.dialect.is_protobuf() {
             self.out.pop_if(|last| *last == b',');
-            self.out.extend_from_slice(format!("],\"baton\":{},\"base_url\":null}}\n", json!(baton)).as_bytes());
+            self.out.extend_from_slice(b"],\"baton\":");
+            json::write(&mut self.out, &baton);
+            self.out.extend_from_slice(b",\"base_url\":null}\n");
         } else if let Some(baton) = baton {
             write_bytes(&mut self.out, 1, baton);
         }

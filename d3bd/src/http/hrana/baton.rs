@@ -55,7 +55,7 @@ impl BatonTransaction {
 impl Baton {
     /// The state of a new stream.
     pub fn new(db: &DatabaseName) -> Baton {
-        Baton { db: db.to_string(), foreign_keys: true, ..Baton::default() }
+        Baton { db: db.as_str().to_owned(), foreign_keys: true, ..Baton::default() }
     }
 
     /// Reads a baton.

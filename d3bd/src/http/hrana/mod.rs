@@ -52,9 +52,12 @@ pub(crate) async fn pipeline(db: DatabaseName, call: &mut Call) -> Result<Respon
             for outcome in steps::run(&mut stream, &steps, encoding).await {
                 answer.push(&name, outcome.into_result().map(HranaResponse::Statement));
             }
+        } else if name == "close" {
+            closed = true;
+            stream.close().await;
+            answer.push(&name, Ok(HranaResponse::Empty));
         } else {
-            closed = name == "close";
-            answer.push(&name, respond(&mut stream, request, encoding).await);
+            answer.push(&name, Box::pin(respond(&mut stream, request, encoding)).await);
         }
     }
     let out = answer.finish((!closed).then(|| stream.baton()));
@@ -75,7 +78,7 @@ fn executes(
     steps.collect()
 }
 
-/// Carries out a request other than `execute`.
+/// Carries out a request other than `execute` and `close`.
 async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding) -> Result<HranaResponse, Problem> {
     let HranaRequest { r#type: name, batch, sql, sql_id, .. } = request;
     let id = || sql_id.ok_or_else(|| missing(&name, "sql_id"));
@@ -95,7 +98,6 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
         }
         "store_sql" => stream.store_sql(id()?, sql.ok_or_else(|| missing(&name, "sql"))?)?,
         "close_sql" => stream.close_sql(id()?),
-        "close" => stream.close().await,
         other => return Err(bad_request(format!("there is no request of the type {other:?}"))),
     }
     Ok(HranaResponse::Empty)

@@ -120,7 +120,7 @@ pub(super) async fn go_on(
         if stream.is_autocommit()
             && stream.has_usual_pragmas()
             && let Some(commit) = commit_of(steps, &outcomes)
-            && run_at_once(stream, steps, commit, encoding, &mut outcomes).await
+            && Box::pin(run_at_once(stream, steps, commit, encoding, &mut outcomes)).await
         {
             continue;
         }

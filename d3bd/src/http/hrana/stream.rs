@@ -111,7 +111,8 @@ impl Stream {
             && !transaction.committing
         {
             // A transaction that is not rolled back here ends by itself when it was idle for too long.
-            let _ = self.handle().transactions().roll_back(self.db.clone(), &transaction.id, self.deadline()).await;
+            let transactions = self.handle().transactions();
+            let _ = Box::pin(transactions.roll_back(self.db.clone(), &transaction.id, self.deadline())).await;
         }
     }
 
@@ -208,20 +209,20 @@ impl Stream {
             self.state.transaction = None;
         }
         let result = match control {
-            Some(control) => self.control(control, statement).await?,
+            Some(control) => Box::pin(self.control(control, statement)).await?,
             None if self.state.switches.contains("query_only") && writes(&statement.sql) => {
                 const SQLITE_READONLY: i32 = 8;
                 let problem =
                     state_problem("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
                 return Err(Problem { sqlite_code: Some(SQLITE_READONLY), ..problem });
             }
-            None if !self.is_autocommit() => self.run_in_transaction(statement, form.shown()).await?,
+            None if !self.is_autocommit() => Box::pin(self.run_in_transaction(statement, form.shown())).await?,
             None if !self.has_usual_pragmas() && !only_reads(&statement.sql) && !sql::is_vacuum(&statement.sql) => {
-                self.run_with_pragmas(statement, form.shown()).await?
+                Box::pin(self.run_with_pragmas(statement, form.shown())).await?
             }
             // Also if it only reads: a read has no connection that knows the counters.
             None if self.needs_counters(&statement.sql) => {
-                self.write(vec![statement]).await?.into_iter().next().unwrap_or_default()
+                Box::pin(self.write(vec![statement])).await?.into_iter().next().unwrap_or_default()
             }
             None => return self.execute(statement, form).await,
         };
