@@ -97,7 +97,7 @@ function row({ id, http, peer, role, applied, lag, reachable: up, stalled, files
     missing > 0 && h("span", { class: "badge" }, `fetches ${count(missing, "file")}`),
     up && id !== cluster.leader && role === "voter" && h("span", { class: "badge" }, "follower"),
   ];
-  const address = http && !here ? h("a", { href: `${location.protocol}//${http}/` }, http) : (http ?? peer);
+  const address = http && !here ? h("a", { href: `${http}/` }, http) : (http ?? peer);
   return h(
     "tr",
     {},

@@ -54,7 +54,7 @@ impl ConsoleFile {
 pub(crate) async fn page(call: &Call) -> Result<Response, Problem> {
     if !call.accepted().any(|media_type| media_type == "text/html") {
         return Err(Problem::new(Code::MethodNotAllowed, "this path has a page for browsers only")
-            .with_hint("the original API takes POST, and the others are below /v1"));
+            .with_hint("open it in a browser; the API is below /v1, and /openapi.json describes it"));
     }
     let mut response = file(PAGE.to_owned(), call).await?;
     set_header(&mut response, "vary", "accept");

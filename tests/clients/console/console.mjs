@@ -112,6 +112,9 @@ async function cluster() {
   await browser.click("Cluster");
   await browser.see("leader");
   await browser.see("this one");
+  const links = await browser.value(`[...document.querySelectorAll("td a")].map((a) => [a.origin, a.textContent])`);
+  assert.ok(links.length > 0);
+  for (const [origin, text] of links) assert.equal(origin, text);
 }
 
 // The log shows a change as soon as it has happened.
