@@ -194,6 +194,27 @@ fn files_are_imported_once() {
     assert_eq!(value(&cluster, "SELECT count(*) FROM large"), "20000\n");
 }
 
+/// As docs/backups.md says it.
+#[test]
+fn deleted_rows_are_copied_back_as_they_were() {
+    let cluster = one_replica();
+    for db in ["before", "shop"] {
+        cluster.create_with(db, "t(id INTEGER PRIMARY KEY, x CHECK(x IS NOT 7))");
+        cluster
+            .replica(1)
+            .run(db, "INSERT INTO t(x) VALUES(x'00ff'), (x''), (5), ('5'), (2.0), (9e999), (NULL), ('old')");
+    }
+    cluster.replica(1).run("shop", "DELETE FROM t WHERE id < 8");
+    cluster.replica(1).run("shop", "UPDATE t SET x = 'new'");
+    let rows = ctl(&cluster, 0, &["query", "before", "SELECT * FROM t", "-o", "ndjson"], "").out;
+    let import = ["import", "shop", "t", "-", "--format", "ndjson", "--skip-existing", "-o", "table"];
+    assert_eq!(ctl(&cluster, 0, &import, &rows).out, "7 rows imported into t, 1 skipped\n");
+    let all = cluster.replica(1).value("shop", "SELECT group_concat(quote(x), ' ') FROM t");
+    assert_eq!(all, "X'00FF' X'' 5 '5' 2.0 9.0e+999 NULL 'new'");
+    // Other constraints still refuse a row.
+    ctl(&cluster, 1, &import, "{\"x\":7}");
+}
+
 #[test]
 fn a_file_with_statements_is_atomic() {
     let cluster = one_replica();

@@ -50,6 +50,9 @@ pub struct Import {
     /// Create the table, with types that fit all values; --dry-run shows them
     #[arg(long)]
     pub create: bool,
+    /// Leave out rows whose primary key or UNIQUE value the table has already
+    #[arg(long)]
+    pub skip_existing: bool,
     /// The file has no line with the names of the columns
     #[arg(long)]
     pub no_header: bool,

@@ -183,21 +183,21 @@ fn document(response: Response, output: &mut Output) -> Result<(), CliError> {
 }
 
 #[derive(Deserialize)]
-struct BatchAnswer<'a> {
+pub(super) struct BatchAnswer<'a> {
     #[serde(borrow)]
-    results: Vec<BatchResult<'a>>,
+    pub(super) results: Vec<BatchResult<'a>>,
     /// Only for a script.
     #[serde(default)]
     changes: u64,
-    slot: u64,
+    pub(super) slot: u64,
 }
 
 #[derive(Deserialize)]
-struct BatchResult<'a> {
+pub(super) struct BatchResult<'a> {
     columns: Vec<String>,
     #[serde(borrow)]
     rows: Vec<&'a RawValue>,
-    rows_affected: u64,
+    pub(super) rows_affected: u64,
     last_insert_rowid: i64,
 }
 

@@ -11,13 +11,13 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use d3b::api::{RequestOutcome, SlotAnswer};
+use d3b::api::RequestOutcome;
 use d3b::csv::Unreadable;
 use d3b::json::{write_list, write_string};
 use d3b::{Code, Digest, Hasher, IdempotencyKey};
 use serde::Serialize;
 
-use super::query::send_batch;
+use super::query::{BatchAnswer, send_batch};
 use crate::cli::{Import, ImportFormat};
 use crate::error::{CliError, ErrorPlace, at, rejected, usage};
 use crate::keywords::quoted_name;
@@ -90,7 +90,8 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     if plan.has_header {
         rows.next().map_err(unreadable)?;
     }
-    let insert = plan.insert(&import.table);
+    // OR IGNORE would also skip rows that violate NOT NULL or CHECK.
+    let insert = plan.insert(&import.table) + if import.skip_existing { " ON CONFLICT DO NOTHING" } else { "" };
     while let Some(row) = rows.next().map_err(unreadable)? {
         let line = row.line;
         let Some(fields) = plan.fields(row).map_err(unreadable)? else { continue };
@@ -252,6 +253,8 @@ struct Imported {
     rows: u64,
     /// Those of the rows that an earlier run has imported.
     earlier: u64,
+    /// The rows that this run has left out, besides `rows`.
+    skipped: u64,
     slot: u64,
 }
 
@@ -275,7 +278,7 @@ struct BatchSender<'a> {
 impl BatchSender<'_> {
     /// Sends a batch. `is_last` tells whether no other one follows.
     fn send(&mut self, mut batch: ImportBatch, is_last: bool) -> Result<(), CliError> {
-        let rows = batch.lines.iter().filter(|line| **line > 0).count() as u64;
+        let mut rows = batch.lines.iter().filter(|line| **line > 0).count() as u64;
         let next = if self.batches == 0 && is_last { NextBatch::Send(self.session.key()) } else { self.next()? };
         let slot = match next {
             NextBatch::Done(slot) => {
@@ -286,8 +289,16 @@ impl BatchSender<'_> {
                 batch.body.push(b']');
                 let body = String::from_utf8(batch.body).expect("JSON is UTF-8");
                 let sent = send_batch(&self.import.db, &body, &key, self.session);
-                let response = sent.map_err(|error| self.locate(error, &batch.lines))?;
-                response.map(|response| response.json::<SlotAnswer>()).transpose()?.map_or(0, |answer| answer.slot)
+                let Some(mut response) = sent.map_err(|error| self.locate(error, &batch.lines))? else { return Ok(()) };
+                let body = response.read_all()?;
+                let answer: BatchAnswer<'_> = serde_json::from_slice(&body).map_err(|it| response.malformed(it))?;
+                if self.import.skip_existing {
+                    let inserts = answer.results.iter().zip(&batch.lines).filter(|(_, line)| **line > 0);
+                    let skipped = inserts.filter(|(result, _)| result.rows_affected == 0).count() as u64;
+                    self.imported.skipped += skipped;
+                    rows -= skipped;
+                }
+                answer.slot
             }
         };
         self.batches += 1;
@@ -338,15 +349,16 @@ impl BatchSender<'_> {
     }
 
     fn report(self, output: &mut Output) -> Result<(), CliError> {
-        let Imported { rows, earlier, .. } = self.imported;
+        let Imported { rows, earlier, skipped, .. } = self.imported;
         if earlier > 0 && earlier == rows {
             print_error(
                 "hint: an earlier run has imported all of this file; another --idempotency-key imports it again",
             );
         }
         let already = if earlier > 0 { format!(", {earlier} of them by an earlier run") } else { String::new() };
-        let sentence = format!("{rows} rows imported into {}{already}", self.import.table);
-        output.change(&json(&self.imported), &sentence, fields(&self.imported, columns![rows, earlier, slot]))
+        let left_out = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
+        let sentence = format!("{rows} rows imported into {}{already}{left_out}", self.import.table);
+        output.change(&json(&self.imported), &sentence, fields(&self.imported, columns![rows, earlier, skipped, slot]))
     }
 }
 

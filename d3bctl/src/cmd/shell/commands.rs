@@ -134,7 +134,8 @@ impl Shell {
                 let db = self.db()?.to_owned();
                 let create = Tables::fetch(&self.session, &db)?.columns_of(table).is_none();
                 let (table, file) = (table.to_string(), PathBuf::from(file));
-                let import = cli::Import { db, table, file, format: None, create, no_header: false };
+                let import =
+                    cli::Import { db, table, file, format: None, create, skip_existing: false, no_header: false };
                 import::run(&import, &self.session, &mut output)?;
                 self.is_stale = true;
             }
