@@ -216,6 +216,17 @@ fn deleted_rows_are_copied_back_as_they_were() {
 }
 
 #[test]
+fn a_dump_that_is_uploaded_and_a_vacuum_that_is_skipped_get_a_hint() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(x)");
+    let said = ctl(&cluster, 1, &["upload", "new", "-"], "PRAGMA foreign_keys=OFF;");
+    assert!(said.errors.contains("d3bctl shell"), "{said:?}");
+    let said = ctl(&cluster, 0, &["query", "shop", "DELETE FROM t; VACUUM"], "");
+    assert!(said.errors.contains("VACUUM was skipped"), "{said:?}");
+    assert_eq!(ctl(&cluster, 0, &["query", "shop", "VACUUM;"], "").errors, "");
+}
+
+#[test]
 fn a_file_with_statements_is_atomic() {
     let cluster = one_replica();
     cluster.create_with("shop", "t(x)");

@@ -45,7 +45,8 @@ pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output)
     let beginning = source.beginning(HEADER.len()).map_err(at(file))?;
     if !beginning.is_empty() && beginning != HEADER {
         let cause = format!("{} is not an SQLite 3 database", file.display());
-        return Err(Exit::Rejected.with_hint(cause, "use an empty file to create an empty database"));
+        let hint = "to load a dump or other SQL: d3bctl create DB, then d3bctl shell DB <FILE";
+        return Err(Exit::Rejected.with_hint(cause, hint));
     }
     // With --idempotency-key, this may be a repetition. The server then gives the answer of the first upload.
     if session.settings.key.is_none() && !session.settings.flags.dry_run {

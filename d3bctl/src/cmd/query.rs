@@ -15,7 +15,7 @@ use crate::error::{CliError, at, usage};
 use crate::output::{Output, json};
 use crate::place::Text;
 use crate::results::{NDJSON, ResultEnd, ResultReader, request, values};
-use crate::session::Session;
+use crate::session::{Session, print_error};
 use crate::transfer::InputFile;
 
 /// The most statements that a replica takes in a batch.
@@ -88,6 +88,11 @@ fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut O
         let Some(index) = error.statement() else { return error };
         script::locate_in_file(error, (file, index), &format!("statement {}, line", index + 1), session, &query.db)
     })?;
+    let beginning = file.beginning(INLINE_BYTES_MAX as usize).map_err(CliError::Input)?;
+    let beginning = String::from_utf8_lossy(&beginning);
+    if response.is_some() && sql::statements(&beginning).any(|sql| sql::begins_with(sql, &["VACUUM"])) {
+        print_error("hint: VACUUM was skipped; send it by itself to make the file smaller");
+    }
     write_results(response, session, output)
 }
 
