@@ -75,7 +75,7 @@ pub enum RemoteCommand {
     /// Read the Paxos log: which entries were chosen, at which ballot, with which outcome
     #[command(subcommand)]
     Log(LogCommand),
-    /// Back up all databases and media into one file, or verify such a file
+    /// Back up all databases and media into one file, verify such a file, or look after the continuous backup
     Backup(Backup),
     /// Restore a backup into an empty cluster, or one database beside the others
     Restore(RestoreArguments),
@@ -174,7 +174,7 @@ pub struct StorePlace {
     pub options: StoreOptions,
 }
 
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct StoreOptions {
     /// The S3 server; the default is AWS_ENDPOINT_URL, or AWS
     #[arg(long, value_name = "URL")]
@@ -198,7 +198,7 @@ pub struct RestoreArguments {
     /// A file of d3bctl backup, - for standard input, or the URL of a continuous backup
     #[arg(value_name = "FILE|URL", value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
-    /// Restore the state after this slot; the default is the slot of the backup
+    /// Restore the state after this slot; the default is the last slot of the backup
     #[arg(long, value_name = "SLOT")]
     pub to_slot: Option<u64>,
     /// Restore the state at this log time, such as 2026-11-24T08:15:00Z; without an offset it is UTC

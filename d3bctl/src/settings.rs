@@ -98,7 +98,7 @@ impl Settings {
 fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), CliError> {
     let (ca, certificate, key) = (given(&globals.ca), given(&globals.cert), given(&globals.key));
     if key.is_some() && certificate.is_none() {
-        return Err(usage("--key belongs to --cert"));
+        return Err(usage("--key belongs to --cert; the key of a backup is --key-file"));
     }
     let identity = certificate
         .as_deref()

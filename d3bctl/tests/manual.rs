@@ -55,7 +55,7 @@ fn generated() -> String {
 fn describe(page: &mut String, command: &Command, path: &str) {
     for subcommand in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
         let path = format!("{path}{} ", subcommand.get_name());
-        if subcommand.has_subcommands() {
+        if subcommand.is_subcommand_required_set() {
             describe(page, subcommand, &path);
             continue;
         }
@@ -73,6 +73,7 @@ fn describe(page: &mut String, command: &Command, path: &str) {
         for argument in own.filter(|argument| !matches!(argument.get_id().as_str(), "help" | "version")) {
             option(page, argument);
         }
+        describe(page, subcommand, &path);
     }
 }
 
@@ -148,6 +149,8 @@ fn every_command_flag_variable_and_code_is_in_the_page() {
     let page = generated();
     let mut wanted = Vec::new();
     collect_words(&d3bctl::cli::command(), "", &mut wanted);
+    // It is a command, and has commands below it.
+    wanted.push(".SS backup [FILE]".to_owned());
     wanted.extend(d3b::Code::ALL.iter().map(|code| roff(code.name())));
     let missing: Vec<&String> = wanted.iter().filter(|word| !page.contains(*word)).collect();
     assert!(missing.is_empty(), "man/d3bctl.1 does not mention {missing:?}");

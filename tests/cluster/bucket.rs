@@ -125,6 +125,24 @@ fn the_moment_before_a_mistake_comes_back_although_the_uploader_has_died() {
 }
 
 #[test]
+fn commands_that_would_do_something_else_are_refused() {
+    let shelf = Shelf::new();
+    let (cluster, url) = (Cluster::with(shelf.options(1)), shelf.url());
+    wait_for_backup(&cluster, |backup| backup.slot.is_some());
+    for (line, hint) in [
+        // The cluster would use its own key, and the operator would trust a wrong copy.
+        ("backup verify --key-file copy".to_owned(), "give the URL"),
+        ("backup check --s3-endpoint http://127.0.0.1:1".to_owned(), "give the URL"),
+        ("backup status".to_owned(), "cluster status"),
+        (format!("backup {url}"), "backup.url"),
+        (format!("backup --verify {url}"), "backup verify URL"),
+        (format!("restore {url} --key copy"), "--key-file"),
+    ] {
+        assert!(ctl(&cluster, 2, &line).contains(hint), "{line}");
+    }
+}
+
+#[test]
 fn gaps_and_damage_are_refused_and_an_interrupted_restore_goes_on() {
     let shelf = Shelf::new();
     let (cluster, url) = (Cluster::with(shelf.options(1)), shelf.url());

@@ -25,6 +25,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
     if let Some(command) = &arguments.command {
         return bucket::run(command, session, output);
     }
+    arguments.file.iter().chain(&arguments.verify).try_for_each(|file| check_is_file(file))?;
     if let Some(file) = &arguments.verify {
         return verify(file, session);
     }
@@ -56,6 +57,22 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
     let length = target.finish(&Expected::default())?;
     session.note(&format!("{} in {} bytes: {}", summary(&header), length, path.display()));
     report_damage(&header)
+}
+
+/// Refuses what was meant for the continuous backup: `backup status` would write all data to a file with that name.
+fn check_is_file(file: &Path) -> Result<(), CliError> {
+    let (cause, hint) = match file.to_str().unwrap_or_default() {
+        word @ ("status" | "info" | "show" | "ls") => (
+            format!("there is no command backup {word}; a file with that name is ./{word}"),
+            "d3bctl cluster status and d3bctl backup list show the continuous backup",
+        ),
+        url if url.contains("://") => (
+            "this command takes a file, not a URL".to_owned(),
+            "replicas with backup.url write to a store, and d3bctl backup verify URL checks it",
+        ),
+        _ => return Ok(()),
+    };
+    Err(Exit::Usage.with_hint(cause, hint))
 }
 
 /// Names the damaged databases of a backup.
@@ -145,7 +162,12 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     let Some(response) = response? else { return Ok(()) };
     let (restored, body): (api::Restore, _) = response.json_and_bytes()?;
     let api::Restore { restored_slot: slot, restored_time: time, databases, media, .. } = &restored;
-    let sentence = format!("restored {databases} databases and {media} media files as of slot {slot} ({time})");
+    let what = match arguments.name.as_ref().or(arguments.db.as_ref()) {
+        Some(name) => format!("the database {name}"),
+        None => format!("{databases} database{}", if *databases == 1 { "" } else { "s" }),
+    };
+    let files = if *media == 1 { "file" } else { "files" };
+    let sentence = format!("restored {what} and {media} media {files} as of slot {slot} ({time})");
     let fields = fields(&restored, columns![slot, cluster, restored_slot, restored_time, databases, media]);
     output.change(&body, &sentence, fields)?;
     output.flush()?;

@@ -87,8 +87,13 @@ const CHECK_COLUMNS: &[Column<StoreCheck>] = columns![tried, ok, result];
 const SPAN_COLUMNS: &[Column<BackupSpan>] = columns![cluster, first_time, last_time, first_slot, last_slot, snapshots];
 
 pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let (BackupCommand::Check(place) | BackupCommand::List(place) | BackupCommand::Verify { place, .. }) = command;
+    if place.url.is_none() && place.options != StoreOptions::default() {
+        let cause = "without a URL, the cluster uses its own store, credentials and key";
+        return Err(Exit::Usage.with_hint(cause, "to use these options, give the URL that backup.url has"));
+    }
     match command {
-        BackupCommand::Check(place) => {
+        BackupCommand::Check(_) => {
             let checks: Vec<StoreCheck> = match &place.url {
                 Some(url) => store::check(&*store::open(&store_settings(url, &place.options))?),
                 None => ask(session, Request::post(&["v1", "backup", "check"]))?,
@@ -100,7 +105,7 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
                 Err(Exit::Unhealthy.error(format!("backups cannot use this store: {}", it.result)))
             })
         }
-        BackupCommand::List(place) => {
+        BackupCommand::List(_) => {
             let mut spans: Vec<BackupSpan> = Vec::new();
             match &place.url {
                 Some(url) => repositories(url, &place.options)?
@@ -111,7 +116,7 @@ pub(super) fn run(command: &BackupCommand, session: &Session, output: &mut Outpu
             spans.sort_by(|one, other| one.first_time.cmp(&other.first_time));
             output.list(&json(&spans), SPAN_COLUMNS, &spans)
         }
-        BackupCommand::Verify { place, all } => {
+        BackupCommand::Verify { all, .. } => {
             let verified: BackupVerified = match &place.url {
                 Some(url) => {
                     let progress = Indicator::bytes(&session.settings, "verifying", None);
