@@ -4,9 +4,17 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use xxhash_rust::xxh3::xxh3_64;
 
-/// The version of the encoding of bodies.
-const VERSION: u8 = 1;
+/// The first byte of a body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FrameVersion {
+    /// For handshakes, and for peers that know no other one.
+    Plain = 1,
+    /// The body ends with a checksum, as a record of the log does. That of TCP misses too many errors.
+    Checked = 2,
+}
+
 /// The largest body of a message. It has room for several of the largest commands.
 pub(super) const BODY_MAX: usize = 64 << 20;
 /// The largest body of a handshake. The sender has not proved yet who it is.
@@ -23,8 +31,10 @@ pub enum FrameError {
     #[error("a frame of {length} bytes is longer than {max}")]
     TooLong { length: usize, max: usize },
     /// Another build's encoding.
-    #[error("a frame has version {0}, and only version {VERSION} is known")]
+    #[error("a frame has version {0}, and only 1 and 2 are known")]
     Version(u8),
+    #[error("a frame has a wrong checksum: the network or the memory of a machine changes bytes")]
+    Checksum,
     #[error("a frame does not parse: {0}")]
     Malformed(postcard::Error),
     /// Bytes are left after the message.
@@ -35,24 +45,30 @@ pub enum FrameError {
 /// Encodes a value as a frame.
 pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut frame = Vec::new();
-    encode_to(&mut frame, value);
+    encode_to(&mut frame, value, FrameVersion::Plain);
     frame
 }
 
 /// Appends a frame to `frames`.
-pub(super) fn encode_to<T: Serialize>(frames: &mut Vec<u8>, value: &T) {
+pub(super) fn encode_to<T: Serialize>(frames: &mut Vec<u8>, value: &T, version: FrameVersion) {
     let at = frames.len();
-    frames.extend_from_slice(&[0, 0, 0, 0, VERSION]);
+    frames.extend_from_slice(&[0, 0, 0, 0, version as u8]);
     postcard::to_io(value, &mut *frames).expect("plain data can be written");
+    if version == FrameVersion::Checked {
+        frames.extend_from_slice(&xxh3_64(&frames[at + 5..]).to_le_bytes());
+    }
     let length = u32::try_from(frames.len() - at - 4).unwrap_or(u32::MAX);
     frames[at..at + 4].copy_from_slice(&length.to_le_bytes());
 }
 
 /// Decodes a frame without its length: the version byte and the message.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> {
-    let (version, rest) = body.split_first().ok_or(FrameError::Version(0))?;
-    if *version != VERSION {
-        return Err(FrameError::Version(*version));
+    let (&version, mut rest) = body.split_first().ok_or(FrameError::Version(0))?;
+    if version == FrameVersion::Checked as u8 {
+        let checked = rest.split_last_chunk().filter(|(message, sum)| xxh3_64(message).to_le_bytes() == **sum);
+        rest = checked.ok_or(FrameError::Checksum)?.0;
+    } else if version != FrameVersion::Plain as u8 {
+        return Err(FrameError::Version(version));
     }
     let (value, stray) = postcard::take_from_bytes(rest).map_err(FrameError::Malformed)?;
     if stray.is_empty() { Ok(value) } else { Err(FrameError::Trailing(stray.len())) }
@@ -107,11 +123,23 @@ mod tests {
     }
 
     #[test]
+    fn every_flipped_bit_of_a_checked_frame_is_found() {
+        let mut good = Vec::new();
+        encode_to(&mut good, &message(), FrameVersion::Checked);
+        assert_eq!(read_all(&good).unwrap(), message());
+        for bit in 0..8 * good.len() {
+            let mut bytes = good.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(read_all(&bytes).is_err(), "bit {bit}");
+        }
+    }
+
+    #[test]
     fn a_length_alone_takes_no_memory() {
         let mut bytes = u32::MAX.to_le_bytes().to_vec();
         assert!(matches!(read_all(&bytes), Err(FrameError::TooLong { .. })));
         bytes = u32::try_from(BODY_MAX).unwrap().to_le_bytes().to_vec();
-        bytes.push(VERSION);
+        bytes.push(1);
         assert!(matches!(read_all(&bytes), Err(FrameError::Io(_))));
     }
 

@@ -112,6 +112,7 @@ impl HandshakeError {
             HandshakeError::Frame(FrameError::Io(_)) => "io",
             HandshakeError::Frame(FrameError::TooLong { .. }) => "length",
             HandshakeError::Frame(FrameError::Version(_)) => "version",
+            HandshakeError::Frame(FrameError::Checksum) => "checksum",
             HandshakeError::Frame(FrameError::Malformed(_)) => "malformed",
             HandshakeError::Frame(FrameError::Trailing(_)) => "trailing",
             HandshakeError::Tls(rustls::Error::InvalidCertificate(_)) => "certificate",

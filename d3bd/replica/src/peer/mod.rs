@@ -30,10 +30,12 @@ use crate::handshakes::Handshakes;
 use crate::log::Durable;
 use crate::tls::Certificates;
 use complaints::{RecentWarnings, Who};
+use frame::FrameVersion;
 use handshake::{ConnectionPurpose, HandshakeError, Myself, VerifiedPeer};
 
-/// The newest version of the protocol between replicas. Two replicas speak the newest one that both know.
-pub(crate) const VERSION: u8 = 1;
+/// The newest version of the protocol between replicas. Two replicas speak the newest one that both know. Since
+/// version 2, messages have checksums.
+pub(crate) const VERSION: u8 = 2;
 /// How many bytes may wait for one peer. Further messages are lost.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// A connection is closed when sent bytes stay unacknowledged for this long; the kernel measures it. Outgoing
@@ -271,7 +273,12 @@ impl PeerNetwork {
         let Some(outgoing) = self.shared.link(to) else { return };
         let mut line = outgoing.line();
         let before = line.frames.len();
-        frame::encode_to(&mut line.frames, message);
+        let has_checksums = outgoing.version.load(Ordering::Relaxed) >= 2;
+        frame::encode_to(
+            &mut line.frames,
+            message,
+            if has_checksums { FrameVersion::Checked } else { FrameVersion::Plain },
+        );
         let length = line.frames.len() - before;
         let waiting = outgoing.bytes.load(Ordering::Relaxed) + before;
         if length > frame::BODY_MAX || waiting + length > QUEUE_BYTES_MAX {
