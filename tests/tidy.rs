@@ -459,6 +459,18 @@ fn what_ships_never_unwraps() {
     check(complaints);
 }
 
+/// A user's table hides the table-valued function that has its name. No user can create a table in `temp`.
+#[test]
+fn table_valued_functions_are_found_in_temp() {
+    let sources = ["d3bd", "d3bctl/src", "shared/src"].into_iter().flat_map(rust).filter(|source| !source.is_test());
+    let mut complaints = Vec::new();
+    for source in sources {
+        let hidden = source.shipped().filter(|(_, line)| line.contains(" pragma_") && !line.contains(" pragma_name"));
+        complaints.extend(hidden.map(|(number, _)| format!("{}:{number}: write temp.pragma_...", source.path)));
+    }
+    check(complaints);
+}
+
 #[test]
 fn nothing_is_left_undone_or_switched_off() {
     let words = [

@@ -14,7 +14,7 @@ pub struct Tables(BTreeMap<String, Vec<String>>);
 
 impl Tables {
     pub fn fetch(session: &Session, db: &str) -> Result<Tables, CliError> {
-        const SQL: &str = "SELECT s.name, c.name FROM sqlite_schema s, pragma_table_xinfo(s.name) c \
+        const SQL: &str = "SELECT s.name, c.name FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
             WHERE s.type IN ('table', 'view') AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY s.name, c.cid";
         let mut tables: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for row in select(session, db, SQL)? {

@@ -19,7 +19,7 @@ const quoted = (name) => `"${name.replaceAll('"', '""')}"`;
 
 export async function showTables(place, { name: db }, [chosen], signal) {
   const sql =
-    "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main' AND type <> 'shadow' " +
+    "SELECT name, type, wr FROM temp.pragma_table_list WHERE schema = 'main' AND type <> 'shadow' " +
     "AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name COLLATE NOCASE";
   const found = await run(db, sql, [], { rows: TABLES_MAX, signal });
   const tables = found.rows.map(([name, type, wr]) => ({ name, type, keyed: String(wr) === "1" }));
@@ -68,7 +68,7 @@ export async function showTables(place, { name: db }, [chosen], signal) {
 }
 
 async function showTable(place, db, table, signal) {
-  const sql = "SELECT name, type, pk FROM pragma_table_xinfo(?) WHERE hidden <> 1 ORDER BY cid";
+  const sql = "SELECT name, type, pk FROM temp.pragma_table_xinfo(?) WHERE hidden <> 1 ORDER BY cid";
   const columns = (await run(db, sql, [table.name], { rows: 2000, signal })).rows.map(([name, type, pk]) => ({
     name,
     type,

@@ -50,7 +50,7 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("compile_options", Local),
     ("count_changes", Only(false, DEPRECATED)),
     ("data_version", Local),
-    ("database_list", Command("SELECT * FROM pragma_database_list")),
+    ("database_list", Command("SELECT * FROM temp.pragma_database_list")),
     ("default_cache_size", Setting("-2000")),
     ("defer_foreign_keys", Switch),
     ("empty_result_callbacks", Setting("0")),

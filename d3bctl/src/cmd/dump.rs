@@ -27,7 +27,7 @@ const INSERT_BYTES_MAX: usize = 256 << 10;
 const SCHEMA: &str = "SELECT type, name, tbl_name, sql FROM sqlite_schema \
     WHERE name NOT LIKE 'sqlite\\_d3b\\_%' ESCAPE '\\' AND sql IS NOT NULL \
     AND (?1 IS NULL OR tbl_name = ?1 COLLATE NOCASE OR name = 'sqlite_sequence' OR tbl_name IN ( \
-        SELECT name FROM pragma_table_list WHERE type = 'shadow' \
+        SELECT name FROM temp.pragma_table_list WHERE type = 'shadow' \
         AND rtrim(name, replace(name, '_', '')) = ?1 || '_' COLLATE NOCASE)) ORDER BY rowid";
 const SCHEMA_COLUMNS: usize = 4;
 
@@ -69,7 +69,7 @@ fn schema_query(table: Option<&str>) -> String {
 
 impl DumpPlan {
     fn make(session: &Session, arguments: &TableArguments) -> Result<DumpPlan, CliError> {
-        const COLUMNS: &str = "SELECT s.name, c.name, c.hidden FROM sqlite_schema s, pragma_table_xinfo(s.name) c \
+        const COLUMNS: &str = "SELECT s.name, c.name, c.hidden FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
             WHERE s.type = 'table' AND s.sql NOT LIKE 'CREATE VIRTUAL%' ORDER BY s.name, c.cid";
         let TableArguments { db, table } = arguments;
         let schema = select(session, db, &schema_query(table.as_deref()))?;

@@ -566,7 +566,5 @@ fn is_statistics(name: &str) -> bool {
 
 /// Whether a table shows pages, statements or memory of one replica.
 fn is_physical(name: &str) -> bool {
-    ["dbstat", "sqlite_dbpage", "sqlite_stmt", "bytecode", "tables_used", "sqlite_memstat"]
-        .iter()
-        .any(|known| name.eq_ignore_ascii_case(known))
+    ["dbstat", "sqlite_dbpage", "sqlite_stmt", "sqlite_memstat"].iter().any(|known| name.eq_ignore_ascii_case(known))
 }

@@ -167,7 +167,7 @@ impl Shell {
         let table = table.replace('\'', "''");
         self.query(&format!(
             "SELECT name AS \"column\", type, iif(\"notnull\", 'not null', '') AS \"null\", dflt_value AS \"default\", \
-             iif(pk, 'primary key', '') AS \"key\" FROM pragma_table_xinfo('{table}')"
+             iif(pk, 'primary key', '') AS \"key\" FROM temp.pragma_table_xinfo('{table}')"
         ))
     }
 }

@@ -17,11 +17,11 @@ use crate::database::Database;
 
 /// Describes what decides how a table is stored: its columns, its key, the indexes of its constraints, and AUTOINCREMENT.
 const LAYOUT: &str = "SELECT json_array((SELECT count(*) FROM sqlite_schema), \
-    (SELECT json_array(wr, strict) FROM pragma_table_list(?1)), \
-    (SELECT json_group_array(json_array(name, hidden, pk, iif(pk, lower(type)))) FROM pragma_table_xinfo(?1)), \
+    (SELECT json_array(wr, strict) FROM temp.pragma_table_list(?1)), \
+    (SELECT json_group_array(json_array(name, hidden, pk, iif(pk, lower(type)))) FROM temp.pragma_table_xinfo(?1)), \
     (SELECT json_group_array(json_array(l.name, x.cid, x.desc, upper(x.coll))) \
-        FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x)), \
-    (SELECT dflt_value FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE)";
+        FROM temp.pragma_index_list(?1) AS l, temp.pragma_index_xinfo(l.name) AS x)), \
+    (SELECT dflt_value FROM temp.pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE)";
 
 /// Changes a column. `run` runs a statement as one of the user's, within the limits of the operation, and returns its one number.
 pub(super) fn execute(
@@ -48,8 +48,9 @@ pub(super) fn execute(
     database.set_foreign_keys(false)?;
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
     let orphans = format!(
-        "SELECT sum((SELECT count(*) FROM pragma_foreign_key_check(s.name))) FROM sqlite_schema AS s WHERE type = 'table' \
-         AND EXISTS (SELECT 1 FROM pragma_foreign_key_list(s.name) WHERE '{}' COLLATE NOCASE IN (s.name, \"table\"))",
+        "SELECT sum((SELECT count(*) FROM temp.pragma_foreign_key_check(s.name))) FROM sqlite_schema AS s \
+         WHERE type = 'table' AND EXISTS (SELECT 1 FROM temp.pragma_foreign_key_list(s.name) \
+         WHERE '{}' COLLATE NOCASE IN (s.name, \"table\"))",
         change.table.replace('\'', "''")
     );
     let mut alter = || -> Result<(), OperationError> {

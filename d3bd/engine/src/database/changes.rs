@@ -59,7 +59,7 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
         if is_shadow || table.starts_with("sqlite_") {
             continue;
         }
-        let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name) FROM pragma_table_xinfo(?, 'main') ORDER BY cid";
+        let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name) FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
         let columns = database.own(sql)?.query_map([&table], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
         if let Some(changes) = &mut *database.recorder.changes() {
             changes.set_columns(&table, columns);

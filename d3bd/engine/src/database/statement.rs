@@ -199,7 +199,7 @@ fn check_created(database: &Database, sql: &str) -> Result<(), OperationError> {
 
 fn columns_of(database: &Database, table: &str) -> rusqlite::Result<Vec<String>> {
     database
-        .own("/*d3b*/SELECT name FROM pragma_table_xinfo(?, 'main')")?
+        .own("/*d3b*/SELECT name FROM temp.pragma_table_xinfo(?, 'main')")?
         .query_map([table], |row| row.get(0))?
         .collect()
 }

@@ -72,7 +72,8 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
 
 /// Refuses a database whose copies may not fit. It counts rows and not pages, because pages may differ between replicas.
 fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
-    let sql = "/*d3b*/SELECT payload + 16 * ncell FROM dbstat('main') WHERE payload > 0 AND name <> 'sqlite_schema'";
+    let sql =
+        "/*d3b*/SELECT payload + 16 * ncell FROM temp.dbstat('main') WHERE payload > 0 AND name <> 'sqlite_schema'";
     let mut pages = database.own(sql).map_err(|error| refusal(error, database))?;
     let mut bytes = 0;
     for page in pages.query_map([], |row| row.get::<_, u64>(0))? {

@@ -136,7 +136,7 @@ fn digest(connection: &Connection, pace: &dyn ScrubPace) -> rusqlite::Result<Opt
     let mut hasher = Xxh3::new();
     // The rows of a virtual table are in ordinary tables beside it.
     let sql = "SELECT s.name, coalesce(s.sql, ''), t.wr FROM sqlite_schema AS s \
-               JOIN pragma_table_list AS t ON t.schema = 'main' AND t.name = s.name \
+               JOIN temp.pragma_table_list AS t ON t.schema = 'main' AND t.name = s.name \
                WHERE s.type = 'table' AND s.rootpage > 0 \
                    AND (substr(s.name, 1, 11) <> 'sqlite_d3b_' OR s.name = 'sqlite_d3b_media') ORDER BY s.name";
     let table = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));

@@ -112,3 +112,29 @@ fn a_missing_collation_does_not_make_outcomes_depend_on_the_past() {
     upload_file(&mut lab, &path);
     play(&mut lab, &"INSERT INTO o SELECT x FROM t WHERE x = 1 RETURNING x => 1\n".repeat(2));
 }
+
+/// A table hides the table-valued function that has its name.
+#[test]
+fn tables_may_have_the_names_of_functions() {
+    let mut lab = Lab::new();
+    let path = lab.directory.path().join("theirs");
+    let names = d3b::pragma::PRAGMAS.iter().map(|(name, _)| format!("pragma_{name}"));
+    let tables: String = names.chain(["dbstat".to_owned()]).map(|name| format!("CREATE TABLE {name}(x);")).collect();
+    let schema =
+        "CREATE TABLE p(id INTEGER PRIMARY KEY, e F32_BLOB(1)); CREATE TABLE c(p REFERENCES p ON DELETE CASCADE)";
+    open_as_program(&path).execute_batch(&format!("BEGIN; {tables} {schema}; COMMIT")).unwrap();
+    upload_file(&mut lab, &path);
+    lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
+    play(
+        &mut lab,
+        "INSERT INTO p VALUES(1, '[1]') && INSERT INTO c VALUES(1) && CREATE INDEX i ON p(libsql_vector_idx(e))
+         SELECT id FROM vector_top_k('i', '[1]', 1) => 1
+         CREATE TABLE random AS SELECT 1 AS a, 2 AS a, 3 AS a, 4 AS a, 5 AS a, 6 AS a !> columns with one name
+         ALTER TABLE c ALTER COLUMN p TO p NOT NULL REFERENCES p ON DELETE CASCADE
+         CREATE TABLE bytecode(x) && INSERT INTO bytecode VALUES(1)
+         PRAGMA database_list => 0|main|
+         VACUUM",
+    );
+    let text = d3b::script::ScriptText::Inline("DROP TABLE p".into());
+    check_code(&lab.one(Operation::Script { db: name("shop"), text }), Code::Constraint);
+}

@@ -75,7 +75,7 @@ impl VectorIndex {
                 _ => return Err(refuse("only settings such as 'metric=cosine' or 'metric=l2' may follow the column")),
             }
         }
-        let sql = "SELECT upper(replace(type, ' ', '')) FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
+        let sql = "SELECT upper(replace(type, ' ', '')) FROM temp.pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
         let declared: Option<String> =
             connection.query_row(sql, [&index.table, &column], |row| row.get(0)).optional()?;
         let shape = declared.and_then(|declared| {
@@ -151,7 +151,7 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
         vector.element = index.element;
     }
     index.check_type(&vector.column_type())?;
-    let sql = "SELECT max(coalesce(name, '_rowid_')), count(*) FROM pragma_index_xinfo(?) WHERE NOT key";
+    let sql = "SELECT max(coalesce(name, '_rowid_')), count(*) FROM temp.pragma_index_xinfo(?) WHERE NOT key";
     let (key, 1) = connection.query_row(sql, [&definition.name], |row| <(String, u32)>::try_from(row))? else {
         return Err(sql_error("vector_top_k needs a table with a rowid, or with a primary key of one column"));
     };

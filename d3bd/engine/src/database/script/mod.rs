@@ -247,7 +247,7 @@ impl ScriptRun {
 
 /// Whether a statement has dropped a table to which another one refers with an ON DELETE action.
 fn drops_parent(database: &Database, statement: &str) -> rusqlite::Result<bool> {
-    const CHILDREN: &str = "/*d3b*/SELECT 1 FROM sqlite_schema s, pragma_foreign_key_list(s.name) k \
+    const CHILDREN: &str = "/*d3b*/SELECT 1 FROM sqlite_schema s, temp.pragma_foreign_key_list(s.name) k \
         WHERE lower(k.\"table\") = ? AND k.on_delete NOT IN ('NO ACTION', 'RESTRICT')";
     Ok(sql::begins_with(statement, &["DROP"])
         && database.own(CHILDREN)?.exists([sql::plain_words(statement).last()])?)
