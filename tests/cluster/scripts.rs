@@ -87,7 +87,16 @@ fn migrations_keep_the_rows_that_refer_to_a_table() {
     // sqlite3 begins without foreign keys, and would keep the posts.
     for command in [&["shell", "shop"][..], &["query", "shop", "-"]] {
         ctl(&cluster, 1, command, "DROP TABLE main.\"Users\"; SELECT 1;");
+        ctl(&cluster, 1, command, "DROP TABLE users;");
     }
+    // A result that is due makes the transaction an interactive one.
+    let shown = "BEGIN; SELECT 1;\n.print\n";
+    for before in [shown, &format!("PRAGMA foreign_keys=ON; {shown} PRAGMA foreign_keys=OFF;")] {
+        let refused = ctl(&cluster, 1, &["shell", "shop"], &format!("{before} DROP TABLE users; COMMIT;"));
+        assert!(refused.errors.contains("put the PRAGMA before BEGIN"), "{refused:?}");
+    }
+    ctl(&cluster, 0, &["shell", "shop"], &format!("{shown} DROP TABLE posts; DROP TABLE users; ROLLBACK;"));
+    ctl(&cluster, 0, &["shell", "shop"], &format!("PRAGMA foreign_keys=ON; {shown} DROP TABLE users; ROLLBACK;"));
     let too_late = ctl(&cluster, 1, &["shell", "shop"], &format!("PRAGMA foreign_keys=ON; BEGIN; {DRIZZLE} COMMIT;"));
     assert!(too_late.errors.contains("put the PRAGMA before BEGIN"), "{too_late:?}");
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM posts"), 3);

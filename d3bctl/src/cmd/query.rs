@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use d3b::client::{Body, Request, Response};
-use d3b::script::{INLINE_BYTES_MAX, ScriptControl};
+use d3b::script::{INLINE_BYTES_MAX, ScriptControl, cascade_query};
 use d3b::{IdempotencyKey, sql};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -33,7 +33,9 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
         Some(path) => {
             let file = InputFile::open(Path::new(path))?;
             match String::from_utf8(file.beginning(INLINE_BYTES_MAX as usize).map_err(at(path))?) {
-                Ok(text) if file.length <= INLINE_BYTES_MAX && !is_script(&text) => text,
+                Ok(text) if file.length <= INLINE_BYTES_MAX && !is_script(&text) && cascade_query(&text).is_none() => {
+                    text
+                }
                 _ => return run_script(query, &file, session, output),
             }
         }

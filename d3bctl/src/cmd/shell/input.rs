@@ -211,6 +211,7 @@ impl Shell {
                 shell.send_script(Body::bytes(sql))
             }
             _ if is_alone && sql::asks_for_counters(sql) => shell.query_with_counters(sql),
+            _ if input.source.is_some() => shell.check_drop(sql).and_then(|()| shell.query(sql)),
             _ => shell.query(sql),
         });
         result.map_err(|error| self.locate(error, &input))?;

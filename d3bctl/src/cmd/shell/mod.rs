@@ -175,19 +175,24 @@ impl Shell {
         result
     }
 
-    /// Sends a statement, and shows its result.
-    fn query(&mut self, sql: &str) -> Result<(), CliError> {
+    /// Sends a statement. `None` in a dry run.
+    fn send_query(&mut self, sql: &str) -> Result<Option<Response>, CliError> {
         let db = self.db()?.to_owned();
         let request = results::request(&db, sql, b"[]", &self.session).header("accept", results::NDJSON);
         let sent = match &self.transaction {
             // Only the holder gets it, and only once, because a statement in a transaction has no idempotency key.
-            Some(ShellTransaction { id, holder }) => {
+            Some(ShellTransaction { id, holder, .. }) => {
                 let client = self.session.client.only(holder);
                 self.session.write_with(&client, &request.parameter("transaction", id).once(), &[])
             }
             None => self.session.write(&request.write(&self.session.key(), &db)),
         };
-        let Some(response) = sent.inspect_err(|error| self.check_transaction(error))? else { return Ok(()) };
+        sent.inspect_err(|error| self.check_transaction(error))
+    }
+
+    /// Sends a statement, and shows its result.
+    fn query(&mut self, sql: &str) -> Result<(), CliError> {
+        let Some(response) = self.send_query(sql)? else { return Ok(()) };
         self.follow(&response);
         self.is_stale |= sql::begins_with(sql, &["CREATE", "ALTER", "DROP"]);
         let (summary, end) = query::show(response, &self.session, &mut self.output())?;

@@ -70,6 +70,10 @@ impl ShellSettings {
         !self.0.contains(&(ScriptSetting::ForeignKeys, false))
     }
 
+    pub fn has_chosen_keys(&self) -> bool {
+        self.0.iter().any(|(setting, _)| *setting == ScriptSetting::ForeignKeys)
+    }
+
     /// Whether `PRAGMA query_only` forbids a statement.
     pub fn forbid(&self, input: &InputStatement) -> bool {
         let writes = || Pragma::parse(&input.statement.sql).map_or(!input.only_reads(), |pragma| pragma.writes());

@@ -1,12 +1,13 @@
 //! Interactive transactions: BEGIN, COMMIT and ROLLBACK in the shell.
 
-use d3b::Code;
 use d3b::api::{Begun, SlotAnswer};
 use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
-use d3b::script::ScriptSetting;
+use d3b::script::{ScriptSetting, cascade_query, cascade_refusal};
+use d3b::{Code, Rejection};
 
 use super::Shell;
-use crate::error::{CliError, rejected};
+use crate::error::{CliError, Exit, rejected};
+use crate::results::ResultReader;
 use crate::session::print_error;
 
 /// An open transaction.
@@ -14,6 +15,8 @@ pub(super) struct ShellTransaction {
     pub(super) id: String,
     /// The replica that holds it.
     pub(super) holder: Endpoint,
+    /// Whether foreign keys are on, although no PRAGMA has asked for that, or the last one has asked for the opposite.
+    has_unwanted_keys: bool,
 }
 
 impl Shell {
@@ -33,7 +36,9 @@ impl Shell {
         let Some(response) = self.session.write(&request)? else { return Ok(()) };
         self.follow(&response);
         let holder = response.endpoint().clone();
-        self.transaction = Some(ShellTransaction { id: response.json::<Begun>()?.transaction, holder });
+        let has_unwanted_keys = !self.settings.has_chosen_keys();
+        self.transaction =
+            Some(ShellTransaction { id: response.json::<Begun>()?.transaction, holder, has_unwanted_keys });
         self.settings.statements().iter().try_for_each(|pragma| self.query(pragma))
     }
 
@@ -41,11 +46,24 @@ impl Shell {
         match setting {
             ScriptSetting::ForeignKeys if on != self.settings.has_foreign_keys() => {
                 print_error("notice: PRAGMA foreign_keys has no effect within a transaction");
+                self.transaction.iter_mut().for_each(|transaction| transaction.has_unwanted_keys = !on);
                 Ok(())
             }
             ScriptSetting::ForeignKeys | ScriptSetting::QueryOnly | ScriptSetting::WritableSchema => Ok(()),
             ScriptSetting::DeferForeignKeys | ScriptSetting::Switch(_) => self.query(sql),
         }
+    }
+
+    /// Refuses a DROP TABLE of a file in the interactive transaction, as a script does.
+    pub(super) fn check_drop(&mut self, sql: &str) -> Result<(), CliError> {
+        let is_unwanted = self.transaction.as_ref().is_some_and(|transaction| transaction.has_unwanted_keys);
+        let Some(query) = cascade_query(sql).filter(|_| is_unwanted) else { return Ok(()) };
+        let Some(response) = self.send_query(&query)? else { return Ok(()) };
+        if ResultReader::new(response)?.next()?.is_none() {
+            return Ok(());
+        }
+        let Rejection { detail, hint, .. } = cascade_refusal();
+        Err(Exit::Rejected.with_hint(detail, &hint.unwrap_or_default()))
     }
 
     fn take_transaction(&mut self) -> Result<ShellTransaction, CliError> {

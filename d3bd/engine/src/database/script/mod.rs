@@ -9,7 +9,9 @@ mod reserved;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Seek as _};
 
-use d3b::script::{Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting};
+use d3b::script::{
+    Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting, cascade_query, cascade_refusal,
+};
 use d3b::{BlobReference, Code, Hasher, Rejection, StatementResult, sql};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -175,14 +177,9 @@ impl ScriptRun {
         let only_reads = self.only_reads && ScriptControl::of(&statement.sql).is_none();
         let mode = if only_reads { Mode::ReplicatedRead } else { Mode::Write };
         let result = statement::run(database, &statement, mode, &mut self.budget)?;
-        // sqlite3 begins without foreign keys, so the author of such a script has never seen it lose rows.
         let has_cascaded = result.counters.total_changes.wrapping_sub(before) > result.counters.changes;
         if (self.expects_no_keys || !self.has_chosen_keys) && has_cascaded && drops_parent(database, &statement.sql)? {
-            let detail =
-                "DROP TABLE would delete or change the rows that refer to the table, because foreign keys are on";
-            let hint =
-                "PRAGMA foreign_keys=OFF keeps them; put the PRAGMA before BEGIN, or at the beginning of the file";
-            return Err(Rejection::new(Code::Constraint, detail).with_hint(hint).into());
+            return Err(cascade_refusal().into());
         }
         if result.columns.is_empty() {
             self.rows_affected += result.rows_affected;
@@ -246,11 +243,9 @@ impl ScriptRun {
 }
 
 /// Whether a statement has dropped a table to which another one refers with an ON DELETE action.
-fn drops_parent(database: &Database, statement: &str) -> rusqlite::Result<bool> {
-    const CHILDREN: &str = "/*d3b*/SELECT 1 FROM sqlite_schema s, temp.pragma_foreign_key_list(s.name) k \
-        WHERE lower(k.\"table\") = ? AND k.on_delete NOT IN ('NO ACTION', 'RESTRICT')";
-    Ok(sql::begins_with(statement, &["DROP"])
-        && database.own(CHILDREN)?.exists([sql::plain_words(statement).last()])?)
+fn drops_parent(database: &Database, statement: &str) -> Result<bool, OperationError> {
+    let found = cascade_query(statement).map_or(Ok(false), |query| database.connection.prepare(&query)?.exists([]));
+    found.or_else(|error| Err(rejection(error, &database.guard)?.into()))
 }
 
 /// Counts steps, and ends a script that must end. The progress handler does not see short statements.
