@@ -138,3 +138,19 @@ fn tables_may_have_the_names_of_functions() {
     let text = d3b::script::ScriptText::Inline("DROP TABLE p".into());
     check_code(&lab.one(Operation::Script { db: name("shop"), text }), Code::Constraint);
 }
+
+#[test]
+fn views_and_triggers_can_search_full_text() {
+    play(
+        &mut Lab::with_database("shop"),
+        "CREATE VIRTUAL TABLE f USING fts5(x) && CREATE VIRTUAL TABLE g USING fts4(x) && CREATE TABLE t(x)
+         INSERT INTO f VALUES('a b') && INSERT INTO g VALUES('a b')
+         CREATE VIEW v AS SELECT highlight(f, 0, '[', ']'), snippet(f, 0, '', '', '', 1), bm25(f) < 0 FROM f WHERE f MATCH 'a'
+         SELECT * FROM v => [a] b|a|1
+         CREATE VIEW w AS SELECT snippet(g), offsets(g), length(matchinfo(g)), length(matchinfo(g, 'p')) FROM g WHERE g MATCH 'a'
+         SELECT * FROM w => <b>a</b> b|0 0 0 1|20|4
+         CREATE TRIGGER r AFTER INSERT ON t BEGIN DELETE FROM f WHERE f MATCH new.x; END
+         INSERT INTO t VALUES('b') && SELECT count(*) FROM v => 0
+         INSERT INTO t SELECT bm25(1) !> unable to use function bm25",
+    );
+}

@@ -30,11 +30,30 @@ pub mod vector_index;
 use std::ffi::{CStr, c_char, c_int};
 
 use rusqlite::ffi;
+use rusqlite::functions::FunctionFlags;
 
+use crate::error::sql_error;
 use crate::limits;
+
+/// The functions of full-text search that only read, each with its number of arguments.
+const FULL_TEXT: [(&str, c_int); 7] = [
+    ("MATCH", 2),
+    ("bm25", -1),
+    ("highlight", -1),
+    ("matchinfo", 1),
+    ("matchinfo", 2),
+    ("offsets", 1),
+    ("snippet", -1),
+];
 
 /// Adds d3b's own functions to a connection.
 pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
+    // Full-text tables replace these placeholders, and keep their flags. SQLite's own ones are not allowed in views and triggers.
+    for (name, count) in FULL_TEXT {
+        let message = move || sql_error(format!("unable to use function {name} in the requested context"));
+        let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
+        connection.create_scalar_function(name, count, flags, move |_| Err::<bool, _>(message()))?;
+    }
     vector::register(connection)?;
     vector_index::TOP_K.register(connection)?;
     tables::DATABASE_LIST.register(connection)
