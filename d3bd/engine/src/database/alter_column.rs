@@ -20,7 +20,7 @@ const LAYOUT: &str = "SELECT json_array((SELECT count(*) FROM sqlite_schema), \
     (SELECT json_array(wr, strict) FROM temp.pragma_table_list(?1)), \
     (SELECT json_group_array(json_array(name, hidden, pk, iif(pk, lower(type)))) FROM temp.pragma_table_xinfo(?1)), \
     (SELECT json_group_array(json_array(l.name, x.cid, x.desc, upper(x.coll))) \
-        FROM temp.pragma_index_list(?1) AS l, temp.pragma_index_xinfo(l.name) AS x)), \
+        FROM temp.pragma_index_list(?1) AS l, temp.pragma_index_xinfo(l.name) AS x WHERE x.key)), \
     (SELECT dflt_value FROM temp.pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE)";
 
 /// Changes a column. `run` runs a statement as one of the user's, within the limits of the operation, and returns its one number.

@@ -56,7 +56,8 @@ pub(crate) fn run(
                 let result = as_user(database, &Statement { sql, arguments: Arguments::default(), expect: None })?;
                 Ok(if let [Value::Integer(count)] = result.rows.concat()[..] { count } else { 0 })
             };
-            alter_column::execute(database, &change, run).map(|()| StatementResult::default())
+            let altered = alter_column::execute(database, &change, run).and_then(|()| check_vectors(database));
+            altered.map(|()| StatementResult::default())
         }
     };
     if kind == Kind::Other {

@@ -27,6 +27,8 @@ fn a_column_changes_and_the_rows_stay_sound() {
          CREATE TABLE k(c TEXT PRIMARY KEY) && CREATE TABLE l(c TEXT, FOREIGN KEY(c) REFERENCES k)
          INSERT INTO k VALUES('01') && INSERT INTO l VALUES('01')
          ALTER TABLE l ALTER COLUMN c TO c INTEGER !> FOREIGN KEY
+         CREATE TABLE w(k PRIMARY KEY, v) WITHOUT ROWID && INSERT INTO w VALUES(1, 'a')
+         ALTER TABLE w ALTER COLUMN v TO v COLLATE NOCASE && SELECT k FROM w WHERE v = 'A' => 1
          PRAGMA integrity_check => ok",
     );
 }

@@ -38,6 +38,8 @@ fn an_index_finds_the_nearest_rows_and_keeps_other_shapes_out() {
          INSERT INTO m VALUES('d', vector('[1,0,3]')) !> dimensions are different: 3 != 2
          INSERT OR FAIL INTO m(rowid, e) VALUES(9, vector('[1]')), (1, NULL) !> dimensions are different
          UPDATE m SET e = vector('[1]') WHERE t = 'b' !> dimensions are different
+         ALTER TABLE m ALTER COLUMN e TO e F32_BLOB(3) !> dimensions are different
+         ALTER TABLE m ALTER COLUMN e TO e BLOB !> needs a type
          SELECT * FROM vector_top_k('mi', '[1,1,1]', 3) !> dimensions are different
          DELETE FROM m WHERE rowid IN (SELECT id FROM vector_top_k('mi', '[1,1]', 1)) RETURNING t => c
          CREATE TABLE w(k TEXT PRIMARY KEY, e FLOAT32(2)) WITHOUT ROWID
