@@ -170,6 +170,7 @@ fn files_are_imported_once() {
     ctl(&cluster, 1, &["import", "shop", "users", "users.csv"], "");
     ctl(&cluster, 0, &["import", "--create", "shop", "users", "users.csv"], "");
     ctl(&cluster, 0, &["import", "--format", "ndjson", "shop", "users", "-"], "{\"name\":\"007\",\"id\":3}\n");
+    ctl(&cluster, 1, &["import", "--format", "ndjson", "shop", "users", "-"], "{\"name\":\"A\"}\n{\"Name\":\"B\"}\n");
     let rows = "SELECT group_concat(quote(id) || quote(name) || quote(score), '|') FROM users";
     assert_eq!(value(&cluster, rows), "\"1'Ann, \"\"A\"\"'1.5|2NULL2.0|3'007'NULL\"\n");
 

@@ -190,6 +190,13 @@ impl ImportPlan {
                 name.clone_from(column);
             }
         }
+        // SQLite would take the first value, and drop the other.
+        let mut seen = std::collections::HashSet::new();
+        if let Some((name, _)) = self.columns.iter().find(|(name, _)| !seen.insert(name.to_ascii_lowercase())) {
+            return Err(rejected(format!(
+                "the file has several columns for {name}; upper and lower case do not count"
+            )));
+        }
         let missing = |(name, _): &&(String, Type)| !columns.iter().any(|column| column.eq_ignore_ascii_case(name));
         let Some((name, _)) = self.columns.iter().find(missing) else { return Ok(()) };
         let error = rejected(format!("the table {table} has no column {name}"));
@@ -211,6 +218,9 @@ impl ImportPlan {
 /// The columns that the first record of a CSV file names, or numbered ones.
 fn header(row: &Row, no_header: bool) -> Result<Vec<(String, Type)>, Unreadable> {
     let name = |(index, field): (usize, &Field)| match field {
+        Field::Untyped(name) if name.contains('\r') && !name.contains('\n') => {
+            Err(Unreadable { line: row.line, problem: "lines must end with LF or CR LF, not with CR alone".to_owned() })
+        }
         _ if no_header => Ok(format!("c{}", index + 1)),
         Field::Untyped(name) if !name.is_empty() => Ok(name.clone()),
         _ => Err(Unreadable { line: row.line, problem: format!("column {} has no name", index + 1) }),
@@ -389,7 +399,7 @@ mod tests {
 
     #[test]
     fn errors_have_the_number_of_their_line() {
-        for (text, line) in [("a,b\n1,2\n\n3", 4), ("a,\n", 1), ("", 1), ("a\n\"\n", 2)] {
+        for (text, line) in [("a,b\n1,2\n\n3", 4), ("a,\n", 1), ("", 1), ("a\n\"\n", 2), ("a,b\r1,2\r", 1)] {
             assert_eq!(plan(text, ImportFormat::Csv, false).err().unwrap().line, line, "{text:?}");
         }
     }

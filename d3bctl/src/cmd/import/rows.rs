@@ -84,11 +84,11 @@ impl Type {
         let keeps = |real: f64| {
             let given = significant(digits);
             let rounded = significant(&format!("{:.*e}", given.len().clamp(1, 800) - 1, real));
-            // Programs print the fewest digits that tell a REAL, or a fixed number of them. sqlite3 prints up to 20, of which the
-            // last ones may be wrong. That is accepted where they cannot be cents or a part of an id.
+            // Programs print the fewest digits that tell a REAL, or a fixed number of them. sqlite3 prints up to 17, of which the
+            // last one may be wrong. That is accepted where it cannot be cents or a part of an id.
             let is_printed = given == rounded
                 || given == significant(&format!("{real:e}"))
-                || real.is_normal() && given.len() <= 20 && (real.abs() < 1e13 || digits.contains(['e', 'E']));
+                || real.is_normal() && given.len() <= 17 && (real.abs() < 1e13 || digits.contains(['e', 'E']));
             real.is_finite() && is_printed
         };
         if plain && text.parse().is_ok_and(keeps) { Type::Real } else { Type::Text }
@@ -193,6 +193,8 @@ mod tests {
         csv("0.33333333333333331\n3.333333333333333148e-01\n1.50000000000000000000\n0.33333333333333332", Type::Real);
         csv("1700000000.1234567\n3.3333333333333332e+20\n333333333333.33332\n0.0", Type::Real);
         csv("3.14159265358979323846264338327950288", Type::Text);
+        csv("1.000000000000000001", Type::Text);
+        csv("1234567890123456789e0", Type::Text);
         csv("1e-999", Type::Text);
         csv("12345678901234567.8", Type::Text);
         csv("1\n9007199254740993", Type::LargeInteger);
