@@ -103,6 +103,36 @@ fn migrations_keep_the_rows_that_refer_to_a_table() {
 }
 
 #[test]
+fn migrations_leave_out_what_undoes_them() {
+    let cluster = one_replica();
+    reset(&cluster, "CREATE TABLE t(x)");
+    let write = |name: &str, text: &str| {
+        let path = cluster.directory().join("m").join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    };
+    let insert = "-- migrate: downloads\nINSERT INTO t VALUES(1);\n";
+    let marks = [
+        "\t--\t+goose Down",
+        "-- migrate:down transaction:false",
+        "-- Down\r",
+        "-- Down Migration",
+        "# --- !Downs",
+        "-- //@UNDO",
+        "---- create above / drop below ----",
+    ];
+    for (number, mark) in marks.iter().enumerate() {
+        write(&format!("{number}.sql"), &format!("-- Up\n{insert}{mark}\nDELETE FROM t;"));
+    }
+    write("10.SQL", insert);
+    write("11_a/up.sql", insert);
+    ctl(&cluster, 0, &["migrate", "shop", "m"], "");
+    assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), marks.len() + 2);
+    write("12.sql", &format!("-- +migrate Down\nDELETE FROM t;\n-- +migrate Up\n{insert}"));
+    ctl(&cluster, 1, &["migrate", "shop", "m"], "");
+}
+
+#[test]
 fn dumps_of_sqlite3_and_of_d3b_load() {
     let cluster = one_replica();
     // After VACUUM, shadow tables stand before their virtual table.

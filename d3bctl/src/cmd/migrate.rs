@@ -81,9 +81,10 @@ fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
     for entry in std::fs::read_dir(directory).map_err(at(directory))? {
         let path = entry.map_err(at(directory))?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        // Prisma has a directory for each file.
-        let path = Some(path.join("migration.sql")).filter(|inner| inner.is_file()).unwrap_or(path);
-        if path.extension().is_none_or(|extension| extension != "sql") {
+        // Prisma and Diesel have a directory for each file.
+        let inner = ["migration.sql", "up.sql"].into_iter().map(|name| path.join(name)).find(|inner| inner.is_file());
+        let path = inner.unwrap_or(path);
+        if path.extension().is_none_or(|extension| !extension.eq_ignore_ascii_case("sql")) {
             continue;
         }
         let digits = name.len() - name.trim_start_matches(|c: char| c.is_ascii_digit()).len();
@@ -112,19 +113,45 @@ fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliErro
     Ok(pairs.collect())
 }
 
-/// The length of a file without the part that undoes it, as goose, sql-migrate and dbmate mark it.
+/// The length of a file without the part that undoes it.
 fn length_of_up(file: &InputFile) -> io::Result<u64> {
-    const MARKS: [&str; 3] = ["--+goosedown", "--+migratedown", "--migrate:down"];
-    let (mut lines, mut length) = (BufReader::new(file.rewound()?), 0);
+    let (mut lines, mut length, mut down) = (BufReader::new(file.rewound()?), 0, None);
     loop {
         let mut line = Vec::new();
         let read = lines.by_ref().take(64).read_until(b'\n', &mut line)?;
-        line.retain(|byte| *byte != b' ');
-        line.make_ascii_lowercase();
-        if read == 0 || MARKS.iter().any(|mark| line.starts_with(mark.as_bytes())) {
-            return Ok(length);
+        if read == 0 {
+            return Ok(down.unwrap_or(length));
+        }
+        match part_after(&String::from_utf8_lossy(&line)) {
+            Some(MigrationPart::Down) => down = down.or(Some(length)),
+            Some(MigrationPart::Up) if down.is_some() => {
+                return Err(io::Error::other("the up part must stand before the down part"));
+            }
+            Some(MigrationPart::Up) | None => {}
         }
         length += (read + if line.ends_with(b"\n") { 0 } else { lines.skip_until(b'\n')? }) as u64;
+    }
+}
+
+enum MigrationPart {
+    Up,
+    Down,
+}
+
+/// Reads the marks of goose, sql-migrate, dbmate, node-sqlite, node-pg-migrate, Play, MyBatis and tern.
+fn part_after(line: &str) -> Option<MigrationPart> {
+    let line = line.trim_start();
+    let comment = line.strip_prefix("--").or_else(|| line.strip_prefix('#'))?.to_ascii_lowercase();
+    let words: Vec<&str> = comment.split([' ', '\t', '\r', '\n', '-', ':']).filter(|word| !word.is_empty()).collect();
+    match words[..] {
+        ["+goose" | "+migrate" | "migrate", "up", ..] | ["up" | "!ups"] | ["up", "migration"] => {
+            Some(MigrationPart::Up)
+        }
+        ["+goose" | "+migrate" | "migrate", "down", ..]
+        | ["down" | "!downs" | "//@undo"]
+        | ["down", "migration"]
+        | ["create", "above", "/", "drop", "below"] => Some(MigrationPart::Down),
+        _ => None,
     }
 }
 
