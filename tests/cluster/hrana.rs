@@ -77,6 +77,13 @@ fn pragmas_hold_for_their_stream_on_any_replica() {
     assert_eq!(error(&second, 3), "SQLITE_READONLY");
     assert_eq!(result(&second, 4)["rows"][0][0]["value"], "1");
     assert_eq!(error(&run(2, &Value::Null, &[insert]), 0), "SQLITE_CONSTRAINT");
+    // This one holds for the next transaction only.
+    let first =
+        run(1, &Value::Null, &["CREATE TABLE u(x UNIQUE, y REFERENCES u(x))", "PRAGMA defer_foreign_keys = ON"]);
+    let orphan = "INSERT INTO u VALUES(1, 2)";
+    let second = run(2, &first["baton"], &["BEGIN", orphan, "ROLLBACK", "BEGIN", orphan]);
+    result(&second, 1);
+    assert_eq!(error(&second, 4), "SQLITE_CONSTRAINT");
 }
 
 /// A stream stands for one connection of SQLite, also where each statement is an operation of its own.

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
-use d3b::pragma::{PRAGMAS, Pragma};
+use d3b::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
     Answer, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Problem, Shown, Statement,
@@ -28,6 +28,9 @@ use super::protocol::{NamedArgument, Stmt};
 
 /// After how many conflicts a statement that is a transaction of its own is not run again.
 const CONFLICTS_MAX: u32 = 10;
+
+/// The PRAGMA that a stream keeps only until its next transaction begins.
+const DEFER: &str = "defer_foreign_keys";
 
 /// How results are written.
 #[derive(Debug, Clone, Copy)]
@@ -217,6 +220,11 @@ impl Stream {
                 return Err(Problem { sqlite_code: Some(SQLITE_READONLY), ..problem });
             }
             None if !self.is_autocommit() => Box::pin(self.run_in_transaction(statement, form.shown())).await?,
+            None if defers(&statement.sql).is_some() => {
+                self.state.switches.remove(DEFER);
+                self.state.switches.extend(defers(&statement.sql).filter(|on| *on).map(|_| DEFER.to_owned()));
+                StatementResult::default()
+            }
             None if !self.has_usual_pragmas() && !only_reads(&statement.sql) && !sql::is_vacuum(&statement.sql) => {
                 Box::pin(self.run_with_pragmas(statement, form.shown())).await?
             }
@@ -362,6 +370,7 @@ impl Stream {
                 }
             }
         }
+        self.state.switches.remove(DEFER);
         Ok(())
     }
 
@@ -486,6 +495,11 @@ fn state_problem(detail: &str) -> Problem {
 fn too_large() -> Problem {
     let detail = format!("the results of the request are larger than {} MiB", RESULT_BYTES_MAX >> 20);
     Problem::new(Code::TooLarge, detail).with_hint("ask for less with LIMIT")
+}
+
+/// The value that a statement gives to [`DEFER`].
+fn defers(sql: &str) -> Option<bool> {
+    Pragma::parse(sql).filter(|pragma| pragma.name == DEFER)?.value.as_deref().map(is_true)
 }
 
 fn writes(sql: &str) -> bool {
