@@ -62,6 +62,19 @@ impl IndexDefinition {
         })
     }
 
+    /// How many rows satisfy the condition of a partial index. `None` for other indexes, and if the condition fails for a row.
+    fn count_selected(&self, connection: &Connection) -> rusqlite::Result<Option<i64>> {
+        let (_, Some(condition)) = self.split() else { return Ok(None) };
+        let sql = format!(
+            "SELECT count(CASE WHEN {condition} THEN 1 END) FROM main.{} NOT INDEXED",
+            quoted_name(&self.table)
+        );
+        match connection.query_row(&sql, [], |row| row.get(0)) {
+            Err(error) if sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::Unknown) => Ok(None),
+            counted => counted,
+        }
+    }
+
     fn replace(&self, connection: &Connection, sql: &str) -> rusqlite::Result<()> {
         connection.execute(&format!("DROP INDEX main.{}", quoted_name(&self.name)), [])?;
         connection.execute(sql, []).map(drop)
@@ -116,9 +129,6 @@ pub fn resume(connection: &Connection) -> rusqlite::Result<()> {
 /// Suspends the indexes of a copy that do not match their tables under the arithmetic of other builds. Returns their names. The
 /// connection is of no use afterwards.
 pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
-    let digits = rusqlite::config::DbConfig::SQLITE_DBCONFIG_FP_DIGITS as c_int;
-    // SAFETY: an open connection. This setting takes an integer, and an address that may be null.
-    unsafe { ffi::sqlite3_db_config(copy.handle(), digits, 15 as c_int, std::ptr::null_mut::<c_int>()) };
     copy.execute_batch("PRAGMA ignore_check_constraints=ON")?;
     let mut indexes = computed(copy)?;
     // d3b has not written the entries of an index that it cannot compute.
@@ -126,7 +136,14 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     missing::add_collations(copy)?;
     // SAFETY: an open connection. Without a list, SQLite keeps no module, and checks no virtual table.
     unsafe { ffi::sqlite3_drop_modules(copy.handle(), std::ptr::null_mut()) };
-    let mut differing = BTreeSet::new();
+    // SQLite's check finds no entry that a partial index has too many.
+    let counts = || indexes.iter().map(|index| index.count_selected(copy)).collect::<rusqlite::Result<Vec<_>>>();
+    let own_counts = counts()?;
+    let digits = rusqlite::config::DbConfig::SQLITE_DBCONFIG_FP_DIGITS as c_int;
+    // SAFETY: an open connection. This setting takes an integer, and an address that may be null.
+    unsafe { ffi::sqlite3_db_config(copy.handle(), digits, 15 as c_int, std::ptr::null_mut::<c_int>()) };
+    let other_counts = math::with_other_rounding(counts)?;
+    let mut differing: BTreeSet<usize> = (0..indexes.len()).filter(|at| own_counts[*at] != other_counts[*at]).collect();
     let mut check = |argument: &str| {
         let (sql, mut problems) = (format!("PRAGMA integrity_check({argument})"), 0);
         missing::add_functions(copy, &sql)?;

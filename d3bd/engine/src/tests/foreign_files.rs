@@ -86,6 +86,7 @@ fn computed_indexes_fit_on_the_way_in_and_out() {
     let (path, download) = (lab.directory.path().join("theirs"), lab.directory.path().join("download"));
     let schema = "CREATE TABLE t(x REAL); INSERT INTO t VALUES(0.1 + 0.2), (2); CREATE INDEX exact ON t(x + 1);
         CREATE INDEX digits ON t('EUR ' || x); CREATE UNIQUE INDEX sine ON t(sin(x)) WHERE x > 0 OR x < -1;
+        CREATE INDEX long ON t(x) WHERE length(x) > 17;
         CREATE TABLE pragma_index_list(x); CREATE VIRTUAL TABLE r USING rtree(a, b, c);
         CREATE INDEX theirs ON t(x COLLATE backwards)";
     open_as_program(&path).execute_batch(schema).unwrap();
@@ -94,7 +95,7 @@ fn computed_indexes_fit_on_the_way_in_and_out() {
         SELECT x FROM t INDEXED BY sine WHERE sin(x) = sin(2) AND x > 0 => 2.0
         SELECT sql FROM sqlite_schema WHERE name = 'digits' => CREATE INDEX digits ON t('EUR ' || x)";
     play(&mut lab, script);
-    assert_eq!(lab.engine().readers().export(&name("shop"), &download, &soon()).unwrap(), ["digits", "sine"]);
+    assert_eq!(lab.engine().readers().export(&name("shop"), &download, &soon()).unwrap(), ["digits", "sine", "long"]);
     let sql = "SELECT * FROM pragma_integrity_check, t WHERE sin(x) = sin(2) AND x > 0";
     assert_eq!(open_as_program(&download).query_row(sql, [], |row| row.get(0)), Ok("ok".to_owned()));
     upload_file(&mut lab, &download);
