@@ -23,8 +23,8 @@ curl -sf --retry 30 --retry-delay 1 --retry-connrefused "$proxy/livez"
 node --input-type=module -e '
   const stored = await fetch(process.argv[1], { method: "PUT", body: "cat" });
   if (new URL(stored.headers.get("location"), stored.url).href !== stored.url) throw new Error("a wrong Location");
-' "$proxy/v1/db/shop/media/cat"
-curl -sSf -X DELETE "$proxy/v1/db/shop/media/cat"
+' "$proxy/v1/db/shop/media/pets%2Fcat"
+curl -sSf -X DELETE "$proxy/v1/db/shop/media/pets%2Fcat"
 # 10 says that a replica could not be verified: the leader is killed while this runs.
 "$d3bctl" -e "$proxy" bench --clients 2 --duration 1s --warm-up 0 || [ $? = 10 ]
 node protocols.mjs "$proxy/v1/db/shop/"
