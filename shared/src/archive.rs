@@ -137,6 +137,12 @@ impl Header {
         self.databases.iter().map(|database| database.slot).max().unwrap_or(self.from).max(self.from)
     }
 
+    /// The names of the databases that were damaged: those that are left out, and those that were copied as they are.
+    pub fn damaged(&self) -> impl Iterator<Item = &str> {
+        let copied = self.databases.iter().filter(|database| database.damage.is_some());
+        self.left_out.iter().map(|it| &*it.name).chain(copied.map(|it| &*it.name))
+    }
+
     /// The size of all databases and blobs together, in bytes.
     pub fn bytes(&self) -> u64 {
         let files = self.databases.iter().map(|database| database.file).chain(self.blobs.iter().copied());

@@ -216,3 +216,43 @@ fn old_objects_go_and_unchanged_databases_are_stored_once() {
     assert_eq!(rows(&fresh, "db"), "1,2");
     assert_eq!(fresh.replica(1).get("/v1/db/still/media/a").body, b"stays");
 }
+
+/// Overwrites the table `t` of the database `db` on the disk.
+fn damage_table(cluster: &mut Cluster) {
+    let file = cluster.replica(1).database_file(&cluster.replica(1).databases()[0].id);
+    cluster.replica_mut(1).stop();
+    let connection = rusqlite::Connection::open(&file).expect("a database");
+    let root = "SELECT rootpage FROM sqlite_schema WHERE name = 't'";
+    let root: usize = connection.query_row(root, [], |row| row.get(0)).expect("the table");
+    drop(connection);
+    let mut bytes = fs::read(&file).expect("the file");
+    bytes[(root - 1) * 4096..root * 4096].fill(0xa5);
+    fs::write(&file, bytes).expect("the file can be written");
+    cluster.replica_mut(1).start_ready();
+}
+
+#[test]
+fn a_snapshot_with_a_damaged_copy_is_reported_and_an_older_one_is_restored() {
+    let shelf = Shelf::new();
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--scrub-bytes-per-second", "0"));
+    cluster.create_with("db", "t(x)");
+    cluster.replica_mut(1).stop();
+    cluster.replica_mut(1).set_environment("D3BD_BACKUP_URL", shelf.url());
+    cluster.replica_mut(1).start_ready();
+    wait_for_backup(&cluster, |backup| backup.slot.is_some());
+    write(&cluster, "INSERT INTO t VALUES(1)");
+    // Without its snapshot, the leader takes the next one at once.
+    let (older, moved) = (shelf.objects("/snapshots/").remove(0), shelf.0.path().join("aside"));
+    fs::rename(&older, &moved).expect("it can be moved");
+    damage_table(&mut cluster);
+    let names_it = |backup: &BackupStatus| backup.problem.as_ref().is_some_and(|it| it.contains("damaged database db"));
+    wait_for_backup(&cluster, |backup| backup.slot.is_some() && names_it(backup));
+    assert!(ctl(&cluster, 9, "backup verify").contains("database db"));
+    drop(cluster);
+
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    assert!(ctl(&fresh, 0, &format!("restore {} --dry-run", shelf.url())).contains("db is damaged"));
+    fs::rename(&moved, &older).expect("it can be moved");
+    ctl(&fresh, 0, &format!("restore {}", shelf.url()));
+    assert_eq!(rows(&fresh, "db"), "1");
+}

@@ -9,12 +9,12 @@ use d3b::api;
 use d3b::archive::{self, ArchiveError, Header};
 use d3b::client::{Request, Response};
 
-use super::bucket::{self, report_left_out};
+use super::bucket::{self, report_damaged_copies, report_left_out};
 use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
 use crate::error::{CliError, Exit, at};
 use crate::output::{Output, columns, fields};
 use crate::progress::Indicator;
-use crate::session::{CATALOGUE, Session, print_error};
+use crate::session::{CATALOGUE, Session};
 use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
 
 /// How long the cluster may take to restore a backup, plus a second for each MiB.
@@ -77,11 +77,7 @@ fn check_is_file(file: &Path) -> Result<(), CliError> {
 
 /// Names the damaged databases of a backup.
 fn report_damage(header: &Header) -> Result<(), CliError> {
-    for database in &header.databases {
-        if let Some(damage) = &database.damage {
-            print_error(&format!("database {} is damaged, and was copied as it is: {damage}", database.name));
-        }
-    }
+    report_damaged_copies(header);
     report_left_out(&header.left_out)
 }
 

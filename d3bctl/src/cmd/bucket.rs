@@ -175,6 +175,7 @@ pub(super) fn stage(
         rfc3339(header.time_ms),
         plan.slot - header.from
     ));
+    report_damaged_copies(header);
     if session.settings.flags.dry_run {
         return Ok(None);
     }
@@ -264,6 +265,14 @@ impl Stager<'_> {
         self.session
             .send_with(self.client, &request(Method::PUT).body("application/octet-stream", content()?))
             .map(|_| true)
+    }
+}
+
+pub(super) fn report_damaged_copies(header: &archive::Header) {
+    for database in &header.databases {
+        if let Some(damage) = &database.damage {
+            print_error(&format!("database {} is damaged, and was copied as it is: {damage}", database.name));
+        }
     }
 }
 

@@ -22,6 +22,8 @@ pub const SETTLE_MS: u64 = 600_000;
 const DAY_MS: u64 = 86_400_000;
 /// For how long a restore that did not end keeps its objects, in milliseconds.
 pub const READER_MS: u64 = 2 * DAY_MS;
+/// When a snapshot with a damaged database is taken again, in milliseconds. A repair is no entry of the log.
+const RETAKE_MS: u64 = 3_600_000;
 
 /// What the log costs a restore, in bytes of a snapshot that take as long: for each entry, and for each segment.
 const ENTRY_COST: u64 = 1 << 10;
@@ -61,8 +63,8 @@ pub struct Keeper {
     pub settled: u64,
     /// The newest snapshot, if the last round has found that the log continues it.
     pub base: Option<BaseSnapshot>,
-    /// The damaged databases that this snapshot lacks.
-    pub left_out: Vec<String>,
+    /// The databases of which this snapshot has no sound copy.
+    pub damaged: Vec<String>,
     /// When the last rounds began, and what was shipped then.
     rounds: VecDeque<(u64, u64)>,
 }
@@ -70,7 +72,7 @@ pub struct Keeper {
 impl Keeper {
     /// `settled` is that of the last keeper, or 0.
     pub fn new(keep_ms: u64, settled: u64) -> Keeper {
-        Keeper { keep_ms, settled, base: None, left_out: Vec::new(), rounds: VecDeque::new() }
+        Keeper { keep_ms, settled, base: None, damaged: Vec::new(), rounds: VecDeque::new() }
     }
 
     /// Makes one round. The shipper has come up to `shipped`.
@@ -95,7 +97,9 @@ impl Keeper {
             // A snapshot may take hours, and the status must tell the truth meanwhile.
             return Err(Problem::new(Code::NotReady, "the backup lacks objects, and needs a new snapshot"));
         }
-        if usable.is_none_or(|list| self.is_due(list, &segments, now_ms)) {
+        let taken_ms = snapshots.last().map_or(0, |newest| newest.taken_ms);
+        let may_be_repaired = !self.damaged.is_empty() && taken_ms.saturating_add(RETAKE_MS) <= now_ms;
+        if may_be_repaired || usable.is_none_or(|list| self.is_due(list, &segments, now_ms)) {
             let header = take_snapshot(repository, source, newest.as_ref(), &files, snapshots.last())?;
             let least = snapshots.last().map_or(broken, |newest| broken.max(newest.from));
             if header.from < least {
@@ -119,7 +123,7 @@ impl Keeper {
 
     fn set_base(&mut self, header: Option<&Header>, checked: u64) {
         self.base = header.map(|header| BaseSnapshot { from: header.from, slot: header.slot, checked });
-        self.left_out = header.iter().flat_map(|header| &header.left_out).map(|it| it.name.clone()).collect();
+        self.damaged = header.into_iter().flat_map(Header::damaged).map(str::to_owned).collect();
     }
 
     /// Called before a missing object is uploaded. The upload may fail, and the new object must settle, too.

@@ -81,8 +81,13 @@ impl Inventory {
         };
         let is_reached = slot <= self.end() && (time_ms == u64::MAX || time_ms <= now_ms);
         let before = self.snapshots.iter().rev().filter(|it| is_reached && it.slot <= slot && it.time_ms <= time_ms);
+        // An older snapshot and the log since then bring back what was damaged on the leader's disk.
+        let is_sound = |name: &&SnapshotName| {
+            let list = self.repository.read_snapshot(name);
+            !list.is_ok_and(|list| list.header.damaged().any(|damaged| db.is_none_or(|db| db == damaged)))
+        };
         let mut first_problem = None;
-        for snapshot in before {
+        for snapshot in before.clone().filter(is_sound).chain(before.filter(|name| !is_sound(name))) {
             match self.plan_from(snapshot, slot, db, now_ms) {
                 Err(problem) if problem.code == Code::DigestMismatch => _ = first_problem.get_or_insert(problem),
                 planned => return planned,
@@ -157,6 +162,14 @@ impl Inventory {
         check(&newest)?;
         for pair in self.snapshots.windows(2).filter(|pair| all && pair[0].from < first) {
             check(&self.plan_from(&pair[0], pair[1].slot.min(self.end()), None, now_ms)?)?;
+        }
+        let copies = &newest.snapshot.header.databases;
+        if let Some((db, damage)) = copies.iter().find_map(|it| Some((&it.name, it.damage.as_ref()?))) {
+            let detail =
+                format!("all objects are right, but the database {db} was damaged when it was copied: {damage}");
+            return Err(
+                Problem::new(Code::DigestMismatch, detail).with_hint("see A DATABASE IS DAMAGED in d3b-recovery(7)")
+            );
         }
         Ok(BackupVerified {
             first_slot: if all { self.snapshots[0].slot } else { newest.snapshot.header.slot },

@@ -193,9 +193,10 @@ impl Term {
             (state.base, state.settled) = (keeper.base, keeper.settled);
             drop(state);
             let lacks = |db| {
-                Err(Problem::new(Code::DatabaseFenced, format!("the newest snapshot lacks the damaged database {db}")))
+                let detail = format!("the newest snapshot has no sound copy of the damaged database {db}");
+                Err(Problem::new(Code::DatabaseFenced, detail))
             };
-            self.report(1, done.and(keeper.left_out.first().map_or(Ok(()), lacks)));
+            self.report(1, done.and(keeper.damaged.first().map_or(Ok(()), lacks)));
             let due = Instant::now() + if back_off == TICK { round } else { back_off.min(round) };
             self.wait(|| Instant::now() >= due || self.state().skipped > skipped);
         }
