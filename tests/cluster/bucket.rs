@@ -256,3 +256,24 @@ fn a_snapshot_with_a_damaged_copy_is_reported_and_an_older_one_is_restored() {
     ctl(&fresh, 0, &format!("restore {}", shelf.url()));
     assert_eq!(rows(&fresh, "db"), "1");
 }
+
+#[test]
+fn a_cluster_that_has_lost_its_databases_does_not_get_those_of_its_predecessor() {
+    let shelf = Shelf::new();
+    let (old, restore) = (Cluster::with(shelf.options(1)), format!("restore {}", shelf.url()));
+    old.create_with("db", "t(x)");
+    write(&old, "INSERT INTO t VALUES(1)");
+    drop(old);
+    let new = Cluster::with(shelf.options(1));
+    wait_for_backup(&new, |backup| backup.slot.is_some());
+    // Its own backup has nothing yet.
+    ctl(&new, 0, &format!("{restore} --db db"));
+    let slot = write(&new, "INSERT INTO t VALUES(2)");
+    let entry: d3b::api::LogEntryInfo = new.replica(1).get(&format!("/v1/log/{slot}")).json();
+    new.replica(1).delete("/v1/db/db").expect(200);
+    let restore = format!("{restore} --to-time {}", entry.time);
+    assert!(ctl(&new, 2, &restore).contains("several clusters"));
+    wait_for_backup(&new, |backup| backup.slot > Some(slot));
+    ctl(&new, 0, &format!("{restore} --cluster {}", new.replica(1).cluster_info().cluster));
+    assert_eq!(rows(&new, "db"), "1,2");
+}

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::sync::Arc;
 
 use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
-use d3b::api::{ByteSize, LeftOut};
+use d3b::api::{ByteSize, LeftOut, LogEntryInfo, LogPage};
 use d3b::archive::{self, LogRange, StagedRestore};
 use d3b::client::{Body, HttpClient, Method, Request};
 use d3b::restore::RestorePoint;
@@ -152,12 +152,19 @@ pub(super) fn stage(
     let answer = session.send(&session.local(&["v1", "cluster"]))?;
     let client = session.client.only(answer.endpoint());
     let target = answer.json::<d3b::api::ClusterInfo>()?.cluster;
-    // A new cluster with the old settings has begun a backup of its own. One database usually comes from the cluster itself.
-    let (meant, others): (Vec<_>, Vec<_>) =
-        repositories(url, options)?.into_iter().partition(|it| (it.cluster == target) == db.is_some());
-    let repository = only_one(if meant.is_empty() { others } else { meant })?;
-    let inventory = Inventory::read(&repository)?;
     let say = |line: String| (!session.settings.flags.quiet).then(|| print_error(&line));
+    let mut all = repositories(url, options)?;
+    if all.len() > 1 && all.iter().any(|it| it.cluster == target) {
+        // A new cluster with the old settings has begun a backup of its own. One database usually comes from the cluster itself.
+        if is_new(session)? {
+            all.retain(|it| it.cluster != target);
+        } else if db.is_some() {
+            say("the URL also has backups of other clusters; --cluster ID chooses one".to_owned());
+            all.retain(|it| it.cluster == target);
+        }
+    }
+    let repository = only_one(all)?;
+    let inventory = Inventory::read(&repository)?;
     for BackupSpan { cluster, first_time, first_slot, last_time, last_slot, .. } in inventory.spans() {
         say(format!(
             "cluster {cluster:.8} can be restored from {first_time} (slot {first_slot}) to {last_time} (slot {last_slot})"
@@ -183,6 +190,15 @@ pub(super) fn stage(
     let request = Request::post(&["v1", "restore"]).parameter("staged", staged);
     let request = session.change(request.optional("db", db.as_ref()).optional("as", name.as_ref()), CATALOGUE);
     Ok(Some((client, request.waiting(session.settings.timeout.unwrap_or(TIMEOUT_MAX), true).probing("livez"))))
+}
+
+/// Whether the log shows that the cluster has never had a database.
+fn is_new(session: &Session) -> Result<bool, CliError> {
+    let request = session.local(&["v1", "log"]).parameter("from", 1).parameter("limit", 1_000);
+    let LogPage { entries, base, next, .. } = session.send(&request)?.json()?;
+    let made_one =
+        |entry: &LogEntryInfo| entry.kind == "catalogue" && entry.outcome.as_ref().is_none_or(|it| it == "ok");
+    Ok(base <= 1 && next.is_none() && !entries.iter().any(made_one))
 }
 
 /// Refuses early what the cluster would refuse after the download.
