@@ -277,3 +277,21 @@ fn a_cluster_that_has_lost_its_databases_does_not_get_those_of_its_predecessor()
     ctl(&new, 0, &format!("{restore} --cluster {}", new.replica(1).cluster_info().cluster));
     assert_eq!(rows(&new, "db"), "1,2");
 }
+
+#[test]
+fn a_time_that_a_late_backup_lacks_is_refused() {
+    let (shelf, elsewhere) = (Shelf::new(), Shelf::new());
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).environment(("D3BD_BACKUP_URL", &shelf.url())));
+    cluster.create_with("db", "t(x)");
+    let last = write(&cluster, "INSERT INTO t VALUES(1)");
+    cluster.replica_mut(1).kill();
+    cluster.replica_mut(1).set_environment("D3BD_BACKUP_URL", elsewhere.url());
+    cluster.replica_mut(1).start_ready();
+    let slot = write(&cluster, "INSERT INTO t VALUES(2)");
+    let entry: d3b::api::LogEntryInfo = cluster.replica(1).get(&format!("/v1/log/{slot}")).json();
+    let restore = format!("restore {} --db db --as old --to-time {}", shelf.url(), entry.time);
+    assert!(ctl(&cluster, 5, &restore).contains(&format!("--to-slot {last}")));
+    drop(cluster);
+    // Only the cluster itself knows that it has gone on.
+    assert!(ctl(&Cluster::with(ClusterOptions::replicas(1)), 0, &restore).contains("ends before that time"));
+}

@@ -151,7 +151,7 @@ pub(super) fn stage(
     let point = point.or(to_slot.map(RestorePoint::Slot)).unwrap_or(RestorePoint::End);
     let answer = session.send(&session.local(&["v1", "cluster"]))?;
     let client = session.client.only(answer.endpoint());
-    let target = answer.json::<d3b::api::ClusterInfo>()?.cluster;
+    let d3b::api::ClusterInfo { cluster: target, commit, backup, .. } = answer.json()?;
     let say = |line: String| (!session.settings.flags.quiet).then(|| print_error(&line));
     let mut all = repositories(url, options)?;
     if all.len() > 1 && all.iter().any(|it| it.cluster == target) {
@@ -175,6 +175,18 @@ pub(super) fn stage(
         check_free(session, name.as_ref().or(db.as_ref()))?;
     }
     let plan = inventory.plan(point, db.as_deref(), now_ms())?;
+    let is_own = repository.cluster == target;
+    if let Some(late) = backup.filter(|backup| is_own && backup.is_late()) {
+        say(late.to_string());
+    }
+    if matches!(point, RestorePoint::Time(time_ms) if inventory.ends_before(time_ms)) {
+        let cause = format!("the backup ends before that time, at slot {}", plan.slot);
+        if is_own && commit > plan.slot {
+            let hint = format!("d3bctl cluster status says why it is late; --to-slot {} restores its end", plan.slot);
+            return Err(Exit::NotFound.with_hint(format!("{cause}, and the cluster is at slot {commit}"), &hint));
+        }
+        say(format!("{cause}: if there were later writes, they are not restored"));
+    }
     let header = &plan.snapshot.header;
     say(format!(
         "slot {} comes from the snapshot of {} and {} entries",

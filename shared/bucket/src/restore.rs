@@ -62,6 +62,11 @@ impl Inventory {
         spans
     }
 
+    /// Whether the log ends before a moment. The cluster may have been idle since, or its backup is late.
+    pub fn ends_before(&self, time_ms: u64) -> bool {
+        self.segments.iter().all(|segment| segment.time_ms < time_ms)
+    }
+
     /// The last slot whose log time is not after a moment.
     fn slot_at(&self, time_ms: u64) -> Result<u64, Problem> {
         let Some(later) = self.segments.iter().find(|segment| segment.time_ms > time_ms) else { return Ok(self.end()) };
