@@ -82,16 +82,36 @@ impl Keeper {
         let oldest = snapshots.first().map_or(shipped, |oldest| oldest.from);
         let after = from.min(self.settled.max(oldest).max(last_unavailable(source)));
         let (segments, files) = (repository.segments(after, u64::MAX)?, repository.files()?);
+        let done = self.complete(repository, source, (&snapshots, &segments, &files), (after, shipped), now_ms);
+        // After a fork, the objects may be those of the other cluster.
+        if done.as_ref().is_err_and(|problem| problem.code == Code::Precondition) {
+            return done;
+        }
+        // Only deletions make room in a full store, so no failed upload may prevent them.
+        let announced = self.announce(repository, source, (&snapshots, &files), now_ms);
+        done.and(announced).and(self.delete(repository, now_ms))
+    }
+
+    /// The first two steps. The segments are those after the slot `after`.
+    fn complete(
+        &mut self,
+        repository: &Repository,
+        source: &dyn DatabaseSource,
+        (snapshots, segments, files): (&[SnapshotName], &[SegmentName], &FileIndex),
+        (after, shipped): (u64, u64),
+        now_ms: u64,
+    ) -> Result<(), Problem> {
+        let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let had_base = self.base.is_some();
         // The store may have lost the base.
         self.base = self.base.filter(|base| base.from <= from);
         if let Some(newest) = snapshots.last() {
             check_history(source, newest.slot, newest.mark).inspect_err(|_| self.base = None)?;
         }
-        let broken = self.mend(repository, source, (&segments, &files), (after, shipped))?;
+        let broken = self.mend(repository, source, (segments, files), (after, shipped))?;
         let newest =
             snapshots.last().map(|newest| unless_damaged(repository.read_snapshot(newest))).transpose()?.flatten();
-        let usable = newest.as_ref().filter(|list| broken <= from && is_whole(repository, &files, list));
+        let usable = newest.as_ref().filter(|list| broken <= from && is_whole(repository, files, list));
         self.set_base(usable.map(|list| &list.header), shipped);
         if had_base && usable.is_none() {
             // A snapshot may take hours, and the status must tell the truth meanwhile.
@@ -99,15 +119,15 @@ impl Keeper {
         }
         let taken_ms = snapshots.last().map_or(0, |newest| newest.taken_ms);
         let may_be_repaired = !self.damaged.is_empty() && taken_ms.saturating_add(RETAKE_MS) <= now_ms;
-        if may_be_repaired || usable.is_none_or(|list| self.is_due(list, &segments, now_ms)) {
-            let header = take_snapshot(repository, source, newest.as_ref(), &files, snapshots.last())?;
+        if may_be_repaired || usable.is_none_or(|list| self.is_due(list, segments, now_ms)) {
+            let header = take_snapshot(repository, source, newest.as_ref(), files, snapshots.last())?;
             let least = snapshots.last().map_or(broken, |newest| broken.max(newest.from));
             if header.from < least {
                 return Err(Problem::new(Code::NotReady, format!("no snapshot after slot {least} could be taken yet")));
             }
             // The databases may be at an older slot than the one with which the first shipper began.
             let segments = repository.segments(header.from, after)?;
-            let broken = self.mend(repository, source, (&segments, &files), (header.from, after))?;
+            let broken = self.mend(repository, source, (&segments, files), (header.from, after))?;
             self.set_base((broken <= header.from).then_some(&header), shipped);
         }
         while let Some(&(then_ms, slot)) = self.rounds.front()
@@ -117,8 +137,7 @@ impl Keeper {
             self.rounds.pop_front();
         }
         self.rounds.push_back((source.now_ms(), shipped));
-        self.announce(repository, source, (&snapshots, &files), now_ms)?;
-        self.delete(repository, now_ms)
+        Ok(())
     }
 
     fn set_base(&mut self, header: Option<&Header>, checked: u64) {

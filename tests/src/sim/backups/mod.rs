@@ -365,10 +365,18 @@ impl BackupSim {
         let due: Vec<u64> = due.collect();
         drop(world);
         self.demand(due, "within keep");
-        for _ in 0..2 {
-            self.world().write(0);
-            [keep_ms + READER_MS; 3].into_iter().for_each(round);
+        // A full store takes no new snapshot, and only deletions make room.
+        self.world().write(0);
+        [keep_ms + READER_MS; 2].into_iter().for_each(round);
+        self.world().write(0);
+        self.ship(0);
+        self.world().store.full_until_ms = u64::MAX;
+        round(keep_ms + READER_MS);
+        if self.observer().list("c/snapshots").is_ok_and(|left| left.objects.iter().any(|it| *it != left.objects[0])) {
+            self.world().fail("expired snapshots stay in a full store".to_owned());
         }
+        self.world().store.full_until_ms = 0;
+        [keep_ms + READER_MS; 3].into_iter().for_each(round);
         let mut world = self.world();
         // The files are three databases and their media.
         for (folder, most) in [("/snapshots/", 1), ("/log/", 1), ("/expired/", 1), ("/readers/", 0), ("/files/", 6)] {
@@ -395,7 +403,7 @@ struct StoreUser {
     role: StoreRole,
     cluster: usize,
     term: u64,
-    /// Whether it has tried an upload.
+    /// Whether it has tried an upload. Announcements do not count: a keeper also makes them after it has failed to look for losses.
     has_put: AtomicBool,
     /// Whether its last upload is durable. That of a restore is its lease.
     has_lease: AtomicBool,
@@ -456,7 +464,7 @@ impl StoreUser {
 
 impl Bucket for StoreUser {
     fn put(&self, key: &str, bytes: Bytes) -> Result<(), Problem> {
-        self.has_put.store(true, Relaxed);
+        self.has_put.fetch_or(!key.contains("/expired/"), Relaxed);
         self.has_lease.store(false, Relaxed);
         self.write(key, Some(bytes))
     }
