@@ -67,12 +67,14 @@ pub struct Keeper {
     pub damaged: Vec<String>,
     /// When the last rounds began, and what was shipped then.
     rounds: VecDeque<(u64, u64)>,
+    /// The slots that the log of the base had in the last round, and the [`FileIndex::checksum`] of their files.
+    listed: ((u64, u64), u64),
 }
 
 impl Keeper {
     /// `settled` is that of the last keeper, or 0.
     pub fn new(keep_ms: u64, settled: u64) -> Keeper {
-        Keeper { keep_ms, settled, base: None, damaged: Vec::new(), rounds: VecDeque::new() }
+        Keeper { keep_ms, settled, base: None, damaged: Vec::new(), rounds: VecDeque::new(), listed: ((0, 0), 0) }
     }
 
     /// Makes one round. The shipper has come up to `shipped`.
@@ -103,8 +105,9 @@ impl Keeper {
     ) -> Result<(), Problem> {
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let had_base = self.base.is_some();
-        // The store may have lost the base.
-        self.base = self.base.filter(|base| base.from <= from);
+        // The store may have lost the base, or a file of a settled entry. Without a base, all segments are read again.
+        let (slots, checksum) = std::mem::replace(&mut self.listed, ((from, shipped), files.checksum((from, shipped))));
+        self.base = self.base.filter(|base| base.from <= from && files.checksum(slots) == checksum);
         if let Some(newest) = snapshots.last() {
             check_history(source, newest.slot, newest.mark).inspect_err(|_| self.base = None)?;
         }

@@ -132,6 +132,14 @@ pub struct SnapshotList {
 /// The parts of files that the store has: their keys by id, and by tag and number.
 pub struct FileIndex(pub(crate) HashMap<[u64; 2], HashMap<(u64, u64), String>>);
 
+impl FileIndex {
+    /// A checksum of the names of the parts whose tags are after a slot and up to another one.
+    pub(crate) fn checksum(&self, (after, upto): (u64, u64)) -> u64 {
+        let parts = self.0.values().flatten().filter(|((tag, _), _)| after < *tag && *tag <= upto);
+        parts.fold(0, |sum, (_, key)| sum ^ numbers_of(&Digest::of(key.as_bytes()))[0])
+    }
+}
+
 impl Repository {
     /// Compresses, encrypts and stores an object.
     pub(crate) fn put(&self, folder: &str, numbers: &[u64], content: &[u8]) -> Result<String, Problem> {

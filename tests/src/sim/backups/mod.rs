@@ -365,6 +365,13 @@ impl BackupSim {
         let due: Vec<u64> = due.collect();
         drop(world);
         self.demand(due, "within keep");
+        // An operator deletes the newest file, long after its upload.
+        let newest = self.world().store.objects.keys().rfind(|key| key.contains("/files/")).cloned();
+        self.world().store.doomed.extend(newest.map(|key| (key, 0)));
+        [1, 1, SETTLE_MS].into_iter().for_each(round);
+        if self.check_status().is_none() {
+            self.world().fail("the backup does not recover from a deleted file".to_owned());
+        }
         // A full store takes no new snapshot, and only deletions make room.
         self.world().write(0);
         [keep_ms + READER_MS; 2].into_iter().for_each(round);
