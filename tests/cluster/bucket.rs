@@ -12,7 +12,9 @@ pub(crate) struct Shelf(tempfile::TempDir);
 
 impl Shelf {
     pub(crate) fn new() -> Shelf {
-        Shelf(tempfile::tempdir().expect("a temporary directory"))
+        let shelf = Shelf(tempfile::tempdir().expect("a temporary directory"));
+        fs::create_dir(shelf.path()).expect("a directory can be made");
+        shelf
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -294,4 +296,17 @@ fn a_time_that_a_late_backup_lacks_is_refused() {
     drop(cluster);
     // Only the cluster itself knows that it has gone on.
     assert!(ctl(&Cluster::with(ClusterOptions::replicas(1)), 0, &restore).contains("ends before that time"));
+}
+
+#[test]
+fn nothing_is_stored_below_a_share_that_is_not_mounted() {
+    let (backups, media) = (Shelf::new(), Shelf::new());
+    for shelf in [&backups, &media] {
+        fs::remove_dir(shelf.path()).expect("it is empty");
+    }
+    let cluster = Cluster::with(backups.options(1).flag("--media-url", &media.url()).flag("--media-size-min", "1"));
+    cluster.create("db");
+    cluster.replica(1).put("/v1/db/db/media/a", b"a file").expect_problem(d3b::Code::NotReady);
+    wait_for_backup(&cluster, |backup| backup.problem.as_ref().is_some_and(|it| it.contains("mount")));
+    assert!(!backups.path().exists() && !media.path().exists());
 }

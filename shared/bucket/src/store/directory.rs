@@ -14,6 +14,11 @@ pub(super) struct DirectoryStore(pub PathBuf);
 
 impl DirectoryStore {
     fn at<T>(&self, key: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, Problem> {
+        // Otherwise the objects would go to the local disk while a share is not mounted, and the mount would hide them.
+        if let Err(error) = fs::metadata(&self.0) {
+            let problem = Problem::new(Code::NotReady, format!("{}: {error}", self.0.display()));
+            return Err(problem.with_hint("mount the share, or create the directory on it"));
+        }
         work(&self.0.join(key)).map_err(|error| {
             let code = if error.kind() == ErrorKind::NotFound { Code::NotFound } else { Code::NotReady };
             let hint = (error.kind() == ErrorKind::ReadOnlyFilesystem)
