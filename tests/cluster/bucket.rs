@@ -8,6 +8,8 @@ use d3b_tests::sample::{Noise, SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
 
+use crate::access::Guarded;
+
 pub(crate) struct Shelf(tempfile::TempDir);
 
 impl Shelf {
@@ -309,4 +311,15 @@ fn nothing_is_stored_below_a_share_that_is_not_mounted() {
     cluster.replica(1).put("/v1/db/db/media/a", b"a file").expect_problem(d3b::Code::NotReady);
     wait_for_backup(&cluster, |backup| backup.problem.as_ref().is_some_and(|it| it.contains("mount")));
     assert!(!backups.path().exists() && !media.path().exists());
+}
+
+#[test]
+fn only_admins_learn_where_the_backups_are_and_why_they_fail() {
+    let shelf = Shelf::new();
+    fs::remove_dir(shelf.path()).expect("it is empty");
+    let (guarded, path) = (Guarded::with(shelf.options(1)), shelf.path().display().to_string());
+    let status = |token: &str| guarded.get(token, "/v1/cluster").expect(200).json::<d3b::api::ClusterInfo>().backup;
+    assert!(wait_for("a problem", || status(&guarded.root)?.problem).contains(&path));
+    let told = status(&guarded.account("ann", "reader", &["shop"])).expect("a status");
+    assert!(told.problem.is_some() && !told.to_string().contains(&path), "{told}");
 }

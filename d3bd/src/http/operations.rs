@@ -17,6 +17,11 @@ pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| call.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
     cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(COMPLAINTS_MAX).collect();
+    // The cause may name the operator's bucket and account.
+    if let Some(backup) = cluster.backup.as_mut().filter(|_| !call.caller.is_admin()) {
+        "the store".clone_into(&mut backup.url);
+        backup.problem = backup.problem.take().map(|_| "a step fails; an admin sees which".to_owned());
+    }
     Ok(json(StatusCode::OK, &cluster))
 }
 

@@ -8,7 +8,7 @@ use super::LeftOut;
 /// The state of the continuous backup, as the uploader has told it last.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupStatus {
-    /// Where the backups are.
+    /// Where the backups are. Only admins get this, and the text of the problem.
     pub url: String,
     /// The replica that uploads.
     pub uploader: Option<u32>,
