@@ -147,6 +147,10 @@ async fn serve(
     // Systemd kills a process that goes on after it has said that it stops.
     if cause == StopCause::Signal || !replica.starts_again() {
         systemd::notify(Notification::Stopping);
+        // The disks may be discarded after this, as those of a container are. If all replicas stop, no successor may upload.
+        if cause == StopCause::Signal {
+            replica.handle().backups().wait_for_upload().await;
+        }
         replica.hand_over().await;
     }
     let _ = draining.send(true);
@@ -157,6 +161,10 @@ async fn serve(
     }
     if let Some(path) = &settings.listen_unix {
         let _ = std::fs::remove_file(path);
+    }
+    // Without a successor, this replica must also upload what clients have written since.
+    if cause == StopCause::Signal && replica.handle().cluster().leader == Some(replica.handle().replica().0) {
+        replica.handle().backups().wait_for_upload().await;
     }
     Ok(cause)
 }

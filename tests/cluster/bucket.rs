@@ -323,3 +323,20 @@ fn only_admins_learn_where_the_backups_are_and_why_they_fail() {
     let told = status(&guarded.account("ann", "reader", &["shop"])).expect("a status");
     assert!(told.problem.is_some() && !told.to_string().contains(&path), "{told}");
 }
+
+#[test]
+fn a_cluster_that_is_stopped_uploads_its_last_writes() {
+    let shelf = Shelf::new();
+    let mut cluster = Cluster::with(shelf.options(3));
+    cluster.create_with("db", "t(x)");
+    write(&cluster, "INSERT INTO t VALUES(1)");
+    cluster.replica(1).run("db", "INSERT INTO t VALUES(2)");
+    cluster.ids().into_iter().for_each(|id| cluster.replica(id).ask_to_stop());
+    for id in cluster.ids() {
+        assert!(cluster.replica_mut(id).wait_for_end().success());
+    }
+    drop(cluster);
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    ctl(&fresh, 0, &format!("restore {}", shelf.url()));
+    assert_eq!(rows(&fresh, "db"), "1,2");
+}

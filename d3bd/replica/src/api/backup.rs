@@ -1,10 +1,11 @@
 //! The requests that take and restore backups.
 
 use std::io::{self, BufRead, Read, Write};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{Buf as _, Bytes};
 use d3b::api::LeftOut;
+use d3b::api::backup::BackupStatus;
 use d3b::archive::{ArchivedMember, Header};
 use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Problem};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
@@ -31,7 +32,11 @@ const OFFERS_MAX: usize = 8;
 /// The most media files of a single restored database. Its entry lists them.
 const MEDIA_MAX: usize = 200_000;
 /// For how long an interrupted restore can go on.
-const STAGED_MAX: std::time::Duration = std::time::Duration::from_secs(86_400);
+const STAGED_MAX: Duration = Duration::from_secs(86_400);
+
+/// How long a replica that stops waits for the continuous backup, and how often it looks.
+const UPLOAD_WAIT: Duration = Duration::from_secs(4);
+const UPLOAD_LOOK: Duration = Duration::from_millis(50);
 
 /// The files that a client has sent for a restore.
 #[derive(Default)]
@@ -212,6 +217,16 @@ impl BackupApi<'_> {
                 .collect(),
         };
         Ok((source, about))
+    }
+
+    /// Waits a moment until the continuous backup has the entries of this log, unless it is late anyway. A follower waits,
+    /// too, because the leader needs a majority to upload. It may not know yet that its last entries are chosen.
+    pub async fn wait_for_upload(self) {
+        let (newest, deadline) = (self.handle.parts().log.last().0, Instant::now() + UPLOAD_WAIT);
+        let is_near = |backup: BackupStatus| !backup.is_late() && backup.slot < Some(newest);
+        while self.handle.parts().backup.status().is_some_and(is_near) && Instant::now() < deadline {
+            tokio::time::sleep(UPLOAD_LOOK).await;
+        }
     }
 
     /// Reads the store of the continuous backup, on a thread that may block.
