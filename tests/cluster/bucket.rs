@@ -191,6 +191,13 @@ fn the_log_waits_for_a_store_that_is_away() {
     for id in cluster.ids() {
         cluster.http.send("POST", &cluster.replica(id).url("/v1/admin/compact"), &[], "").expect(200);
     }
+    // The next uploader has a snapshot instead of that log.
+    let rebuilt = cluster.follower();
+    cluster.replica(rebuilt).post("/v1/admin/rebuild?force=true", &json!({})).expect(202);
+    wait_until("it has a snapshot", || cluster.replica(rebuilt).said().contains("installed a snapshot"));
+    wait_until("it leads", || {
+        cluster.replica(cluster.leader()).post("/v1/cluster/transfer", &json!({ "to": rebuilt })).status == 200
+    });
     let link = shelf.0.path().join("link");
     std::os::unix::fs::symlink(&aside, &link).and_then(|()| fs::rename(&link, shelf.path())).expect("it comes back");
     write(&cluster, "INSERT INTO t VALUES(3)");

@@ -1,5 +1,5 @@
 //! Answers HTTP requests of other replicas: for blobs, for transactions that this replica holds, for copies of databases, and for
-//! the state of the backup.
+//! the state and the log of the backup.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::backup::{BackupState, STATUS_PATH};
+use crate::backup::{BackupState, LOG_PATH, STATUS_PATH};
 use crate::blobs::{self, BlobStore, OnServed};
+use crate::blocking::blocking;
 use crate::repair::{self, Copier};
 use crate::transactions::{self, Transactions};
 
@@ -52,6 +53,11 @@ impl PeerService {
         let body = match request.uri().path() {
             transactions::PATH => transactions::answer(request, &self.transactions).await,
             STATUS_PATH => Ok(serde_json::json!(self.backup.and_then(|it| it.status())).to_string().into()),
+            path if path.starts_with(LOG_PATH) => {
+                let slot = path[LOG_PATH.len()..].parse().ok();
+                let lent = blocking(move || self.backup?.lend(d3b::Slot(slot?))).await;
+                lent.ok().flatten().map(Into::into).ok_or(StatusCode::NOT_FOUND)
+            }
             _ => return blobs::answer(request, self.blobs, self.on_served).await,
         };
         match body {

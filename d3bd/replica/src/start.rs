@@ -214,7 +214,7 @@ impl OpenReplica {
             rate: Arc::clone(&rate),
             busy: OneAtATime::default(),
         };
-        let backup = Arc::new(BackupState::new(settings.backup.clone()));
+        let backup = Arc::new(BackupState::new(settings.backup.clone(), reader.clone(), engine.readers()));
         // Until the leader has told how far the backup is, the whole log stays.
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);

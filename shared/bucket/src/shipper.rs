@@ -83,7 +83,7 @@ impl Shipper {
 }
 
 /// The last slot that cannot be uploaded from this log. A segment also needs the entry before its first one.
-pub(crate) fn last_unavailable(log: &dyn LogSource) -> u64 {
+pub fn last_unavailable(log: &dyn LogSource) -> u64 {
     Some(log.range().0).filter(|base| *base > 1).unwrap_or(0)
 }
 

@@ -10,18 +10,20 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
-use d3b::archive::{ArchivedDatabase, Header};
+use d3b::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
 use d3b::{BlobReference, Code, Problem, ReplicaId, Slot};
 use d3b_bucket::keeper::{BaseSnapshot, DatabaseSource, Keeper, SnapshotUpload};
 use d3b_bucket::repository::{BackupFile, LoggedEntry, Repository};
-use d3b_bucket::shipper::{LogSource, Shipper};
+use d3b_bucket::shipper::{LogSource, Shipper, last_unavailable};
 use d3b_driver::Phase;
 use d3b_driver::entries::{Needed, operation_on_files};
 use d3b_paxos::types::{Ballot, Record};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use http_body_util::{BodyExt as _, Empty, Limited};
 
 use super::{Handle, stopping};
-use crate::backup::{self, BackupContext, CopySink, STATUS_PATH};
+use crate::backup::{self, BackupContext, CopySink, LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
 use crate::blobs::FetchError;
 use crate::copies::Temporary;
 use crate::entry_files::blobs_needed_by;
@@ -36,8 +38,8 @@ const TICK: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(100);
 /// The pause between two rounds of the keeper.
 const ROUND: Duration = Duration::from_secs(120);
-/// How many bytes of entries a segment has, unless one entry is larger.
-const SEGMENT_BYTES: usize = 4 << 20;
+/// How long another replica may take to send a segment.
+const BORROW_MAX: Duration = Duration::from_secs(30);
 
 /// Runs on every replica until it stops. `held` keeps the log.
 pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
@@ -76,9 +78,26 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
 
 /// Asks the leader. The inner `None` says that it makes no backups.
 async fn ask(handle: &Handle, leader: ReplicaId) -> Option<Option<BackupStatus>> {
-    let request = hyper::Request::get(STATUS_PATH).header(hyper::header::HOST, "peer").body(Empty::new()).ok()?;
-    let body = handle.parts().fetcher.ask(leader, request).await.ok()?.into_body();
-    serde_json::from_slice(&Limited::new(body, 64 << 10).collect().await.ok()?.to_bytes()).ok()
+    serde_json::from_slice(&get(handle, leader, STATUS_PATH, 64 << 10).await?).ok()
+}
+
+/// Asks the other replicas for the records from a slot on. Returns those of the first one that has a record after that slot.
+async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
+    let (handle, path) = (&handle, &format!("{LOG_PATH}{slot}"));
+    let ask = |peer| async move {
+        let records: Vec<Record> =
+            postcard::from_bytes(&get(handle, peer, path, LOG_BYTES_MAX as usize).await?).ok()?;
+        let fits = records.iter().zip(slot.max(1)..).all(|(record, due)| record.slot.0 == due);
+        (fits && records.last()?.slot.0 > slot).then_some(records)
+    };
+    let answers: FuturesUnordered<_> = handle.parts().other_replicas().into_iter().map(ask).collect();
+    tokio::time::timeout(BORROW_MAX, answers.filter_map(std::future::ready).next()).await.ok()?
+}
+
+async fn get(handle: &Handle, peer: ReplicaId, path: &str, bytes_max: usize) -> Option<Bytes> {
+    let request = hyper::Request::get(path).header(hyper::header::HOST, "peer").body(Empty::new()).ok()?;
+    let answer = handle.parts().fetcher.ask(peer, request).await.ok().filter(|answer| answer.status().is_success())?;
+    Some(Limited::new(answer.into_body(), bytes_max).collect().await.ok()?.to_bytes())
 }
 
 /// The slot from which the log and its files are kept. The writes of users come first: a disk that fills up keeps nothing.
@@ -169,7 +188,12 @@ impl Term {
         };
         let upto = self.range().1;
         while shipper.shipped < upto {
-            let done = shipper.ship(&self.repository, self, upto);
+            let is_cut = shipper.shipped < last_unavailable(self);
+            let borrowed = is_cut.then(|| self.call(borrow(self.handle.clone(), shipper.shipped))).transpose()?;
+            let done = match borrowed.flatten() {
+                Some(records) => shipper.ship(&self.repository, &BorrowedLog { term: self, records }, upto),
+                None => shipper.ship(&self.repository, self, upto),
+            };
             let mut state = self.state();
             (state.shipped, state.skipped) = (Some(shipper.shipped), shipper.skipped);
             done?;
@@ -301,6 +325,35 @@ impl LogSource for Term {
 
     fn voided(&self) -> Vec<u64> {
         self.handle.parts().status.borrow().voided.slots().map(|slot| slot.0).collect()
+    }
+}
+
+/// Records of another replica. A leader that has installed a snapshot lacks the log before it, which the store may lack, too.
+struct BorrowedLog<'t> {
+    term: &'t Term,
+    /// Consecutive, and at least one.
+    records: Vec<Record>,
+}
+
+impl LogSource for BorrowedLog<'_> {
+    fn range(&self) -> (u64, u64) {
+        (self.records[0].slot.0, self.records[self.records.len() - 1].slot.0)
+    }
+
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, Problem> {
+        if self.term.is_over() {
+            return Err(stopping());
+        }
+        let wanted = self.records.iter().filter(|record| (first..=last).contains(&record.slot.0));
+        wanted.map(|record| self.term.logged(record.clone())).collect()
+    }
+
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, Problem> {
+        self.term.file(blob)
+    }
+
+    fn voided(&self) -> Vec<u64> {
+        self.term.voided()
     }
 }
 

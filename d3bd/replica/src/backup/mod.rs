@@ -19,7 +19,7 @@ mod unpack;
 
 pub use replay::RestoreWish;
 pub(crate) use replay::{RestoredFiles, replay};
-pub(crate) use status::{BackupState, STATUS_PATH};
+pub(crate) use status::{BackupState, LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
 pub(crate) use take::{BackupContext, BackupRequest, CopySink, PreparedBackup, copy_all, prepare};
 pub(crate) use unpack::Unpacked;
 
