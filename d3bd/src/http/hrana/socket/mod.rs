@@ -45,6 +45,9 @@ const QUIET_MAX: Duration = Duration::from_secs(25);
 /// An answer is sent in frames of this size, because the buffer for frames never shrinks.
 const FRAME_BYTES: usize = 32 << 10;
 
+/// How long a refused client may take to answer the close frame.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
+
 /// Serves a WebSocket until it ends. `early` is what the client has sent with the handshake.
 pub(in super::super) async fn serve(
     (socket, stream): (RawFd, impl AsyncRead + AsyncWrite + Unpin),
@@ -60,7 +63,7 @@ pub(in super::super) async fn serve(
     let bytes_max = usize::try_from(JSON_BYTES_MAX).ok();
     let config = WebSocketConfig::default().max_message_size(bytes_max).max_frame_size(bytes_max);
     let config = config.read_buffer_size(SMALL).write_buffer_size(0).max_write_buffer_size(2 * FRAME_BYTES);
-    let (sink, source) = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await.split();
+    let (sink, mut source) = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await.split();
 
     let kind = if upgrade.dialect.is_protobuf() { Data::Binary } else { Data::Text };
     let (outbox, outputs) = mpsc::channel(REQUESTS_MAX + 1);
@@ -68,8 +71,12 @@ pub(in super::super) async fn serve(
     let places = Arc::new(Semaphore::new(REQUESTS_MAX));
     let reading = async {
         let mut session = SocketSession::new(Arc::clone(&link));
+        let mut is_refused = false;
         tokio::select! {
-            (code, reason) = read(source, &mut session, &meter, &places, connection) => link.close(code, &reason).await,
+            (code, reason) = read(&mut source, &mut session, &meter, &places, connection) => {
+                is_refused = code == CloseCode::Policy;
+                link.close(code, &reason).await;
+            }
             () = connection.evicted() => link.close(CloseCode::Again, "there are too many connections").await,
             () = link.ended.cancelled() => {}
             // The requests that have arrived are still answered.
@@ -77,6 +84,11 @@ pub(in super::super) async fn serve(
         }
         session.finish().await;
         link.close(CloseCode::Away, "this replica stops").await;
+        if is_refused {
+            // The client is still sending. If the socket closed now, a proxy would reset it before it has read why.
+            let replied = async { while let Some(Ok(_)) = source.next().await {} };
+            let _ = tokio::time::timeout(CLOSE_PATIENCE, replied).await;
+        }
     };
     let writing = async {
         if let Err(error) = write(sink, outputs, kind, &places, connection).await {
