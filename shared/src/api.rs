@@ -303,6 +303,9 @@ pub struct ClusterInfo {
     /// The continuous backup, if the replica has the settings for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<backup::BackupStatus>,
+    /// Why the replica cannot use the bucket for media files. Only admins get the cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub media_problem: Option<String>,
 }
 
 /// The end of a certificate of the answering replica.

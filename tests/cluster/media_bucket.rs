@@ -124,8 +124,10 @@ fn older_files_move_and_outlive_a_wrong_key_and_a_recovery() {
     restart(&mut cluster, "D3BD_MEDIA_URL", &shelf.url());
     wait_until_evicted(&cluster, &film(1));
     restart(&mut cluster, "D3BD_MEDIA_KEY_FILE", &key_file(&shelf));
-    wait_for_metric(&cluster, "d3b_media_absent_files 1");
-    wait_for_collection(&cluster, &shelf);
+    let problem = || cluster.replica(1).cluster_info().media_problem;
+    assert!(d3b_tests::wait_for("the key is noticed", problem).contains("another key_file"));
+    cluster.replica(1).put("/v1/db/db/media/next", &film(2)).expect_problem(Code::NotReady);
+    assert_eq!(fs::read_dir(shelf.path()).expect("the store").count(), 1, "no second folder");
 
     cluster.replica_mut(1).stop();
     let mut recover = d3b_tests::cluster::d3bd(cluster.directory());

@@ -76,6 +76,8 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
     let lines = in_parallel(cluster.replicas.iter().filter(asked), |replica| {
         let Some(seen) = ask(replica) else { return Vec::new() };
         let remarks = seen.catching_up.iter().map(ToString::to_string).chain(expiry(&seen.certificates));
+        let remarks =
+            remarks.chain(seen.media_problem.map(|cause| format!("cannot use the bucket for media: {cause}")));
         remarks.map(|remark| format!("replica {} {remark}", replica.id)).collect()
     });
     let relaying = cluster.replicas.iter().filter(|replica| replica.relays).map(|replica| {

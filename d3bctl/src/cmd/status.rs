@@ -84,6 +84,9 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.problem = match (ready, status.damaged) {
         (Err(error), _) => Some(cause(&error)),
         _ if status.disk_full => Some("the disk is full, and writes are refused: see d3b-recovery(7)".to_owned()),
+        (_, 0) if cluster.media_problem.is_some() => {
+            cluster.media_problem.map(|it| format!("the bucket for media fails: {it}"))
+        }
         (_, 0) => cluster.backup.filter(|backup| backup.is_late()).map(|backup| backup.to_string()),
         (_, 1) => Some("a database is damaged: see d3bctl cluster status".to_owned()),
         (_, several) => Some(format!("{several} databases are damaged: see d3bctl cluster status")),

@@ -59,6 +59,22 @@ impl MediaFolder {
         Ok(names.map(|name| MediaFolder { name, ..self.clone() }).collect())
     }
 
+    /// Fails if this cluster has stored files with another key, or with none. A forgotten key would show all files to the store.
+    pub fn check_key(&self) -> Result<(), Problem> {
+        let cluster = self.name.split('-').next();
+        for other in self.others()?.iter().filter(|other| other.name.split('-').next() == cluster) {
+            // Some servers still list a folder that is empty.
+            for id in other.ids()? {
+                if !other.copies(&id)?.is_empty() {
+                    let detail = format!("the folder {} has files of this cluster with another key_file", other.name);
+                    return Err(Problem::new(Code::Precondition, detail)
+                        .with_hint("set media.key_file as before; docs/media.md says how to change it"));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// What names a file in the store.
     pub fn id(&self, digest: &Digest) -> Digest {
         self.cipher.as_ref().map_or(*digest, |cipher| cipher.name(digest))

@@ -52,7 +52,7 @@ impl AdminApi<'_> {
             disk: parts.blobs.room().ok().and_then(|room| room.bytes()),
             log_bytes: parts.log.bytes(),
             media_absent: parts.blobs.bucket().map_or(0, |bucket| bucket.absent.load(Relaxed)),
-            is_media_failing: parts.blobs.bucket().is_some_and(|bucket| bucket.is_failing.load(Relaxed)),
+            is_media_failing: parts.blobs.bucket().is_some_and(|bucket| bucket.problem().is_some()),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The requests that read media files.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -142,7 +141,7 @@ impl MediaApi<'_> {
     pub async fn signed_url(self, media: &MediaFile, headers: Vec<(&'static str, String)>) -> Option<String> {
         let blob = BlobReference { digest: media.digest, size: media.info.size };
         let bucket = self.handle.parts().blobs.bucket().filter(|bucket| bucket.takes(&blob))?;
-        let valid = bucket.settings.signed_urls.filter(|_| !bucket.is_failing.load(Ordering::Relaxed))?;
+        let valid = bucket.settings.signed_urls.filter(|_| bucket.problem().is_none())?;
         let place = place(&self.handle.inner.limits.bucket_reads, None).await.ok()?;
         let sign = move || bucket.settings.store.signed_url(&bucket.lasting(&blob).ok()??.key, valid, &headers);
         on_own_thread(move || (sign(), place).0).await.ok()?
@@ -174,9 +173,9 @@ type MediaBytes = BoxStream<'static, std::io::Result<Bytes>>;
 
 /// The cause may name the operator's bucket and account, so only the log has it.
 fn bucket_problem(cause: Problem) -> Problem {
-    tracing::warn!(problem = cause.detail, "the bucket for media files fails");
+    tracing::warn!(problem = cause.detail, hint = cause.hint, "the bucket for media files fails");
     Problem::new(Code::NotReady, "the bucket for media files fails")
-        .with_hint("try again later; the log of this replica has the cause")
+        .with_hint("try again later; d3bctl status or the log of this replica has the cause")
 }
 
 /// A media file that this replica knows of.

@@ -59,9 +59,10 @@ impl MediaMover {
             let began = SystemTime::now();
             let Some(census) = (Instant::now() >= next).then(|| self.census()).flatten() else { continue };
             let problem = self.round(&census, began).err().filter(|_| !self.stop.asked());
-            if let (false, Some(problem)) = (self.bucket.is_failing.swap(problem.is_some(), Ordering::Relaxed), problem)
-            {
-                tracing::warn!(problem = problem.detail, "media files cannot be moved, which is tried again");
+            let text = problem.map(|it| it.hint.iter().fold(it.detail, |text, hint| format!("{text} ({hint})")));
+            let before = std::mem::replace(&mut *self.bucket.problem(), text.clone());
+            if let (None, Some(problem)) = (before, text) {
+                tracing::warn!(problem, "media files cannot be moved, which is tried again");
             }
             next = Instant::now() + ROUND_MAX.min(self.bucket.grace / 3);
         }
@@ -89,6 +90,7 @@ impl MediaMover {
 
     fn round(&mut self, census: &Census, began: SystemTime) -> Result<(), Problem> {
         let (folder, status) = (self.bucket.folder()?, self.handle()?.status());
+        folder.check_key()?;
         let (ids, leads): (HashSet<_>, _) = (folder.ids()?.into_iter().collect(), status.phase == Phase::Leader);
         let listed: HashSet<_> = census.large.keys().filter(|digest| ids.contains(&folder.id(digest))).collect();
         self.bucket.known().retain(|digest, _| listed.contains(digest));

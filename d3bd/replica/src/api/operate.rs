@@ -61,6 +61,7 @@ impl Handle {
             replicas: replicas.collect(),
             damaged: damaged.into_iter().map(|(id, problem)| DamagedDatabase { id: id.to_string(), problem }).collect(),
             backup: parts.backup.status(),
+            media_problem: parts.blobs.bucket().and_then(|bucket| bucket.problem().clone()),
             complaints: parts.readers.all_complaints(),
             divergent: status.divergences.iter().map(crate::describe::divergence).collect(),
             certificates: parts.certificates.iter().map(|certificates| certificates.to_api()).collect(),

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -31,7 +31,8 @@ pub(crate) struct MediaBucket {
     filling: Arc<tokio::sync::Mutex<()>>,
     /// How many large files the bucket lacked at the end of the last round.
     pub absent: AtomicU64,
-    pub is_failing: AtomicBool,
+    /// Why the last round has failed.
+    problem: Mutex<Option<String>>,
 }
 
 /// A copy that was seen in the bucket. No file is deleted on this knowledge alone.
@@ -57,8 +58,8 @@ pub(crate) struct Census {
 
 impl MediaBucket {
     pub fn new(settings: MediaSettings, grace: Duration, cluster: watch::Receiver<Option<ClusterId>>) -> MediaBucket {
-        let (known, census, cache_room, filling, absent, is_failing) = Default::default();
-        MediaBucket { settings, grace, cluster, known, census, cache_room, filling, absent, is_failing }
+        let (known, census, cache_room, filling, absent, problem) = Default::default();
+        MediaBucket { settings, grace, cluster, known, census, cache_room, filling, absent, problem }
     }
 
     /// Whether a media file belongs into the bucket.
@@ -68,6 +69,10 @@ impl MediaBucket {
 
     pub fn known(&self) -> MutexGuard<'_, HashMap<Digest, KnownCopy>> {
         self.known.lock().expect("no panic while held")
+    }
+
+    pub fn problem(&self) -> MutexGuard<'_, Option<String>> {
+        self.problem.lock().expect("no panic while held")
     }
 
     pub fn census(&self) -> MutexGuard<'_, Option<mpsc::Sender<Census>>> {
@@ -104,6 +109,7 @@ impl MediaBucket {
     /// Makes sure that the bucket has a file of this disk.
     pub fn upload(&self, blob: &BlobReference, blobs: &BlobStore) -> Result<(), Problem> {
         if self.lasting(blob)?.is_none() {
+            self.folder()?.check_key()?;
             let mut file = blobs.open_file(&blob.digest).map_err(io_problem)?;
             self.note(blob, self.folder()?.put(blob, &mut file, now_ms())?);
         }
