@@ -130,10 +130,31 @@ fn a_reset_stream_ends_its_read() {
 }
 
 #[test]
+fn a_body_that_is_given_up_is_not_carried_out() {
+    let server = SecureReplica::start(ClusterOptions::replicas(1));
+    let (replica, client) = (server.cluster.replica(1), server.connect(WINDOW));
+    let begin = |method, path| {
+        let request = Request::builder().method(method).uri(replica.url(path)).body(()).unwrap();
+        server.runtime.block_on(client.sender.clone().ready()).unwrap().send_request(request, false).unwrap()
+    };
+    for _ in 0..20 {
+        let (_answer, mut body) = begin("POST", "/v1/db/shop/query");
+        body.send_data(Bytes::from_static(br#"{"sql":"INSERT INTO t VALUES(1)"}"#), false).unwrap();
+        // The handler has begun when a later request is answered.
+        assert_eq!(client.ask("GET", "/readyz", b"").status(), 200);
+        body.send_reset(h2::Reason::NO_ERROR);
+    }
+    assert_eq!(client.ask("GET", "/readyz", b"").status(), 200);
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 0);
+}
+
+#[test]
 fn streams_take_the_places_of_connections_until_their_client_counts_as_gone() {
     allow_files(4 * 4_096);
-    let server = SecureReplica::start(ClusterOptions::replicas(1).flag("--keep-alive", "5s"));
-    let idle = server.connect(WINDOW);
+    let server = SecureReplica::start(ClusterOptions::replicas(1).flag("--keep-alive", "5s").environment(PAUSE));
+    let (idle, mixed) = (server.connect(WINDOW), server.connect(0));
+    let _read = mixed.send("POST", "/v1/db/shop/query?timeout=600s", json!({ "sql": LASTING }).to_string().as_bytes());
+    let _paused = server.runtime.block_on(mixed.send("GET", "/livez", b"")).unwrap();
     // These clients take the heads of their answers, and no byte of a body.
     let clients: Vec<_> = (0..9).map(|_| server.connect(0)).collect();
     let mut unread = Vec::new();
@@ -145,4 +166,5 @@ fn streams_take_the_places_of_connections_until_their_client_counts_as_gone() {
     assert!((2_000..2_048).contains(&served) && unread.last().unwrap().status() == 429, "{served}");
     wait_until("all connections are closed", || clients.iter().chain([&idle]).all(|it| it.connection.is_finished()));
     assert_eq!(server.connect(WINDOW).ask("GET", "/livez", b"").status(), 200);
+    assert!(!mixed.connection.is_finished(), "an unread answer ends no other request");
 }

@@ -11,11 +11,12 @@ use d3b::{BlobReference, Code, Digest, Problem};
 use futures_util::{Stream, StreamExt, TryStreamExt as _};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyDataStream, BodyExt as _};
-use hyper::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderName};
+use hyper::{HeaderMap, Version};
 use tokio::time::{Instant, Sleep};
 
+use super::io::LINGER;
 use super::memory::Memory;
 use super::problem::bad_request;
 use d3b_replica::{BlobUpload, Handle};
@@ -39,11 +40,15 @@ pub(crate) enum BodyError {
     TooSlow,
     #[error("the request's body broke off")]
     BrokenOff(#[source] hyper::Error),
+    #[error("the client has reset the request before the end of its body")]
+    Reset,
 }
 
 /// A body that fails if its client is too slow. Only time spent waiting for the client counts.
 pub(crate) struct Patient {
-    body: Incoming,
+    /// `None` only while it is dropped.
+    body: Option<Incoming>,
+    is_http2: bool,
     /// Whether more bytes earn more time.
     is_long: bool,
     received: u64,
@@ -53,8 +58,15 @@ pub(crate) struct Patient {
 
 impl Patient {
     /// With `is_long`, a body may take longer if it has more bytes. Otherwise all of it must come in [`PAUSE_MAX`].
-    pub(crate) fn new(body: Incoming, is_long: bool) -> Patient {
-        Patient { body, is_long, received: 0, waited: Duration::ZERO, waiting: None }
+    pub(crate) fn new(body: Incoming, version: Version, is_long: bool) -> Patient {
+        Patient {
+            body: Some(body),
+            is_http2: version == Version::HTTP_2,
+            is_long,
+            received: 0,
+            waited: Duration::ZERO,
+            waiting: None,
+        }
     }
 
     /// How long the next piece may take.
@@ -69,7 +81,9 @@ impl Body for Patient {
     type Error = BodyError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        match Pin::new(&mut self.body).poll_frame(cx) {
+        match self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx)) {
+            // hyper also ends a body without an error if the client resets its stream with the code NO_ERROR.
+            Poll::Ready(None) if self.is_http2 && !self.is_end_stream() => Poll::Ready(Some(Err(BodyError::Reset))),
             Poll::Ready(frame) => {
                 if let Some((since, _)) = self.waiting.take() {
                     self.waited += since.elapsed();
@@ -90,11 +104,20 @@ impl Body for Patient {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
+    }
+}
+
+/// In HTTP/2, an unread body resets its stream, and curl then loses the answer that says why it was refused.
+impl Drop for Patient {
+    fn drop(&mut self) {
+        if let Some(mut body) = self.body.take().filter(|body| self.is_http2 && !body.is_end_stream()) {
+            tokio::spawn(tokio::time::timeout(LINGER, async move { while let Some(Ok(_)) = body.frame().await {} }));
+        }
     }
 }
 
@@ -225,6 +248,7 @@ pub(crate) fn arrival_problem(error: &(dyn std::error::Error + 'static)) -> Prob
         match error.downcast_ref::<BodyError>() {
             Some(BodyError::TooSlow) => return Problem::new(Code::RequestTimeout, BodyError::TooSlow.to_string()),
             Some(error @ BodyError::BrokenOff(source)) => return bad_request(format!("{error}: {source}")),
+            Some(error @ BodyError::Reset) => return bad_request(error.to_string()),
             None => cause = error.source(),
         }
     }

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,7 @@ const LOOK: Duration = Duration::from_millis(500);
 
 /// Serves until the client goes away, is idle or does not read, or the daemon stops.
 pub(super) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, client: Arc<AcceptedClient>) {
-    let counts = Mutex::new(TrafficCounts { streams: 0, pieces: 0, moved_at: Instant::now() });
+    let counts = Mutex::new(TrafficCounts { streams: 0, unread: 0, moved_at: Instant::now() });
     let traffic = Arc::new(Traffic { connection: Arc::clone(&client.connection), counts });
     let service = service_fn(|request| answer(request, Arc::clone(&client), Arc::clone(&traffic)));
     let connection = http2::Builder::new(TokioExecutor::new())
@@ -52,8 +53,9 @@ pub(super) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
             () = client.connection.evicted() => return,
             () = &mut draining, if !is_closing => {}
             () = tokio::time::sleep(LOOK) => {
-                let TrafficCounts { streams, pieces, moved_at } = *traffic.counts();
-                if pieces > 0 && moved_at.elapsed() >= STALL_MAX || is_closing && streams == 0 {
+                let TrafficCounts { streams, unread, moved_at } = *traffic.counts();
+                // hyper cannot end one stream whose answer waits. So that ends with its connection, when no other one would suffer.
+                if unread > 0 && unread == streams && moved_at.elapsed() >= STALL_MAX || is_closing && streams == 0 {
                     return;
                 }
                 if streams > 0 || moved_at.elapsed() < client.keep_alive {
@@ -119,9 +121,9 @@ struct Traffic {
 #[derive(Clone, Copy)]
 struct TrafficCounts {
     streams: usize,
-    /// Pieces of answers that wait for the client.
-    pieces: usize,
-    /// When a stream last ended, a piece began to wait alone, or bytes of a piece were sent.
+    /// How many of them have a piece that waits for the client.
+    unread: usize,
+    /// When a stream last ended or began to wait, or bytes of a piece were sent.
     moved_at: Instant,
 }
 
@@ -136,13 +138,15 @@ struct OpenStream {
     traffic: Arc<Traffic>,
     /// `None` if the request is refused.
     _place: Option<Share>,
+    /// How many pieces of its answer wait. It only changes while the counts are locked.
+    pieces: AtomicUsize,
 }
 
 impl OpenStream {
     fn new(traffic: Arc<Traffic>, place: Option<Share>) -> OpenStream {
         traffic.counts().streams += 1;
         traffic.connection.begin();
-        OpenStream { traffic, _place: place }
+        OpenStream { traffic, _place: place, pieces: AtomicUsize::new(0) }
     }
 }
 
@@ -164,10 +168,9 @@ struct AnswerPiece {
 impl AnswerPiece {
     fn new(bytes: Bytes, stream: &Arc<OpenStream>) -> AnswerPiece {
         let mut counts = stream.traffic.counts();
-        if counts.pieces == 0 {
-            counts.moved_at = Instant::now();
+        if stream.pieces.fetch_add(1, Relaxed) == 0 {
+            (counts.unread, counts.moved_at) = (counts.unread + 1, Instant::now());
         }
-        counts.pieces += 1;
         AnswerPiece { bytes, stream: Arc::clone(stream) }
     }
 }
@@ -189,6 +192,9 @@ impl Buf for AnswerPiece {
 
 impl Drop for AnswerPiece {
     fn drop(&mut self) {
-        self.stream.traffic.counts().pieces -= 1;
+        let mut counts = self.stream.traffic.counts();
+        if self.stream.pieces.fetch_sub(1, Relaxed) == 1 {
+            counts.unread -= 1;
+        }
     }
 }

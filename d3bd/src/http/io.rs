@@ -12,6 +12,10 @@ use tokio::time::Sleep;
 
 use super::idle::Connection;
 
+/// How long the server still reads and drops what a client sends after the last answer. If the connection were closed
+/// at once, the kernel would reset it, and the client might never see the answer.
+pub(super) const LINGER: Duration = Duration::from_secs(2);
+
 /// How long a client may read nothing of its response.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(30);
 

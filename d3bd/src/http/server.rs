@@ -22,7 +22,7 @@ use super::access::{Gate, Sender};
 use super::address::Addressing;
 use super::call::{Shared, draining};
 use super::idle::Connections;
-use super::io::Impatient;
+use super::io::{Impatient, LINGER};
 use super::metrics::RequestCounters;
 use super::pages::AllowedPages;
 use super::proxies::Proxies;
@@ -39,10 +39,7 @@ use d3b_replica::{Handle, PeerStream, Shares};
 const CONNECTIONS_MAX: u64 = 4_096;
 /// How many connections are refused with an answer at a time. Further ones are closed without an answer.
 const REFUSALS_MAX: usize = 64;
-/// How long the server still reads and drops what a client sends after the last answer. If the connection were closed
-/// at once, the kernel would reset it, and the client might never see the answer.
-const LINGER: Duration = Duration::from_secs(2);
-/// The same while the daemon stops: idle clients would otherwise delay the end.
+/// [`LINGER`] while the daemon stops: idle clients would otherwise delay the end.
 const LINGER_DRAINING: Duration = Duration::from_millis(200);
 /// The pause after an error of `accept` that does not concern a single connection, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

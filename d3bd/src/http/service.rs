@@ -15,7 +15,7 @@ use hyper::header::{
     WWW_AUTHENTICATE,
 };
 use hyper::http::request::Parts;
-use hyper::{Method, Request, StatusCode, Uri};
+use hyper::{Method, Request, StatusCode, Uri, Version};
 use warp::reply::{Reply as _, Response};
 
 use super::access::{Caller, Permission, Sender, challenge};
@@ -105,7 +105,7 @@ impl Layer {
             Ok(()) if is_libsql && index.is_some() && wants_websocket(&head.method, &head.headers) => {
                 upgrade::accept(&head, version, sender).unwrap_or_else(problem::response)
             }
-            Ok(()) => self.carry_out(&head, (sender, true), found, (patient(body, index), link)).await,
+            Ok(()) => self.carry_out(&head, (sender, true), found, (patient(body, version, index), link)).await,
             Err(refusal) => *refusal,
         };
         let mut response = write_out(response, &head, is_libsql);
@@ -165,7 +165,7 @@ impl Layer {
     /// Answers another replica: the request of a client that it passes on, or, if it names no client, whether this replica would
     /// answer such a request.
     pub(crate) async fn answer_replica(&self, request: Request<Incoming>, link: ClientLink) -> Response {
-        let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
+        let (Parts { method, uri, mut headers, version, .. }, body) = request.into_parts();
         let found = routes::find(&method, uri.path());
         let Some(client) = headers.remove(&RELAYED_FOR) else {
             let is_stopping = *self.shared.drain.borrow();
@@ -182,7 +182,7 @@ impl Layer {
         };
         let head = Arc::new(Head { method, uri, headers, request_id, default_database, json: OnceLock::new() });
         let index = found.as_ref().ok().copied();
-        let (is_libsql, body) = (index.is_some_and(|index| ROUTES[index].is_hrana()), patient(body, index));
+        let (is_libsql, body) = (index.is_some_and(|index| ROUTES[index].is_hrana()), patient(body, version, index));
         let response = self.carry_out(&head, (sender, false), found, (body, link)).await;
         write_out(response, &head, is_libsql)
     }
@@ -298,8 +298,8 @@ impl Layer {
 }
 
 /// The body of a request for the operation at a place of [`ROUTES`].
-fn patient(body: Incoming, index: Option<usize>) -> RelayedBody {
-    Patient::new(body, index.is_some_and(|index| ROUTES[index].need != Permission::Nothing)).boxed()
+fn patient(body: Incoming, version: Version, index: Option<usize>) -> RelayedBody {
+    Patient::new(body, version, index.is_some_and(|index| ROUTES[index].need != Permission::Nothing)).boxed()
 }
 
 fn complete(body: Bytes) -> RelayedBody {
