@@ -1,7 +1,7 @@
 //! Serves a connection of HTTP/2, which clients choose in the handshake of TLS.
 //!
 //! A browser opens only six connections of HTTP/1.1 to a host, and each follower of changes holds one. Here they are streams.
-//! A stream takes the place of a connection until its answer is sent, so the same limits hold for both protocols.
+//! A stream takes the place of a connection until its answer is sent, so the limits on connections count streams too.
 
 use std::convert::Infallible;
 use std::pin::pin;

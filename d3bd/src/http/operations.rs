@@ -17,13 +17,13 @@ pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| call.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
     cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(COMPLAINTS_MAX).collect();
-    // The cause may name the operator's bucket and account.
-    if let Some(problem) = cluster.media_problem.as_mut().filter(|_| !call.caller.is_admin()) {
-        "an admin sees why".clone_into(problem);
-    }
-    if let Some(backup) = cluster.backup.as_mut().filter(|_| !call.caller.is_admin()) {
-        "the store".clone_into(&mut backup.url);
-        backup.problem = backup.problem.take().map(|_| "a step fails; an admin sees which".to_owned());
+    // A cause may name the operator's bucket and account.
+    if !call.caller.is_admin() {
+        cluster.media_problem = cluster.media_problem.map(|_| "an admin sees why".to_owned());
+        if let Some(backup) = &mut cluster.backup {
+            "the store".clone_into(&mut backup.url);
+            backup.problem = backup.problem.take().map(|_| "a step fails; an admin sees which".to_owned());
+        }
     }
     Ok(json(StatusCode::OK, &cluster))
 }
