@@ -40,6 +40,8 @@ pub enum Event<D> {
     Write(WriteRequest),
     /// A client wants a linearizable read.
     Read(ReadRequest),
+    /// A client reads without a read index, or follows changes. Once in half of [`CLIENTS_STAY`](crate::CLIENTS_STAY) is enough.
+    LocalRead,
     /// A transaction wants to write without conflicts. Answered by [`Effect::TurnDone`].
     Turn(TurnRequest),
     /// A transaction has ended that asked for a turn, or needs it no more.

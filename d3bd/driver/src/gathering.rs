@@ -2,10 +2,10 @@
 
 use d3b_paxos::types::Ticks;
 
-/// For how long a follower without clients gathers entries. Reads of a given slot and followers of changes may wait this long.
-const GATHERED_MAX: Ticks = Ticks(4);
+/// For how long a follower without clients gathers entries. It spans many batches, because its timer also wakes a thread.
+const GATHERED_MAX: Ticks = Ticks(20);
 /// For how long a replica counts as one with clients after a request.
-const CLIENTS_STAY: Ticks = Ticks(1_000);
+pub const CLIENTS_STAY: Ticks = Ticks(1_000);
 
 #[derive(Debug, Default)]
 pub(crate) struct Gathering {
@@ -48,11 +48,13 @@ mod tests {
 
     #[test]
     fn a_follower_gathers_entries_until_it_has_a_client() {
-        let driver = &mut Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
-        assert_eq!([choose(driver, 1, 10), choose(driver, 2, 11), choose(driver, 3, 13)], [Some(1), None, None]);
-        assert_eq!(driver.next_deadline(), now(14).ticks);
-        assert_eq!([choose(driver, 3, 14), choose(driver, 4, 15)], [Some(3), None]);
-        driver.handle(now(15), Event::Read(ReadRequest { ticket: Ticket(1), deadline: now(900).ticks })).unwrap();
-        assert_eq!([choose(driver, 4, 15), choose(driver, 5, 16)], [Some(4), Some(5)]);
+        for client in [Event::Read(ReadRequest { ticket: Ticket(1), deadline: now(900).ticks }), Event::LocalRead] {
+            let driver = &mut Driver::new(start(3, Repair::default()), Empty, now(0)).unwrap();
+            assert_eq!([choose(driver, 1, 10), choose(driver, 2, 11), choose(driver, 3, 29)], [Some(1), None, None]);
+            assert_eq!(driver.next_deadline(), now(30).ticks);
+            assert_eq!([choose(driver, 3, 30), choose(driver, 4, 31)], [Some(3), None]);
+            driver.handle(now(31), client).unwrap();
+            assert_eq!([choose(driver, 4, 31), choose(driver, 5, 32)], [Some(4), Some(5)]);
+        }
     }
 }

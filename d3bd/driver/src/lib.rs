@@ -52,6 +52,7 @@ pub use event::{
     WriteFailure, WriteRequest,
 };
 pub use fingerprints::Divergence;
+pub use gathering::CLIENTS_STAY;
 pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Standing, Turn};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Planted;
@@ -310,6 +311,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             }
             Event::Write(request) => self.requests().begin_write(request),
             Event::Read(request) => self.requests().begin_read(&request),
+            Event::LocalRead => {
+                if let Stage::Active(active) = &mut self.local.stage {
+                    active.gathering.hurry(now.ticks);
+                }
+            }
             Event::Turn(request) => self.requests().ask_turn(request),
             Event::TurnEnd { turn, committed } => self.requests().end_turn(turn, committed),
             Event::HandOver => self.local.step(Input::Transfer(None))?,

@@ -18,6 +18,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::Write(_) => 6,
         Event::Read(_) => 7,
         Event::HandOver => 8,
+        Event::LocalRead => 8 | 1 << 8,
         Event::MemberRequest { .. } => 10,
         Event::MissingFiles(_) => 11,
         Event::SnapshotTaken { .. } => 12,
@@ -56,6 +57,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::Turn(_)
         | Event::TurnEnd { .. }
         | Event::HandOver
+        | Event::LocalRead
         | Event::MemberRequest { .. }
         | Event::MissingFiles(_)
         | Event::SnapshotTaken { .. }

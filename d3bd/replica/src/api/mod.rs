@@ -223,6 +223,8 @@ struct Inner {
     parts: Parts,
     running: StatementList,
     next_ticket: AtomicU64,
+    /// The tick from which on the driver is told of a local read again.
+    local_read_due: AtomicU64,
     limits: Limits,
     staged: Arc<Mutex<backup::StagedFiles>>,
 }
@@ -240,9 +242,8 @@ impl Handle {
         // before.
         let next_ticket = AtomicU64::new(parts.incarnation >> 1);
         let running = StatementList::new(parts.slow);
-        let handle = Handle {
-            inner: Arc::new(Inner { parts, running, next_ticket, limits: Limits::default(), staged: Arc::default() }),
-        };
+        let (local_read_due, limits, staged) = Default::default();
+        let handle = Handle { inner: Arc::new(Inner { parts, running, next_ticket, local_read_due, limits, staged }) };
         handle.parts().transactions.start(WeakHandle(Arc::downgrade(&handle.inner)));
         handle
     }

@@ -2,6 +2,7 @@
 //! work, or directly if it certainly takes only microseconds.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseName, Operation, Problem, Rejection, RowSink, Slot, Statement};
@@ -10,7 +11,7 @@ use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_o
 use super::running::{Counted, StatementKind};
 use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, client, place, stopping, unavailable};
 use crate::blocking::blocking;
-use d3b_driver::{Event, ReadRequest};
+use d3b_driver::{CLIENTS_STAY, Event, ReadRequest};
 
 /// How long a streamed read waits for its place.
 const STREAM_PATIENCE: Duration = Duration::from_secs(10);
@@ -231,6 +232,9 @@ impl Handle {
     /// The cluster cannot answer, or not before the deadline.
     pub async fn wait_until_fresh(&self, options: ReadOptions, db: Option<&DatabaseName>) -> Result<Level, Problem> {
         self.check_quarantine()?;
+        if options.level != Level::Linearizable {
+            self.note_local_read();
+        }
         let slot = match options.level {
             Level::Linearizable => self.read_index(options.deadline).await?,
             Level::AtLeast(slot) => slot,
@@ -245,6 +249,16 @@ impl Handle {
         }
         self.wait(Demand::All(db), slot, options.deadline).await?;
         Ok(Level::AtLeast(slot))
+    }
+
+    /// Keeps the driver from gathering entries for which a client waits.
+    fn note_local_read(&self) {
+        let (now, due) = (self.parts().ticks(Instant::now()).0, &self.inner.local_read_due);
+        if now >= due.load(Relaxed) {
+            due.store(now + CLIENTS_STAY.0 / 2, Relaxed);
+            // A driver with a full queue is told the next time.
+            let _ = self.parts().send(Event::LocalRead);
+        }
     }
 
     /// Has the engine do the work that it has put off, for a stale read. If that takes long, the read sees an older state.
