@@ -13,10 +13,12 @@ mod diagnosis;
 pub mod examples;
 mod globals;
 mod local;
+mod login;
 
 pub use diagnosis::{DebugCommand, Requests};
 pub use globals::{Color, Format, Globals, LevelName, given};
 pub use local::{ContextCommand, ContextName, LocalCommand};
+pub use login::{LoginArguments, LoginCommand};
 pub use sql::{Import, ImportFormat, Migrate, Query, ShellArguments, Watch};
 
 /// The command line of d3b, a RESTful distributed database server.
@@ -37,6 +39,8 @@ pub struct Cli {
 pub enum AnyCommand {
     #[command(flatten)]
     Remote(RemoteCommand),
+    #[command(flatten)]
+    Login(LoginCommand),
     #[command(flatten)]
     Local(LocalCommand),
 }
@@ -106,6 +110,8 @@ pub enum RemoteCommand {
     Bench(Bench),
     /// Print the versions of d3bctl and of the server
     Version,
+    /// Show who you are for the cluster, and what you may do
+    Whoami,
 }
 
 #[derive(Debug, Args)]

@@ -1,15 +1,15 @@
 //! Contexts: clusters under names that the user has given them, each with how to reach it and as whom.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
 use std::path::PathBuf;
 
-use directories::ProjectDirs;
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
 
 use crate::cli::{Globals, given};
-use crate::error::{CliError, Exit, at};
+use crate::configuration;
+use crate::error::{CliError, Exit};
+
+const FILE: &str = "contexts.toml";
 
 /// The contexts of the user, as their file has them.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -38,36 +38,14 @@ pub struct Context {
     pub account: Option<String>,
 }
 
-fn path() -> Result<PathBuf, CliError> {
-    let directories = ProjectDirs::from("", "", "d3b");
-    let missing = || at("contexts.toml")(io::Error::other("there is no home directory"));
-    Ok(directories.ok_or_else(missing)?.config_dir().join("contexts.toml"))
-}
-
 impl Contexts {
     /// The saved contexts; none if there is no file.
     pub fn load() -> Result<Contexts, CliError> {
-        let Ok(path) = path() else { return Ok(Contexts::default()) };
-        let text = match std::fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Contexts::default()),
-            read => read.map_err(at(&path))?,
-        };
-        toml::from_str(&text).map_err(|error| at(path)(io::Error::new(io::ErrorKind::InvalidData, error)))
+        configuration::load(FILE)
     }
 
     pub fn save(&self) -> Result<(), CliError> {
-        let path = path()?;
-        let directory = path.parent().expect("the file is in a directory of d3b");
-        let text = toml::to_string(self).expect("contexts can be written as TOML");
-        let write = || {
-            std::fs::create_dir_all(directory)?;
-            // Another command never sees half a file.
-            let mut file = NamedTempFile::new_in(directory)?;
-            file.write_all(text.as_bytes())?;
-            file.persist(&path)?;
-            Ok(())
-        };
-        write().map_err(at(&path))
+        configuration::save(FILE, self)
     }
 
     pub fn get(&self, name: &str) -> Result<&Context, CliError> {

@@ -28,6 +28,8 @@ pub enum Exit {
     Integrity = 9,
     /// A replica cannot serve, or differs from the others.
     Unhealthy = 10,
+    /// Ctrl-C: 128 plus SIGINT.
+    Interrupted = 130,
 }
 
 impl Exit {

@@ -16,9 +16,11 @@ pub mod settings;
 pub mod signals;
 
 mod arguments;
+mod configuration;
 mod credentials;
 mod curl;
 mod keywords;
+mod logins;
 mod names;
 mod place;
 mod progress;

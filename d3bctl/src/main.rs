@@ -31,6 +31,7 @@ fn main() -> ExitCode {
 fn run(cli: &Cli) -> Result<(), CliError> {
     let command = match &cli.command {
         AnyCommand::Local(command) => return cmd::run_local(command, &cli.globals),
+        AnyCommand::Login(command) => return cmd::login::run(command, &cli.globals),
         AnyCommand::Remote(command) => command,
     };
     let session = Session::new(Settings::new(&contexts::complete(&cli.globals)?)?)?;

@@ -9,6 +9,7 @@ use d3b::client::{Endpoint, HttpClient, Request, Response};
 use serde::de::DeserializeOwned;
 
 use crate::cli::TIMEOUT_MAX;
+use crate::credentials::{self, Credentials};
 use crate::curl;
 use crate::error::{CliError, Exit, usage};
 use crate::progress::Indicator;
@@ -38,6 +39,16 @@ impl Session {
             client = client.with_authorization(&credentials.header()).map_err(usage)?;
         }
         Ok(Session { settings, client })
+    }
+
+    /// Adds credentials to an anonymous session.
+    pub fn with_credentials(&self, credentials: Credentials) -> Result<Session, CliError> {
+        Session::new(self.settings.clone().with_credentials(credentials))
+    }
+
+    /// Says in the user's terms why the cluster has refused the credentials. Other errors stay as they are.
+    pub fn explain(&self, error: CliError) -> CliError {
+        credentials::explain(error, self.settings.credentials.as_ref(), &self.settings.endpoints)
     }
 
     /// A quick read at the level of the command.

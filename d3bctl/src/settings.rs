@@ -48,15 +48,22 @@ pub struct Settings {
 
 impl Settings {
     pub fn new(globals: &Globals) -> Result<Settings, CliError> {
+        let settings = Settings::anonymous(globals)?;
+        Ok(match Credentials::of(globals, &settings.endpoints)? {
+            Some(credentials) => settings.with_credentials(credentials),
+            None => settings,
+        })
+    }
+
+    /// The settings without credentials. It never asks for a password.
+    pub fn anonymous(globals: &Globals) -> Result<Settings, CliError> {
         let endpoints: Result<Vec<Endpoint>, _> =
             globals.endpoints.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse()).collect();
         let mut endpoints = endpoints.map_err(usage)?;
         if endpoints.is_empty() {
             endpoints.push("http://127.0.0.1:8055".parse().expect("the default is an endpoint"));
         }
-        let (tls, mut curl_options) = tls(globals)?;
-        let credentials = Credentials::of(globals)?;
-        curl_options.extend(credentials.as_ref().map(Credentials::curl));
+        let (tls, curl_options) = tls(globals)?;
         let level = match (globals.level, globals.slot) {
             (None | Some(LevelName::Linearizable), None) => ReadLevel::Linearizable,
             (Some(LevelName::Stale), None) => ReadLevel::Stale,
@@ -77,7 +84,7 @@ impl Settings {
             flags: globals.clone(),
             endpoints,
             tls,
-            credentials,
+            credentials: None,
             curl_options,
             format,
             timeout: globals.timeout,
@@ -86,6 +93,13 @@ impl Settings {
             color: colored(globals.color, terminal),
             interactive: std::io::stderr().is_terminal(),
         })
+    }
+
+    /// Adds credentials to anonymous settings.
+    #[must_use]
+    pub fn with_credentials(mut self, credentials: Credentials) -> Settings {
+        self.curl_options.push(credentials.curl());
+        Settings { credentials: Some(credentials), ..self }
     }
 
     /// How long to wait for an answer.
@@ -128,7 +142,7 @@ mod tests {
 
     fn settings(line: &[&str]) -> Result<Settings, CliError> {
         let line = [&["d3bctl", "list"], line].concat();
-        Settings::new(&crate::cli::Cli::try_parse_from(line).unwrap().globals)
+        Settings::anonymous(&crate::cli::Cli::try_parse_from(line).unwrap().globals)
     }
 
     #[test]

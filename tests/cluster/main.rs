@@ -26,6 +26,7 @@ mod hrana;
 mod http2;
 mod large;
 mod lifecycle;
+mod login;
 mod media;
 mod media_bucket;
 mod membership;

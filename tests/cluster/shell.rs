@@ -17,13 +17,13 @@ use crate::slow::PAUSE;
 /// What a command has said.
 #[derive(Debug)]
 pub struct Said {
-    code: i32,
+    pub code: i32,
     pub out: String,
     pub errors: String,
 }
 
 /// Runs a command with this standard input.
-fn run(command: &mut Command, input: &str) -> Said {
+pub fn run(command: &mut Command, input: &str) -> Said {
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("d3bctl");
     let mut pipe = child.stdin.take().expect("it is piped");

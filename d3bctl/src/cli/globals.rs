@@ -36,7 +36,7 @@ pub struct Globals {
     /// A file with the token that proves who you are; D3B_TOKEN may have the token itself
     #[arg(long, global = true, env = "D3B_TOKEN_FILE", value_name = "FILE", value_hint = ValueHint::FilePath, hide_env_values = true)]
     pub token_file: Option<PathBuf>,
-    /// Use the password of this account instead of a token; it is asked for, or taken from D3B_PASSWORD
+    /// Act as this account: with the password in D3B_PASSWORD, else with its login, else the password is asked for
     #[arg(long = "as", global = true, env = "D3B_ACCOUNT", value_name = "ACCOUNT", hide_env_values = true)]
     pub as_account: Option<String>,
     /// The format of the output; the default is table on a terminal, else json

@@ -30,7 +30,7 @@ const COLUMNS: &[Column<ContextItem>] = columns![
 
 pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<(), CliError> {
     // A password is not needed, and never saved.
-    let settings = Settings::new(&Globals { as_account: None, ..globals.clone() })?;
+    let settings = Settings::anonymous(globals)?;
     let mut output = Output::new(&settings);
     let mut contexts = Contexts::load()?;
     let sentence = match command {

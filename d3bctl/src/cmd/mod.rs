@@ -13,6 +13,7 @@ mod follow;
 mod import;
 mod log;
 mod log_verify;
+pub mod login;
 mod media;
 mod members;
 mod migrate;
@@ -47,7 +48,7 @@ pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliErr
 }
 
 pub fn run(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    dispatch(command, session, output).map_err(|error| suggest_database(error, session))
+    dispatch(command, session, output).map_err(|error| session.explain(suggest_database(error, session)))
 }
 
 fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -103,6 +104,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Status => status::status(session, output),
         RemoteCommand::Wait { condition } => status::wait(*condition, session),
         RemoteCommand::Version => status::version(session, output),
+        RemoteCommand::Whoami => login::whoami(session, output),
         RemoteCommand::Bench(arguments) => bench::run(arguments, session, output),
     }
 }
