@@ -46,6 +46,13 @@ fn every_mix_of_a_load_is_measured_verified_and_deleted() {
     let report = check(&cluster, &["--rate", "50", "--clients", "4"]);
     assert!(report["open_loop"]["backlog_max"].is_number(), "{report:#}");
 
+    for (format, is_drawn) in [("table", true), ("csv", false)] {
+        let arguments = ["-o", format, "bench", "--warm-up", "0", "--duration", "500ms", "--work", "stale-read"];
+        let out = crate::shell::ctl(&cluster, 0, &arguments, "").out;
+        let parts = ["latency in ms", "requests a second", "\u{2588}"];
+        assert_eq!(parts.map(|part| out.contains(part)), [is_drawn; 3], "{out}");
+    }
+
     assert!(cluster.replica(1).databases().is_empty(), "it deletes its databases");
     check(&cluster, &["--keep", "--clients", "1"]);
     assert_eq!(cluster.replica(1).databases().len(), 1);

@@ -43,6 +43,11 @@ impl Latency {
         self.0.mean()
     }
 
+    /// The latencies that occurred, in microseconds and rising, and how often each did.
+    pub fn counts(&self) -> Vec<(u64, u64)> {
+        self.0.iter_recorded().map(|value| (value.value_iterated_to(), value.count_at_value())).collect()
+    }
+
     /// Adds the latencies of another histogram.
     pub fn add(&mut self, other: &Latency) {
         self.0.add(&other.0).expect("both have the same bounds");
@@ -199,8 +204,7 @@ impl Measure {
     }
 
     fn end_second(&mut self) {
-        let counts = self.this_second.0.iter_recorded();
-        self.past_seconds.push(counts.map(|value| (value.value_iterated_to(), value.count_at_value())).collect());
+        self.past_seconds.push(self.this_second.counts());
         self.this_second.0.reset();
     }
 

@@ -1,5 +1,6 @@
 //! `bench`: creates databases, loads them, verifies on every replica what was written, and drops them.
 
+mod charts;
 mod report;
 mod verify;
 

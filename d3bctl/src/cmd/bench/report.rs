@@ -5,6 +5,7 @@ use std::time::Duration;
 use d3b::Value;
 use serde::Serialize;
 
+use super::charts;
 use super::verify::Verification;
 use crate::bench::d3b::Spec;
 use crate::bench::measure::{Latency, LoadOutcome, Moment};
@@ -92,6 +93,9 @@ pub(super) struct Report<'a> {
     generator: GeneratorReport,
     timeline: &'a [Moment],
     verification: &'a Verification,
+    /// For the histogram, which only people get.
+    #[serde(skip)]
+    latency: Latency,
 }
 
 fn rounded(number: f64) -> f64 {
@@ -147,6 +151,7 @@ impl<'a> Report<'a> {
             },
             timeline: &outcome.timeline,
             verification,
+            latency: outcome.latency(),
         }
     }
 
@@ -160,6 +165,11 @@ impl<'a> Report<'a> {
         output.raw(b"\n")?;
         output.list(&[], KIND_COLUMNS, &self.rows())?;
         output.raw(b"\n")?;
+        for chart in [charts::histogram(&self.latency.counts()), charts::throughput(self.timeline, self.seconds)] {
+            if !chart.is_empty() {
+                output.raw(format!("{}\n\n", chart.join("\n")).as_bytes())?;
+            }
+        }
         if timeline {
             output.list(&[], SECOND_COLUMNS, self.timeline)?;
             output.raw(b"\n")?;
