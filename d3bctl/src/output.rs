@@ -36,18 +36,49 @@ pub struct Output {
 }
 
 /// How rows look.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct SheetStyle {
     pub color: bool,
     /// Whether the names of the columns are written.
     pub headers: bool,
-    /// The width that a table should have at most. Long texts are cut.
+    /// The width that a table should have at most. Long texts are cut, but no numbers and no names of columns.
     pub width: Option<usize>,
+    /// The widths of the first columns. 0 is automatic, and a negative width aligns to the right.
+    pub column_widths: Vec<isize>,
+    pub layout: TableLayout,
+    pub records: Records,
+    /// How NULL is written for people, if not as usual.
+    pub null: Option<String>,
+}
+
+impl Default for SheetStyle {
+    fn default() -> SheetStyle {
+        let (layout, records) = (TableLayout::Aligned, Records::Never);
+        SheetStyle { color: false, headers: true, width: None, column_widths: Vec::new(), layout, records, null: None }
+    }
+}
+
+/// What stands between the values of [`Format::Table`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TableLayout {
+    Aligned,
+    Separated(char),
+    Markdown,
+}
+
+/// When a table is written as [`Format::Line`] instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Records {
+    Never,
+    /// If it is too wide even with its texts cut.
+    IfCuttingFails,
+    IfTooWide,
+    Always,
 }
 
 impl Output {
     pub fn new(settings: &Settings) -> Output {
-        let style = SheetStyle { color: settings.color, headers: true, width: None };
+        let style = SheetStyle { color: settings.color, ..SheetStyle::default() };
         Output::to(Box::new(std::io::stdout()), settings.format, style)
     }
 
@@ -81,7 +112,7 @@ impl Output {
 
     /// Begins a table of rows, in any format but [`Format::Json`].
     pub fn sheet(&self, columns: Vec<String>) -> Sheet {
-        Sheet::new(self.format, columns, self.style)
+        Sheet::new(self.format, columns, self.style.clone())
     }
 
     pub fn row(&mut self, sheet: &mut Sheet, values: Vec<Value>) -> Result<(), CliError> {

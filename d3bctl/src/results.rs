@@ -102,6 +102,11 @@ impl ResultReader {
     pub fn next(&mut self) -> Result<Option<Vec<Value>>, CliError> {
         Ok(self.next_json()?.map(values).transpose().map_err(|error| self.response().malformed(error))?)
     }
+
+    /// All rows that were not read yet.
+    pub fn rest(mut self) -> Result<Vec<Vec<Value>>, CliError> {
+        std::iter::from_fn(|| self.next().transpose()).collect()
+    }
 }
 
 /// Parses a line of a response. The replica may have sent an error in its place.
@@ -121,8 +126,7 @@ pub fn values(row: &str) -> Result<Vec<Value>, JsonError> {
 
 /// Runs a query that only reads and whose result fits memory, and returns its rows.
 pub fn select(session: &Session, db: &str, sql: &str) -> Result<Vec<Vec<Value>>, CliError> {
-    let mut result = ResultReader::select(session, db, sql)?;
-    std::iter::from_fn(|| result.next().transpose()).collect()
+    ResultReader::select(session, db, sql)?.rest()
 }
 
 #[cfg(test)]

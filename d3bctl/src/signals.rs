@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -109,6 +111,22 @@ pub fn install(interactive: bool) {
             }
         }
     });
+}
+
+/// A command line for `sh`. It gets the signals that this process blocks, so that Ctrl-C ends it.
+pub fn program(line: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.arg("-c").arg(line);
+    // SAFETY: both calls are async-signal-safe, and sigemptyset initializes the set before it is read.
+    unsafe {
+        command.pre_exec(|| {
+            let mut none = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
+            libc::sigemptyset(none.as_mut_ptr());
+            libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), std::ptr::null_mut());
+            Ok(())
+        });
+    }
+    command
 }
 
 /// Cleans up and ends the process with the exit code of an interrupted one.

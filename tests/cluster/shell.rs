@@ -97,6 +97,63 @@ fn piped_input_runs_until_the_first_error() {
 }
 
 #[test]
+fn a_table_is_described_with_all_that_belongs_to_it() {
+    let cluster = one_replica();
+    ctl(&cluster, 0, &["create", "shop"], "");
+    let script = "
+        CREATE TABLE users(a, b, PRIMARY KEY(b, a));
+        CREATE TABLE orders(id INTEGER PRIMARY KEY, x, y, code TEXT NOT NULL UNIQUE DEFAULT 'a' CHECK(code != ''),
+            FOREIGN KEY(x, y) REFERENCES users ON DELETE CASCADE);
+        CREATE INDEX open ON orders(lower(code) DESC) WHERE x > 0;
+        CREATE TABLE items(owner REFERENCES ORDERS(id));
+        CREATE TRIGGER noted AFTER UPDATE OF x ON Orders BEGIN SELECT 1; END;
+        \\d Orders";
+    let expected = [
+        "table orders",
+        "column  type     null      default  key",
+        "------  -------  --------  -------  -----------",
+        "id      INTEGER                     primary key",
+        "x",
+        "y",
+        "code    TEXT     not null  'a'",
+        "Indexes:",
+        "  open (lower(code) DESC) WHERE x > 0",
+        "  sqlite_autoindex_orders_1 UNIQUE (code)",
+        "Checks:",
+        "  (code != '')",
+        "Foreign keys:",
+        "  (x, y) REFERENCES users(b, a) ON DELETE CASCADE",
+        "Referenced by:",
+        "  items(owner) REFERENCES ORDERS(id)",
+        "Triggers:",
+        "  noted AFTER UPDATE OF x ON Orders",
+    ];
+    assert_eq!(ctl(&cluster, 0, &["shell", "shop"], script).out.lines().collect::<Vec<_>>(), expected);
+    let lists = ".mode list\n.headers off\n\\dt *er*\n.indexes users\n";
+    assert_eq!(ctl(&cluster, 0, &["shell", "shop"], lists).out, "orders\nusers\nsqlite_autoindex_users_1|users\n");
+    let items = "CREATE TABLE items(owner REFERENCES ORDERS(id));\n";
+    assert_eq!(ctl(&cluster, 0, &["shell", "shop"], ".sch it%").out, items);
+    assert!(ctl(&cluster, 1, &["shell", "shop"], "SHOW TABLES;").errors.contains("did you mean .tables?"));
+}
+
+#[test]
+fn results_go_to_files_but_a_file_starts_no_program() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "t(x)");
+    let file = |name: &str| std::fs::read_to_string(cluster.directory().join(name)).ok();
+    let script = "INSERT INTO t VALUES(1) RETURNING x;\n.once 'a b'\n.mode markdown\nSELECT 'a|b' AS x, NULL AS y;\n\
+                  .mode tabs\n\\t on\nSELECT 2, NULL;\n\\o all\n.nullvalue -\nSELECT 3, NULL;\n\
+                  INSERT INTO t VALUES(4) RETURNING x;\n.output\nSELECT 5;";
+    assert_eq!(ctl(&cluster, 0, &["shell", "shop"], script).out, "{\"x\":1}\n2\t\n5\n");
+    assert_eq!(file("a b").as_deref(), Some("| x | y |\n| --- | --- |\n| a\\|b | NULL |\n"));
+    assert_eq!(file("all").as_deref(), Some("3\t-\n4\n"));
+    for command in ["\\! touch ran", ".sys touch ran", ".once |touch ran", ".output '|touch ran'"] {
+        assert!(ctl(&cluster, 1, &["shell", "shop"], command).errors.contains("typed on a terminal"), "{command}");
+    }
+    assert_eq!(file("ran"), None);
+}
+
+#[test]
 fn begin_opens_a_transaction() {
     let cluster = one_replica();
     cluster.create_with("shop", "t(x)");
@@ -316,6 +373,44 @@ impl Terminal {
     fn enter(&mut self, text: &str) {
         self.keyboard.write_all(format!("{text}\r").as_bytes()).expect("the shell reads");
     }
+}
+
+#[test]
+fn an_unfinished_statement_shows_itself_and_swallows_nothing() {
+    let cluster = one_replica();
+    cluster.create_with("shop", "users(id, name)");
+    let mut command = cluster.d3bctl();
+    command.args(["shell", "shop"]).env("VISUAL", "sed -i s/40/50/");
+    let mut terminal = Terminal::start(command, &cluster.directory().join("state"));
+    terminal.see("shop> ");
+    let wide: Vec<String> = (1..=40).map(|n| format!("{n} AS column_{n}")).collect();
+    let wide = format!("SELECT {};", wide.join(", "));
+    let steps: &[(&str, &[&str])] = &[
+        ("SELECT 40 + 2 AS n", &[" ...> ", "waiting for ;"]),
+        (".tables", &["users", " ...> "]),
+        ("\\gx", &["n = 42", "shop> "]),
+        ("\\e", &["SELECT 50 + 2 AS n", " ...> "]),
+        (";", &["52", "shop> "]),
+        ("SELECT 'a", &["'...> "]),
+        ("\\q", &["within an open '", "'...> "]),
+        ("'", &[" ...> "]),
+        ("exit", &["exit is now a part of the unfinished statement", " ...> "]),
+        ("\\r", &["shop> "]),
+        // Lines that are typed ahead.
+        ("SELECT 100\r+ 1;\rSELECT 200 + 2;", &["101", "202", "shop> "]),
+        // A pasted text ends at its first error.
+        ("\x1b[200~SELECT x;\nDROP TABLE users;\x1b[201~", &["no such column", "were not run", "shop> "]),
+        (&wide, &["column_40 = 40", "shop> "]),
+        ("SELECT 'a' || 'b' \\g |tr a-z A-Z", &["AB", "shop> "]),
+        ("BEGIN; CREATE TABLE fresh(x); \\dt", &["fresh\r\nusers", "shop*> "]),
+        ("SELECT", &["  ...> "]),
+        (".quit", &["was not run", "rolled back"]),
+    ];
+    for (line, texts) in steps {
+        terminal.enter(line);
+        texts.iter().for_each(|text| terminal.see(text));
+    }
+    assert!(terminal.shell.wait_for_end().success());
 }
 
 #[test]

@@ -7,15 +7,17 @@ use d3b::json::{self, ObjectKeys};
 use d3b::{Value, ValueRef, csv};
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-use super::SheetStyle;
+use super::{Records, SheetStyle, TableLayout};
 use crate::cli::Format;
 
 /// The number of rows that are aligned together. If a later row needs wider columns, the alignment changes there.
 const BLOCK_ROWS: usize = 1_000;
 /// The number of bytes of a BLOB that a table shows.
 const BLOB_SHOWN_MAX: usize = 16;
-/// Columns are not cut to less than this width.
+/// Texts are not cut to less than this width.
 const CUT_WIDTH_MIN: usize = 8;
+/// The width of texts in a table that is too wide anyway.
+const SCROLLED_WIDTH: usize = 40;
 /// How NULL is written, in grey if there are colours.
 const NULL: &str = "NULL";
 
@@ -27,9 +29,8 @@ pub struct Sheet {
     keys: ObjectKeys,
     style: SheetStyle,
     /// How NULL is written.
-    null: &'static str,
-    rows: u64,
-    /// Whether the names of the columns are written.
+    null: String,
+    /// Whether the names of the columns are written, or the first row of [`Format::Line`].
     headed: bool,
     /// The rows of a table that are not written yet.
     block: Vec<Vec<Value>>,
@@ -43,22 +44,29 @@ impl Sheet {
         let widths = columns.iter().map(|name| escaped(name, false).width()).collect();
         let keys = ObjectKeys::new(&columns);
         let numeric = vec![false; columns.len()];
-        Sheet { format, columns, keys, style, null: NULL, rows: 0, headed: false, block: Vec::new(), widths, numeric }
+        let format = if format == Format::Table && style.records == Records::Always { Format::Line } else { format };
+        // As in sqlite3 and psql, NULL is nothing between separators.
+        let is_separated = format == Format::Table && matches!(style.layout, TableLayout::Separated(_));
+        let null = escaped(style.null.as_deref().unwrap_or(if is_separated { "" } else { NULL }), false);
+        Sheet { format, columns, keys, style, null, headed: false, block: Vec::new(), widths, numeric }
     }
 
     /// Writes NULL as nothing. For lists of d3bctl itself, where NULL only means that there is no value.
     pub fn blank(mut self) -> Sheet {
-        self.null = "";
+        self.null.clear();
         self
     }
 
     fn cell(&self, value: &Value) -> String {
-        if *value == Value::Null { self.null.to_owned() } else { cell(value) }
+        if *value == Value::Null { self.null.clone() } else { cell(value) }
     }
 
     pub(super) fn row(&mut self, out: &mut impl Write, values: Vec<Value>) -> io::Result<()> {
-        self.rows += 1;
         match self.format {
+            Format::Table if self.style.layout != TableLayout::Aligned => {
+                self.head(out)?;
+                self.separated(out, values.iter().map(|value| self.whole(value, false)))
+            }
             Format::Table => {
                 self.block.push(values);
                 if self.block.len() >= BLOCK_ROWS { self.flush(out) } else { Ok(()) }
@@ -110,7 +118,19 @@ impl Sheet {
                 *numeric = first.is_some_and(is_number) && values.all(is_number);
             }
         }
-        self.cut_widths();
+        self.choose_widths();
+        let is_too_wide = |widths: &[usize]| self.style.width.is_some_and(|width| table_width(widths) > width);
+        let cut = self.cut_widths();
+        let as_records = match self.style.records {
+            Records::IfTooWide => is_too_wide(&self.widths),
+            Records::IfCuttingFails => is_too_wide(&cut),
+            Records::Never | Records::Always => false,
+        };
+        if as_records && !self.headed {
+            self.format = Format::Line;
+            return block.iter().try_for_each(|values| self.lines(out, values));
+        }
+        self.widths = cut;
         self.head(out)?;
         for (values, cells) in block.iter().zip(&cells) {
             self.aligned(out, cells, |index| values.get(index) == Some(&Value::Null))?;
@@ -118,27 +138,35 @@ impl Sheet {
         Ok(())
     }
 
-    /// Makes the widest columns of text narrower until the table has the width of the style, if that is possible.
-    fn cut_widths(&mut self) {
-        let Some(width) = self.style.width else { return };
-        let room = width.saturating_sub(2 * self.widths.len().saturating_sub(1)).max(CUT_WIDTH_MIN);
-        for (width, _) in self.widths.iter_mut().zip(&self.numeric).filter(|(_, numeric)| !**numeric) {
-            *width = room.min(*width);
-        }
-        loop {
-            let excess = self.widths.iter().sum::<usize>().saturating_sub(room);
-            let texts = self.widths.iter_mut().zip(&self.numeric).filter(|(_, numeric)| !**numeric);
-            let mut texts: Vec<&mut usize> = texts.map(|(width, _)| width).collect();
-            texts.sort_unstable_by(|one, other| other.cmp(one));
-            let next = texts.get(1).map_or(0, |width| **width).max(CUT_WIDTH_MIN);
-            match texts.first_mut() {
-                Some(widest) if excess > 0 && **widest > CUT_WIDTH_MIN => {
-                    // Down to the next column, or by one if they are equal.
-                    **widest = (**widest - excess.min(**widest)).max(next.min(**widest - 1));
-                }
-                _ => return,
+    /// The width that the style gives to a column; 0 if it gives none.
+    fn chosen_width(&self, index: usize) -> isize {
+        self.style.column_widths.get(index).copied().unwrap_or_default()
+    }
+
+    /// Applies the widths of the style. A number that is cut would look like another number, so its column only grows.
+    fn choose_widths(&mut self) {
+        for index in 0..self.widths.len() {
+            match self.chosen_width(index).unsigned_abs() {
+                0 => {}
+                chosen if self.numeric[index] => self.widths[index] = self.widths[index].max(chosen),
+                chosen => self.widths[index] = chosen,
             }
         }
+    }
+
+    /// The widths with the longest texts cut, until the table has the width of the style if that is possible.
+    fn cut_widths(&self) -> Vec<usize> {
+        let Some(room) = self.style.width else { return self.widths.clone() };
+        let least = |(index, name): (usize, &String)| {
+            let is_fixed = self.numeric[index] || self.chosen_width(index) != 0;
+            if is_fixed { self.widths[index] } else { escaped(name, false).width() }
+        };
+        let least: Vec<usize> = self.columns.iter().enumerate().map(least).collect();
+        let cut_to = |limit: usize| -> Vec<usize> {
+            self.widths.iter().zip(&least).map(|(width, least)| limit.max(*least).min(*width)).collect()
+        };
+        let fitting = (CUT_WIDTH_MIN..=room).rev().map(cut_to).find(|widths| table_width(widths) <= room);
+        fitting.unwrap_or_else(|| cut_to(SCROLLED_WIDTH))
     }
 
     /// Writes the names of the columns, but only once.
@@ -147,6 +175,11 @@ impl Sheet {
             return Ok(());
         }
         match self.format {
+            Format::Table if self.style.layout != TableLayout::Aligned => {
+                self.separated(out, self.columns.iter().map(|name| escaped(name, false)))?;
+                let rules = self.columns.iter().map(|_| "---".to_owned());
+                if self.style.layout == TableLayout::Markdown { self.separated(out, rules) } else { Ok(()) }
+            }
             Format::Table => {
                 let names: Vec<String> = self.columns.iter().map(|name| escaped(name, false)).collect();
                 self.aligned(out, &names, |_| false)?;
@@ -172,30 +205,54 @@ impl Sheet {
             let space = " ".repeat(self.widths[index].saturating_sub(cell.width()));
             let grey = self.style.color && is_null(index);
             let cell = if grey { format!("\x1b[2m{cell}\x1b[0m") } else { cell.to_string() };
-            line.extend(if self.numeric[index] { [space, cell] } else { [cell, space] });
+            line.extend(if self.numeric[index] || self.chosen_width(index) < 0 {
+                [space, cell]
+            } else {
+                [cell, space]
+            });
         }
         writeln!(out, "{}", line.trim_end_matches(' '))
     }
 
+    fn separated(&self, out: &mut impl Write, cells: impl Iterator<Item = String>) -> io::Result<()> {
+        match self.style.layout {
+            TableLayout::Separated(between) => {
+                writeln!(out, "{}", cells.collect::<Vec<_>>().join(&between.to_string()))
+            }
+            TableLayout::Markdown | TableLayout::Aligned => {
+                writeln!(out, "| {} |", cells.map(|cell| cell.replace('|', "\\|")).collect::<Vec<_>>().join(" | "))
+            }
+        }
+    }
+
+    /// A value of which nothing is left out.
+    fn whole(&self, value: &Value, keep_lines: bool) -> String {
+        match value {
+            Value::Text(text) if *text != self.null || text.is_empty() => escaped(text, keep_lines),
+            Value::Blob(bytes) => hexadecimal(bytes),
+            Value::Null | Value::Integer(_) | Value::Real(_) | Value::Text(_) => self.cell(value),
+        }
+    }
+
     /// Writes a row as lines of `name = value`, with an empty line between rows.
-    fn lines(&self, out: &mut impl Write, values: &[Value]) -> io::Result<()> {
-        if self.rows > 1 && self.style.headers {
+    fn lines(&mut self, out: &mut impl Write, values: &[Value]) -> io::Result<()> {
+        if std::mem::replace(&mut self.headed, true) && self.style.headers {
             writeln!(out)?;
         }
         let names: Vec<String> = self.columns.iter().map(|name| escaped(name, false)).collect();
         let width = names.iter().map(|name| name.width()).max().unwrap_or_default();
         for (name, value) in names.iter().zip(values) {
             let space = " ".repeat(width - name.width());
-            let text = match value {
-                Value::Text(text) if text != NULL => escaped(text, true),
-                Value::Blob(bytes) => hexadecimal(bytes),
-                Value::Null | Value::Integer(_) | Value::Real(_) | Value::Text(_) => self.cell(value),
-            };
+            let text = self.whole(value, true);
             let label = if self.style.headers { format!("{space}{name} = ") } else { String::new() };
             writeln!(out, "{label}{text}")?;
         }
         Ok(())
     }
+}
+
+fn table_width(widths: &[usize]) -> usize {
+    widths.iter().sum::<usize>() + 2 * widths.len().saturating_sub(1)
 }
 
 /// The beginning of a cell that is wider than its column, with a mark.
@@ -265,7 +322,7 @@ mod tests {
     }
 
     fn written(format: Format, color: bool, columns: &[&str], rows: &[Vec<Value>]) -> String {
-        styled(format, SheetStyle { color, headers: true, width: None }, columns, rows)
+        styled(format, SheetStyle { color, ..SheetStyle::default() }, columns, rows)
     }
 
     fn styled(format: Format, style: SheetStyle, columns: &[&str], rows: &[Vec<Value>]) -> String {
@@ -369,8 +426,8 @@ mod tests {
 
     #[test]
     fn a_value_without_a_header_can_be_used_in_a_shell() {
-        let style = SheetStyle { color: false, headers: false, width: None };
-        let value = |format, text: &str| styled(format, style, &["n"], &[vec![Value::Text(text.to_owned())]]);
+        let style = SheetStyle { headers: false, ..SheetStyle::default() };
+        let value = |format, text: &str| styled(format, style.clone(), &["n"], &[vec![Value::Text(text.to_owned())]]);
         assert_eq!(value(Format::Csv, "7"), "7\n");
         assert_eq!(value(Format::Csv, "a\r\n"), "\"a\r\n\"\n");
         assert_eq!(value(Format::Line, "a,\"b\""), "a,\"b\"\n");
@@ -379,12 +436,34 @@ mod tests {
 
     #[test]
     fn a_table_fits_its_width() {
-        let style = SheetStyle { color: false, headers: true, width: Some(40) };
+        let style = SheetStyle { width: Some(40), ..SheetStyle::default() };
         let row = vec![Value::Integer(i64::MAX), text(&"\u{6f22}".repeat(40)), text(&"x".repeat(30)), text("short")];
-        let table = styled(Format::Table, style, &["id", "a", "b", "c"], &[row]);
+        let table = styled(Format::Table, style.clone(), &["id", "a", "b", "c"], &[row]);
         assert!(table.contains("9223372036854775807") && table.contains("short"), "{table}");
         let table = styled(Format::Table, style, &["a", "b"], &[vec![text(&"x".repeat(1_000_000)), text("short")]]);
         assert!(table.lines().all(|line| line.width() <= 40), "{table}");
         assert!(table.contains("\u{2026}  short"), "{table}");
+    }
+
+    #[test]
+    fn a_wide_table_keeps_the_names_of_its_columns() {
+        let names = ["a_long_name_of_column_1", "a_long_name_of_column_2"];
+        let table = |records, width| {
+            let style = SheetStyle { width: Some(width), records, ..SheetStyle::default() };
+            styled(Format::Table, style, &names, &[vec![text("a"), text(&"x".repeat(30))], vec![text("b"), text("c")]])
+        };
+        assert!(table(Records::Never, 20).starts_with(&names.join("  ")));
+        assert!(table(Records::IfCuttingFails, 48).contains("x\u{2026}\n"));
+        assert!(table(Records::IfTooWide, 55).starts_with(&names.join("  ")));
+        let records = table(Records::Always, 100);
+        assert!(records.contains("xxx\n\na_long_name_of_column_1 = b\n"), "{records}");
+        assert_eq!((&table(Records::IfCuttingFails, 47), &table(Records::IfTooWide, 54)), (&records, &records));
+    }
+
+    #[test]
+    fn a_chosen_width_cuts_no_number() {
+        let style = SheetStyle { column_widths: vec![2, 3, -4], headers: false, ..SheetStyle::default() };
+        let row = vec![Value::Integer(12_345), text("abcdef"), text("x"), text("whole")];
+        assert_eq!(styled(Format::Table, style, &["a", "b", "c", "d"], &[row]), "12345  ab\u{2026}     x  whole\n");
     }
 }

@@ -1,4 +1,4 @@
-//! The line editor: statements of several lines, history, completion, and colours.
+//! The line editor: history, completion, and colours.
 
 use std::borrow::Cow;
 use std::path::PathBuf;
@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use d3b::sql::{self, TokenKind};
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::{CmdKind, Highlighter};
-use rustyline::hint::Hinter;
+use rustyline::hint::{Hint, Hinter};
 use rustyline::history::DefaultHistory;
-use rustyline::validate::{ValidationContext, ValidationResult, Validator};
+use rustyline::validate::Validator;
 use rustyline::{CompletionType, Config, Context, Editor, Helper};
 
-use super::commands::{self, is_command};
+use super::names::{self, is_command};
 use crate::keywords::{KEYWORDS, is_keyword, quoted_name};
 use crate::tables::Tables;
 
@@ -20,11 +20,16 @@ const HISTORY_MAX: usize = 10_000;
 /// Statements with one of these words are not kept, because they may hold a secret.
 const SECRET_WORDS: &[&str] = &["passw", "pwd", "secret", "token", "credential", "api_key", "apikey"];
 
-/// What the editor knows about the database.
+/// What the editor knows about the database, and about the unfinished statement.
+#[derive(Default)]
 pub(super) struct Assistant {
     pub(super) tables: Tables,
     pub(super) databases: Vec<String>,
-    pub(super) color: bool,
+    /// The beginning of the quotes or of the comment within which the line begins; mostly empty.
+    pub(super) open_quote: &'static str,
+    /// What the unfinished statement waits for, if there is one.
+    pub(super) awaited: Option<&'static str>,
+    color: bool,
     files: FilenameCompleter,
 }
 
@@ -42,8 +47,7 @@ impl LineEditor {
             .completion_type(CompletionType::List)
             .build();
         let mut editor = Editor::with_config(config)?;
-        let (tables, databases, files) = (Tables::default(), Vec::new(), FilenameCompleter::new());
-        editor.set_helper(Some(Assistant { tables, databases, color, files }));
+        editor.set_helper(Some(Assistant { color, ..Assistant::default() }));
         let history = history_file();
         if let Some(history) = &history {
             // There is none before the first use.
@@ -62,17 +66,20 @@ impl LineEditor {
         Some((columns.into(), lines.into()))
     }
 
-    /// Reads a complete statement or command.
+    /// Reads a line, or several that were pasted or come from the history.
     pub(super) fn read(&mut self, prompt: &str) -> rustyline::Result<String> {
-        let text = self.editor.readline(prompt)?;
-        if !may_hold_secret(&text) && self.editor.add_history_entry(text.as_str())? {
+        self.editor.readline(prompt)
+    }
+
+    /// Adds a statement or command to the history.
+    pub(super) fn remember(&mut self, text: &str) {
+        if !may_hold_secret(text) && self.editor.add_history_entry(text).unwrap_or_default() {
             let kept = self.history.as_ref().map_or(Ok(()), |history| self.editor.append_history(history));
             if kept.is_err() {
                 // The history of this session still works.
                 self.history = None;
             }
         }
-        Ok(text)
     }
 }
 
@@ -89,34 +96,42 @@ fn may_hold_secret(text: &str) -> bool {
     SECRET_WORDS.iter().any(|word| text.contains(word))
 }
 
-/// Whether the editor should return the text, rather than begin another line.
-fn is_complete(text: &str) -> bool {
-    let mut rest = text.trim();
-    if is_command(rest) {
-        return true;
-    }
-    while let Some(length) = sql::first_complete(rest) {
-        rest = &rest[length..];
-    }
-    sql::is_blank(rest)
-}
-
 impl Helper for Assistant {}
 
-impl Hinter for Assistant {
-    type Hint = String;
+impl Validator for Assistant {}
+
+/// Stands in an empty line of an unfinished statement. No key makes it a part of the line.
+pub(super) struct WaitingHint(String);
+
+impl Hint for WaitingHint {
+    fn display(&self) -> &str {
+        &self.0
+    }
+
+    fn completion(&self) -> Option<&str> {
+        None
+    }
 }
 
-impl Validator for Assistant {
-    fn validate(&self, context: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
-        let complete = is_complete(context.input());
-        Ok(if complete { ValidationResult::Valid(None) } else { ValidationResult::Incomplete })
+impl Hinter for Assistant {
+    type Hint = WaitingHint;
+
+    fn hint(&self, line: &str, _: usize, _: &Context<'_>) -> Option<WaitingHint> {
+        let awaited = self.awaited.filter(|_| line.is_empty())?;
+        Some(WaitingHint(format!("  waiting for {awaited}  (Ctrl-C drops the statement)")))
     }
 }
 
 impl Highlighter for Assistant {
     fn highlight<'l>(&self, line: &'l str, _: usize) -> Cow<'l, str> {
-        if !self.color || is_command(line) { Cow::Borrowed(line) } else { Cow::Owned(highlighted(line)) }
+        if !self.color || is_command(line) {
+            return Cow::Borrowed(line);
+        }
+        Cow::Owned(highlighted(&format!("{}{line}", self.open_quote)).replacen(self.open_quote, "", 1))
+    }
+
+    fn highlight_hint<'h>(&self, hint: &'h str) -> Cow<'h, str> {
+        if self.color { Cow::Owned(format!("\x1b[2m{hint}\x1b[0m")) } else { Cow::Borrowed(hint) }
     }
 
     fn highlight_char(&self, _: &str, _: usize, kind: CmdKind) -> bool {
@@ -150,8 +165,8 @@ impl Completer for Assistant {
 
     fn complete(&self, line: &str, at: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
         let before = &line[..at];
-        let command = before.split_whitespace().next().unwrap_or_default();
-        if is_command(before) && matches!(command, ".read" | ".import" | "\\i") && before.contains(' ') {
+        let takes_files = matches!(names::split(before).0, ".read" | ".import" | ".output" | ".once" | ".cd" | "\\e");
+        if takes_files && before.contains(' ') {
             return self.files.complete_path(line, at);
         }
         let (start, words) = self.candidates(before);
@@ -170,9 +185,9 @@ impl Assistant {
         let quoted = |names: &mut dyn Iterator<Item = &str>| names.filter(fits).map(quoted_name).collect();
         if is_command(before) {
             let Some((command, _)) = before.split_once(' ') else {
-                return (0, commands::names().filter(|name| name.starts_with(before)).map(str::to_owned).collect());
+                return (0, names::all().filter(|name| name.starts_with(before)).map(str::to_owned).collect());
             };
-            let databases = matches!(command, ".open" | ".use" | "\\c");
+            let databases = names::split(command).0 == ".open";
             let names = if databases {
                 self.databases.iter().map(String::as_str).filter(fits).map(str::to_owned).collect()
             } else {
@@ -207,12 +222,7 @@ mod tests {
         let columns = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let tables =
             [("orders".to_owned(), columns(&["id", "user"])), ("users".to_owned(), columns(&["id", "full name"]))];
-        Assistant {
-            tables: Tables::from_iter(tables),
-            databases: vec!["shop".to_owned()],
-            color: true,
-            files: FilenameCompleter::new(),
-        }
+        Assistant { tables: Tables::from_iter(tables), databases: vec!["shop".to_owned()], ..Assistant::default() }
     }
 
     #[track_caller]
@@ -230,18 +240,6 @@ mod tests {
         check(".ta", &[".tables"]);
         check(".open s", &["shop"]);
         check(".schema o", &["orders"]);
-    }
-
-    #[test]
-    fn a_statement_may_have_several_lines() {
-        for text in ["", "  ", ".tables", "\\dt", "SELECT 1;", "SELECT 1; -- done", "quit"] {
-            assert!(is_complete(text), "{text}");
-        }
-        for text in
-            ["SELECT 1", "SELECT ';", "SELECT 1; SELECT", "/* a", "CREATE TRIGGER a INSERT ON t BEGIN SELECT 1;"]
-        {
-            assert!(!is_complete(text), "{text}");
-        }
     }
 
     #[test]

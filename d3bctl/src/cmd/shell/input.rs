@@ -14,10 +14,10 @@ use d3b::script::{ScriptControl, ScriptError, ScriptReader, ScriptSetting};
 use d3b::{Code, sql};
 
 use super::Shell;
-use super::commands::is_command;
+use super::names::{self, is_command};
 use super::pending::{GROUP_BYTES, InputStatement, Spool, committed};
 use crate::cmd::{query, script};
-use crate::error::{CliError, at, rejected};
+use crate::error::{CliError, ErrorPlace, at, rejected};
 use crate::session::{CATALOGUE, print_error};
 
 /// Up to this many statements are sent one by one, so that the log shows each of them.
@@ -46,6 +46,17 @@ impl Shell {
     /// Runs an input, with the files that it reads. `source` stands before the numbers of its lines; `None` if a person types it.
     pub(super) fn run_input(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
         let read = self.read(input, source);
+        self.end_input(read)
+    }
+
+    /// Runs a command that a person has typed, with the files that it reads.
+    pub(super) fn run_command(&mut self, line: &str) -> Result<(), CliError> {
+        let done = self.command(line);
+        self.end_input(done)
+    }
+
+    /// Sends what is left of an input. `read` is the result of reading it.
+    fn end_input(&mut self, read: Result<(), CliError>) -> Result<(), CliError> {
         let sent = self.send_committed();
         let is_open = std::mem::take(&mut self.pending).nesting.is_open();
         sent.and(read)?;
@@ -57,7 +68,7 @@ impl Shell {
         for statement in ScriptReader::new(input) {
             match statement {
                 Ok(command) if is_command(command.sql.trim()) => {
-                    if command.sql.starts_with(".read") { self.send_committed() } else { self.catch_up() }?;
+                    if names::split(&command.sql).0 == ".read" { self.send_committed() } else { self.catch_up() }?;
                     let done = self.command(&command.sql);
                     done.map_err(|error| script::locate(error, &command, source.as_deref(), &self.session, ""))?;
                 }
@@ -187,7 +198,8 @@ impl Shell {
         let Some(response) = script::send(request, &self.session)? else { return Ok(()) };
         self.follow(&response);
         self.is_stale = true;
-        (self.last_insert_rowid, self.changes) = query::show_results(response, &self.session, &mut self.output())?;
+        (self.last_insert_rowid, self.changes) =
+            query::show_results(response, &self.session, &mut self.screen.output())?;
         Ok(())
     }
 
@@ -230,7 +242,9 @@ impl Shell {
     }
 
     fn locate(&self, error: CliError, input: &InputStatement) -> CliError {
-        script::locate(error, &input.statement, input.source.as_deref(), &self.session, self.db().unwrap_or_default())
+        let db = self.db().unwrap_or_default();
+        let error = script::locate(error, &input.statement, input.source.as_deref(), &self.session, db);
+        ErrorPlace { suggestion: names::instead_of(&input.statement.sql), ..ErrorPlace::default() }.of(error)
     }
 }
 

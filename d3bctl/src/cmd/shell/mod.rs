@@ -1,33 +1,34 @@
 //! `shell`: runs SQL statements and commands that the user types, or that come from a file or pipe.
 
 mod commands;
+mod conversation;
+mod describe;
+mod draft;
 mod editor;
 mod input;
+mod names;
 mod pager;
 mod pending;
+mod screen;
 mod transaction;
+mod words;
 
-use std::io::{self, BufReader, IsTerminal as _, Write};
+use std::io::{self, BufReader, IsTerminal as _};
 
 use d3b::client::Response;
 use d3b::sql;
-use rustyline::error::ReadlineError;
 
 use super::query;
-use crate::cli::{self, Format};
-use crate::error::{CliError, EXIT_PIPE, rejected};
-use crate::output::{Output, SheetStyle};
+use crate::cli;
+use crate::error::{CliError, rejected};
 use crate::place::suggest_database;
-use crate::report::report;
 use crate::results;
 use crate::session::{Session, print_error};
-use crate::signals;
-use crate::tables::Tables;
 use crate::transfer::BUFFER_BYTES;
-use editor::LineEditor;
+use conversation::Conversation;
 use input::Pausing;
-use pager::Pager;
 use pending::{PendingStatements, ShellSettings};
+use screen::ShellScreen;
 use transaction::ShellTransaction;
 
 const CUT_OFF: &str = "the input ends within a transaction, which was rolled back";
@@ -45,11 +46,8 @@ struct Shell {
     last_insert_rowid: i64,
     /// How many rows the last INSERT, UPDATE or DELETE has changed.
     changes: u64,
-    format: Format,
-    headers: bool,
+    screen: ShellScreen,
     timer: bool,
-    /// The columns and lines of the terminal; `None` if the shell does not talk to a person.
-    terminal: Option<(usize, usize)>,
     /// How many files are being read by `.read`.
     depth: u32,
     /// Whether the editor has to learn the names of tables again.
@@ -67,10 +65,8 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
         settings: ShellSettings::default(),
         last_insert_rowid: 0,
         changes: 0,
-        format: session.settings.format,
-        headers: true,
+        screen: ShellScreen::new(&session.settings),
         timer: false,
-        terminal: None,
         depth: 0,
         is_stale: true,
         quit: false,
@@ -79,7 +75,7 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
         shell.open(db)?;
     }
     if io::stdin().is_terminal() && io::stdout().is_terminal() {
-        return shell.interact();
+        return Conversation::new(shell)?.run();
     }
     let input = BufReader::with_capacity(BUFFER_BYTES, Pausing { input: io::stdin().lock(), has_paused: false });
     let result = shell.run_input(input, Some("line"));
@@ -103,67 +99,6 @@ impl Shell {
         self.settings = ShellSettings::default();
         self.is_stale = true;
         Ok(())
-    }
-
-    /// Talks to a person until the end of the input.
-    fn interact(&mut self) -> Result<(), CliError> {
-        let failed = |error: ReadlineError| CliError::Input(io::Error::other(error));
-        let color = self.session.settings.color;
-        let mut editor = LineEditor::new(color).map_err(failed)?;
-        self.session.note("A statement ends with ; and .help lists the commands.");
-        while !self.quit {
-            self.renew_client();
-            self.teach(&mut editor);
-            let text = match editor.read(&self.prompt()) {
-                Ok(text) => text,
-                Err(ReadlineError::Interrupted) => continue,
-                Err(ReadlineError::Eof) => break,
-                Err(error) => return Err(failed(error)),
-            };
-            self.terminal = editor.dimensions();
-            // A signal may have come while the user was typing.
-            self.renew_client();
-            match self.run_input(text.as_bytes(), None) {
-                Err(_) if self.session.client.is_stopped() => {
-                    print_error("interrupted; a write may have taken effect");
-                }
-                // The user has left the pager before the end.
-                Err(error) if error.exit_code() == EXIT_PIPE => {}
-                Err(error) => report(&error, color, self.session.settings.flags.verbose),
-                Ok(()) => {}
-            }
-        }
-        if self.abandon() {
-            print_error("notice: the open transaction was rolled back");
-        }
-        signals::set_interruptible(None);
-        Ok(())
-    }
-
-    /// Makes the client work again after Ctrl-C.
-    fn renew_client(&mut self) {
-        if self.session.client.is_stopped() {
-            self.session.client = self.session.client.renewed();
-        }
-        signals::set_interruptible(Some(self.session.client.clone()));
-    }
-
-    /// The prompt has a star while a transaction is open.
-    fn prompt(&self) -> String {
-        let star = if self.transaction.is_some() { "*" } else { "" };
-        format!("{}{star}> ", self.db.as_deref().unwrap_or("d3b"))
-    }
-
-    /// Tells the editor the names that it can complete, if they may have changed.
-    fn teach(&mut self, editor: &mut LineEditor) {
-        if !std::mem::take(&mut self.is_stale) {
-            return;
-        }
-        let Some(assistant) = editor.assistant() else { return };
-        // Without an answer, the editor completes only keywords.
-        let tables = self.db.as_ref().map(|db| Tables::fetch(&self.session, db));
-        assistant.tables = tables.and_then(Result::ok).unwrap_or_default();
-        assistant.databases = self.session.database_names().unwrap_or_default();
     }
 
     /// Runs a statement in a transaction of its own, because only a transaction knows what was inserted or changed before.
@@ -195,7 +130,7 @@ impl Shell {
         let Some(response) = self.send_query(sql)? else { return Ok(()) };
         self.follow(&response);
         self.is_stale |= sql::begins_with(sql, &["CREATE", "ALTER", "DROP"]);
-        let (summary, end) = query::show(response, &self.session, &mut self.output())?;
+        let (summary, end) = query::show(response, &self.session, &mut self.screen.output())?;
         // Without a transaction, 0 means that this statement has inserted nothing.
         if end.last_insert_rowid != 0 {
             self.last_insert_rowid = end.last_insert_rowid;
@@ -218,18 +153,5 @@ impl Shell {
             let first = self.session.client.endpoints()[0].clone();
             self.session.client = self.session.client.avoiding(&first);
         }
-    }
-
-    fn output(&self) -> Output {
-        self.output_as(self.format)
-    }
-
-    fn output_as(&self, format: Format) -> Output {
-        let out: Box<dyn Write> = match self.terminal {
-            Some((_, lines)) => Box::new(Pager::new(lines)),
-            None => Box::new(io::stdout()),
-        };
-        let width = self.terminal.map(|(columns, _)| columns);
-        Output::to(out, format, SheetStyle { color: self.session.settings.color, headers: self.headers, width })
     }
 }

@@ -1,7 +1,12 @@
 //! Shows output that is longer than the terminal in a pager.
 
 use std::io::{self, Write};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
+
+use crate::signals;
+
+/// Shows the output also on a machine without less.
+const PAGER_DEFAULT: &str = "command -v less >/dev/null && exec less; exec cat";
 
 /// Collects output until it has more lines than the terminal. Only then the pager starts. Dropping it shows the rest,
 /// and waits until the user leaves the pager.
@@ -21,11 +26,13 @@ impl Pager {
     /// Starts the program that PAGER names, or else less.
     fn start() -> io::Result<Child> {
         let program = std::env::var("PAGER").ok().filter(|pager| !pager.trim().is_empty());
-        let mut command = Command::new("sh");
-        command.arg("-c").arg(program.as_deref().unwrap_or("less")).stdin(Stdio::piped());
+        // With the trap, Ctrl-C does not end `sh` while the pager still uses the terminal.
+        let mut command =
+            signals::program(&program.map_or_else(|| PAGER_DEFAULT.to_owned(), |pager| format!("trap : INT; {pager}")));
+        command.stdin(Stdio::piped());
         if std::env::var_os("LESS").is_none() {
-            // Show colours, cut long lines, and leave the text on the screen.
-            command.env("LESS", "RSX");
+            // Show colours, cut long lines, leave the text on the screen, and say how to go on.
+            command.env("LESS", "RSXPs?e(END) .Space and the arrow keys scroll, q returns to the shell");
         }
         command.spawn()
     }

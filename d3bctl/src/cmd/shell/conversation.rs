@@ -1,0 +1,238 @@
+//! The shell on a terminal: reads lines from a person, and runs what they complete.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use d3b::sql;
+use rustyline::error::ReadlineError;
+use unicode_width::UnicodeWidthStr as _;
+
+use super::draft::{Draft, DraftStep};
+use super::editor::LineEditor;
+use super::screen::Redirection;
+use super::words::path;
+use super::{Shell, names, pending};
+use crate::credentials::variable;
+use crate::error::{CliError, EXIT_PIPE, Exit, at, rejected};
+use crate::output::{Records, escaped};
+use crate::report::report;
+use crate::session::print_error;
+use crate::signals;
+use crate::tables::Tables;
+
+pub(super) struct Conversation {
+    shell: Shell,
+    editor: LineEditor,
+    draft: Draft,
+    /// The statements that ran last.
+    last: String,
+    /// Whether the last step has run only queries, so that an interruption leaves no doubt.
+    only_reads: bool,
+    /// The rest of a text with several lines: one that was pasted, or that comes from the history or from `\e`.
+    lines: VecDeque<String>,
+}
+
+fn unreadable(error: ReadlineError) -> CliError {
+    CliError::Input(io::Error::other(error))
+}
+
+impl Conversation {
+    pub fn new(shell: Shell) -> Result<Conversation, CliError> {
+        let editor = LineEditor::new(shell.session.settings.color).map_err(unreadable)?;
+        Ok(Conversation {
+            shell,
+            editor,
+            draft: Draft::default(),
+            last: String::new(),
+            only_reads: false,
+            lines: VecDeque::new(),
+        })
+    }
+
+    /// Talks to a person until the end of the input.
+    pub fn run(mut self) -> Result<(), CliError> {
+        self.shell.session.note("A statement ends with ; and .help lists the commands.");
+        if self.shell.db.is_none() {
+            self.shell.session.note(".databases lists the databases, and .open DB chooses one.");
+        }
+        while !self.shell.quit {
+            self.renew_client();
+            if let Some(line) = self.lines.pop_front() {
+                self.take(&line);
+                continue;
+            }
+            self.teach();
+            match self.editor.read(&self.prompt()) {
+                Ok(text) => self.lines.extend(text.split('\n').map(str::to_owned)),
+                Err(ReadlineError::Interrupted) => self.drop_draft(),
+                Err(ReadlineError::Eof) => break,
+                Err(error) => return Err(unreadable(error)),
+            }
+            self.shell.screen.terminal = self.editor.dimensions();
+        }
+        if !self.draft.text.is_empty() {
+            print_error("notice: the unfinished statement was not run");
+            self.drop_draft();
+        }
+        self.renew_client();
+        if self.shell.abandon() {
+            print_error("notice: the open transaction was rolled back");
+        }
+        signals::set_interruptible(None);
+        Ok(())
+    }
+
+    /// Makes the client work again after Ctrl-C.
+    fn renew_client(&mut self) {
+        let client = &mut self.shell.session.client;
+        if client.is_stopped() {
+            *client = client.renewed();
+        }
+        signals::set_interruptible(Some(client.clone()));
+    }
+
+    /// The prompt has a star while a transaction is open, and dots within a statement.
+    fn prompt(&self) -> String {
+        let star = if self.shell.transaction.is_some() { "*" } else { "" };
+        let name = format!("{}{star}", self.shell.db.as_deref().unwrap_or("d3b"));
+        if self.draft.text.is_empty() {
+            return format!("{name}> ");
+        }
+        let dots = format!("{}...", self.draft.open_quote().unwrap_or_default());
+        format!("{dots:>width$}> ", width = name.width())
+    }
+
+    /// Tells the editor what the statement waits for, and the names that it can complete if they may have changed.
+    fn teach(&mut self) {
+        let Some(assistant) = self.editor.assistant() else { return };
+        assistant.open_quote = self.draft.open_quote().unwrap_or_default();
+        assistant.awaited = (!self.draft.text.is_empty()).then(|| self.draft.awaited());
+        if std::mem::take(&mut self.shell.is_stale) {
+            // Without an answer, the editor completes only keywords.
+            let tables = self.shell.db.as_ref().map(|db| Tables::fetch(&self.shell.session, db));
+            assistant.tables = tables.and_then(Result::ok).unwrap_or_default();
+            assistant.databases = self.shell.session.database_names().unwrap_or_default();
+        }
+    }
+
+    /// Takes a line. After an error, the lines that came with it are dropped, because they may depend on it.
+    fn take(&mut self, line: &str) {
+        let done = self.draft.add(line).into_iter().try_for_each(|step| match step {
+            DraftStep::Run(sql) => self.run_sql(sql, ""),
+            DraftStep::Command(line) if names::takes_draft(&line) => self.draft_command(&line),
+            DraftStep::Command(line) => {
+                self.editor.remember(&line);
+                self.only_reads = false;
+                self.shell.run_command(&line)
+            }
+            DraftStep::Notice(notice) => {
+                print_error(&format!("notice: {}", escaped(&notice, false)));
+                Ok(())
+            }
+        });
+        let session = &self.shell.session;
+        match done {
+            Ok(()) => return,
+            Err(_) if session.client.is_stopped() && self.only_reads => print_error("interrupted"),
+            Err(_) if session.client.is_stopped() => print_error("interrupted; a write may have taken effect"),
+            // The user has left the pager before the end.
+            Err(error) if error.exit_code() == EXIT_PIPE => {}
+            Err(error) => report(&session.explain(error), session.settings.color, session.settings.flags.verbose),
+        }
+        if std::mem::take(&mut self.lines).iter().any(|line| !line.trim().is_empty()) {
+            print_error("notice: the lines after this one were not run");
+        }
+    }
+
+    /// Runs statements. The history gets them with the command that has ended them.
+    fn run_sql(&mut self, sql: String, command: &str) -> Result<(), CliError> {
+        if sql::is_blank(&sql) {
+            return Ok(());
+        }
+        self.editor.remember(format!("{sql} {command}").trim_end());
+        self.only_reads = sql::statements(&sql).all(pending::only_reads);
+        self.last = sql;
+        self.shell.run_input(self.last.as_bytes(), None)
+    }
+
+    /// The history keeps a dropped statement, so that the user can get it back.
+    fn drop_draft(&mut self) {
+        self.editor.remember(&self.draft.take());
+    }
+
+    /// Runs a command that works on the unfinished statement, or else on the last one.
+    fn draft_command(&mut self, line: &str) -> Result<(), CliError> {
+        let draft = self.draft.take();
+        let sql = if draft.is_empty() { self.last.clone() } else { draft.clone() };
+        let keep = |own: &mut Draft| own.text.extend((!draft.is_empty()).then(|| format!("{draft}\n")));
+        match names::split(line) {
+            ("\\r", _) => self.editor.remember(&draft),
+            ("\\e", file) => match edit(&sql, file) {
+                Ok(Some(text)) => {
+                    print_error(&escaped(&text, true));
+                    text.lines().rev().for_each(|line| self.lines.push_front(line.to_owned()));
+                }
+                Ok(None) => {
+                    keep(&mut self.draft);
+                    print_error("notice: nothing was saved, so nothing was run");
+                }
+                Err(error) => {
+                    keep(&mut self.draft);
+                    return Err(error);
+                }
+            },
+            _ if sql.is_empty() => return Err(rejected("there is no statement yet")),
+            ("\\p", _) => {
+                keep(&mut self.draft);
+                print_error(&escaped(&sql, true));
+            }
+            (name, file) => {
+                if !file.is_empty() {
+                    let opened = Redirection::open(file).inspect_err(|_| keep(&mut self.draft))?;
+                    self.shell.screen.once = Some(opened);
+                }
+                let before = self.shell.screen.style.records;
+                if name == "\\gx" {
+                    self.shell.screen.style.records = Records::Always;
+                }
+                let done = self.run_sql(sql, line);
+                self.shell.screen.style.records = before;
+                // A statement that has failed leaves its file unused.
+                self.shell.screen.once.take_if(|_| !file.is_empty());
+                return done;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Lets the user change a file, or else a statement. Returns the text if the user has saved it.
+fn edit(sql: &str, file: &str) -> Result<Option<String>, CliError> {
+    if !file.is_empty() {
+        return edit_file(&path(file));
+    }
+    let write = || {
+        let file = tempfile::Builder::new().prefix("d3b-").suffix(".sql").tempfile()?;
+        std::fs::write(&file, format!("{sql}\n"))?;
+        // Saving changes the time also where the file system counts whole seconds.
+        File::set_modified(file.as_file(), SystemTime::now() - Duration::from_secs(10))?;
+        Ok(file)
+    };
+    edit_file(write().map_err(at(std::env::temp_dir()))?.path())
+}
+
+fn edit_file(path: &Path) -> Result<Option<String>, CliError> {
+    let modified = || path.metadata().and_then(|metadata| metadata.modified()).ok();
+    let before = modified();
+    let editor = variable("VISUAL").or_else(|| variable("EDITOR")).unwrap_or_else(|| "vi".to_owned());
+    let status = signals::program(&format!("{editor} \"$1\"")).arg("sh").arg(path).status().map_err(at("sh"))?;
+    if !status.success() {
+        let cause = format!("{editor} has failed ({status}), so nothing was run");
+        return Err(Exit::Rejected.with_hint(cause, "VISUAL or EDITOR names the editor"));
+    }
+    let read = || std::fs::read_to_string(path).map(|text| text.trim_end().to_owned()).map_err(at(path));
+    (modified() != before).then(read).transpose()
+}

@@ -1,0 +1,162 @@
+//! The statement that a person has begun to type. Each line becomes a part of it, ends it, or is a command beside it.
+
+use d3b::sql::{self, SqlToken, TokenKind};
+
+use super::names::{self, is_command};
+
+/// What the shell does after a line.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum DraftStep {
+    /// Runs complete statements.
+    Run(String),
+    Command(String),
+    Notice(String),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Draft {
+    /// The lines so far, each with its line feed. Empty between statements.
+    pub text: String,
+}
+
+impl Draft {
+    pub fn add(&mut self, line: &str) -> Vec<DraftStep> {
+        let (command, is_first) = (line.trim(), self.text.is_empty());
+        let name = command.split_whitespace().next().unwrap_or_default();
+        if is_first && (is_command(command) || name.eq_ignore_ascii_case("help")) {
+            return vec![DraftStep::Command(line.to_owned())];
+        }
+        let mut steps = Vec::new();
+        // `.5` is a number.
+        if is_command(command) && !command.trim_start_matches('.').starts_with(|c: char| c.is_ascii_digit()) {
+            let way_out = "Ctrl-C drops the statement, \\? lists the commands, and \\q ends the shell";
+            match self.open_quote() {
+                None if name.starts_with('\\') => {}
+                None if name.starts_with('.') && names::is_known(name.trim_end_matches(';')) => {
+                    return vec![DraftStep::Command(line.to_owned())];
+                }
+                // A column may have the name help, and `.name` may follow a table.
+                None => steps.push(format!("{name} is now a part of the unfinished statement; {way_out}")),
+                Some(quote) => steps.push(format!("{name} is within an open {quote}; Ctrl-C drops the statement")),
+            }
+        }
+        let mut steps: Vec<DraftStep> = steps.into_iter().map(DraftStep::Notice).collect();
+        self.text.extend([line, "\n"]);
+        // Other lines cannot end a statement. Skipping them keeps a long pasted one from taking quadratic time.
+        if !is_first && !line.contains([';', '/', '\\']) {
+            return steps;
+        }
+        let command = self.take_command();
+        let is_for_command = command.as_deref().is_some_and(names::takes_draft);
+        if !is_for_command && sql::is_blank(self.unfinished()) {
+            steps.push(DraftStep::Run(self.take()));
+        }
+        steps.extend(command.map(DraftStep::Command));
+        steps
+    }
+
+    /// Empties the draft, and returns its text.
+    pub fn take(&mut self) -> String {
+        std::mem::take(&mut self.text).trim_end().to_owned()
+    }
+
+    /// Takes off a command at the end: that of `SELECT 1 \gx`, or of `SELECT 1; .tables`.
+    fn take_command(&mut self) -> Option<String> {
+        let rest = self.unfinished();
+        let before = sql::tokens(rest).take_while(|token| token.text != "\\").map(|token| token.text.len()).sum();
+        let length = if is_command(rest.trim()) { rest.len() } else { rest[before..].len() };
+        let command = self.text.split_off(self.text.len() - length);
+        if !self.text.ends_with('\n') {
+            self.text.push('\n');
+        }
+        Some(command.trim().to_owned()).filter(|command| !command.is_empty())
+    }
+
+    /// The text after the complete statements.
+    fn unfinished(&self) -> &str {
+        let mut rest = self.text.as_str();
+        // A semicolon after a backslash belongs to the command.
+        while let Some(length) = sql::first_complete(rest)
+            && sql::tokens(&rest[..length]).all(|token| token.text != "\\")
+        {
+            rest = &rest[length..];
+        }
+        rest
+    }
+
+    /// The beginning of the quotes or of the comment within which the next line begins.
+    pub fn open_quote(&self) -> Option<&'static str> {
+        // The text ends with a line feed, so its last token is white space unless it is open.
+        let SqlToken { text, .. } = sql::tokens(&self.text).last()?;
+        ["'", "\"", "`", "[", "/*"].into_iter().find(|quote| text.starts_with(quote))
+    }
+
+    /// What has to come before the statement can run.
+    pub fn awaited(&self) -> &'static str {
+        let count = |text| sql::tokens(self.unfinished()).filter(|token| token.text == text).count();
+        let words = sql::tokens(self.unfinished()).filter(|token| token.kind == TokenKind::Word);
+        match self.open_quote() {
+            Some("[") => "]",
+            Some("/*") => "*/",
+            Some(quote) => quote,
+            None if count("(") > count(")") => ")",
+            None if words.take(3).any(|word| word.is("TRIGGER")) && self.text.contains(';') => "END;",
+            None => ";",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Types lines. `expected` has the steps, and then what the draft still waits for.
+    #[track_caller]
+    fn check(lines: &str, expected: &str) {
+        let mut draft = Draft::default();
+        let steps = lines.split('\n').flat_map(|line| draft.add(line)).map(|step| match step {
+            DraftStep::Run(sql) => format!("run {sql}"),
+            DraftStep::Command(command) => format!("command {command}"),
+            DraftStep::Notice(_) => "notice".to_owned(),
+        });
+        let mut found: Vec<String> = steps.collect();
+        found.extend((!draft.text.is_empty()).then(|| format!("wait {}", draft.awaited())));
+        assert_eq!(found.join("|"), expected);
+    }
+
+    #[test]
+    fn a_statement_may_have_several_lines() {
+        check("SELECT 1; -- done", "run SELECT 1; -- done");
+        check("SELECT\n\n.5;", "run SELECT\n\n.5;");
+        check("SELECT 1; SELECT", "wait ;");
+        check("SELECT ';", "wait '");
+        check("SELECT 'it''s', (1", "wait )");
+        check("/* a", "wait */");
+        check("/* a\n*/", "run /* a\n*/");
+        check("CREATE TRIGGER a INSERT ON t BEGIN SELECT 1;", "wait END;");
+    }
+
+    #[test]
+    fn no_command_is_swallowed_without_a_word() {
+        check("SELECT 1\n.tables\n\\x\n;", "command .tables|command \\x|run SELECT 1\n;");
+        check("SELECT 1; .tables", "run SELECT 1;|command .tables");
+        check("SELECT 1; \\d t;", "run SELECT 1;|command \\d t;");
+        check("EXIT\nhelp select", "command EXIT|command help select");
+        for word in ["help", "exit", "Quit", ".tabels"] {
+            check(&format!("SELECT 1\n{word}"), "notice|wait ;");
+        }
+        check("SELECT '\n.tables\n\\q", "notice|notice|wait '");
+    }
+
+    #[test]
+    fn sql_that_looks_like_a_command_stays_sql() {
+        check("SELECT t\n.name,\nhelp\nFROM t;", "notice|notice|run SELECT t\n.name,\nhelp\nFROM t;");
+        check("SELECT '\\q' -- \\q\n;", "run SELECT '\\q' -- \\q\n;");
+    }
+
+    #[test]
+    fn a_statement_before_its_command_does_not_run_twice() {
+        check("DELETE FROM t; \\g", "command \\g|wait ;");
+        check("SELECT 1\\G", "command \\G|wait ;");
+    }
+}

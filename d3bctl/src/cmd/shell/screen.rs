@@ -1,0 +1,167 @@
+//! How the shell shows results, and where: on the terminal, in a file, or in a program.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::process::{Child, Stdio};
+use std::rc::Rc;
+
+use clap::ValueEnum as _;
+
+use super::pager::Pager;
+use super::words::{on_or_off, path};
+use crate::cli::Format;
+use crate::error::{CliError, at, rejected};
+use crate::output::{Output, Records, SheetStyle, TableLayout};
+use crate::settings::Settings;
+use crate::signals;
+
+/// The largest width that `.width` gives to a column.
+const WIDTH_MAX: usize = 1_000;
+
+/// The modes that are tables. The first name of a layout is its main one.
+const LAYOUTS: &[(&str, TableLayout)] = &[
+    ("table", TableLayout::Aligned),
+    ("column", TableLayout::Aligned),
+    ("columns", TableLayout::Aligned),
+    ("box", TableLayout::Aligned),
+    ("aligned", TableLayout::Aligned),
+    ("list", TableLayout::Separated('|')),
+    ("unaligned", TableLayout::Separated('|')),
+    ("tabs", TableLayout::Separated('\t')),
+    ("markdown", TableLayout::Markdown),
+];
+
+pub(super) struct ShellScreen {
+    format: Format,
+    pub style: SheetStyle,
+    /// The columns and lines of the terminal; `None` if the shell does not talk to a person.
+    pub terminal: Option<(usize, usize)>,
+    pub has_pager: bool,
+    /// Gets all results instead of standard output.
+    pub redirection: Option<Redirection>,
+    /// Gets the next result.
+    pub once: Option<Redirection>,
+}
+
+impl ShellScreen {
+    pub fn new(settings: &Settings) -> ShellScreen {
+        let style = SheetStyle { color: settings.color, records: Records::IfCuttingFails, ..SheetStyle::default() };
+        ShellScreen { format: settings.format, style, terminal: None, has_pager: true, redirection: None, once: None }
+    }
+
+    /// The output for the next result.
+    pub fn output(&mut self) -> Output {
+        self.open(self.format, self.style.clone())
+    }
+
+    /// The output for a description, which is for people in every mode.
+    pub fn description(&mut self) -> Output {
+        self.open(Format::Table, SheetStyle { color: self.style.color, ..SheetStyle::default() })
+    }
+
+    fn open(&mut self, format: Format, style: SheetStyle) -> Output {
+        if let Some(redirection) = self.once.take().or_else(|| self.redirection.clone()) {
+            return Output::to(Box::new(redirection), format, SheetStyle { color: false, ..style });
+        }
+        let out: Box<dyn Write> = match self.terminal {
+            Some((_, lines)) if self.has_pager => Box::new(Pager::new(lines)),
+            _ => Box::new(io::stdout()),
+        };
+        Output::to(out, format, SheetStyle { width: self.terminal.map(|(columns, _)| columns), ..style })
+    }
+
+    pub fn mode(&self) -> String {
+        let layout = LAYOUTS.iter().find(|(_, layout)| self.format == Format::Table && *layout == self.style.layout);
+        layout.map_or_else(|| format!("{:?}", self.format).to_lowercase(), |(name, _)| (*name).to_owned())
+    }
+
+    pub fn set_mode(&mut self, mode: &str) -> Result<(), CliError> {
+        if let Some((_, layout)) = LAYOUTS.iter().find(|(name, _)| name.eq_ignore_ascii_case(mode)) {
+            (self.format, self.style.layout) = (Format::Table, *layout);
+            return Ok(());
+        }
+        let modes = "table, csv, json, ndjson, line, list, tabs or markdown; .dump TABLE writes INSERTs";
+        self.format =
+            Format::from_str(mode, true).map_err(|_| rejected(format!("there is no mode {mode}; use {modes}")))?;
+        Ok(())
+    }
+
+    pub fn records(&self) -> &'static str {
+        match self.style.records {
+            Records::Never => "never",
+            Records::IfCuttingFails => "if a table is too wide even with cut texts",
+            Records::IfTooWide => "if a table is too wide",
+            Records::Always => "always",
+        }
+    }
+
+    /// Follows `\x`. Without a word, it switches between on and off.
+    pub fn set_records(&mut self, word: Option<&str>) -> Result<(), CliError> {
+        let on = |word| on_or_off(word).map_err(|_| rejected(format!("expected on, off or auto, not {word}")));
+        self.style.records = match word {
+            Some(word) if word.eq_ignore_ascii_case("auto") => Records::IfTooWide,
+            Some(word) if on(word)? => Records::Always,
+            None if self.style.records != Records::Always => Records::Always,
+            Some(_) | None => Records::Never,
+        };
+        Ok(())
+    }
+
+    pub fn set_widths(&mut self, words: &[&str]) -> Result<(), CliError> {
+        let width = |word: &&str| {
+            let width = word.parse().ok().filter(|width: &isize| width.unsigned_abs() <= WIDTH_MAX);
+            width.ok_or_else(|| rejected(format!("a width is a number from -{WIDTH_MAX} to {WIDTH_MAX}, not {word}")))
+        };
+        self.style.column_widths = words.iter().map(width).collect::<Result<_, _>>()?;
+        Ok(())
+    }
+}
+
+/// A file or a program that gets results. When the last clone is dropped, the shell waits for the program.
+#[derive(Clone)]
+pub(super) struct Redirection(Rc<RedirectionTarget>);
+
+struct RedirectionTarget {
+    name: String,
+    // Fields are dropped in this order, so the program sees the end of its input before the shell waits for it.
+    file: File,
+    _program: Option<AwaitedProgram>,
+}
+
+struct AwaitedProgram(Child);
+
+impl Drop for AwaitedProgram {
+    fn drop(&mut self) {
+        // The program reports its own errors.
+        let _ = self.0.wait();
+    }
+}
+
+impl Redirection {
+    /// Creates a file, or starts the program after a `|`.
+    pub fn open(target: &str) -> Result<Redirection, CliError> {
+        let (file, program) = match target.strip_prefix('|') {
+            Some(line) => {
+                let mut child = signals::program(line).stdin(Stdio::piped()).spawn().map_err(at("sh"))?;
+                (OwnedFd::from(child.stdin.take().expect("it is piped")).into(), Some(AwaitedProgram(child)))
+            }
+            None => (File::create(path(target)).map_err(at(target))?, None),
+        };
+        Ok(Redirection(Rc::new(RedirectionTarget { name: target.to_owned(), file, _program: program })))
+    }
+
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+}
+
+impl Write for Redirection {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (&self.0.file).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

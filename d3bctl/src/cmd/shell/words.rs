@@ -1,0 +1,47 @@
+//! The arguments of the shell's commands.
+
+use std::path::PathBuf;
+
+use crate::error::{CliError, rejected};
+
+/// The words of a command. Quotes keep spaces together.
+pub(super) fn words(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
+    while let Some(first) = rest.chars().next() {
+        let quote = Some(first).filter(|first| matches!(first, '\'' | '"'));
+        let inner = if quote.is_some() { &rest[1..] } else { rest };
+        let ends = |c: char| quote.map_or(c.is_whitespace(), |quote| c == quote);
+        let (word, after) = inner.split_once(ends).unwrap_or((inner, ""));
+        words.push(word.to_owned());
+        rest = after.trim_start();
+    }
+    words
+}
+
+pub(super) fn on_or_off(word: &str) -> Result<bool, CliError> {
+    match word.to_lowercase().as_str() {
+        "on" | "1" | "yes" | "true" => Ok(true),
+        "off" | "0" | "no" | "false" => Ok(false),
+        _ => Err(rejected(format!("expected on or off, not {word}"))),
+    }
+}
+
+/// The path that a word means. It may have quotes, and begin with `~/`.
+pub(super) fn path(word: &str) -> PathBuf {
+    let word = ['\'', '"'].iter().find_map(|quote| word.strip_prefix(*quote)?.strip_suffix(*quote)).unwrap_or(word);
+    let in_home = word.strip_prefix("~/").zip(std::env::home_dir());
+    in_home.map_or_else(|| word.into(), |(rest, home)| home.join(rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_keep_spaces_together() {
+        assert_eq!(words(".import 'a b.csv'  t "), [".import", "a b.csv", "t"]);
+        assert_eq!(words(".open \"it's\""), [".open", "it's"]);
+        assert_eq!(words(".x 'open"), [".x", "open"]);
+    }
+}
