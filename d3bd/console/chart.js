@@ -1,0 +1,243 @@
+// Draws lines and bars as SVG: with axes, a legend, and the values under the pointer.
+
+import { h, size } from "./dom.js";
+
+// The number of colours that chart.css has for series.
+const COLOURS = 8;
+// About the width of a character on an axis, and the room above and below the plot, in pixels.
+const [CHARACTER, ABOVE, BELOW] = [6.6, 16, 22];
+// The longest label below a bar, in characters.
+const LABEL_MAX = 16;
+// The distances between the labels of a time axis, in seconds.
+const DAY = 86_400;
+const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, DAY];
+
+const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 6 });
+const EXACT = new Intl.NumberFormat("en", { maximumSignificantDigits: 15 });
+const MOMENT = new Intl.DateTimeFormat("en-CA", { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" });
+
+// Makes a chart that is as wide as its parent.
+//
+//   kind    "line" or "bar"
+//   x       numbers or labels; with `time`, milliseconds since 1970
+//   series  [{ name, values, colour }]: a number or null for each x, and perhaps the number of a colour
+//   unit    is written after values; "B" is for bytes
+//   marks   [{ x, label, title }]: vertical lines; `title` is shown under the pointer
+//
+// The element has a method update(), which takes the same options.
+export function chart(options) {
+  const picture = svg("svg", { "aria-hidden": "true" });
+  const cursor = svg("g", { class: "cursor" });
+  const tip = h("div", { class: "tip", role: "status", hidden: true });
+  const area = h("div", { class: "area", tabindex: 0, role: "group" }, picture, tip);
+  const legend = h("figcaption", {});
+  const figure = h("figure", { class: "chart" }, area, legend);
+  let plot;
+  // The index of the x whose values are shown.
+  let chosen;
+
+  function draw() {
+    if (area.clientWidth === 0) return;
+    plot = layOut(options, area.clientWidth, area.clientHeight);
+    picture.replaceChildren(...axes(plot), ...plot.series.map((one, index) => shape(plot, one, index)), cursor);
+    choose(chosen);
+  }
+
+  function choose(index) {
+    chosen = plot?.order.includes(index) ? index : undefined;
+    tip.hidden = chosen === undefined;
+    cursor.replaceChildren(...(tip.hidden ? [] : pointer(plot, chosen)));
+    if (tip.hidden) return;
+    tip.replaceChildren(...valuesAt(plot, chosen));
+    const at = plot.places[chosen];
+    const beside = at > area.clientWidth / 2 ? at - tip.offsetWidth - 12 : at + 12;
+    tip.style.left = `${Math.max(0, Math.min(beside, area.clientWidth - tip.offsetWidth))}px`;
+  }
+
+  const follow = ({ clientX }) => plot && choose(nearest(plot, clientX - area.getBoundingClientRect().left));
+  for (const type of ["pointermove", "pointerdown"]) area.addEventListener(type, follow);
+  // A finger leaves as soon as it is lifted.
+  area.addEventListener("pointerleave", ({ pointerType }) => pointerType === "mouse" && choose(undefined));
+  area.addEventListener("blur", () => choose(undefined));
+  area.addEventListener("keydown", (event) => {
+    const step = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
+    if (!step || !plot) return;
+    event.preventDefault();
+    choose(chosen === undefined ? plot.order.at(-1) : (plot.order[plot.order.indexOf(chosen) + step] ?? chosen));
+  });
+  new ResizeObserver(draw).observe(area);
+
+  figure.update = (next) => {
+    options = next;
+    area.ariaLabel = `Chart of ${options.series.map(({ name }) => name).join(", ")}. The arrow keys show its values.`;
+    legend.replaceChildren(...options.series.map((one, index) => key(one.name, colourOf(one, index))));
+    draw();
+  };
+  figure.update(options);
+  return figure;
+}
+
+// The name of a series after a dot of its colour.
+export const key = (name, colour) => h("span", { class: `key colour-${colour % COLOURS}` }, name);
+
+const colourOf = ({ colour }, index) => (colour ?? index) % COLOURS;
+
+// Makes an element of SVG, as h() makes one of HTML.
+export function svg(tag, attributes, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
+}
+
+// Computes where everything is. `places` has the horizontal position of each x, and `order` their indexes from the left.
+function layOut({ kind = "line", x, series, time = false, unit = "", marks = [] }, width, height) {
+  const [low, high] = extent([0, ...series.flatMap(({ values }) => values)]);
+  const levels = roundValues(low, high > low ? high : low + 1, height / 50, unit === "B");
+  const texts = levels.map((level) => (unit === "B" || level === 0 ? quantity(level, unit) : short(level, unit)));
+  const left = Math.max(6, ...texts.map((text) => text.length)) * CHARACTER + 10;
+  const [right, bottom] = [width - 8, height - BELOW];
+  const heightOf = scale(levels[0], levels.at(-1), bottom, ABOVE);
+  const horizontal = kind === "line" && x.every(Number.isFinite) ? numberLine : bands;
+  const { places, placeOf, labels, band } = horizontal(x, time, left, right);
+  return {
+    ...{ kind, x, series, time, unit, left, right, bottom, heightOf, places, band, labels, width },
+    order: [...x.keys()].sort((a, b) => places[a] - places[b]),
+    levels: levels.map((level, index) => [heightOf(level), texts[index]]),
+    marks: marks.map((mark) => ({ ...mark, at: placeOf(mark.x) })).filter(({ at }) => at >= left && at <= right),
+  };
+}
+
+// An axis on which the distance between two x is their difference.
+function numberLine(x, time, left, right) {
+  const [low, high] = extent(x);
+  const placeOf = high > low ? scale(low, high, left, right) : () => (left + right) / 2;
+  const most = (right - left) / 80;
+  let labels = x.slice(0, 1).map((only) => [only, nameOf(only, time)]);
+  if (high > low && time) labels = roundTimes(low, high, most);
+  else if (high > low) {
+    const fits = (value) => value >= low && value <= high && (Number.isInteger(value) || !x.every(Number.isInteger));
+    const values = roundValues(low, high, most).filter(fits);
+    labels = values.map((value) => [value, String(value)]);
+  }
+  return { places: x.map(placeOf), placeOf, labels: labels.map(([value, text]) => [placeOf(value), text]) };
+}
+
+// An axis on which each x has the same room.
+function bands(x, time, left, right) {
+  const band = (right - left) / x.length;
+  const places = x.map((_, index) => left + (index + 0.5) * band);
+  const names = x.map((value) => nameOf(value, time));
+  const longest = extent(names.map((name) => name.length))[1];
+  // Each band has a label if a few characters fit. Otherwise some have a longer one.
+  const room = Math.floor(band / CHARACTER) - 1;
+  const length = time ? longest : Math.min(longest, room >= 5 ? room : LABEL_MAX);
+  const every = Math.ceil(((length + 1) * CHARACTER) / band);
+  const cut = (name) => (name.length > length ? `${name.slice(0, length - 1)}…` : name);
+  const labels = names.flatMap((name, index) => (index % every === 0 ? [[places[index], cut(name)]] : []));
+  return { places, placeOf: (value) => places[x.indexOf(value)], labels, band };
+}
+
+const scale = (low, high, from, to) => (value) => from + ((value - low) / (high - low)) * (to - from);
+
+function extent(values) {
+  const numbers = values.filter(Number.isFinite);
+  return [numbers.reduce((a, b) => Math.min(a, b), Infinity), numbers.reduce((a, b) => Math.max(a, b), -Infinity)];
+}
+
+// About `most` round values at equal distances that enclose a range.
+function roundValues(low, high, most, bytes = false) {
+  const least = (high - low) / Math.max(2, most);
+  const base = bytes ? 1024 ** Math.max(0, Math.floor(Math.log2(least) / 10)) : 1;
+  const power = 10 ** Math.floor(Math.log10(least / base)) * base;
+  const step = [1, 2, 5, 10].map((factor) => factor * power).find((step) => step >= least) ?? least;
+  const first = Math.floor(low / step);
+  const length = Math.ceil(high / step) - first + 1;
+  return Array.from({ length }, (_, index) => Number(((first + index) * step).toPrecision(15)));
+}
+
+// At most `most` round times of a range, each with its label in the time zone of the reader.
+export function roundTimes(low, high, most) {
+  const least = (high - low) / 1000 / Math.max(1, most);
+  const step = 1000 * (TIME_STEPS.find((step) => step >= least) ?? Math.ceil(least / DAY) * DAY);
+  const offset = new Date(low).getTimezoneOffset() * 60_000;
+  const times = [];
+  for (let time = Math.ceil((low - offset) / step) * step + offset; time <= high; time += step) {
+    const [date, clock] = nameOf(time, true).split(" ");
+    const isDate = step >= DAY * 1000 || (step >= 3_600_000 && clock === "00:00:00");
+    times.push([time, isDate ? date : clock.slice(0, step < 60_000 ? 8 : 5)]);
+  }
+  return times;
+}
+
+// The text of an x.
+export function nameOf(value, time) {
+  const isTime = time && typeof value === "number" && !Number.isNaN(new Date(value).getTime());
+  return isTime ? MOMENT.format(value).replace(",", "") : String(value);
+}
+
+const short = (value, unit) => `${SHORT.format(value)} ${unit}`.trim();
+
+function quantity(value, unit) {
+  if (!Number.isFinite(value)) return "–";
+  return unit === "B" ? size(value).replace(".0 ", " ") : `${EXACT.format(value)} ${unit}`.trim();
+}
+
+function axes({ width, left, right, bottom, levels, labels, marks }) {
+  const line = (x1, y1, x2, y2, kind) => svg("line", { x1, y1, x2, y2, class: kind });
+  const text = (x, y, kind, content) =>
+    svg("text", { x: Math.min(x, width - (content.length * CHARACTER) / 2), y, class: kind }, content);
+  // Of marks that are close together, only the last one has room for its label.
+  const hasRoom = ({ at, label }) =>
+    label && !marks.some((other) => other.at > at && other.at - at < label.length * 1.5 * CHARACTER);
+  return [
+    ...levels.flatMap(([y, name]) => [line(left, y, right, y, "level"), text(left - 6, y + 4, "beside", name)]),
+    ...labels.flatMap(([x, name]) => [line(x, bottom, x, bottom + 4, "level"), text(x, bottom + 16, "", name)]),
+    ...marks.map(({ at }) => line(at, ABOVE - 3, at, bottom, "mark")),
+    ...marks.filter(hasRoom).map(({ at, label }) => text(at, 10, "mark", label)),
+  ];
+}
+
+// The line or the bars of a series, as one path.
+function shape({ kind, series, order, places, band, heightOf }, one, number) {
+  const has = (rank) => Number.isFinite(one.values[order[rank]]);
+  const steps = order.map((index, rank) => {
+    if (!has(rank)) return "";
+    const [x, y] = [places[index], heightOf(one.values[index]).toFixed(1)];
+    if (kind === "bar") {
+      const width = Math.min((band * 0.8) / series.length, 60);
+      return `M${x + (number - series.length / 2) * width},${heightOf(0)}V${y}h${width}V${heightOf(0)}z`;
+    }
+    if (has(rank - 1)) return `L${x.toFixed(1)},${y}`;
+    // A value between two gaps is a dot.
+    return has(rank + 1) ? `M${x.toFixed(1)},${y}` : `M${x - 1},${y}a1,1 0 0 0 2,0a1,1 0 0 0 -2,0`;
+  });
+  return svg("path", { d: steps.join(""), class: `${kind} colour-${colourOf(one, number)}` });
+}
+
+function nearest({ order, places }, at) {
+  return order.reduce((best, index) => (Math.abs(places[index] - at) < Math.abs(places[best] - at) ? index : best), 0);
+}
+
+// Shows in the plot which x is chosen.
+function pointer({ kind, series, places, band, bottom, heightOf }, index) {
+  const x = places[index];
+  if (kind === "bar") return [svg("rect", { x: x - band / 2, y: ABOVE, width: band, height: bottom - ABOVE })];
+  const dot = (one, number) =>
+    Number.isFinite(one.values[index])
+      ? svg("circle", { cx: x, cy: heightOf(one.values[index]), r: 3.5, class: `colour-${colourOf(one, number)}` })
+      : [];
+  return [svg("line", { x1: x, y1: ABOVE, x2: x, y2: bottom }), ...series.flatMap(dot)];
+}
+
+function valuesAt(plot, index) {
+  const { x, series, time, unit, marks, places } = plot;
+  const near = marks.filter(({ at }) => Math.abs(at - places[index]) < 8 || nearest(plot, at) === index);
+  const row = (one, number) =>
+    h("div", {}, key(one.name, colourOf(one, number)), h("b", {}, quantity(one.values[index], unit)));
+  return [
+    h("small", {}, nameOf(x[index], time)),
+    ...series.map(row),
+    ...near.map(({ label, title }) => h("div", { class: "mark" }, title ?? label)),
+  ];
+}
