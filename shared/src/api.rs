@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod access;
 pub mod backup;
+pub mod history;
 
 /// The answer of `GET /v1/db`: all databases but the catalogue, or one page of them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -21,6 +21,7 @@ mod deferred;
 mod demo;
 mod examples;
 mod failures;
+mod history;
 mod hostile_peer;
 mod hrana;
 mod http2;

@@ -17,6 +17,7 @@ mod event_loop;
 mod events;
 mod fullness;
 pub mod handshakes;
+mod history;
 mod join;
 mod log;
 mod mailbox;

@@ -1,5 +1,5 @@
-//! Answers HTTP requests of other replicas: for blobs, for transactions that this replica holds, for copies of databases, and for
-//! the state and the log of the backup.
+//! Answers HTTP requests of other replicas: for blobs, for transactions that this replica holds, for copies of databases, for
+//! the state and the log of the backup, and for measurements.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::backup::{BackupState, LOG_PATH, STATUS_PATH};
 use crate::blobs::{self, BlobStore, OnServed};
 use crate::blocking::blocking;
+use crate::history::{HISTORY_PATH, SampleRing};
 use crate::repair::{self, Copier};
 use crate::transactions::{self, Transactions};
 
@@ -28,6 +29,7 @@ pub(crate) struct PeerService {
     /// `None` in tests without an engine.
     pub copier: Option<Copier>,
     pub backup: Option<Arc<BackupState>>,
+    pub history: Arc<SampleRing>,
 }
 
 impl PeerService {
@@ -57,6 +59,10 @@ impl PeerService {
                 let slot = path[LOG_PATH.len()..].parse().ok();
                 let lent = blocking(move || self.backup?.lend(d3b::Slot(slot?))).await;
                 lent.ok().flatten().map(Into::into).ok_or(StatusCode::NOT_FOUND)
+            }
+            path if path.starts_with(HISTORY_PATH) => {
+                let history = path[HISTORY_PATH.len()..].parse().ok().map(|time_ms| self.history.since(time_ms));
+                history.and_then(|it| serde_json::to_vec(&it).ok()).map(Into::into).ok_or(StatusCode::NOT_FOUND)
             }
             _ => return blobs::answer(request, self.blobs, self.on_served).await,
         };

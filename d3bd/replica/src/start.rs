@@ -217,6 +217,7 @@ impl OpenReplica {
         let backup = Arc::new(BackupState::new(settings.backup.clone(), reader.clone(), engine.readers()));
         // Until the leader has told how far the backup is, the whole log stays.
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
+        let history = Arc::default();
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
         let peers = peer::start(
             PeerConfig {
@@ -232,7 +233,7 @@ impl OpenReplica {
                 http_address: http_address.clone(),
                 cluster: cluster_watch,
                 patience: Patience::for_elections(settings.election_timeout),
-                on_stream: peer_service(&blobs, &transactions, &published, &rate, copier, &backup),
+                on_stream: peer_service(&blobs, &transactions, &published, &rate, copier, &backup, &history),
                 relays,
             },
             peer_events(&events),
@@ -360,7 +361,9 @@ impl OpenReplica {
             applier_requests: applier_requests.clone(),
             slow: settings.slow,
             backup,
+            history,
         });
+        host.runtime.spawn(crate::api::sampler::run(handle.clone(), Arc::clone(&stop)));
         if let Some((published, held)) = held {
             host.runtime.spawn(crate::api::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));
         }
@@ -626,6 +629,7 @@ fn peer_service(
     rate: &Arc<Rate>,
     copier: Copier,
     backup: &Arc<BackupState>,
+    history: &Arc<crate::history::SampleRing>,
 ) -> peer::OnStream {
     let (published, rate) = (published.clone(), Arc::clone(rate));
     let on_served: blobs::OnServed =
@@ -636,6 +640,7 @@ fn peer_service(
         transactions: Arc::clone(transactions),
         copier: Some(copier),
         backup: Some(Arc::clone(backup)),
+        history: Arc::clone(history),
     };
     Arc::new(move |stream| Box::pin(service.clone().serve(stream)))
 }

@@ -1,4 +1,4 @@
-//! Routes for operators: `/v1/cluster`, `/v1/requests`, `/livez`, `/readyz`, `/metrics`, `/version`.
+//! Routes for operators: `/v1/cluster`, its history, `/v1/requests`, `/livez`, `/readyz`, `/metrics`, `/version`.
 
 use d3b::api::{Cancelled, ClusterInfo};
 use d3b::{DatabaseName, Problem, Role};
@@ -26,6 +26,12 @@ pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
         }
     }
     Ok(json(StatusCode::OK, &cluster))
+}
+
+/// `GET /v1/cluster/history`. It names no database, and tells no more than `/metrics`.
+pub(crate) async fn history(call: &Call) -> Result<Response, Problem> {
+    let since_ms = call.parameters.moment("since")?.unwrap_or(0);
+    Ok(json(StatusCode::OK, &call.handle().admin().history(since_ms)))
 }
 
 /// `GET /v1/requests`.

@@ -8,6 +8,7 @@ use d3b::api::access::{
     AccessChanged, AccountChanges, AccountList, CreatedToken, Login, NewAccount, SessionInfo, TokenList, TokenRequest,
 };
 use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
+use d3b::api::history::ClusterHistory;
 use d3b::api::{
     AddReplica, Begun, Cancelled, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList, DebugInfo,
     LogEntryInfo, LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome, Restore, Schema,
@@ -175,6 +176,8 @@ pub(super) const ROUTES: &[Route] = &[
     delete("/v1/tokens/{id}", Account, "Delete a token", handler!(accounts::delete_token, 0)).with(&[TIMEOUT]).returns(200, json!(AccessChanged)),
 
     get("/v1/cluster", Account, "Describe the cluster", handler!(operations::cluster), json!(ClusterInfo)),
+    get("/v1/cluster/history", Account, "Get what the replicas have measured in the last hour", handler!(operations::history), json!(ClusterHistory))
+        .with(&[&[parameter("since", ParameterKind::Moment, "Only samples since this time: 2026-11-24T08:15:00Z, or 5m ago")]]),
     post("/v1/cluster/replicas", Admin, "Add a replica", handler!(cluster::add)).with(&[TIMEOUT]).takes(json!(AddReplica)).returns(200, json!(MembersChanged)),
     delete("/v1/cluster/replicas/{id}", Admin, "Remove a replica", handler!(cluster::remove, 0)).with(&[TIMEOUT]).returns(200, json!(MembersChanged)),
     post("/v1/cluster/transfer", Admin, "Make another replica the leader", handler!(cluster::transfer)).with(&[TIMEOUT]).takes(json!(TransferRequest)).returns(200, json!(MembersChanged)),

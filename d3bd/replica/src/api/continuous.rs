@@ -20,7 +20,6 @@ use d3b_driver::entries::{Needed, operation_on_files};
 use d3b_paxos::types::{Ballot, Record};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use http_body_util::{BodyExt as _, Empty, Limited};
 
 use super::{Handle, stopping};
 use crate::backup::{self, BackupContext, CopySink, LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
@@ -78,7 +77,7 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
 
 /// Asks the leader. The inner `None` says that it makes no backups.
 async fn ask(handle: &Handle, leader: ReplicaId) -> Option<Option<BackupStatus>> {
-    serde_json::from_slice(&get(handle, leader, STATUS_PATH, 64 << 10).await?).ok()
+    serde_json::from_slice(&handle.parts().fetcher.get(leader, STATUS_PATH, 64 << 10).await?).ok()
 }
 
 /// Asks the other replicas for the records from a slot on. Returns those of the first one that has a record after that slot.
@@ -86,18 +85,12 @@ async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
     let (handle, path) = (&handle, &format!("{LOG_PATH}{slot}"));
     let ask = |peer| async move {
         let records: Vec<Record> =
-            postcard::from_bytes(&get(handle, peer, path, LOG_BYTES_MAX as usize).await?).ok()?;
+            postcard::from_bytes(&handle.parts().fetcher.get(peer, path, LOG_BYTES_MAX as usize).await?).ok()?;
         let fits = records.iter().zip(slot.max(1)..).all(|(record, due)| record.slot.0 == due);
         (fits && records.last()?.slot.0 > slot).then_some(records)
     };
     let answers: FuturesUnordered<_> = handle.parts().other_replicas().into_iter().map(ask).collect();
     tokio::time::timeout(BORROW_MAX, answers.filter_map(std::future::ready).next()).await.ok()?
-}
-
-async fn get(handle: &Handle, peer: ReplicaId, path: &str, bytes_max: usize) -> Option<Bytes> {
-    let request = hyper::Request::get(path).header(hyper::header::HOST, "peer").body(Empty::new()).ok()?;
-    let answer = handle.parts().fetcher.ask(peer, request).await.ok().filter(|answer| answer.status().is_success())?;
-    Some(Limited::new(answer.into_body(), bytes_max).collect().await.ok()?.to_bytes())
 }
 
 /// The slot from which the log and its files are kept. The writes of users come first: a disk that fills up keeps nothing.

@@ -16,6 +16,7 @@ mod operate;
 mod reads;
 mod relay;
 mod running;
+pub(crate) mod sampler;
 mod transactions;
 mod upload;
 
@@ -161,6 +162,7 @@ pub(crate) struct Parts {
     /// Statements that take at least this long are logged; `None` for none.
     pub(crate) slow: Option<Duration>,
     pub(crate) backup: Arc<crate::backup::BackupState>,
+    pub(crate) history: Arc<crate::history::SampleRing>,
 }
 
 impl Parts {

@@ -11,6 +11,7 @@ use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_o
 use super::running::{Counted, StatementKind};
 use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, client, place, stopping, unavailable};
 use crate::blocking::blocking;
+use crate::measure;
 use d3b_driver::{CLIENTS_STAY, Event, ReadRequest};
 
 /// How long a streamed read waits for its place.
@@ -150,6 +151,7 @@ impl Handle {
         options: ReadOptions,
         mut sink: S,
     ) -> Result<(S, Slot), Problem> {
+        let _stopwatch = measure::QUERIES.stopwatch();
         let options = match options.result_bytes_max {
             None => options,
             Some(_) => {

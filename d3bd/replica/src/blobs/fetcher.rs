@@ -10,7 +10,7 @@ use bytes::Bytes;
 use d3b::{BlobReference, Digest, ReplicaId};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt as _, Stream};
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::header::{HOST, RANGE};
 use hyper::{Request, Response, StatusCode};
@@ -94,6 +94,13 @@ impl Fetcher {
         request: Request<Empty<Bytes>>,
     ) -> Result<Response<Incoming>, String> {
         send(&self.connect, to, request).await
+    }
+
+    /// Gets the whole body at a path of a peer; `None` if that fails, or if the body is larger than `bytes_max`.
+    pub(crate) async fn get(&self, from: ReplicaId, path: &str, bytes_max: usize) -> Option<Bytes> {
+        let request = Request::get(path).header(HOST, "peer").body(Empty::new()).ok()?;
+        let answer = self.ask(from, request).await.ok().filter(|answer| answer.status().is_success())?;
+        Some(Limited::new(answer.into_body(), bytes_max).collect().await.ok()?.to_bytes())
     }
 
     /// Makes sure that a blob is on this replica's disk. Asks the sources one after the other.
@@ -351,6 +358,7 @@ pub(super) mod tests {
                     transactions: Transactions::new(ReplicaId(1)),
                     copier: None,
                     backup: None,
+                    history: Arc::default(),
                 };
                 tokio::spawn(service.serve(stream));
             }

@@ -322,8 +322,15 @@ async fn peer(store: BlobStore) -> Connect {
             let transactions = crate::transactions::Transactions::new(d3b::ReplicaId(1));
             let (blobs, on_served) = (store.clone(), Arc::new(|_: &Digest| None));
             tokio::spawn(
-                crate::peer_service::PeerService { blobs, on_served, transactions, copier: None, backup: None }
-                    .serve(stream),
+                crate::peer_service::PeerService {
+                    blobs,
+                    on_served,
+                    transactions,
+                    copier: None,
+                    backup: None,
+                    history: Arc::default(),
+                }
+                .serve(stream),
             );
         }
     });
