@@ -10,7 +10,7 @@ const [CHARACTER, ABOVE, BELOW] = [6.6, 16, 22];
 const LABEL_MAX = 16;
 // The distances between the labels of a time axis, in seconds.
 const DAY = 86_400;
-const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, DAY];
+const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, DAY];
 
 const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 6 });
 const EXACT = new Intl.NumberFormat("en", { maximumSignificantDigits: 15 });
@@ -94,7 +94,8 @@ export function svg(tag, attributes, ...children) {
 function layOut({ kind = "line", x, series, time = false, unit = "", marks = [] }, width, height) {
   const [low, high] = extent([0, ...series.flatMap(({ values }) => values)]);
   const levels = roundValues(low, high > low ? high : low + 1, height / 50, unit === "B");
-  const texts = levels.map((level) => (unit === "B" || level === 0 ? quantity(level, unit) : short(level, unit)));
+  const isLarge = unit !== "B" && high - low >= 10_000;
+  const texts = levels.map((level) => quantity(level, unit, isLarge ? SHORT : EXACT));
   const left = Math.max(6, ...texts.map((text) => text.length)) * CHARACTER + 10;
   const [right, bottom] = [width - 8, height - BELOW];
   const heightOf = scale(levels[0], levels.at(-1), bottom, ABOVE);
@@ -112,7 +113,7 @@ function layOut({ kind = "line", x, series, time = false, unit = "", marks = [] 
 function numberLine(x, time, left, right) {
   const [low, high] = extent(x);
   const placeOf = high > low ? scale(low, high, left, right) : () => (left + right) / 2;
-  const most = (right - left) / 80;
+  const most = (right - left) / 70;
   let labels = x.slice(0, 1).map((only) => [only, nameOf(only, time)]);
   if (high > low && time) labels = roundTimes(low, high, most);
   else if (high > low) {
@@ -176,11 +177,9 @@ export function nameOf(value, time) {
   return isTime ? MOMENT.format(value).replace(",", "") : String(value);
 }
 
-const short = (value, unit) => `${SHORT.format(value)} ${unit}`.trim();
-
-function quantity(value, unit) {
+function quantity(value, unit, format = EXACT) {
   if (!Number.isFinite(value)) return "–";
-  return unit === "B" ? size(value).replace(".0 ", " ") : `${EXACT.format(value)} ${unit}`.trim();
+  return unit === "B" ? size(value).replace(".0 ", " ") : `${format.format(value)} ${unit}`.trim();
 }
 
 function axes({ width, left, right, bottom, levels, labels, marks }) {
