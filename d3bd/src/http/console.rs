@@ -36,11 +36,12 @@ macro_rules! files {
 static FILES: LazyLock<Vec<ConsoleFile>> = LazyLock::new(|| {
     files! {
         "text/html; charset=utf-8": "index.html";
-        "text/css; charset=utf-8": "chart.css" "console.css";
+        "text/css; charset=utf-8": "chart.css" "cluster.css" "console.css";
         "image/svg+xml": "icon.svg";
         "text/javascript; charset=utf-8":
             "accounts.js" "api.js" "chart.js" "cluster.js" "database.js" "databases.js" "dom.js" "log.js" "main.js"
             "media.js" "results.js" "session.js" "split.js" "sql.js" "tables.js" "upload.js";
+        "text/javascript; charset=utf-8": "curves.js" "members.js" "timeline.js";
     }
 });
 

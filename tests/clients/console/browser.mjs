@@ -7,7 +7,7 @@ import { join } from "node:path";
 
 // How long a page may take to reach a state that a test waits for, in milliseconds.
 const PATIENCE = 30_000;
-const KEYS = { Enter: [13, "\r"], Tab: [9], Escape: [27], ArrowDown: [40] };
+const KEYS = { Enter: [13, "\r"], Tab: [9], Escape: [27], ArrowLeft: [37], ArrowDown: [40] };
 
 export class Browser {
   #next = 1;

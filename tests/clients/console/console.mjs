@@ -113,7 +113,8 @@ async function cluster() {
   await browser.see("leader");
   await browser.see("this one");
   const links = await browser.value(`[...document.querySelectorAll("td a")].map((a) => [a.origin, a.textContent])`);
-  assert.ok(links.length > 0);
+  // Behind a proxy, the addresses of the replicas are no links.
+  assert.equal(links.length > 0, new URL(server).pathname === "/");
   for (const [origin, text] of links) assert.equal(origin, text);
 }
 
@@ -220,6 +221,9 @@ async function reader(token) {
   await browser.fill({ Password: PASSWORD });
   await browser.press("Enter");
   await browser.see("lamp");
+  await browser.click("Cluster");
+  await browser.see("replica 1");
+  assert.ok(!(await buttons()).includes("Replace"));
 }
 
 async function send(token, method, path) {
