@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use d3b_replica::offline::{self, Asking, RecoverError};
-use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments};
+use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments, command_first};
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
 use d3bd::{cert, daemon, demo, logging};
 
@@ -34,7 +34,7 @@ fn enlarge_stacks() {
 fn main() -> ExitCode {
     share_heaps();
     enlarge_stacks();
-    let cli = DaemonCli::parse();
+    let cli = DaemonCli::parse_from(command_first(std::env::args_os()));
     let (code, text) = match run(cli.command.unwrap_or(DaemonCommand::Run(cli.flags))) {
         Ok(()) => (0, String::new()),
         Err(error) => failure(&*error),
