@@ -92,6 +92,17 @@ fn a_data_directory_that_is_foreign_or_in_use_is_refused() {
     let said = refusal(on_directory(&cluster, 2, &data_dir));
     assert!(said.contains("replica 1") && said.contains("replica 2"), "it names both: {said}");
 
+    // It would serve alone, and its operator would count on three copies.
+    for (flag, value) in [("--replicas", "1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3"), ("--join", "http://127.0.0.1:1")]
+    {
+        let mut command = d3bd(cluster.directory());
+        command
+            .args([flag, value, "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--data-dir"])
+            .arg(&data_dir);
+        let said = refusal(command);
+        assert!(said.contains(&format!("holds a cluster of replica 1 alone, but peer.{}", &flag[2..])), "{said}");
+    }
+
     let foreign = cluster.directory().join("photos");
     std::fs::create_dir(&foreign).expect("a directory");
     std::fs::write(foreign.join("holiday.jpg"), b"sun").expect("a file");

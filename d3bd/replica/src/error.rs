@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use d3b::{Code, Problem};
+use d3b::{Code, Problem, ReplicaId};
 
 use crate::log::LogError;
 use crate::snapshot;
@@ -34,6 +34,17 @@ pub enum ReplicaError {
     },
     #[error("cannot join the cluster at {url}: {problem}")]
     Join { url: String, problem: String },
+    #[error(
+        "the data directory {} holds a cluster of replica {replica} alone, but {setting} (hint: to give up its \
+         databases, move the directory away; to keep them, remove that setting, and start the others with --join)",
+        path.display()
+    )]
+    Alone {
+        path: PathBuf,
+        replica: ReplicaId,
+        /// What the settings say instead.
+        setting: String,
+    },
     #[error("the system refused {what}")]
     System {
         /// For example "a thread".

@@ -10,6 +10,7 @@ use d3b::api::{AddReplica, ClusterInfo, MembersChanged};
 use d3b::client::{Body, ClientError, Endpoint, HttpClient, Method, Request};
 use d3b::tls::ClientTls;
 use d3b::{Code, DiskId, ReplicaId};
+use d3b_paxos::types::Configuration;
 
 use crate::settings::ReplicaSettings;
 use {crate::error::ReplicaError, crate::process::Stop};
@@ -58,6 +59,36 @@ fn formatted(data_dir: &Path) -> Result<Option<ReplicaId>, ReplicaError> {
     Ok(crate::log::replica_of(data_dir)?)
 }
 
+/// Compares the cluster in the data directory with the one that the settings describe. The data directory counts.
+///
+/// # Errors
+/// The replica would serve alone, although the settings make it one of several.
+pub(crate) fn check_cluster(formed: &Configuration, settings: &ReplicaSettings) -> Result<(), ReplicaError> {
+    let strangers: Vec<_> = settings.given_addresses.keys().filter(|id| !formed.members.contains_key(id)).collect();
+    let listed = strangers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    // A replica that is the last one of a larger cluster may keep its old settings. One that has other members may have
+    // been down while they added more.
+    if formed.members.len() == 1 {
+        let alone = |setting| ReplicaError::Alone { path: settings.data_dir.clone(), replica: settings.id, setting };
+        if let Some(url) = settings.join.as_ref().filter(|_| formed.epoch.0 == 0) {
+            return Err(alone(format!("peer.join names the cluster at {url}")));
+        }
+        if strangers.iter().any(|id| **id >= formed.next_id) {
+            return Err(alone(format!("peer.replicas also names replica {listed}")));
+        }
+    }
+    if !strangers.is_empty() {
+        tracing::warn!(
+            hint = "the setting gives only addresses now; d3bctl cluster status shows the members",
+            "peer.replicas names replica {listed}, but the cluster in the data directory has no such member"
+        );
+    }
+    if settings.join.is_some() {
+        tracing::info!(cluster = %formed.cluster, "peer.join has no effect, because this replica has a cluster");
+    }
+    Ok(())
+}
+
 /// Starts a thread that asks the cluster to add this replica, until it has done so or the process stops.
 ///
 /// If two new replicas join at the same time, they may choose the same id. The one that is refused starts again with
@@ -66,12 +97,11 @@ pub(crate) fn ask(
     settings: &ReplicaSettings,
     disk: DiskId,
     peer: String,
-    is_new: bool,
     stop: &Arc<Stop>,
 ) -> Result<(), ReplicaError> {
     let Some(url) = settings.join.clone() else { return Ok(()) };
     let (client, id, stop) = (client(&url, settings)?, settings.id, Arc::clone(stop));
-    let may_change_id = is_new && !settings.id_given;
+    let may_change_id = !settings.id_given;
     let add = AddReplica { id: id.0, disk: disk.to_string(), peer, replaces: None };
     let work = move || {
         let mut told = String::new();
@@ -142,7 +172,7 @@ pub(crate) fn reachable(listening: SocketAddr, url: Option<&str>) -> SocketAddr 
 /// The peer addresses of the members of a configuration. Those that the operator has given for this start count more: a
 /// replica may have moved to another machine.
 pub(crate) fn addresses(
-    configuration: &d3b_paxos::types::Configuration,
+    configuration: &Configuration,
     given: &BTreeMap<ReplicaId, String>,
 ) -> BTreeMap<ReplicaId, String> {
     configuration.members.iter().map(|(id, member)| (*id, given.get(id).unwrap_or(&member.peer).clone())).collect()

@@ -132,6 +132,7 @@ impl OpenReplica {
         let events = Events::new(EVENTS_MAX, event_loop::kind);
         let stop = Arc::new(Stop::default());
         let log = open_log(&settings, &events, &stop)?;
+        log.configuration.as_ref().map_or(Ok(()), |formed| crate::join::check_cluster(formed, &settings))?;
         let connections_max = connections_max(settings.database_memory, raise_file_limit());
         let options = d3b_engine::Options {
             connections_max,
@@ -406,7 +407,9 @@ impl OpenReplica {
             .map_err(|source| ReplicaError::System { what: "a thread", source })?;
         let scrubber = (settings.scrub_bytes_per_second > 0).then(|| scrub::spawn(scrubber)).transpose();
         let scrubber = scrubber.map_err(|source| ReplicaError::System { what: "a thread", source })?;
-        crate::join::ask(&settings, disk, peer_address, is_new, &stop)?;
+        if is_new {
+            crate::join::ask(&settings, disk, peer_address, &stop)?;
+        }
         let data_dir = settings.data_dir;
         Ok(RunningReplica {
             handle,
