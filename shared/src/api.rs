@@ -350,8 +350,11 @@ pub struct ReplicaInfo {
     pub applied: Option<u64>,
     /// The number of chosen slots that it has not applied yet.
     pub lag: Option<u64>,
-    /// Whether the answering replica heard from it within the last few heartbeats.
+    /// Whether the answering replica has heard from it within the last seconds, and can connect to it.
     pub reachable: bool,
+    /// Why it is not reachable, if that has lasted for some seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<LinkProblem>,
     /// The slot at which it is stalled. The entry there ended its process twice, so it applies nothing from that slot on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled: Option<u64>,
@@ -364,6 +367,15 @@ pub struct ReplicaInfo {
     /// Whether other replicas answer its clients, because its SQLite does not count or its databases are not compared yet.
     #[serde(default)]
     pub relays: bool,
+}
+
+/// What is wrong with the connections between two replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LinkProblem {
+    /// Which direction fails, and why.
+    pub problem: String,
+    /// What helps.
+    pub hint: String,
 }
 
 /// The progress of a replica that fetches a snapshot.

@@ -267,6 +267,46 @@ fn a_removal_that_would_lose_the_quorum_is_refused() {
     cluster.create("shop");
 }
 
+/// Its messages reach the others, and theirs go to its old address.
+#[test]
+fn a_replica_that_has_moved_says_what_is_wrong_until_the_others_know_its_address() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t(n)");
+    let new = format!("127.0.0.1:{}", free_port());
+    cluster.replica_mut(3).stop();
+    let old = cluster.replica_mut(3).change_flag("--peer-listen", &new);
+    cluster.replica_mut(3).start();
+    let unanswered = "replica 3 connects to replica 1, but gets no message from it".to_owned();
+    let one_way = format!("replica 1 hears replica 3, but cannot connect to it at {old}");
+    let hint = "if replica 3 has moved, put its address into peer.replicas on replica 1";
+    for (id, problem) in [(3, unanswered), (1, one_way)] {
+        wait_until("the log says what is wrong", || cluster.replica(id).said().contains(&problem));
+        assert!(cluster.replica(id).said().contains(hint));
+        let said = |words: &[&str]| operator(&cluster, id).args(words).output().expect("d3bctl can be run");
+        assert!(String::from_utf8_lossy(&said(&["status"]).stdout).contains(&problem));
+        let status = String::from_utf8(said(&["cluster", "status"]).stderr).expect("text");
+        assert!(status.contains(&problem) && status.contains(hint), "{status}");
+    }
+    assert!(!cluster.replica(1).cluster_info().replicas[2].reachable);
+    // Replicas 1 and 3 would be no quorum.
+    cluster.replica(1).delete("/v1/cluster/replicas/2?timeout=30s").expect_problem(Code::Precondition);
+
+    let members = cluster.replica(1).cluster_info().replicas;
+    let all = format!("1={},2={},3={new}", members[0].peer, members[1].peer);
+    for id in [1, 2] {
+        cluster.replica_mut(id).stop();
+        cluster.replica_mut(id).change_flag("--replicas", &all);
+        cluster.replica_mut(id).start_ready();
+    }
+    wait_until("the replica is back", || {
+        cluster.replica(3).said().contains("replica 3 and replica 1 reach each other")
+    });
+    cluster.wait_ready();
+    cluster.replica(3).run("shop", "INSERT INTO t VALUES(1)");
+    let moved = cluster.replica(1).cluster_info().replicas.remove(2);
+    assert_eq!((moved.peer, moved.link), (new, None));
+}
+
 #[test]
 fn a_planned_transfer_moves_the_leadership() {
     let cluster = Cluster::start();

@@ -79,6 +79,12 @@ impl TestReplica {
         self.environment.push((name.into(), value.as_ref().into()));
     }
 
+    /// Changes the value of a flag for the next start, and returns the old one.
+    pub fn change_flag(&mut self, flag: &str, value: &str) -> String {
+        let at = self.flags.iter().position(|known| known == flag).expect("the replica has that flag");
+        std::mem::replace(&mut self.flags[at + 1], value.to_owned())
+    }
+
     /// Starts the process, without waiting.
     #[track_caller]
     pub fn start(&mut self) {

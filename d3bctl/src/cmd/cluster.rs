@@ -1,6 +1,6 @@
 //! `cluster status`, `cluster verify`, `cluster rebuild`: the state of the cluster, and its repair.
 
-use d3b::api::{Certificate, ClusterInfo, Complaint, Divergence, Rebuild, ReplicaInfo, Verified};
+use d3b::api::{Certificate, ClusterInfo, Complaint, Divergence, LinkProblem, Rebuild, ReplicaInfo, Verified};
 use d3b::client::{Endpoint, Request};
 use serde::Serialize;
 
@@ -112,6 +112,10 @@ fn report_problems(cluster: &ClusterInfo) {
         print_error(&format!("hint: {hint}"));
     }
     for replica in &cluster.replicas {
+        if let Some(LinkProblem { problem, hint }) = &replica.link {
+            print_error(problem);
+            print_error(&format!("hint: {hint}"));
+        }
         if replica.disk_full {
             print_error(&format!("the disk of replica {} is full: see d3b-recovery(7)", replica.id));
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use d3b::Code;
 use d3b::api::{ClusterInfo, Version};
 use d3b::client::{ClientError, Endpoint, Request};
 use serde::Serialize;
@@ -81,13 +82,15 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.backup_age_ms = cluster.backup.as_ref().map(|backup| backup.age_ms);
     let ready = ask(&["readyz"]);
     status.ready = ready.is_ok();
+    let link = cluster.replicas.iter().find_map(|replica| Some(replica.link.as_ref()?.problem.clone()));
     status.problem = match (ready, status.damaged) {
+        (Err(error), _) if error.problem().is_some_and(|it| it.code == Code::NoQuorum) && link.is_some() => link,
         (Err(error), _) => Some(cause(&error)),
         _ if status.disk_full => Some("the disk is full, and writes are refused: see d3b-recovery(7)".to_owned()),
         (_, 0) if cluster.media_problem.is_some() => {
             cluster.media_problem.map(|it| format!("the bucket for media fails: {it}"))
         }
-        (_, 0) => cluster.backup.filter(|backup| backup.is_late()).map(|backup| backup.to_string()),
+        (_, 0) => cluster.backup.filter(|backup| backup.is_late()).map(|backup| backup.to_string()).or(link),
         (_, 1) => Some("a database is damaged: see d3bctl cluster status".to_owned()),
         (_, several) => Some(format!("{several} databases are damaged: see d3bctl cluster status")),
     };

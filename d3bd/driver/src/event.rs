@@ -22,6 +22,13 @@ pub enum Event<D> {
     Peer { from: ReplicaId, message: PeerMessage },
     /// A connection to a peer ended or was refused: the peer's process may be dead.
     ConnectionReset(ReplicaId),
+    /// An attempt to open the connection for messages to a peer has ended.
+    Dialed {
+        peer: ReplicaId,
+        address: String,
+        /// Why it failed; `None` if it succeeded.
+        failure: Option<String>,
+    },
     /// The log has written a batch.
     Durable(D),
     /// The log has written the configuration that formed the cluster.
@@ -326,7 +333,7 @@ pub enum Unavailable {
     #[error("no majority of replicas could be reached in time")]
     NoQuorum,
     /// The cluster is still being formed.
-    #[error("the cluster is being formed: waiting for replica {}", join(.missing))]
+    #[error("{}", waiting_for(.missing))]
     Forming {
         /// The founding members that this replica has not met yet.
         missing: Vec<ReplicaId>,
@@ -351,6 +358,11 @@ pub enum Unavailable {
     Overloaded,
 }
 
-fn join(ids: &[ReplicaId]) -> String {
-    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+/// What a replica without a cluster waits for, given the founding members that it has not met.
+pub(crate) fn waiting_for(missing: &[ReplicaId]) -> String {
+    if missing.is_empty() {
+        return "this replica is no member yet: waiting for the cluster to form, or to add it".to_owned();
+    }
+    let ids: Vec<_> = missing.iter().map(ToString::to_string).collect();
+    format!("the cluster is being formed: waiting for replica {}", ids.join(", "))
 }

@@ -15,6 +15,7 @@ mod fingerprints;
 mod forming;
 mod gathering;
 mod leadership;
+mod links;
 mod local;
 mod members;
 mod message;
@@ -65,6 +66,7 @@ pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};
 use active::Active;
 use catch_up::Snapshots;
 use forming::missing;
+use links::PeerLinks;
 use local::Local;
 use members::{MEMBERS_INTERVAL, Members, Membership};
 use peers::Peers;
@@ -181,6 +183,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 now,
                 effects: Vec::new(),
                 peers: Peers::default(),
+                links: PeerLinks::new(start.settings.id),
                 disks: Disks::default(),
                 releases: Releases::new(start.settings.id, start.sqlite, start.release_mark, start.applied),
                 applied: start.applied,
@@ -299,6 +302,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.requests().lose_turns(peer);
                 self.local.step(Input::ConnectionReset(peer))?;
             }
+            Event::Dialed { peer, address, failure } => self.local.links.note_dial(peer, address, failure, now.ticks),
             Event::Durable(proof) => self.handle_durable(proof)?,
             Event::ConfigurationPersisted(configuration) => self.run(configuration)?,
             Event::StartsPersisted(starts) => self.start_exchange().handle_starts_persisted(*starts)?,
@@ -466,6 +470,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             self.start_exchange().renew_start();
             self.start_exchange().tell_start();
             self.tell_stalled();
+            self.local.links.report(self.local.unavailable().is_none(), now.ticks);
         }
         Ok(())
     }
@@ -532,6 +537,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     // Peers.
 
     fn handle_peer(&mut self, from: ReplicaId, message: PeerMessage) -> Result<(), StorageError> {
+        self.local.links.note_message(from, self.local.now.ticks);
         if self.local.peers.hear(from, self.local.now.ticks) {
             self.local.tell_about_to(from);
             self.starts.meet(from);

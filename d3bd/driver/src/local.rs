@@ -5,6 +5,7 @@ use d3b_paxos::formation::Hello;
 use d3b_paxos::types::Now;
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
+use crate::links::PeerLinks;
 use crate::message::About;
 use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, Releases, Stage, Start, Unavailable, missing};
 
@@ -15,6 +16,7 @@ pub(crate) struct Local<S, D> {
     pub(crate) now: Now,
     pub(crate) effects: Vec<Effect<D>>,
     pub(crate) peers: Peers,
+    pub(crate) links: PeerLinks,
     pub(crate) disks: Disks,
     pub(crate) releases: Releases,
     /// Every entry up to this slot is applied or deferred.
@@ -66,9 +68,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         matches!(&self.stage, Stage::Active(active) if active.removed.is_some())
     }
 
-    /// Whether this replica has heard from another one lately.
+    /// Whether this replica has heard from another one lately, and can connect to it.
     pub(crate) fn is_reachable(&self, id: ReplicaId) -> bool {
-        self.peers.is_reachable(id, self.now.ticks)
+        self.peers.is_reachable(id, self.now.ticks) && !self.links.is_broken(id)
     }
 
     /// Why this replica takes no requests; `None` if it does.

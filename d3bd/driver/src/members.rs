@@ -287,6 +287,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             tracing::info!(epoch = configuration.epoch.0, voters, before, "the configuration has changed");
         }
         self.local.peers.retain_members(&configuration);
+        self.local.links.retain_members(&configuration);
         if !configuration.members.contains_key(&me) {
             // This replica may be the only one that knows the new configuration: its core keeps running, to tell the
             // others.

@@ -1,5 +1,6 @@
 //! The driver's status, for operators and for the parts of the daemon around the driver.
 
+use d3b::api::LinkProblem;
 use d3b::{ClusterId, DiskId, Release, ReplicaId, Slot};
 use d3b_paxos::types::{Ballot, Configuration, Epoch, LogTime, Ticks, Voided};
 use d3b_paxos::{Role, Storage};
@@ -8,6 +9,7 @@ use super::quarantine::Quarantine;
 use super::{CatchUp, Divergence, Driver, SETTLED_MAX, Stage, missing};
 use crate::DurabilityProof;
 use crate::active::Active;
+use crate::event::waiting_for;
 use crate::message::Standing;
 use crate::room::DiskRoom;
 
@@ -64,8 +66,9 @@ pub struct MemberStatus {
     pub applied: Option<Slot>,
     /// How many databases are known to be the same there and here. There may be more.
     pub compared: usize,
-    /// Whether a message from it has come lately.
+    /// Whether a message from it has come lately, and this replica can connect to it.
     pub reachable: bool,
+    pub link: Option<LinkProblem>,
     /// The slot at which it is stalled: the entry there killed its processes, and it does not apply that entry.
     pub stalled: Option<Slot>,
     /// Whether writes are refused there or wait, because its disk is full.
@@ -359,6 +362,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             applied: self.local.peers.applied(id),
             compared: self.fingerprints.agreed(id),
             reachable: self.local.is_reachable(id),
+            link: self.local.links.problem(id, self.local.unavailable().is_none(), self.local.now.ticks),
             stalled: self.local.stall_of(id).map(|stall| stall.slot),
             is_disk_full: self.local.is_disk_full(id),
             sqlite: self.local.releases.standing_of(id),
@@ -379,10 +383,7 @@ impl DriverStatus {
     #[must_use]
     pub fn summary(&self) -> String {
         let mut text = match &self.phase {
-            Phase::Forming { missing } => {
-                let ids: Vec<_> = missing.iter().map(ToString::to_string).collect();
-                format!("forming the cluster: waiting for replica {}", ids.join(", "))
-            }
+            Phase::Forming { missing } => waiting_for(missing),
             Phase::Follower => match self.leader {
                 Some(leader) => format!("follows replica {leader}"),
                 None => "has no leader".to_owned(),
@@ -400,6 +401,9 @@ impl DriverStatus {
         }
         if let Some(catch_up) = &self.catch_up {
             text.push_str(&format!("; {}", catch_up.to_api()));
+        }
+        for link in self.members.iter().filter_map(|member| member.link.as_ref()) {
+            text.push_str(&format!("; {}", link.problem));
         }
         text
     }

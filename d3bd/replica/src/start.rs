@@ -357,6 +357,7 @@ impl OpenReplica {
             transactions,
             remote_transactions: Remote::new(connect(&peers)),
             http_address,
+            given_addresses: settings.given_addresses.clone(),
             certificates: host.tls.iter().chain(&settings.peer_tls).cloned().collect(),
             execution: execution(),
             applier_requests: applier_requests.clone(),
@@ -618,6 +619,11 @@ fn peer_events(events: &Events) -> peer::OnEvent {
         let event = match event {
             PeerEvent::Message { from, message } => Event::Peer { from, message },
             PeerEvent::Reset { replica } => Event::ConnectionReset(replica),
+            // Failures are repeated. A success is not, so it must not be dropped.
+            PeerEvent::Dialed { peer, address, failure: None } => {
+                return events.send(Event::Dialed { peer, address, failure: None });
+            }
+            PeerEvent::Dialed { peer, address, failure } => Event::Dialed { peer, address, failure },
         };
         let _ = events.try_send(event);
     })

@@ -168,7 +168,8 @@ fn state(page: &mut Page, cluster: &ClusterInfo) {
             }
         }
     };
-    replicas("d3b_replica_reachable", "1 while the member is heard from.", &|replica| Some(replica.reachable.into()));
+    let help = "1 while messages go to the member and come from it.";
+    replicas("d3b_replica_reachable", help, &|replica| Some(replica.reachable.into()));
     replicas("d3b_replica_lag_slots", "Chosen slots that the member has not applied.", &|replica| replica.lag);
     if let Some(backup) = &cluster.backup {
         page.gauge("d3b_backup_age_seconds", "Every write that is older can be restored.", backup.age_ms / 1_000);

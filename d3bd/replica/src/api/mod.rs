@@ -20,6 +20,7 @@ pub(crate) mod sampler;
 mod transactions;
 mod upload;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -156,6 +157,8 @@ pub(crate) struct Parts {
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) remote_transactions: Remote,
     pub(crate) http_address: String,
+    /// The peer addresses that the operator has given. They count more than those in the configuration.
+    pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) certificates: Vec<Arc<Certificates>>,
     pub(crate) execution: u32,
     pub(crate) applier_requests: crate::apply::ApplierRequests,
@@ -436,9 +439,9 @@ fn unavailable(unavailable: Unavailable) -> Problem {
     match unavailable {
         Unavailable::NoQuorum => Problem::new(Code::NoQuorum, detail)
             .with_hint("see GET /v1/cluster for who is reachable; level=stale reads what this replica has"),
-        Unavailable::Forming { .. } => {
-            Problem::new(Code::NotReady, detail).with_hint("every replica that --replicas names must be started once")
-        }
+        Unavailable::Forming { .. } => Problem::new(Code::NotReady, detail).with_hint(
+            "every replica that --replicas names must be started once; a cluster that exists needs --join or d3bctl cluster add",
+        ),
         Unavailable::Outcast { .. } => Problem::new(Code::NotReady, detail),
         Unavailable::Quarantined { .. } => Problem::new(Code::Quarantined, detail)
             .with_hint("ask another replica; d3bctl cluster rebuild repairs this one, see d3b-recovery(7)"),

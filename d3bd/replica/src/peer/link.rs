@@ -48,10 +48,17 @@ impl QueueReceiver {
 }
 
 /// Keeps a connection to one peer, and writes to it what is in the queue.
-pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, mut end: QueueReceiver) {
+pub(super) async fn keep_connected(shared: Arc<NetworkState>, to: ReplicaId, address: String, mut end: QueueReceiver) {
     let mut pause = RECONNECT_MIN;
     loop {
-        match shared.connect(to, ConnectionPurpose::Messages).await {
+        let connected = shared.connect(to, ConnectionPurpose::Messages).await;
+        // A new link may have taken the place of this one. And after a refused version, the next attempt tells more.
+        if !end.waiting.is_closed() && !matches!(connected, Err(HandshakeError::Version { .. })) {
+            // The other side may have chosen the text, which reaches terminals.
+            let failure = connected.as_ref().err().map(|error| error.to_string().replace(char::is_control, " "));
+            (shared.events)(PeerEvent::Dialed { peer: to, address: address.clone(), failure });
+        }
+        match connected {
             Ok(stream) => {
                 tracing::debug!(peer = %to, "connected");
                 pause = RECONNECT_MIN;

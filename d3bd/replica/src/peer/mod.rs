@@ -108,6 +108,13 @@ pub enum PeerEvent {
     Reset {
         replica: ReplicaId,
     },
+    /// An attempt to open the connection for messages to the peer has ended.
+    Dialed {
+        peer: ReplicaId,
+        address: String,
+        /// Why it failed; `None` if it succeeded.
+        failure: Option<String>,
+    },
 }
 
 /// A connection between replicas: plain TCP on the left, or TLS on the right.
@@ -264,7 +271,7 @@ impl PeerNetwork {
             let link_end =
                 link::QueueReceiver { waiting, bytes: Arc::clone(&link.bytes), line: Arc::clone(&link.line) };
             outgoing.insert(*id, Arc::new(link));
-            self.shared.runtime.spawn(link::keep_connected(Arc::clone(&self.shared), *id, link_end));
+            self.shared.runtime.spawn(link::keep_connected(Arc::clone(&self.shared), *id, address.clone(), link_end));
         }
     }
 

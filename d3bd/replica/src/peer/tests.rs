@@ -52,7 +52,11 @@ fn patient_side(
         on_stream: Arc::new(|_| Box::pin(std::future::ready(()))),
         relays: mpsc::channel(1).0,
     };
-    let peers = start(config, Arc::new(move |event| drop(hear.send(event))), on);
+    let on_event = move |event| match event {
+        PeerEvent::Dialed { .. } => {}
+        PeerEvent::Message { .. } | PeerEvent::Reset { .. } => drop(hear.send(event)),
+    };
+    let peers = start(config, Arc::new(on_event), on);
     Side { peers, heard }
 }
 
