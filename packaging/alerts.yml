@@ -7,6 +7,11 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations: { summary: "Prometheus cannot reach {{ $labels.instance }}" }
+      - alert: D3bReplicaUnreachable
+        expr: d3b_replica_reachable == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} does not reach replica {{ $labels.replica }}; d3bctl cluster status says why" }
       - alert: D3bNoLeader
         expr: d3b_has_leader == 0
         for: 30s
@@ -65,6 +70,11 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations: { summary: "A step of the backup keeps failing; d3bctl cluster status says which" }
+      - alert: D3bNoBackup
+        expr: up{job="d3b"} == 1 unless on (instance) d3b_backup_age_seconds
+        for: 1h
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} has no continuous backup" }
       - alert: D3bMediaFails
         expr: d3b_media_failing == 1 or d3b_media_absent_files > 0
         for: 30m
