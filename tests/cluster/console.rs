@@ -6,6 +6,9 @@ use d3b_tests::sample::{SHOP, database_bytes};
 use d3b_tests::{Cluster, ClusterOptions};
 use ureq::SendBody;
 
+/// The most that all files of the console may weigh, each compressed by itself.
+const COMPRESSED_BYTES_MAX: usize = 300_000;
+
 #[test]
 fn a_browser_gets_the_console_and_its_files() {
     let cluster = Cluster::with(ClusterOptions { replicas: 1, ..ClusterOptions::default() });
@@ -20,7 +23,9 @@ fn a_browser_gets_the_console_and_its_files() {
     // Every file that the page or another file names exists, and is sent only once.
     let mut found = vec![page.text()];
     let mut names: Vec<String> = Vec::new();
+    let mut compressed = 0;
     while let Some(text) = found.pop() {
+        compressed += zstd::encode_all(text.as_bytes(), 1).expect("compressed").len();
         let named =
             text.split('"').filter_map(|part| part.strip_prefix("console/").or_else(|| part.strip_prefix("./")));
         for name in named.map(str::to_owned) {
@@ -39,6 +44,7 @@ fn a_browser_gets_the_console_and_its_files() {
         }
     }
     assert!(names.len() > 10, "{names:?}");
+    assert!(compressed < COMPRESSED_BYTES_MAX, "the console has {compressed} bytes when it is compressed");
     get("/console/nothing.js", &[]).expect_problem(Code::NotFound);
 
     // Other clients see what they always saw.
