@@ -25,6 +25,11 @@ export class Problem extends Error {
     this.retryAfter = body.retryAfter;
   }
 
+  // Whether the server has refused the request, so that nothing of it has happened or will happen.
+  get isFinal() {
+    return (this.status >= 400 && this.status < 500 && !PASSING.has(this.code)) || this.code === "disk-full";
+  }
+
   static from(status, text, retryAfter) {
     let body;
     try {
@@ -140,14 +145,14 @@ export function change(method, url, { headers, ...options } = {}) {
   return persist(() => send(method, url, { ...options, headers }), options.signal);
 }
 
-// Sends a file with PUT, and reports how many bytes were sent. fetch() cannot do that.
-export function upload(url, file, { headers, progress, signal }) {
+// Sends a file, and reports how many bytes were sent. fetch() cannot do that.
+export function upload(url, file, { method = "PUT", headers, progress, signal }) {
   const attempt = () =>
     new Promise((resolve, reject) => {
       const request = new XMLHttpRequest();
       const abort = () => request.abort();
       signal.addEventListener("abort", abort);
-      request.open("PUT", url);
+      request.open(method, url);
       for (const [name, value] of Object.entries({ ...OWN, ...headers })) request.setRequestHeader(name, value);
       request.upload.onprogress = (event) => progress(event.loaded, event.total);
       request.onload = () => {

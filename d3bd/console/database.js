@@ -30,13 +30,18 @@ export async function databasePage(place, [db, part = "tables", ...rest], signal
   const tabs = Object.entries(PARTS).map(([name, [text]]) =>
     h("a", { href: path`#/db/${db}/${name}`, "aria-current": name === part && "page" }, text),
   );
-  const content = h("div", {});
+  const content = h("div", { class: "part" });
   place.append(
-    h("div", { class: "head" }, h("h1", {}, db), tools),
     h(
-      "p",
-      { class: "facts" },
-      facts.map((fact) => h("span", {}, fact)),
+      "div",
+      { class: "head database" },
+      h("h1", {}, db),
+      h(
+        "p",
+        { class: "facts" },
+        facts.map((fact) => h("span", {}, fact)),
+      ),
+      tools,
     ),
     h("nav", { class: "tabs", "aria-label": `Parts of ${db}` }, tabs),
     content,

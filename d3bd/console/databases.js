@@ -33,6 +33,11 @@ export async function databasesPage(place, _, signal) {
       if (error.name !== "AbortError") throw error;
     }),
   );
+  search.addEventListener("keydown", async ({ key }) => {
+    if (key !== "Enter") return;
+    await load();
+    list.querySelector("a")?.click();
+  });
   await load();
 }
 

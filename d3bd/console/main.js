@@ -17,13 +17,13 @@ const LOOK = 5_000;
 const main = document.getElementById("main");
 let leaving = new AbortController();
 
-// Shows the page of the address, such as #/db/shop/sql.
+// Shows the page of the address, such as #/db/shop/sql. What follows a "?" is for the page itself.
 async function show({ focus = true } = {}) {
   leaving.abort();
   leaving = new AbortController();
   const { signal } = leaving;
   const [name, ...rest] = location.hash
-    .replace(/^#?\/?/, "")
+    .replace(/^#?\/?|\?.*/g, "")
     .split("/")
     .map(decode);
   const page = Object.hasOwn(PAGES, name) ? PAGES[name] : databasesPage;

@@ -1,113 +1,150 @@
-// Runs SQL, and shows rows.
+// Shows what a statement has returned: as a table, as a chart, or as the tree of its plan.
 
-import { change, lines, path, Problem, read } from "./api.js";
-import { dialog, h, save, size } from "./dom.js";
+import { chart } from "./chart.js";
+import { count, h } from "./dom.js";
+import { exportRows } from "./export.js";
+import { cell, grid, holdsNumbers, opener } from "./grid.js";
+import { showRow } from "./row.js";
+import { Exact, isNumber, textOf } from "./values.js";
 
-// The most characters of a text that a cell shows.
-const CELL_MAX = 200;
-// The most characters of a text that the view of one row shows.
-const TEXT_MAX = 200_000;
+// The most series that a chart shows before the user has chosen, and the most that it offers.
+const SERIES = 4;
+const SERIES_MAX = 20;
+const MOMENT = /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?$/;
 
-// A number exactly as the server wrote it. JavaScript's numbers cannot hold every integer of 64 bits, and
-// write 1.0 as 1.
-class Exact {
-  constructor(text) {
-    this.text = text;
-  }
-  toString() {
-    return this.text;
-  }
-  toJSON() {
-    return JSON.rawJSON ? JSON.rawJSON(this.text) : Number(this.text);
-  }
-}
-
-export function parseExactly(text) {
-  return JSON.parse(text, (_, value, context) =>
-    typeof value === "number" ? new Exact(context?.source ?? String(value)) : value,
-  );
-}
-
-// Runs a statement, and reads its first rows. If there are more, the server stops there.
-export async function run(db, sql, args, { rows: limit, signal, write = false }) {
-  const options = { json: { sql, args }, headers: { Accept: "application/x-ndjson" }, signal };
-  const url = path`v1/db/${db}/query`;
-  const response = await (write ? change("POST", url, options) : read(url, { method: "POST", ...options }));
-  const result = { columns: [], rows: [], more: false };
-  for await (const line of lines(response)) {
-    if (line.startsWith("[")) {
-      if (result.rows.length === limit) {
-        result.more = true;
-        break;
-      }
-      result.rows.push(parseExactly(line));
-      continue;
-    }
-    const part = JSON.parse(line);
-    if (part.error) throw new Problem(part.error.status, part.error);
-    Object.assign(result, part, { rows: result.rows });
-  }
-  return result;
-}
-
-const bytesOf = (value) => Uint8Array.from(atob(value.$blob), (letter) => letter.charCodeAt(0));
-
-// One value in a table.
-function cell(value) {
-  if (value === null) return h("td", { class: "null" }, "NULL");
-  if (value instanceof Exact) return h("td", { class: "number" }, value.text);
-  if (value.$real) return h("td", { class: "number" }, value.$real);
-  if (value.$blob !== undefined) {
-    const bytes = bytesOf({ $blob: value.$blob.slice(0, 44) });
-    const hex = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
-    return h("td", { class: "blob" }, `x'${hex}${value.$blob.length > 44 ? "…" : ""}'`);
-  }
-  const text = value.length > CELL_MAX ? `${value.slice(0, CELL_MAX)}…` : value;
-  return h("td", {}, text.replace(/\r?\n/g, "⏎"));
-}
-
-// Shows rows as a table. `open` is called with the index of a row that the user wants to see in full.
-export function grid(name, columns, rows, open) {
-  const isNumber = (index) => rows.find((row) => row[index] !== null)?.[index] instanceof Exact;
-  const head = columns.map((column, index) => h("th", { scope: "col", class: isNumber(index) && "number" }, column));
-  const button = (index) =>
+// `plan` has the rows of EXPLAIN QUERY PLAN. `reads` says that the statement can run again without a change.
+export function showResult(db, { sql, columns, rows, more, rows_affected: affected, plan, reads, time }) {
+  const title = h("code", { class: columns.length > 0 && "minor" }, sql.length > 80 ? `${sql.slice(0, 80)}…` : sql);
+  const facts = (...texts) =>
     h(
-      "td",
-      { class: "open" },
-      h("button", { class: "plain", "aria-label": `Show row ${index + 1}`, onclick: () => open(index) }, "⤢"),
+      "p",
+      { class: "facts" },
+      title,
+      [...texts, time].map((text) => h("span", {}, text)),
     );
-  const body = rows.map((row, index) => h("tr", {}, button(index), row.map(cell)));
-  return h(
-    "div",
-    { class: "grid", tabindex: 0, role: "region", "aria-label": name },
-    h("table", {}, h("thead", {}, h("tr", {}, h("td", {}), head)), h("tbody", {}, body)),
-  );
-}
-
-// Shows all values of one row in full.
-export function showRow(columns, row) {
-  const items = columns.flatMap((column, index) => [h("dt", {}, column), h("dd", {}, whole(row[index], column))]);
-  return dialog({ title: "Row", body: h("dl", { class: "row" }, items), wide: true });
-}
-
-const IMAGES = { "89504e47": "image/png", ffd8ff: "image/jpeg", 47494638: "image/gif" };
-
-function whole(value, column) {
-  if (value === null) return h("span", { class: "null" }, "NULL");
-  if (value.$blob !== undefined) {
-    const bytes = bytesOf(value);
-    const start = Array.from(bytes.subarray(0, 4), (byte) => byte.toString(16).padStart(2, "0")).join("");
-    const type = Object.entries(IMAGES).find(([magic]) => start.startsWith(magic))?.[1];
-    const blob = new Blob([bytes], { type: type ?? "application/octet-stream" });
-    const button = h("button", { type: "button", onclick: () => save(blob, column) }, "Save");
-    return [type && picture(blob, column), h("p", {}, `${size(bytes.length)} `, button)];
+  if (columns.length === 0) {
+    return h("section", {}, facts(Number(affected) > 0 ? `${count(Number(affected), "row")} changed` : "Done"));
   }
-  const text = value.$real ?? String(value);
-  const rest = text.length - TEXT_MAX;
-  return h("pre", {}, text.slice(0, TEXT_MAX), rest > 0 && `… and ${rest} more characters`);
+  const numeric = [...columns.keys()].filter((index) => isNumeric(rows, index)).slice(0, SERIES_MAX);
+  const views = [
+    plan && ["Plan", () => tree(plan)],
+    ["Table", () => table(sql, columns, rows)],
+    !plan && numeric.length > 0 && ["Chart", () => plot(columns, rows, numeric)],
+  ].filter(Boolean);
+  const content = h("div", {});
+  const tabs = views.map(([text, view]) => {
+    let element;
+    const onclick = ({ target }) => {
+      for (const tab of tabs) tab.ariaPressed = tab === target;
+      content.replaceChildren((element ??= view()));
+    };
+    return h("button", { onclick }, text);
+  });
+  tabs[0].click();
+  const tools = h(
+    "div",
+    { class: "tools" },
+    tabs.length > 1 && h("div", { class: "switch" }, tabs),
+    plan ? facts() : facts(more ? `the first ${count(rows.length, "row")}` : count(rows.length, "row")),
+    reads && !plan && h("button", { onclick: () => exportRows(db, "result", () => ({ sql })) }, "Export"),
+  );
+  return h("section", {}, tools, content);
 }
 
-function picture(blob, text) {
-  const url = URL.createObjectURL(blob);
-  return h("img", { src: url, alt: text, onload: () => URL.revokeObjectURL(url) });
+function table(sql, columns, rows) {
+  const head = columns.map((name, index) =>
+    h("th", { scope: "col", class: holdsNumbers(rows, index) && "number" }, name),
+  );
+  const line = (row, index) =>
+    h(
+      "tr",
+      {},
+      h(
+        "td",
+        { class: "open" },
+        opener(index + 1, () => showRow(columns, row)),
+      ),
+      row.map(cell),
+    );
+  return grid(sql, [h("td", {}), ...head], rows.map(line));
+}
+
+function isNumeric(rows, index) {
+  return holdsNumbers(rows, index) && rows.every((row) => row[index] === null || isNumber(row[index]));
+}
+
+// A chart, with fields for its kind and its columns. It begins with the first column along the bottom.
+function plot(columns, rows, numeric) {
+  const first = numeric.some((index) => index > 0) ? 0 : -1;
+  const options = columns.map((name, value) => h("option", { value, selected: value === first }, name));
+  const along = h("select", {}, h("option", { value: -1 }, "Number of the row"), options);
+  const kind = h(
+    "select",
+    { "aria-label": "Kind of the chart" },
+    h("option", { value: "bar" }, "Bars"),
+    h("option", { value: "line" }, "Lines"),
+  );
+  const shown = numeric.filter((index) => index !== first).slice(0, SERIES);
+  const boxes = new Map(
+    numeric.map((index) => [index, h("input", { type: "checkbox", checked: shown.includes(index) })]),
+  );
+  const labels = [...boxes].map(([index, box]) => h("label", { class: "check" }, box, columns[index]));
+  const place = h("div", { class: "plot" });
+
+  function draw() {
+    const numberOf = (value) => (value instanceof Exact ? Number(value) : null);
+    const series = numeric
+      .filter((index) => boxes.get(index).checked)
+      .map((index) => ({ name: columns[index], values: rows.map((row) => numberOf(row[index])) }));
+    const { x, time } = axis(rows, Number(along.value), kind.value);
+    const nothing = () => h("p", { class: "empty" }, "Choose a column of numbers.");
+    place.replaceChildren(series.length > 0 ? chart({ kind: kind.value, x, series, time }) : nothing());
+  }
+
+  if (axis(rows, first, "line").x.every(Number.isFinite) && rows.length > 12) kind.value = "line";
+  draw();
+  const tools = h("div", { class: "tools", onchange: draw }, kind, labels, h("label", { class: "check" }, "by", along));
+  return h("div", {}, tools, place);
+}
+
+// The values along the bottom of a chart. A line has dates at their distances. They are shown as they are written, so
+// one without a zone counts as local time.
+function axis(rows, index, kind) {
+  const values = rows.map((row, position) => (index < 0 ? new Exact(String(position + 1)) : row[index]));
+  if (values.every((value) => value instanceof Exact)) return { x: values.map(Number) };
+  const timeOf = (text) =>
+    MOMENT.test(text) ? Date.parse(text.length === 10 ? `${text}T00:00` : text.replace(" ", "T")) : NaN;
+  const texts = values.map((value) => (value === null ? "NULL" : textOf(value).slice(0, 100)));
+  const times = texts.map(timeOf);
+  return kind === "line" && times.every(Number.isFinite) ? { x: times, time: true } : { x: texts };
+}
+
+// What a step of a plan means for its speed.
+const REMARKS = [
+  [/AUTOMATIC/, "slow", "builds an index for this query"],
+  [/^SCAN (CONSTANT ROW|\d+ CONSTANT ROWS|.* VIRTUAL TABLE)/],
+  [/^SCAN .* INDEX/, "slow", "reads a whole index"],
+  [/^SCAN/, "slow", "reads all rows"],
+  [/^SEARCH .* USING/, "fast", "looks up"],
+  [/TEMP B-TREE/, "slow", "sorts"],
+  [/^CORRELATED/, "slow", "runs for each row"],
+];
+
+// Each row of a plan has its id, that of its parent, and at the end its text.
+function tree(plan) {
+  if (plan.length === 0) return h("p", { class: "empty" }, "This statement searches no table.");
+  const lists = new Map([["0", h("ul", {})]]);
+  for (const [id, parent, , detail] of plan) {
+    const [, speed, remark] = REMARKS.find(([pattern]) => pattern.test(detail)) ?? [];
+    const children = h("ul", {});
+    const step = h(
+      "li",
+      {},
+      h("div", {}, h("code", {}, detail), remark && h("span", { class: `badge ${speed}` }, remark)),
+      children,
+    );
+    (lists.get(String(parent)) ?? lists.get("0")).append(step);
+    lists.set(String(id), children);
+  }
+  return h("div", { class: "plan" }, h("code", {}, "QUERY PLAN"), lists.get("0"));
 }

@@ -2,6 +2,7 @@
 
 import { onUnauthorized, persist, send } from "./api.js";
 import { dialog, field, h } from "./dom.js";
+import { clearHistory } from "./history.js";
 
 const RANKS = ["reader", "writer", "admin"];
 
@@ -74,6 +75,8 @@ export async function openSession(account, password) {
 export async function logOut() {
   // Until the page is loaded again, its other requests must not ask for a password.
   onUnauthorized(() => new Promise(() => {}));
+  // The next person at this browser must not read the statements of this one.
+  clearHistory();
   try {
     await send("DELETE", "v1/session");
   } finally {

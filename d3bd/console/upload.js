@@ -21,7 +21,7 @@ export async function checkDatabaseFile(file) {
 }
 
 // Sends a file to a URL, and shows in `status` how far it is.
-export async function putFile(url, file, { headers, signal, status }) {
+export async function putFile(url, file, { method, headers, signal, status }) {
   const bar = h("progress", { max: 1, value: 0, "aria-label": `Upload of ${file.name}` });
   const text = h("span", {}, `0 of ${size(file.size)}`);
   status.replaceChildren(bar, text);
@@ -36,7 +36,7 @@ export async function putFile(url, file, { headers, signal, status }) {
       text.textContent = "The replicas check and store the file.";
     }
   };
-  return upload(url, file, { headers: { "Idempotency-Key": newKey(), ...headers }, progress, signal });
+  return upload(url, file, { method, headers: { "Idempotency-Key": newKey(), ...headers }, progress, signal });
 }
 
 function duration(seconds) {

@@ -36,12 +36,14 @@ macro_rules! files {
 static FILES: LazyLock<Vec<ConsoleFile>> = LazyLock::new(|| {
     files! {
         "text/html; charset=utf-8": "index.html";
-        "text/css; charset=utf-8": "chart.css" "cluster.css" "console.css";
+        "text/css; charset=utf-8": "chart.css" "cluster.css" "console.css" "tables.css";
         "image/svg+xml": "icon.svg";
         "text/javascript; charset=utf-8":
-            "accounts.js" "api.js" "chart.js" "cluster.js" "database.js" "databases.js" "dom.js" "log.js" "main.js"
-            "media.js" "results.js" "session.js" "split.js" "sql.js" "tables.js" "upload.js";
-        "text/javascript; charset=utf-8": "curves.js" "members.js" "timeline.js";
+            "accounts.js" "api.js" "chart.js" "cluster.js" "completion.js" "csv.js" "curves.js" "database.js"
+            "databases.js" "dom.js" "editor.js" "edits.js" "export.js" "grid.js" "history.js" "import.js" "listing.js"
+            "log.js" "main.js" "media.js" "members.js" "mistake.js" "query.js" "results.js" "row.js" "rows.js"
+            "schema.js" "session.js" "sheet.js" "sql.js" "syntax.js" "tables.js" "timeline.js" "upload.js"
+            "values.js";
     }
 });
 

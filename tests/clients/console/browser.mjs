@@ -4,10 +4,22 @@ import { spawn } from "node:child_process";
 import { existsSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { isDeepStrictEqual } from "node:util";
 
 // How long a page may take to reach a state that a test waits for, in milliseconds.
 const PATIENCE = 30_000;
-const KEYS = { Enter: [13, "\r"], Tab: [9], Escape: [27], ArrowLeft: [37], ArrowDown: [40] };
+const KEYS = {
+  Enter: [13, "\r"],
+  Tab: [9],
+  Escape: [27],
+  " ": [32, " "],
+  ArrowLeft: [37],
+  ArrowUp: [38],
+  ArrowRight: [39],
+  ArrowDown: [40],
+  Delete: [46],
+  s: [83, "s"],
+};
 
 export class Browser {
   #next = 1;
@@ -93,11 +105,11 @@ export class Browser {
     return this.until(`document.body?.innerText.includes(${JSON.stringify(text)})`);
   }
 
-  // Clicks the link or button with this text, in the dialog if there is one.
+  // Clicks the link or button with this text or label, in the dialog if there is one.
   async click(text) {
     const find = `[...(document.querySelector("dialog[open]") ?? document).querySelectorAll("a, button")]
       .filter((element) => element.checkVisibility() && !element.disabled)
-      .find((element) => element.textContent === ${JSON.stringify(text)})`;
+      .find((element) => [element.textContent, element.ariaLabel].includes(${JSON.stringify(text)}))`;
     await this.until(`Boolean(${find})`);
     await this.value(`${find}.click()`);
   }
@@ -132,6 +144,31 @@ export class Browser {
       await this.tabTo(label);
       await this.type(text);
     }
+  }
+
+  // Chooses an option of the list with this label.
+  async select(label, text) {
+    const find = `[...document.querySelectorAll("select")]
+      .find(({ ariaLabel, labels }) => (ariaLabel ?? labels[0]?.textContent) === ${JSON.stringify(label)})`;
+    await this.until(`Boolean(${find})`);
+    await this.value(`((list) => {
+      [...list.options].find(({ text }) => text === ${JSON.stringify(text)}).selected = true;
+      for (const type of ["input", "change"]) list.dispatchEvent(new Event(type, { bubbles: true }));
+    })(${find})`);
+  }
+
+  // The texts of the elements that a selector finds.
+  texts(selector) {
+    return this.value(`[...document.querySelectorAll(${JSON.stringify(selector)})].map((one) => one.textContent)`);
+  }
+
+  // Waits until the elements that a selector finds have these texts.
+  async shows(selector, texts) {
+    let found;
+    const isShown = async () => isDeepStrictEqual((found = await this.texts(selector)), texts);
+    await this.until(isShown).catch((cause) => {
+      throw new Error(`${selector} has ${JSON.stringify(found)} instead of ${JSON.stringify(texts)}`, { cause });
+    });
   }
 
   // Waits for a download, and returns its path.

@@ -5,6 +5,8 @@ import assert from "node:assert/strict";
 import { readFileSync, writeFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { Browser } from "./browser.mjs";
+import { useEditor } from "./editor.mjs";
+import { useTables } from "./tables.mjs";
 
 const PASSWORD = "correct horse battery";
 
@@ -16,6 +18,8 @@ try {
   await byKeyboard();
   await upload();
   await media();
+  await useTables(browser, server);
+  await useEditor(browser);
   await cluster();
   await log();
   await remove();
@@ -45,16 +49,14 @@ async function byKeyboard() {
   await browser.see("2 rows changed");
   await browser.tabTo("Tables");
   await browser.press("Enter");
-  await browser.tabTo("t");
-  await browser.press("Enter");
   // Every value is shown as it is, also a number that JavaScript cannot hold.
-  for (const text of ["9007199254740993", "1.0", "x'00ff'"]) await browser.see(text);
-  // A dialog gives the focus back to the button that opened it.
-  await browser.tabTo("Show row 2");
-  await browser.press("Enter");
+  await browser.shows(".sheet tbody td:not(.open)", ["1", "9007199254740993", "1", "2", "1.0", "x'00ff'"]);
+  // A dialog gives the focus back to the cell that opened it.
+  await browser.tabTo("1");
+  for (const key of ["ArrowDown", "ArrowLeft", "Enter"]) await browser.press(key);
   await browser.see("2 B");
   await browser.press("Escape");
-  await browser.until(`!document.querySelector("dialog") && document.activeElement.ariaLabel === "Show row 2"`);
+  await browser.until(`!document.querySelector("dialog") && document.activeElement.parentElement.rowIndex === 2`);
 }
 
 // Downloads that database with many more rows, uploads the copy, and goes through its pages.
@@ -74,16 +76,13 @@ async function upload() {
   // The name is that of the file.
   await browser.click("Create");
   await browser.see("Created copy.");
-  await browser.click("t");
-  await browser.see("rowid 1 to 100");
+  await browser.see("Rows 1 to 100 of 1,002");
   await browser.click("Next");
-  await browser.see("rowid 101 to 200");
+  await browser.see("Rows 101 to 200");
   await browser.click("Last");
-  await browser.see("rowid 903 to 1002");
+  await browser.see("Rows 1,001 to 1,002");
   await browser.click("Previous");
-  await browser.see("rowid 803 to 902");
-  await browser.click("Count the rows");
-  await browser.see("1,002 rows");
+  await browser.see("Rows 901 to 1,000");
   // A name that is taken is refused before the upload.
   await browser.click("Databases");
   await browser.click("New database");
@@ -203,7 +202,11 @@ async function reader(token) {
   await browser.click("Databases");
   await browser.click(shop);
   await browser.see("lamp");
-  assert.ok(!(await buttons()).includes("Delete"));
+  for (const text of ["Delete", "Add row", "Import"]) assert.ok(!(await buttons()).includes(text), text);
+  await browser.click("Show row 1");
+  await browser.see("Row of items");
+  assert.deepEqual(await browser.texts("dialog textarea, dialog button"), ["Close"]);
+  await browser.click("Close");
   await browser.click("Media");
   await browser.see("There are no media files.");
   assert.ok(!(await buttons()).includes("Upload files"));
@@ -212,6 +215,8 @@ async function reader(token) {
   await browser.type("SELECT count(*) FROM items; SELECT name || 's' FROM items");
   await browser.press("Enter", { ctrl: true });
   await browser.see("lamps");
+  // Logging out has cleared the statements of earlier users.
+  assert.equal(await browser.value("JSON.parse(Object.values(localStorage)[0]).length"), 1);
 
   const { tokens } = await send(token, "GET", "/v1/tokens");
   for (const { id } of tokens.filter(({ account }) => account === "rita"))

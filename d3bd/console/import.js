@@ -1,0 +1,277 @@
+// Imports a CSV file into a new table or an existing one. The rows go to the server as one script, so all of them are
+// imported, or none.
+
+import { newKey, path, pause } from "./api.js";
+import { commonType, decode, guessSeparator, records, SEPARATORS, typeOf } from "./csv.js";
+import { count, dialog, field, h, problem, reload, size, toast } from "./dom.js";
+import { cell } from "./grid.js";
+import { listColumns } from "./schema.js";
+import { coloured, folded, named, quoted } from "./syntax.js";
+import { putFile, refusal } from "./upload.js";
+import { Exact, kindOf, literal } from "./values.js";
+
+// The browser holds the whole file in memory.
+const FILE_BYTES_MAX = 256 << 20;
+const COLUMNS_MAX = 2000;
+const PREVIEW_ROWS = 6;
+// The page answers the user again after this many rows.
+const SLICE_ROWS = 20_000;
+// Up to this many rows, each is a statement, so that an error names its line. Beyond, statements have several rows,
+// which is much faster.
+const SINGLE_ROWS_MAX = 20_000;
+const STATEMENT_ROWS_MAX = 200;
+const STATEMENT_LENGTH_MAX = 200_000;
+const TYPES = ["TEXT", "INTEGER", "REAL", "BLOB"];
+
+export function chooseFile(take) {
+  const onchange = ({ target }) => take([...target.files]);
+  h("input", { type: "file", accept: ".csv,.tsv,.tab,.txt", multiple: true, onchange }).click();
+}
+
+// Asks for each file what to do with it, and then shows the last table. The target is the table `shown` if the file
+// fits it. With `intended`, the user has chosen that table, or a new one if there is none.
+export async function importFiles(db, tables, files, { shown, intended }) {
+  let last;
+  for (const file of files) {
+    const targets = tables.filter(({ type }) => type !== "view");
+    last = (await importFile(db, targets, file, shown, intended)) ?? last;
+  }
+  if (last === undefined) return;
+  history.pushState(null, "", path`#/db/${db}/tables/${last}`);
+  reload();
+}
+
+async function importFile(db, tables, file, shown, intended) {
+  if (file.size > FILE_BYTES_MAX) {
+    throw refusal(
+      "This file is too large for a browser",
+      `Import files above ${size(FILE_BYTES_MAX)} with d3bctl import.`,
+    );
+  }
+  const { text, encoding } = await decode(file);
+  if (text.slice(0, 100).includes("\0")) {
+    throw refusal(
+      "This is not a CSV file",
+      `Save ${file.name} as CSV. Drop an SQLite file onto the list of databases.`,
+    );
+  }
+  const stem = file.name.replace(/\.\w+$/, "");
+  const option = (value, label, selected) => h("option", { value, selected }, label);
+  const guessed = guessSeparator(text);
+  const suggested = intended ? shown : (named(tables, stem) ?? (await fitting(shown, text, guessed)));
+  const target = h(
+    "select",
+    {},
+    option(-1, "A new table"),
+    tables.map((table, index) => option(index, table.name, table === suggested)),
+  );
+  const name = h("input", { value: stem, required: true, autocomplete: "off", spellcheck: "false" });
+  const separators = Object.entries(SEPARATORS).map(([sign, label]) => option(sign, label, sign === guessed));
+  const separator = h("select", {}, separators);
+  const header = h("input", { type: "checkbox", checked: true });
+  const skip = h("input", { type: "checkbox" });
+  const nameField = field("Name of the table", name);
+  const skipField = h("label", { class: "check" }, skip, "Skip rows whose key exists");
+  const preview = h("div", { class: "preview" });
+  const statements = h("pre", {});
+  const body = h(
+    "div",
+    {},
+    h("div", { class: "fields" }, field("Import into", target), nameField, field("Separator", separator)),
+    h("div", { class: "tools" }, h("label", { class: "check" }, header, "The first line has the names"), skipField),
+    preview,
+  );
+  let reading = new AbortController();
+  // The promise of what the file holds, and of the fields that say where each of its columns goes.
+  let prepared;
+  // A second try of the same import must not add the rows again.
+  let key;
+
+  async function prepare() {
+    reading.abort();
+    reading = new AbortController();
+    const { signal } = reading;
+    const table = tables[target.value];
+    nameField.hidden = name.disabled = table !== undefined;
+    skipField.hidden = table === undefined;
+    preview.replaceChildren(h("p", { class: "empty" }, "Reading the file…"));
+    const existing = table && (await listColumns(table, signal)).filter(({ generated }) => !generated);
+    const source = await survey(text, separator.value, header.checked, signal);
+    const choices = source.names.map((_, index) => (table ? existingColumn : newColumn)(source, index, existing));
+    const facts = [count(source.rows, "row"), count(choices.length, "column"), size(file.size), encoding];
+    const head = h(
+      "tr",
+      {},
+      choices.map(({ element }) => h("th", {}, element)),
+    );
+    const rows = h("tbody", {});
+    preview.replaceChildren(
+      h(
+        "p",
+        { class: "facts" },
+        facts.map((fact) => h("span", {}, fact)),
+      ),
+      h("div", { class: "grid" }, h("table", {}, h("thead", {}, head), rows)),
+      statements,
+      h("p", { class: "hint" }, 'All rows are imported, or none. An empty field is NULL, and "" is an empty text.'),
+    );
+    return { table, source, choices, rows };
+  }
+
+  function planOf({ table, choices }) {
+    const columns = choices.map((choice) => choice.read());
+    const used = columns.filter(Boolean);
+    const sql = quoted(table?.name ?? name.value);
+    const definitions = used.map((column) => `${quoted(column.name)} ${column.type}`);
+    return {
+      columns,
+      create: table ? "" : `CREATE TABLE ${sql} (${definitions.join(", ")});\n`,
+      insert: `INSERT INTO ${sql} (${used.map((column) => quoted(column.name)).join(", ")}) VALUES `,
+      // OR IGNORE would also skip rows that violate NOT NULL or CHECK.
+      end: table && skip.checked ? " ON CONFLICT DO NOTHING;\n" : ";\n",
+    };
+  }
+
+  async function update(event) {
+    key = undefined;
+    if (!event || [target, separator, header].includes(event.target)) prepared = prepare();
+    try {
+      const state = await prepared;
+      const { columns, create, insert, end } = planOf(state);
+      const shownCell = (text, index) => (columns[index] ? cell(valueIn(text, columns[index])) : h("td", {}));
+      state.rows.replaceChildren(...state.source.first.map((fields) => h("tr", {}, fields.map(shownCell))));
+      statements.replaceChildren(...coloured(`${create}${insert}(…)${end}`));
+    } catch (error) {
+      if (error.name !== "AbortError") preview.replaceChildren(problem(error));
+    }
+  }
+
+  async function submit({ signal, status }) {
+    const state = await prepared;
+    const plan = planOf(state);
+    checkColumns(plan.columns.filter(Boolean));
+    const { blob, ranges } = await script(plan, state.source, signal);
+    key ??= newKey();
+    try {
+      const options = { method: "POST", headers: { "Idempotency-Key": key }, signal, status };
+      const { results } = await putFile(path`v1/db/${db}/script`, new File([blob], file.name), options);
+      const imported = results.at(-1)?.rows_affected ?? 0;
+      const skipped = state.source.rows - imported;
+      toast(`Imported ${count(imported, "row")}${skipped > 0 ? `, and skipped ${count(skipped, "row")}` : ""}.`);
+    } catch (error) {
+      if (!error.isFinal) throw error;
+      key = undefined;
+      const [first, last] = ranges[error.statement] ?? [];
+      const lines = first === last ? `Line ${first}: ` : `In the lines ${first} to ${last}: `;
+      throw refusal(error.title, error.detail?.replace(/^line \d+: /, first ? lines : ""), "Nothing was imported.");
+    }
+    return state.table?.name ?? name.value;
+  }
+
+  body.addEventListener("input", update);
+  update();
+  return dialog({ title: `Import ${file.name}`, body, wide: true, action: "Import", submit }).finally(() =>
+    reading.abort(),
+  );
+}
+
+// The table, if it has all columns that the first line names.
+async function fitting(table, text, separator) {
+  try {
+    const [{ fields }] = records(text, separator);
+    const columns = await listColumns(table);
+    return fields.every((name) => named(columns, name.trim())) ? table : undefined;
+  } catch {
+    // There is no table, or the preview will show what is wrong.
+    return undefined;
+  }
+}
+
+// Reads the whole file once: the names and types of its columns, its first rows, and their number.
+async function survey(text, separator, hasHeader, signal) {
+  const [start] = records(text, separator);
+  if (!start) throw refusal("The file is empty", "It has no line to import.");
+  if (start.fields.length > COLUMNS_MAX)
+    throw refusal("There are too many columns", `A table may have ${COLUMNS_MAX}.`);
+  const names = start.fields.map((name, index) => (hasHeader && name?.trim()) || `column${index + 1}`);
+  const types = names.map(() => new Set());
+  const source = { names, hasHeader, first: [], rows: 0 };
+  source.read = () => {
+    const all = records(text, separator);
+    if (hasHeader) all.next();
+    return all;
+  };
+  for (const { fields } of source.read()) {
+    fields.forEach((field, index) => field !== null && !types[index].has("TEXT") && types[index].add(typeOf(field)));
+    if (source.rows < PREVIEW_ROWS) source.first.push(fields);
+    if (++source.rows % SLICE_ROWS === 0) await pause(0, signal);
+  }
+  signal.throwIfAborted();
+  return { ...source, types: types.map(commonType) };
+}
+
+// The fields for a column of a new table. `read` returns the column, or undefined if it is left out.
+function newColumn({ names, types }, index) {
+  const name = h("input", { value: names[index], "aria-label": `Name of column ${index + 1}`, required: true });
+  const options = TYPES.map((type) => h("option", { selected: type === types[index] }, type));
+  const type = h(
+    "select",
+    { "aria-label": `Type of ${names[index]}` },
+    options,
+    h("option", { value: "" }, "Leave out"),
+  );
+  const read = () => (type.value ? { name: name.value, type: type.value, kind: kindOf(type.value) } : undefined);
+  return { element: [name, type], read };
+}
+
+// The same for an existing table.
+function existingColumn({ names, hasHeader }, index, columns) {
+  const match = hasHeader ? named(columns, names[index]) : columns[index];
+  const options = columns.map((column, value) => h("option", { value, selected: column === match }, column.name));
+  const label = `Column for ${names[index]}`;
+  const select = h("select", { "aria-label": label }, h("option", { value: -1 }, "Leave out"), options);
+  return { element: [h("div", {}, names[index]), select], read: () => columns[select.value] };
+}
+
+function checkColumns(columns) {
+  if (columns.length === 0) throw refusal("All columns are left out", "Choose where at least one of them goes.");
+  const names = columns.map(({ name }) => folded(name));
+  const twice = columns.find((_, index) => names.indexOf(names[index]) !== index);
+  if (twice) throw refusal("Two columns have the same name", `Only one column of the file can go to ${twice.name}.`);
+}
+
+// The value of a field in its column. BLOBs are base64, as in an export.
+function valueIn(text, { kind }) {
+  if (text === null || kind === "text") return text;
+  if (kind === "blob") return text.length % 4 === 0 && /^[A-Za-z0-9+/]*={0,2}$/.test(text) ? { $blob: text } : text;
+  if (kind === "number" && /^-?inf$/i.test(text)) return { $real: text.toLowerCase() };
+  return typeOf(text) === "TEXT" ? text : new Exact(text);
+}
+
+// The SQL for all rows, and for each statement the first and the last line of the file that it holds.
+async function script({ columns, create, insert, end }, source, signal) {
+  const rowsMax = source.rows > SINGLE_ROWS_MAX ? STATEMENT_ROWS_MAX : 1;
+  const used = [...columns.keys()].filter((index) => columns[index]);
+  // A row may refer to a later one.
+  const start = ["BEGIN;\n", "PRAGMA defer_foreign_keys = ON;\n", create].filter(Boolean);
+  const ranges = start.map(() => []);
+  const parts = [];
+  let texts = start;
+  let [rows, length, first, done] = [[], 0, 0, 0];
+  for (const { line, fields } of source.read()) {
+    const row = `(${used.map((index) => literal(valueIn(fields[index], columns[index])))})`;
+    if (rows.push(row) === 1) first = line;
+    length += row.length;
+    done += 1;
+    if (rows.length === rowsMax || length > STATEMENT_LENGTH_MAX || done === source.rows) {
+      texts.push(insert + rows.join(",") + end);
+      ranges.push([first, line]);
+      [rows, length] = [[], 0];
+    }
+    if (done % SLICE_ROWS !== 0) continue;
+    parts.push(new Blob(texts));
+    texts = [];
+    await pause(0, signal);
+  }
+  return { blob: new Blob([...parts, ...texts, "COMMIT;\n"]), ranges };
+}

@@ -1,0 +1,86 @@
+// Finds out which tables a database has, and how they are made.
+
+import { run } from "./query.js";
+import { may } from "./session.js";
+import { folded, named, quoted } from "./syntax.js";
+import { kindOf } from "./values.js";
+
+export async function listTables(db, signal) {
+  const sql = `SELECT name, type, wr FROM temp.pragma_table_list
+    WHERE schema = 'main' AND type <> 'shadow' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name COLLATE NOCASE`;
+  const { rows } = await run(db, sql, [], { signal });
+  return rows.map(([name, type, wr]) => ({ db, name, type, withoutRowid: Number(wr) === 1 }));
+}
+
+export async function listColumns({ db, name }, signal) {
+  const sql = `SELECT name, type, pk, "notnull", dflt_value, hidden FROM temp.pragma_table_xinfo(?)
+    WHERE hidden <> 1 ORDER BY cid`;
+  const { rows } = await run(db, sql, [name], { signal });
+  return rows.map(([name, type, pk, required, initial, hidden]) => ({
+    name,
+    sql: quoted(name),
+    type,
+    kind: kindOf(type),
+    // The place in the primary key, from 1.
+    pk: Number(pk),
+    required: Number(required) === 1,
+    // The SQL of the default, or null.
+    initial,
+    generated: Number(hidden) > 1,
+  }));
+}
+
+// Only the routes for databases and accounts write to the catalogue.
+export const mayWrite = (db) => may("writer", db) && db !== "schemas";
+
+// A table of `listTables` with its columns, its key, its definition, and the foreign keys from it and to it.
+export async function describe(table, signal) {
+  const { db, name } = table;
+  const sql = "SELECT sql || ';' FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql NOT NULL ORDER BY rowid";
+  const [columns, foreignKeys, definitions] = await Promise.all([
+    listColumns(table, signal),
+    listForeignKeys(table, signal),
+    run(db, sql, [name], { signal }),
+  ]);
+  const definition = definitions.rows.join("\n\n");
+  const key = keyOf(table, columns, definition);
+  return {
+    ...table,
+    sql: quoted(name),
+    columns,
+    key,
+    // Edits name columns by their indexes, so they belong to a table only as long as this stays the same.
+    shape: JSON.stringify([name, columns.map(({ name }) => name)]),
+    writable: key.length > 0 && mayWrite(db),
+    definition,
+    parents: foreignKeys.filter(({ child }) => child === name).map((link) => way(link.from, link.parent, link.to)),
+    children: foreignKeys
+      .filter(({ parent }) => folded(parent) === folded(name))
+      .map((link) => way(link.to, link.child, link.from)),
+  };
+
+  // A foreign key as seen from this table: the indexes of columns here, and the names of those in the other table.
+  function way(here, other, there) {
+    return { here: here.map((column) => columns.indexOf(named(columns, column))), other, there };
+  }
+}
+
+// A foreign key without columns of its parent means the primary key.
+async function listForeignKeys({ db, name }, signal) {
+  const sql = `SELECT t.name, f."table", json_group_array(f."from"), json_group_array(
+      coalesce(f."to", (SELECT name FROM temp.pragma_table_info(f."table") WHERE pk = f.seq + 1), ''))
+    FROM sqlite_schema AS t, temp.pragma_foreign_key_list(t.name) AS f
+    WHERE t.type = 'table' AND t.sql LIKE '%REFERENCES%' AND (t.name = ?1 OR f."table" = ?1 COLLATE NOCASE)
+    GROUP BY t.name, f.id`;
+  const { rows } = await run(db, sql, [name], { signal });
+  return rows.map(([child, parent, from, to]) => ({ child, parent, from: JSON.parse(from), to: JSON.parse(to) }));
+}
+
+// The SQL of the columns that name one row. A view has none. Other primary keys than these may hold NULL many times.
+function keyOf({ type, withoutRowid }, columns, definition) {
+  if (type === "view") return [];
+  const primary = columns.filter(({ pk }) => pk > 0).sort((one, other) => one.pk - other.pk);
+  const isRowid = primary.length === 1 && primary[0].type === "INTEGER" && !/PRIMARY\s+KEY\s+DESC/i.test(definition);
+  if (withoutRowid || isRowid) return primary.map(({ sql }) => sql);
+  return ["rowid", "_rowid_", "oid"].filter((name) => !named(columns, name)).slice(0, 1);
+}
