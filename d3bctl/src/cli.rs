@@ -306,9 +306,9 @@ pub struct MediaDelete {
 
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
-    /// List entries, by default the newest 50
+    /// List entries, by default the newest 50; an import is one line
     List(LogList),
-    /// Show one entry
+    /// Show one entry; with -o json, every statement of it
     Show(LogShow),
     /// Show the newest entries, and with --follow also new ones
     Tail(LogTail),
@@ -325,6 +325,9 @@ pub struct LogList {
     /// The first slot; the default is to show the newest entries
     #[arg(long, value_name = "SLOT")]
     pub from: Option<u64>,
+    /// Show the last entries before this slot
+    #[arg(long, value_name = "SLOT", conflicts_with = "from")]
+    pub before: Option<u64>,
     /// The largest number of entries
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub limit: u64,
@@ -349,6 +352,9 @@ pub struct LogFilter {
     /// Show the arguments of statements, too
     #[arg(long)]
     pub args: bool,
+    /// Show every entry and statement in full, also those of an import
+    #[arg(long)]
+    pub full: bool,
 }
 
 #[derive(Debug, Args)]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 pub mod access;
 pub mod backup;
 pub mod history;
+pub mod log;
 
 /// The answer of `GET /v1/db`: all databases but the catalogue, or one page of them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -153,6 +154,9 @@ pub struct LogPage {
 pub struct LogEntryInfo {
     /// The slot.
     pub slot: u64,
+    /// With `group=true`: the last slot, if this stands for several entries, such as those of an import. `slot` is the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_slot: Option<u64>,
     /// The ballot at which the replica accepted the entry: `round.replica`.
     pub ballot: String,
     /// `accepted`, `chosen` or `applied`.
@@ -172,6 +176,17 @@ pub struct LogEntryInfo {
     /// asked for them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<serde_json::Value>,
+    /// Whether a list has cut long texts or arguments, or has counted statements instead of showing each. `/v1/log/{slot}`
+    /// has the entry in full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shortened: bool,
+    /// If statements were counted: for how many of them each text in `sql` stands. A text that stands for several is what they
+    /// begin with, such as `INSERT INTO toys`, and its arguments are `null`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub counts: Vec<u64>,
+    /// If statements were counted: the number of all, including those that `sql` leaves out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub statements: Option<u64>,
     /// What the entry does besides SQL, for people: `upload cat.jpg, 48213 bytes, sha256 9f86...`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<String>,

@@ -27,6 +27,7 @@ mod hrana;
 mod http2;
 mod large;
 mod lifecycle;
+mod lists;
 mod login;
 mod media;
 mod media_bucket;

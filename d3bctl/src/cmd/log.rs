@@ -17,29 +17,51 @@ const WHAT_MAX: usize = 100;
 const ALIKE_MAX: usize = 3;
 /// How many changed rows people see.
 const CHANGES_MAX: usize = 20;
+/// The number of characters that a table shows of a single statement beside counted ones.
+const SINGLE_MAX: usize = 30;
+/// A page with fewer entries is sparse: the replica has searched a large bulk load for it.
+const SPARSE_ENTRIES: usize = 10;
+/// A list without a filter ends after this many sparse pages.
+const SPARSE_PAGES_MAX: usize = 4;
 
 const COLUMNS: &[Column<LogEntryInfo>] = columns![slot, ballot, state, time, kind, db, account, outcome,];
 
-/// The columns of a list. A table has the SQL on one line.
-fn list_columns(output: &Output) -> Vec<Column<LogEntryInfo>> {
-    let short: &[Column<LogEntryInfo>] = columns!["what" = |entry| text(shortened(&what(entry, ALIKE_MAX)))];
-    let whole: &[Column<LogEntryInfo>] = columns!["what" = |entry| text(what(entry, usize::MAX))];
-    [COLUMNS, if output.format() == Format::Table { short } else { whole }].concat()
+/// The columns of a list. A table has the SQL on one line, and the first and the last slot of a bulk load.
+fn list_columns(output: &Output, filter: &LogFilter) -> Vec<Column<LogEntryInfo>> {
+    if output.format() != Format::Table || filter.full {
+        let whole: &[Column<LogEntryInfo>] = columns!["what" = |entry| text(what(entry, usize::MAX, usize::MAX))];
+        return [COLUMNS, whole].concat();
+    }
+    let slots: &[Column<LogEntryInfo>] = columns!["slot" = |entry| text(slots(entry))];
+    let short: &[Column<LogEntryInfo>] =
+        columns!["what" = |entry| text(shortened(&what(entry, ALIKE_MAX, SINGLE_MAX)))];
+    [slots, &COLUMNS[1..], short].concat()
+}
+
+fn slots(entry: &LogEntryInfo) -> String {
+    entry.last_slot.map_or_else(|| entry.slot.to_string(), |last| format!("{}-{last}", entry.slot))
 }
 
 /// The SQL of an entry with its arguments, and what else it does. Of statements in a row with the same text, at most
-/// `alike_max` are shown.
-fn what(entry: &LogEntryInfo, alike_max: usize) -> String {
+/// `alike_max` are shown. A single statement beside counted ones has at most `single_max` characters.
+fn what(entry: &LogEntryInfo, alike_max: usize, single_max: usize) -> String {
+    let statement = |index: usize, sql: &str| match (entry.counts.get(index), entry.args.get(index)) {
+        (Some(count @ 2..), _) => format!("{} x {sql}", with_commas(*count)),
+        (_, Some(args)) => format!("{sql} {args}"),
+        (Some(_), None) if entry.counts.iter().any(|count| *count > 1) => d3b::shortened(sql, single_max),
+        (_, None) => sql.to_owned(),
+    };
     let (mut parts, mut first) = (Vec::new(), 0);
     for alike in entry.sql.chunk_by(|one, next| one == next) {
-        parts.extend(alike.iter().zip(first..).take(alike_max).map(|(sql, index)| match entry.args.get(index) {
-            Some(args) => format!("{sql} {args}"),
-            None => sql.clone(),
-        }));
+        parts.extend(alike.iter().zip(first..).take(alike_max).map(|(sql, index)| statement(index, sql)));
         if alike.len() > alike_max {
             parts.push(format!("and {} more with this text", alike.len() - alike_max));
         }
         first += alike.len();
+    }
+    let left_out = entry.statements.unwrap_or(0).saturating_sub(entry.counts.iter().sum());
+    if left_out > 0 {
+        parts.push(format!("and {} more", with_commas(left_out)));
     }
     let sql = parts.join("; ");
     match &entry.change {
@@ -53,29 +75,57 @@ fn shortened(text: &str) -> String {
     d3b::shortened(&text.split_whitespace().collect::<Vec<_>>().join(" "), WHAT_MAX)
 }
 
+/// For example "200,000".
+fn with_commas(number: u64) -> String {
+    if number < 1_000 { number.to_string() } else { format!("{},{:03}", with_commas(number / 1_000), number % 1_000) }
+}
+
 pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let LogList { from, limit, since, filter } = arguments;
+    let LogList { from, before, limit, since, filter } = arguments;
+    let groups = !filter.full && filter.grep.is_none();
+    let has_filter = filter.db.is_some() || filter.account.is_some() || since.is_some();
     let request = select(session.local(&["v1", "log"]), filter).optional("since", since.as_ref());
+    let request = request.optional("group", groups.then_some("true")).probing("livez");
     let direction = if from.is_some() { "from" } else { "before" };
-    let (mut bound, mut found) = (*from, Vec::new());
-    loop {
+    let (mut bound, mut found, mut sparse_pages) = (from.or(*before), Vec::new(), 0);
+    // A replica searches only a part of the log at once.
+    let mut page = loop {
         let request = request.clone().parameter("limit", limit - found.len() as u64).optional(direction, bound);
         let mut page: LogPage = session.send(&request)?.json()?;
-        page.entries = if from.is_some() { [found, page.entries] } else { [page.entries, found] }.concat();
-        // With a filter, a replica searches only a part of the log at once.
-        if page.next.is_none() || page.entries.len() as u64 >= *limit {
-            return output.list(&json(&page), &list_columns(output), &page.entries);
+        sparse_pages += usize::from(groups && !has_filter && page.entries.len() < SPARSE_ENTRIES);
+        if from.is_none() {
+            page.entries.reverse();
         }
-        (bound, found) = (page.next, page.entries);
+        for entry in std::mem::take(&mut page.entries) {
+            if !groups || !entry.join(&mut found) {
+                found.push(entry);
+            }
+        }
+        let Some(next) = page.next.filter(|_| (found.len() as u64) < *limit) else { break page };
+        if sparse_pages == SPARSE_PAGES_MAX {
+            print_error(&format!(
+                "notice: the list ends early, because these entries are large; --{direction} {next} shows more"
+            ));
+            break page;
+        }
+        bound = Some(next);
+    };
+    found.sort_unstable_by_key(|entry| entry.slot);
+    page.entries = found;
+    output.list(&json(&page), &list_columns(output, filter), &page.entries)?;
+    if page.entries.iter().any(|entry| entry.shortened) {
+        output.flush()?;
+        session.note("(large entries are shortened; d3bctl log show SLOT has one of them, and --full has all)");
     }
+    Ok(())
 }
 
 fn select(mut request: Request, filter: &LogFilter) -> Request {
-    let LogFilter { db, account, grep, args } = filter;
+    let LogFilter { db, account, grep, args, full } = filter;
     for (name, value) in [("db", db), ("account", account), ("text", grep)] {
         request = request.optional(name, value.as_ref());
     }
-    if *args { request.parameter("args", "true") } else { request }
+    request.optional("args", args.then_some("true")).optional("full", full.then_some("true"))
 }
 
 pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -101,7 +151,7 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
 
     let details = fields(&entry, columns![address, key, fingerprint]);
     let mut fields = fields(&entry, COLUMNS);
-    fields.push(("what", text(what(&entry, alike_max))));
+    fields.push(("what", text(what(&entry, alike_max, usize::MAX))));
     fields.extend(details);
     fields.extend(replicas.iter().map(|replica| ("replica", text(replica))));
     fields.extend(changes.iter().take(changes_max).map(|change| ("changed", text(change))));
@@ -132,7 +182,7 @@ pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) 
     let (mut page, body) = session.send(&request)?.json_and_bytes::<LogPage>()?;
     let skip = page.entries.len().saturating_sub(usize::try_from(*limit).unwrap_or(usize::MAX));
     page.entries.drain(..skip);
-    let columns = &list_columns(output);
+    let columns = &list_columns(output, filter);
     if !follow {
         return output.list(&body, columns, &page.entries);
     }
@@ -158,7 +208,7 @@ pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<
     let cluster: ClusterInfo = response.json()?;
     let entry = session.local(&["v1", "log", &slot.to_string()]);
     let entry: LogEntryInfo = session.send_with(&client, &entry)?.json()?;
-    print_error(&format!("slot {slot}, {}: {}", entry.time, shortened(&what(&entry, ALIKE_MAX))));
+    print_error(&format!("slot {slot}, {}: {}", entry.time, shortened(&what(&entry, ALIKE_MAX, usize::MAX))));
     let unknown = cluster.replicas.iter().filter(|replica| replica.stalled != Some(slot));
     let unknown: Vec<String> = unknown.map(|replica| replica.id.to_string()).collect();
     if !unknown.is_empty() {
@@ -215,8 +265,19 @@ mod tests {
             change: Some("upload cat.jpg".to_owned()),
             ..LogEntryInfo::default()
         };
-        assert_eq!(what(&entry, 3), "BEGIN []; INSERT [1]; INSERT [2]; INSERT [3]; COMMIT [] + upload cat.jpg");
+        assert_eq!(what(&entry, 3, 0), "BEGIN []; INSERT [1]; INSERT [2]; INSERT [3]; COMMIT [] + upload cat.jpg");
         let short = "BEGIN []; INSERT [1]; and 2 more with this text; COMMIT [] + upload cat.jpg";
-        assert_eq!(what(&entry, 1), short);
+        assert_eq!(what(&entry, 1, 0), short);
+    }
+
+    #[test]
+    fn counted_statements_have_their_number() {
+        let entry = LogEntryInfo {
+            sql: ["CREATE TABLE toys(name)", "INSERT INTO toys"].map(str::to_owned).to_vec(),
+            counts: vec![1, 1_200_000],
+            statements: Some(1_201_002),
+            ..LogEntryInfo::default()
+        };
+        assert_eq!(what(&entry, 3, 17), "CREATE TABLE toys...; 1,200,000 x INSERT INTO toys; and 1,001 more");
     }
 }

@@ -129,7 +129,7 @@ fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> 
 /// Fetches entries from one replica. If its log was cut above `from` meanwhile, the page has no entries but the new base.
 fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage, CliError> {
     let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
-    match session.send_with(client, &page(PAGE).parameter("from", from)) {
+    match session.send_with(client, &page(PAGE).parameter("from", from).parameter("full", "true")) {
         Err(error) if error.is(Code::SlotCompacted) => {
             Ok(LogPage { entries: Vec::new(), ..session.send_with(client, &page(1))?.json()? })
         }

@@ -1,268 +1,150 @@
 //! Describes entries of the Paxos log for people.
 
-use std::collections::HashMap;
 use std::fmt::Write as _;
 
 use d3b::access::NewToken;
-use d3b::api::{LogEntryInfo, LogPage};
+use d3b::api::log::SHORT_STATEMENTS_MAX;
+use d3b::api::{ByteSize, LogEntryInfo};
 use d3b::command::{self, Command};
 use d3b::json::{self, Integers, NonJsonValues, Style};
 use d3b::script::{ScriptReader, ScriptText};
-use d3b::{
-    AccessChange, Arguments, CatalogueChange, Code, DatabaseName, InsertMode, MediaChange, Operation, Problem, Rights,
-    Slot, Statement,
-};
-use d3b_engine::reader::Readers;
+use d3b::time::rfc3339;
+use d3b::{AccessChange, Arguments, CatalogueChange, InsertMode, MediaChange, Operation, Rights, Statement, Value};
 use d3b_paxos::types::{Configuration, Payload, Record};
 
-use crate::log::{LogError, LogReader};
-use d3b::time::rfc3339;
-use d3b_driver::DriverStatus;
+/// The most arguments of a statement in a short entry.
+const SHORT_ARGUMENTS_MAX: usize = 32;
+/// The most bytes of one such argument.
+const SHORT_ARGUMENT_BYTES_MAX: usize = 200;
 
-/// How many bytes of records are read from the log at once.
-const READ_BYTES: usize = 4 << 20;
-/// How many records are read for one page at most. With a filter, a page may end there before it is full.
-const SCANNED_MAX: u64 = 100_000;
-/// How many records are read at once when the log is searched backwards for the newest entries.
-const WINDOW: u64 = 16;
-/// About how many bytes of SQL a page holds at most.
-const PAGE_BYTES: usize = 8 << 20;
-
-/// Where a page of the log begins or ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PageAnchor {
-    /// The first entries from this slot on.
-    From(Slot),
-    /// The last entries before this slot.
-    Before(Slot),
-    /// The last entries of the log.
-    Newest,
+/// How much of an entry is described.
+#[derive(Debug, Clone, Default)]
+pub struct EntryForm {
+    /// Whether statements and arguments are complete. Otherwise the entry has the form of [`d3b::api::log`].
+    pub is_full: bool,
+    pub with_arguments: bool,
+    /// A part of the statements, their arguments, or the description, in lower case. Entries without it are left out. Of many
+    /// statements, a short entry shows those that have it.
+    pub text: Option<String>,
 }
 
-/// Which entries a page of the log has.
-pub struct LogQuery<'s> {
-    pub range: PageAnchor,
-    /// The largest number of entries.
-    pub limit: u64,
-    /// Entries with an earlier log time are left out, in milliseconds since 1970.
-    pub since_ms: u64,
-    /// Selects entries, and may change how they are shown.
-    pub select: &'s (dyn Fn(&mut LogEntryInfo) -> bool + Sync),
-}
+impl EntryForm {
+    const FULL: EntryForm = EntryForm { is_full: true, with_arguments: true, text: None };
 
-/// Returns entries in the order of their slots.
-///
-/// # Errors
-/// `slot-compacted` if the range begins below the log base, `internal` if the log cannot be read.
-pub fn page(
-    log: &LogReader,
-    readers: &Readers,
-    status: &DriverStatus,
-    query: &LogQuery<'_>,
-) -> Result<LogPage, Problem> {
-    let base = log.base();
-    let mut page = LogPage { entries: Vec::new(), base: base.0, commit: status.commit.0, next: None };
-    match query.range {
-        PageAnchor::Newest => search_backwards(log, readers, status, log.last(), query, &mut page)?,
-        PageAnchor::Before(slot) => {
-            search_backwards(log, readers, status, slot.previous().min(log.last()), query, &mut page)?;
-        }
-        PageAnchor::From(from) if from < base => return Err(compacted(from, base)),
-        PageAnchor::From(from) => {
-            let mut next = from;
-            let end = Slot(next.0.saturating_add(SCANNED_MAX)).min(log.last());
-            let mut room = PageRoom::new(query.limit);
-            'page: while next <= end {
-                let records = read(log, next, end)?;
-                let Some(read_to) = records.last().map(|record| record.slot) else { break };
-                for entry in query.matching(&records, readers, status) {
-                    if !room.take(&entry) {
-                        next = Slot(entry.slot);
-                        break 'page;
-                    }
-                    page.entries.push(entry);
-                }
-                next = read_to.next();
-            }
-            page.next = (next <= log.last()).then_some(next.0);
-        }
+    fn finds_in(&self, text: &str) -> bool {
+        self.text.as_ref().is_none_or(|wanted| text.to_lowercase().contains(wanted))
     }
-    Ok(page)
-}
 
-impl LogQuery<'_> {
-    fn matching<'a>(
-        &'a self,
-        records: &'a [Record],
-        readers: &'a Readers,
-        status: &'a DriverStatus,
-    ) -> impl DoubleEndedIterator<Item = LogEntryInfo> + 'a {
-        let mut created = HashMap::new();
-        records.iter().filter(|record| record.entry.stamp.time_ms >= self.since_ms).filter_map(move |record| {
-            let mut entry = describe_record(record);
-            entry.gone = is_gone(&entry, readers, status, &mut created);
-            (self.select)(&mut entry).then(|| complete(entry, record, readers, status))
+    fn finds(&self, statement: &Statement) -> bool {
+        let in_value = |value: &Value| match value {
+            Value::Text(text) => self.finds_in(text),
+            other => self.finds_in(&String::from_utf8_lossy(&encoded(other))),
+        };
+        self.finds_in(&statement.sql)
+            || match &statement.arguments {
+                Arguments::Positional(values) => values.iter().any(in_value),
+                Arguments::Named(values) => values.iter().any(|(name, value)| self.finds_in(name) || in_value(value)),
+            }
+    }
+
+    /// Describes a record without its state and outcome. `None` if it lacks [`EntryForm::text`].
+    #[must_use]
+    pub fn describe(&self, record: &Record) -> Option<LogEntryInfo> {
+        let (mut entry, statements) = take_apart(record);
+        let is_found = self.text.is_none()
+            || entry.change.iter().any(|change| self.finds_in(change))
+            || statements.iter().any(|statement| self.finds(statement));
+        is_found.then(|| {
+            self.add_statements(&mut entry, &statements);
+            entry
         })
     }
-}
 
-/// Whether the database of an entry was dropped or replaced since. `created` caches the slots that created databases.
-fn is_gone(
-    entry: &LogEntryInfo,
-    readers: &Readers,
-    status: &DriverStatus,
-    created: &mut HashMap<String, Option<Slot>>,
-) -> bool {
-    let Some(db) = entry.db.as_ref().filter(|db| *db != DatabaseName::CATALOGUE) else { return false };
-    if !created.contains_key(db) {
-        // If the catalogue cannot be read, no client is shown what may belong to others.
-        created.insert(db.clone(), readers.describe().created(db).ok().flatten());
-    }
-    Slot(entry.slot) <= status.applied && created[db].is_none_or(|created| Slot(entry.slot) < created)
-}
-
-/// The room that is left on a page, in entries and in bytes. The first entry always fits, however large it is.
-struct PageRoom {
-    entries: u64,
-    bytes: usize,
-    empty: bool,
-}
-
-impl PageRoom {
-    fn new(entries: u64) -> PageRoom {
-        PageRoom { entries, bytes: PAGE_BYTES, empty: true }
-    }
-
-    fn take(&mut self, entry: &LogEntryInfo) -> bool {
-        let arguments: usize = entry.args.iter().map(|args| args.to_string().len()).sum();
-        let bytes = 512 + arguments + entry.sql.iter().map(|sql| sql.len() + 3).sum::<usize>();
-        if self.entries == 0 || (bytes > self.bytes && !self.empty) {
-            return false;
-        }
-        self.empty = false;
-        self.entries -= 1;
-        self.bytes = self.bytes.saturating_sub(bytes);
-        true
-    }
-}
-
-/// Finds the last entries up to a slot: reads the log backwards in windows of [`WINDOW`] records.
-fn search_backwards(
-    log: &LogReader,
-    readers: &Readers,
-    status: &DriverStatus,
-    last: Slot,
-    query: &LogQuery<'_>,
-    page: &mut LogPage,
-) -> Result<(), Problem> {
-    let oldest = Slot(last.0.saturating_sub(SCANNED_MAX)).max(log.base());
-    let mut end = last;
-    let mut room = PageRoom::new(query.limit);
-    // Log time rises along the log.
-    let mut is_late = true;
-    'walk: while is_late && end >= oldest && end > Slot::ZERO && room.entries > 0 {
-        let start = Slot((end.0 + 1).saturating_sub(WINDOW)).max(oldest);
-        let mut window = Vec::new();
-        let mut next = start;
-        while next <= end {
-            let records = match read(log, next, end) {
-                // The log was cut in the meantime, so there are no older entries.
-                Err(problem) if problem.code == Code::SlotCompacted => break 'walk,
-                read => read?,
-            };
-            let Some(read_to) = records.last().map(|record| record.slot) else { break };
-            window.extend(records);
-            next = read_to.next();
-        }
-        for entry in query.matching(&window, readers, status).rev() {
-            if !room.take(&entry) {
-                end = Slot(entry.slot);
-                break 'walk;
+    fn add_statements(&self, entry: &mut LogEntryInfo, statements: &[Statement]) {
+        if self.is_full || statements.len() <= SHORT_STATEMENTS_MAX {
+            for statement in statements {
+                if self.is_full {
+                    entry.sql.push(statement.sql.clone());
+                } else {
+                    entry.add_short(&statement.sql);
+                }
+                self.add_arguments(entry, &statement.arguments);
             }
-            page.entries.push(entry);
+        } else {
+            let found: Vec<&Statement> = statements.iter().filter(|statement| self.finds(statement)).collect();
+            for alike in found.chunk_by(|one, next| one.sql == next.sql) {
+                entry.count(&alike[0].sql, alike.len() as u64);
+                if entry.args.len() < entry.sql.len() {
+                    self.add_arguments(entry, &alike[0].arguments);
+                }
+            }
+            for (args, _) in entry.args.iter_mut().zip(&entry.counts).filter(|(_, count)| **count > 1) {
+                *args = serde_json::Value::Null;
+            }
+            (entry.shortened, entry.statements) = (true, Some(statements.len() as u64));
         }
-        is_late = window.first().is_none_or(|record| record.entry.stamp.time_ms >= query.since_ms);
-        end = start.previous();
-    }
-    page.entries.reverse();
-    page.next = (is_late && end >= log.base() && end > Slot::ZERO).then(|| end.next().0);
-    Ok(())
-}
-
-fn read(log: &LogReader, from: Slot, upto: Slot) -> Result<Vec<Record>, Problem> {
-    log.records(from, upto, READ_BYTES).map_err(|error| match error {
-        LogError::Compacted { slot, base } => compacted(slot, base),
-        error => Problem::new(Code::Internal, error.to_string()),
-    })
-}
-
-/// Returns one entry.
-///
-/// # Errors
-/// `not-found` above the last slot, `slot-compacted` below the log base.
-pub fn entry(log: &LogReader, readers: &Readers, status: &DriverStatus, slot: Slot) -> Result<LogEntryInfo, Problem> {
-    if slot < log.base() {
-        return Err(compacted(slot, log.base()));
-    }
-    match read(log, slot, slot)?.first() {
-        Some(record) => {
-            let mut entry = describe_record(record);
-            entry.gone = is_gone(&entry, readers, status, &mut HashMap::new());
-            Ok(complete(entry, record, readers, status))
-        }
-        None => {
-            let detail = format!("the log has no slot {slot} yet; its last one is {}", log.last());
-            Err(Problem::new(Code::NotFound, detail))
+        if entry.args.iter().all(|args| args.is_null() || args.as_array().is_some_and(Vec::is_empty)) {
+            entry.args.clear();
         }
     }
+
+    /// Adds the arguments of a statement in JSON, as a client would send them.
+    fn add_arguments(&self, entry: &mut LogEntryInfo, arguments: &Arguments) {
+        if !self.with_arguments {
+            return;
+        }
+        let (count_max, bytes_max) =
+            if self.is_full { (usize::MAX, usize::MAX) } else { (SHORT_ARGUMENTS_MAX, SHORT_ARGUMENT_BYTES_MAX) };
+        let mut is_cut = false;
+        let mut value = |value: &Value| -> serde_json::Value {
+            is_cut |= value.as_ref().size() > bytes_max;
+            match value {
+                Value::Text(text) if text.len() > bytes_max => format!("{}...", d3b::beginning(text, bytes_max)).into(),
+                Value::Blob(blob) if blob.len() > bytes_max => {
+                    format!("(a blob of {})", ByteSize(blob.len() as u64)).into()
+                }
+                _ => serde_json::from_slice(&encoded(value)).expect("what was just encoded is JSON"),
+            }
+        };
+        let (count, args) = match arguments {
+            Arguments::Positional(values) => (values.len(), values.iter().take(count_max).map(value).collect()),
+            Arguments::Named(values) => {
+                let named = values.iter().take(count_max);
+                (values.len(), named.map(|(name, named)| (d3b::beginning(name, bytes_max), value(named))).collect())
+            }
+        };
+        entry.args.push(args);
+        entry.shortened |= is_cut || count > count_max;
+    }
 }
 
-fn compacted(slot: Slot, base: Slot) -> Problem {
-    if slot == Slot::ZERO {
-        return Problem::new(Code::BadRequest, "slots are counted from 1");
-    }
-    Problem::new(Code::SlotCompacted, format!("slot {slot} was cut; the log begins at slot {base}"))
-}
-
-/// Adds the state of a record on this replica to its description, and its outcome if this replica has applied it.
-fn complete(mut entry: LogEntryInfo, record: &Record, readers: &Readers, status: &DriverStatus) -> LogEntryInfo {
-    entry.state = state(record.slot, status).to_owned();
-    if record.slot <= status.applied
-        && let Payload::Command(bytes) = &record.entry.payload
-        && let Ok(command) = command::decode(bytes)
-        && let Ok(Some((code, fingerprint))) =
-            readers.describe().outcome_at(&command.keyed.operation.database(), record.slot)
-    {
-        entry.outcome = Some(code);
-        entry.fingerprint = Some(fingerprint.to_string());
-    }
-    entry
-}
-
-fn state(slot: Slot, status: &DriverStatus) -> &'static str {
-    if slot <= status.applied {
-        "applied"
-    } else if slot <= status.commit {
-        "chosen"
-    } else {
-        "accepted"
-    }
+fn encoded(value: &Value) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let style = Style { integers: Integers::Numbers, non_json: NonJsonValues::Tagged };
+    json::write_value(&mut bytes, &value.as_ref(), style);
+    bytes
 }
 
 /// What a command does, as SQL or in words.
 #[must_use]
 pub fn command_text(bytes: &[u8]) -> String {
     let mut entry = LogEntryInfo::default();
-    if let Ok(command) = command::decode(bytes) {
-        describe_command(&command, &mut entry);
-    }
-    entry.sql.extend(entry.change);
-    entry.sql.join("; ")
+    let statements = command::decode(bytes).map(|command| describe_command(command, &mut entry)).unwrap_or_default();
+    let texts: Vec<String> = statements.into_iter().map(|statement| statement.sql).chain(entry.change).collect();
+    texts.join("; ")
 }
 
-/// Describes a record without its state and outcome.
+/// Describes a record in full, without its state and outcome.
 #[must_use]
 pub fn describe_record(record: &Record) -> LogEntryInfo {
+    let (mut entry, statements) = take_apart(record);
+    EntryForm::FULL.add_statements(&mut entry, &statements);
+    entry
+}
+
+/// The description of a record without its statements, and those.
+fn take_apart(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
+    let mut statements = Vec::new();
     let mut entry = LogEntryInfo {
         slot: record.slot.0,
         ballot: record.ballot.to_string(),
@@ -274,7 +156,7 @@ pub fn describe_record(record: &Record) -> LogEntryInfo {
     match &record.entry.payload {
         Payload::Noop => {}
         Payload::Command(bytes) => match command::decode(bytes) {
-            Ok(command) => describe_command(&command, &mut entry),
+            Ok(command) => statements = describe_command(command, &mut entry),
             Err(error) => {
                 entry.kind = "sql".to_owned();
                 entry.change = Some(format!("not readable: {error}"));
@@ -285,7 +167,7 @@ pub fn describe_record(record: &Record) -> LogEntryInfo {
             entry.change = Some(describe_configuration(configuration));
         }
     }
-    entry
+    (entry, statements)
 }
 
 /// For example "epoch 3: replicas 1, 2, 4; learning 5; SQLite 3.54.1; execution version 1".
@@ -307,81 +189,47 @@ fn describe_configuration(configuration: &Configuration) -> String {
     )
 }
 
-fn describe_command(command: &Command, entry: &mut LogEntryInfo) {
+/// Describes a command except for its statements, and returns those.
+fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement> {
     entry.key = command.serial.is_none().then(|| command.keyed.key.as_str().to_owned());
     if let Some(author) = &command.author {
         entry.account = author.identity.name();
         entry.address = author.address.map(|address| address.to_string());
     }
-    match &command.keyed.operation {
-        Operation::Sql { db, statements, media, .. } => {
-            entry.kind = "sql".to_owned();
-            entry.db = Some(db.as_str().to_owned());
-            set_statements(entry, statements.iter());
-            entry.change = media.as_ref().map(media_words);
-        }
+    entry.db = Some(command.keyed.operation.subject().to_string());
+    let (kind, change, statements) = match command.keyed.operation {
+        Operation::Sql { statements, media, .. } => ("sql", media.as_ref().map(media_words), statements),
         Operation::Transaction(transaction) => {
-            entry.kind = "transaction".to_owned();
-            entry.db = Some(transaction.db.as_str().to_owned());
-            set_statements(entry, transaction.steps.iter().map(|step| &step.statement));
+            ("transaction", None, transaction.steps.into_iter().map(|step| step.statement).collect())
         }
-        Operation::Script { db, text } => {
-            entry.kind = "script".to_owned();
-            entry.db = Some(db.as_str().to_owned());
-            match text {
-                ScriptText::Inline(bytes) => {
-                    entry.sql.extend(ScriptReader::new(&bytes[..]).map_while(|it| Some(it.ok()?.sql)))
-                }
-                ScriptText::Blob(blob) => {
-                    entry.change = Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest))
-                }
-            }
+        Operation::Script { text: ScriptText::Inline(bytes), .. } => {
+            let texts = ScriptReader::new(&bytes[..]).map_while(|it| Some(it.ok()?.sql));
+            (
+                "script",
+                None,
+                texts.map(|sql| Statement { sql, arguments: Arguments::default(), expect: None }).collect(),
+            )
         }
-        Operation::KeepChanges { db, keep } => {
-            entry.kind = "changes".to_owned();
-            entry.db = Some(db.as_str().to_owned());
-            entry.change = Some(if *keep { "keep the changes of rows" } else { "drop the changes of rows" }.to_owned());
+        Operation::Script { text: ScriptText::Blob(blob), .. } => {
+            ("script", Some(format!("run a script of {} bytes with SHA-256 {}", blob.size, blob.digest)), Vec::new())
         }
-        Operation::Access(change) => {
-            entry.kind = "access".to_owned();
-            entry.db = Some(DatabaseName::CATALOGUE.to_owned());
-            entry.change = Some(access_words(change));
+        Operation::KeepChanges { keep, .. } => {
+            let words = if keep { "keep the changes of rows" } else { "drop the changes of rows" };
+            ("changes", Some(words.to_owned()), Vec::new())
         }
+        Operation::Access(change) => ("access", Some(access_words(&change)), Vec::new()),
         Operation::Catalogue(change) => {
-            entry.kind = "catalogue".to_owned();
-            let (db, words) = catalogue_words(change);
-            entry.db = Some(db);
-            entry.change = Some(words);
-            if let CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. } = change
-            {
-                set_statements(entry, std::iter::once(statement));
+            let words = Some(catalogue_words(&change));
+            match change {
+                CatalogueChange::RawUpload { statement, .. } | CatalogueChange::RawDelete { statement, .. } => {
+                    ("catalogue", words, vec![statement])
+                }
+                _ => ("catalogue", words, Vec::new()),
             }
         }
-    }
-}
-
-fn set_statements<'s>(entry: &mut LogEntryInfo, statements: impl Iterator<Item = &'s Statement>) {
-    for statement in statements {
-        entry.sql.push(statement.sql.clone());
-        entry.args.push(arguments(&statement.arguments));
-    }
-    if entry.args.iter().all(|args| args.as_array().is_some_and(Vec::is_empty)) {
-        entry.args.clear();
-    }
-}
-
-/// The arguments of a statement in JSON, as a client would send them.
-fn arguments(arguments: &Arguments) -> serde_json::Value {
-    let style = Style { integers: Integers::Numbers, non_json: NonJsonValues::Tagged };
-    let value = |value: &d3b::Value| -> serde_json::Value {
-        let mut bytes = Vec::new();
-        json::write_value(&mut bytes, &value.as_ref(), style);
-        serde_json::from_slice(&bytes).expect("what was just encoded is JSON")
     };
-    match arguments {
-        Arguments::Positional(values) => values.iter().map(value).collect(),
-        Arguments::Named(values) => values.iter().map(|(name, named)| (name.clone(), value(named))).collect(),
-    }
+    (entry.kind, entry.change) = (kind.to_owned(), change);
+    statements
 }
 
 fn media_words(change: &MediaChange) -> String {
@@ -393,9 +241,9 @@ fn media_words(change: &MediaChange) -> String {
     }
 }
 
-fn catalogue_words(change: &CatalogueChange) -> (String, String) {
+fn catalogue_words(change: &CatalogueChange) -> String {
     match change {
-        CatalogueChange::Upload { name, blob, mode, .. } => {
+        CatalogueChange::Upload { blob, mode, .. } => {
             let mut words = match mode {
                 InsertMode::Replace => "create or replace database".to_owned(),
                 InsertMode::CreateOnly => "create database".to_owned(),
@@ -406,23 +254,17 @@ fn catalogue_words(change: &CatalogueChange) -> (String, String) {
                 }
                 None => words.push_str(", empty"),
             }
-            (name.to_string(), words)
+            words
         }
-        CatalogueChange::Delete { name } => (name.to_string(), "drop database".to_owned()),
+        CatalogueChange::Delete { .. } => "drop database".to_owned(),
         CatalogueChange::RawUpload { file_id, blob, .. } => {
-            let words = format!("create database from {file_id}, {} bytes, sha256 {}", blob.size, blob.digest);
-            (DatabaseName::CATALOGUE.to_owned(), words)
+            format!("create database from {file_id}, {} bytes, sha256 {}", blob.size, blob.digest)
         }
-        CatalogueChange::RestoreDatabase { name, blob, .. } => {
-            (name.to_string(), format!("restore database from a backup of {} bytes", blob.size))
+        CatalogueChange::RestoreDatabase { blob, .. } => {
+            format!("restore database from a backup of {} bytes", blob.size)
         }
-        CatalogueChange::Restore { manifest } => {
-            let words = format!("restore a backup, manifest sha256 {}", manifest.digest);
-            (DatabaseName::CATALOGUE.to_owned(), words)
-        }
-        CatalogueChange::RawDelete { file_id, .. } => {
-            (DatabaseName::CATALOGUE.to_owned(), format!("drop the database of {file_id}"))
-        }
+        CatalogueChange::Restore { manifest } => format!("restore a backup, manifest sha256 {}", manifest.digest),
+        CatalogueChange::RawDelete { file_id, .. } => format!("drop the database of {file_id}"),
     }
 }
 

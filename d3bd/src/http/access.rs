@@ -155,7 +155,7 @@ impl Caller {
 
     /// Whether the caller may see an entry of the log. Those who have a role for some databases do not see what happened to
     /// earlier ones with the same names.
-    fn may_see(&self, entry: &LogEntryInfo) -> bool {
+    pub(crate) fn may_see(&self, entry: &LogEntryInfo) -> bool {
         match entry.db.as_deref() {
             None => true,
             Some(DatabaseName::CATALOGUE) => self.is_admin(),
@@ -181,6 +181,7 @@ impl Caller {
         }
         entry.sql.clear();
         entry.args.clear();
+        (entry.shortened, entry.counts, entry.statements) = (false, Vec::new(), None);
         (entry.db, entry.change, entry.key, entry.account, entry.address) = (None, None, None, None, None);
     }
 
@@ -359,7 +360,7 @@ mod tests {
         let entry = |db: &str| -> LogEntryInfo {
             serde_json::from_value(serde_json::json!({
                 "slot": 7, "ballot": "1.1", "state": "applied", "kind": "sql", "time": "", "db": db,
-                "sql": ["INSERT"], "key": "k", "account": "bob",
+                "sql": ["INSERT"], "counts": [20], "statements": 20, "key": "k", "account": "bob",
             }))
             .unwrap()
         };
@@ -374,8 +375,10 @@ mod tests {
         let earlier = LogEntryInfo { gone: true, ..entry("shop") };
         for mut other in [entry("blog"), entry("schemas"), earlier] {
             caller.redact(&mut other);
-            let LogEntryInfo { db: None, key: None, account: None, sql, .. } = other else { panic!("{other:?}") };
-            assert!(sql.is_empty());
+            let LogEntryInfo { db: None, key: None, account: None, statements: None, .. } = other else {
+                panic!("{other:?}")
+            };
+            assert!(other.sql.is_empty() && other.counts.is_empty());
         }
     }
 }

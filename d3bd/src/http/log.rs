@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use d3b::api::LogEntryInfo;
 use d3b::{DatabaseName, Problem, Slot};
-use d3b_replica::PageAnchor;
+use d3b_replica::{EntryForm, LogQuery, PageAnchor};
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -24,9 +24,7 @@ const LIMIT_MAX: u32 = 1_000;
 struct Filter {
     db: Option<DatabaseName>,
     account: Option<String>,
-    /// A part of the statements, their arguments, or the description, in lower case.
-    text: Option<String>,
-    with_arguments: bool,
+    form: EntryForm,
 }
 
 impl Filter {
@@ -34,26 +32,28 @@ impl Filter {
         Ok(Filter {
             db: call.parameters.text("db").map(DatabaseName::new).transpose()?,
             account: call.parameters.text("account"),
-            text: call.parameters.text("text").map(|text| text.to_lowercase()),
-            with_arguments: call.parameters.flag("args")?,
+            form: EntryForm {
+                is_full: call.parameters.flag("full")?,
+                with_arguments: call.parameters.flag("args")?,
+                text: call.parameters.text("text").map(|text| text.to_lowercase()),
+            },
         })
     }
 
-    /// Whether a caller gets an entry. Removes what they may not see, or did not ask for.
-    fn admits(&self, caller: &Caller, entry: &mut LogEntryInfo) -> bool {
-        // What the caller may not see must not decide whether they get the entry.
-        caller.redact(entry);
-        let has_text = self.text.as_ref().is_none_or(|wanted| {
-            let texts = entry.sql.iter().chain(&entry.change).cloned();
-            let mut texts = texts.chain(entry.args.iter().map(serde_json::Value::to_string));
-            texts.any(|text| text.to_lowercase().contains(wanted))
-        });
-        if !self.with_arguments {
-            entry.args.clear();
+    fn query(&self, range: PageAnchor, limit: u32) -> LogQuery {
+        LogQuery { range, limit: limit as usize, since_ms: 0, form: self.form.clone(), groups: false }
+    }
+
+    /// Tells whether a caller gets an entry, and removes what they may not see.
+    fn selection(self, caller: Caller) -> impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static {
+        move |entry| {
+            // What the caller may not see must not decide whether they get the entry.
+            let may_search = self.form.text.is_none() || caller.may_see(entry);
+            caller.redact(entry);
+            may_search
+                && self.db.as_ref().is_none_or(|db| entry.db.as_deref() == Some(db.as_str()))
+                && self.account.as_ref().is_none_or(|account| entry.account.as_ref() == Some(account))
         }
-        has_text
-            && self.db.as_ref().is_none_or(|db| entry.db.as_deref() == Some(db.as_str()))
-            && self.account.as_ref().is_none_or(|account| entry.account.as_ref() == Some(account))
     }
 }
 
@@ -61,7 +61,7 @@ impl Filter {
 pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
     let from = call.parameters.number("from")?;
     let before = call.parameters.number("before")?;
-    let limit = call.parameters.limit(LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT).into();
+    let limit = call.parameters.limit(LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
     let since_ms = call.parameters.moment("since")?.unwrap_or(0);
     let filter = Filter::of(call)?;
     let range = match (from, before) {
@@ -70,9 +70,12 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
         (None, Some(before)) => PageAnchor::Before(Slot(before)),
         (Some(_), Some(_)) => return Err(bad_request("from and before do not go together")),
     };
-    let caller = call.caller.clone();
-    let select = move |entry: &mut LogEntryInfo| filter.admits(&caller, entry);
-    Ok(json(StatusCode::OK, &call.handle().log().page(range, limit, since_ms, select).await?))
+    let groups = call.parameters.flag("group")?;
+    if groups && (filter.form.is_full || filter.form.text.is_some()) {
+        return Err(bad_request("group does not go together with full or text"));
+    }
+    let query = LogQuery { since_ms, groups, ..filter.query(range, limit) };
+    Ok(json(StatusCode::OK, &call.handle().log().page(query, filter.selection(call.caller.clone())).await?))
 }
 
 /// `GET /v1/log/{slot}`.
@@ -89,7 +92,8 @@ pub(crate) async fn follow(call: &Call) -> Result<Response, Problem> {
     let filter = Filter::of(call)?;
     let next = from.unwrap_or_else(|| call.newest_slot().0 + 1);
     // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
-    call.handle().log().page(PageAnchor::From(Slot(next)), 1, 0, |_| true).await?;
+    let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
+    call.handle().log().page(first, |_| true).await?;
     let shared = Arc::clone(&call.shared);
     let mut response = follow::response(call, Permission::Account, FollowedEntries { shared, filter, next })?;
     set_header(&mut response, "content-type", "application/x-ndjson");
@@ -107,18 +111,11 @@ impl Lines for FollowedEntries {
     async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, Problem> {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
-            let range = PageAnchor::From(Slot(self.next));
-            let page = self.shared.handle.log().page(range, LIMIT_DEFAULT.into(), 0, |_| true).await?;
-            let before = self.next;
-            for mut entry in page.entries.into_iter().take_while(|entry| entry.state == "applied") {
-                self.next = entry.slot + 1;
-                if self.filter.admits(caller, &mut entry) {
-                    lines.extend_from_slice(&json_line(&entry));
-                }
-            }
-            if self.next == before {
-                break;
-            }
+            let query = self.filter.query(PageAnchor::AppliedFrom(Slot(self.next)), LIMIT_DEFAULT);
+            let page = self.shared.handle.log().page(query, self.filter.clone().selection(caller.clone())).await?;
+            lines.extend(page.entries.iter().flat_map(json_line));
+            let Some(next) = page.next.filter(|next| *next > self.next) else { break };
+            self.next = next;
         }
         Ok(lines.into())
     }

@@ -70,6 +70,7 @@ const LOG_FILTER: &[Parameter] = &[
         "Only entries with this text in a statement, an argument or the description",
     ),
     parameter("args", ParameterKind::Flag, "With the arguments of the statements"),
+    parameter("full", ParameterKind::Flag, "With all statements and arguments, however many and long they are"),
 ];
 
 const PROTOBUF: Content = &[("application/x-protobuf", schema_of::<Binary>)];
@@ -156,6 +157,7 @@ pub(super) const ROUTES: &[Route] = &[
             parameter("before", ParameterKind::Number, "The slot after the last entry"),
             parameter("limit", ParameterKind::Number, "The most entries of the page"),
             parameter("since", ParameterKind::Moment, "Only entries since this time: 2026-11-24T08:15:00Z, or 12h ago"),
+            parameter("group", ParameterKind::Flag, "The entries of an import or another bulk load become one"),
         ], LOG_FILTER]),
     get("/v1/log/follow", Account, "Stream entries of the log when they are applied", handler!(log::follow), &[(LINES, schema_of::<String>)])
         .with(&[&[parameter("from", ParameterKind::Number, "The first slot")], LOG_FILTER]),

@@ -12,6 +12,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use d3b::api::RequestOutcome;
+use d3b::api::log::{IMPORT_ID_BYTES, IMPORT_KEY};
 use d3b::csv::Unreadable;
 use d3b::json::{write_list, write_string};
 use d3b::{Code, Digest, Hasher, IdempotencyKey};
@@ -324,7 +325,8 @@ impl BatchSender<'_> {
         let Import { db, table, create, no_header, format, .. } = self.import;
         let own = self.session.settings.key.as_ref().map(IdempotencyKey::as_str);
         let what = format!("{} {table:?} {create} {no_header} {format:?} {own:?}", self.digest);
-        let name = format!("import-{}-{}", &Digest::of(what.as_bytes()).to_string()[..32], self.batches);
+        let name =
+            format!("{IMPORT_KEY}{}-{}", &Digest::of(what.as_bytes()).to_string()[..IMPORT_ID_BYTES], self.batches);
         for attempt in 0..ATTEMPTS_MAX {
             let key = format!("{name}-{attempt}");
             match self.session.send(&self.session.read(&["v1", "db", db, "requests", &key])) {

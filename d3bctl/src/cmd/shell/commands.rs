@@ -62,8 +62,8 @@ impl Shell {
             (".log", [] | [_]) => {
                 let db = Some(self.db()?.to_owned());
                 let grep = words.first().map(|text| (*text).to_owned());
-                let filter = LogFilter { db, account: None, grep, args: true };
-                let list = LogList { from: None, limit: LOG_ENTRIES, since: None, filter };
+                let filter = LogFilter { db, account: None, grep, args: true, full: false };
+                let list = LogList { from: None, before: None, limit: LOG_ENTRIES, since: None, filter };
                 self.show(|session, output| log::list(&list, session, output))?;
             }
             (".show" | ".open", []) => self.show_settings()?,

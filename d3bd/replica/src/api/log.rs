@@ -3,12 +3,10 @@
 use d3b::api::{LogEntryInfo, LogPage};
 use d3b::{Problem, Slot};
 use d3b_driver::DriverStatus;
-use d3b_engine::reader::Readers;
 
 use super::{Handle, place};
 use crate::blocking::blocking;
-use crate::describe::{LogQuery, PageAnchor};
-use crate::log::LogReader;
+use crate::log_page::{LogQuery, LogView};
 
 /// Reads the Paxos log.
 #[derive(Clone, Copy)]
@@ -17,23 +15,20 @@ pub struct LogApi<'h> {
 }
 
 impl LogApi<'_> {
-    /// Returns entries of the Paxos log in the order of their slots: those from slot `from` on, or the newest.
+    /// Returns entries of the Paxos log in the order of their slots. `select` chooses entries, and may change how they are shown.
     ///
     /// # Errors
-    /// `slot-compacted` if `from` is below the log base, `internal` if the log cannot be read.
+    /// `slot-compacted` if the range begins below the log base, `internal` if the log cannot be read.
     pub async fn page(
         self,
-        range: PageAnchor,
-        limit: u64,
-        since_ms: u64,
+        query: LogQuery,
         select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
     ) -> Result<LogPage, Problem> {
         let place = place(&self.handle.inner.limits.reads, None).await?;
-        let (log, readers, status) = self.log_parts().await;
+        let view = self.view().await;
         blocking(move || {
             let _place = place;
-            let query = LogQuery { range, limit, since_ms, select: &select };
-            crate::describe::page(&log, &readers, &status, &query)
+            view.page(&query, &select)
         })
         .await?
     }
@@ -44,8 +39,8 @@ impl LogApi<'_> {
     /// `not-found` above the last slot, `slot-compacted` below the log base.
     pub async fn entry(self, slot: u64) -> Result<LogEntryInfo, Problem> {
         let _place = place(&self.handle.inner.limits.reads, None).await?;
-        let (log, readers, status) = self.log_parts().await;
-        let mut entry = blocking(move || crate::describe::entry(&log, &readers, &status, Slot(slot))).await??;
+        let view = self.view().await;
+        let mut entry = blocking(move || view.entry(Slot(slot))).await??;
         entry.steps = Some(self.handle.parts().steps.lock().expect("no panic while held").of(Slot(slot)));
         Ok(entry)
     }
@@ -53,7 +48,7 @@ impl LogApi<'_> {
     /// Returns what it takes to describe log entries. The driver publishes its status a little after entries are
     /// applied, but a client that follows the log is woken when they are applied. So this raises the status to the
     /// applied slot: the client sees the outcomes of the new entries.
-    async fn log_parts(self) -> (LogReader, Readers, DriverStatus) {
+    async fn view(self) -> LogView {
         let parts = self.handle.parts();
         let mut status = DriverStatus::clone(&self.handle.status());
         status.applied = status.applied.max(*parts.progress.borrow());
@@ -61,6 +56,6 @@ impl LogApi<'_> {
         self.handle.wait_for_recent(None).await;
         status.commit = status.commit.max(status.applied);
         status.applied = status.applied.min(parts.readers.progress().committed_everywhere());
-        (parts.log.clone(), parts.readers.clone(), status)
+        LogView { log: parts.log.clone(), readers: parts.readers.clone(), status }
     }
 }

@@ -1,0 +1,202 @@
+//! The short form in which lists show entries of the log. Its size does not depend on the size of the entry.
+
+use super::LogEntryInfo;
+use crate::sql::{self, TokenKind};
+
+/// The most texts of statements in a short entry.
+pub const SHORT_STATEMENTS_MAX: usize = 10;
+/// The most bytes of one such text.
+const SHORT_TEXT_BYTES_MAX: usize = 1_000;
+
+/// The idempotency keys of the batches of one import begin with this, and an id of [`IMPORT_ID_BYTES`].
+pub const IMPORT_KEY: &str = "import-";
+/// The length of the id of an import.
+pub const IMPORT_ID_BYTES: usize = 32;
+
+impl LogEntryInfo {
+    /// Adds the text of a statement, or its beginning if it is long.
+    pub fn add_short(&mut self, sql: &str) {
+        self.shortened |= sql.len() > SHORT_TEXT_BYTES_MAX;
+        self.sql.push(cut(sql));
+    }
+
+    /// Counts statements with the same text. Statements that do the same to one table are counted together.
+    pub fn count(&mut self, sql: &str, count: u64) {
+        self.shortened = true;
+        *self.statements.get_or_insert(0) += count;
+        let common = head(sql);
+        let wanted = crate::beginning(common, SHORT_TEXT_BYTES_MAX);
+        match self.sql.iter().position(|known| crate::beginning(head(known), SHORT_TEXT_BYTES_MAX) == wanted) {
+            Some(index) => {
+                if self.counts[index] == 1 {
+                    self.sql[index] = cut(common);
+                }
+                self.counts[index] += count;
+            }
+            None if self.sql.len() < SHORT_STATEMENTS_MAX => {
+                self.sql.push(cut(if count == 1 { sql } else { common }));
+                self.counts.push(count);
+            }
+            None => {}
+        }
+    }
+
+    /// Whether other entries may belong to the same bulk load.
+    pub fn is_bulk(&self) -> bool {
+        self.import().is_some() || self.repeated().next().is_some()
+    }
+
+    /// Adds this entry to the one of `lines` that belongs to the same bulk load. Returns false if none does. `lines` are
+    /// ordered by slot, up or down, and this entry would be the next.
+    ///
+    /// The batches of an import belong together by their keys. Other entries do if they repeat the same statement, and
+    /// their database has no entry between them.
+    pub fn join(&self, lines: &mut [LogEntryInfo]) -> bool {
+        if !self.is_bulk() || self.change.is_some() {
+            return false;
+        }
+        let is_alike = |line: &LogEntryInfo| {
+            (&line.kind, &line.account, &line.state, &line.outcome, &line.change, line.gone, line.import())
+                == (&self.kind, &self.account, &self.state, &self.outcome, &self.change, self.gone, self.import())
+        };
+        let repeats_same = |line: &LogEntryInfo| line.repeated().any(|sql| self.repeated().any(|own| own == sql));
+        let mut of_database = lines.iter_mut().rev().filter(|line| line.db == self.db);
+        let found = match self.import() {
+            Some(_) => of_database.find(|line| is_alike(line)),
+            None => of_database.next().filter(|line| is_alike(line) && repeats_same(line)),
+        };
+        let Some(line) = found else { return false };
+        *line = if line.slot < self.slot { line.followed_by(self) } else { self.followed_by(line) };
+        true
+    }
+
+    fn followed_by(&self, later: &LogEntryInfo) -> LogEntryInfo {
+        let mut both = LogEntryInfo {
+            last_slot: later.last_slot.or(Some(later.slot)),
+            key: self.import().map(str::to_owned),
+            fingerprint: later.fingerprint.clone(),
+            sql: Vec::new(),
+            args: Vec::new(),
+            counts: Vec::new(),
+            ..self.clone()
+        };
+        let mut statements = 0;
+        for part in [self, later] {
+            for (index, sql) in part.sql.iter().enumerate() {
+                both.count(sql, part.counts.get(index).copied().unwrap_or(1));
+            }
+            statements += part.statements.unwrap_or(part.sql.len() as u64);
+        }
+        LogEntryInfo { statements: Some(statements), ..both }
+    }
+
+    /// The part of the key that all batches of an import share.
+    fn import(&self) -> Option<&str> {
+        let (shared, rest) = self.key.as_ref()?.split_at_checked(IMPORT_KEY.len() + IMPORT_ID_BYTES)?;
+        let is_id = shared.strip_prefix(IMPORT_KEY)?.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (is_id && (rest.is_empty() || rest.starts_with('-'))).then_some(shared)
+    }
+
+    /// The texts that stand for several statements.
+    fn repeated(&self) -> impl Iterator<Item = &String> {
+        self.sql.iter().zip(&self.counts).filter(|(_, count)| **count > 1).map(|(sql, _)| sql)
+    }
+}
+
+fn cut(sql: &str) -> String {
+    let beginning = crate::beginning(sql, SHORT_TEXT_BYTES_MAX);
+    if beginning.len() < sql.len() { format!("{beginning}...") } else { sql.to_owned() }
+}
+
+/// A statement that writes rows, up to the name of its table. Any other statement is returned whole.
+fn head(sql: &str) -> &str {
+    const BEFORE_TABLE: [&str; 8] = ["INTO", "FROM", "OR", "REPLACE", "IGNORE", "ABORT", "FAIL", "ROLLBACK"];
+    let mut end = 0;
+    let mut tokens = sql::tokens(sql).filter_map(|token| {
+        end += token.text.len();
+        (token.kind != TokenKind::Space).then_some((token, end))
+    });
+    let first =
+        tokens.next().filter(|(first, _)| ["INSERT", "REPLACE", "UPDATE", "DELETE"].iter().any(|it| first.is(it)));
+    let Some((first, first_end)) = first else { return sql };
+    let mut table = tokens.find(|(token, _)| !BEFORE_TABLE.iter().any(|keyword| token.is(keyword)));
+    // The name before a dot is that of the schema.
+    if tokens.next().is_some_and(|(token, _)| token.text == ".") {
+        table = tokens.next();
+    }
+    table.map_or(sql, |(_, end)| &sql[first_end - first.text.len()..end])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(slot: u64, db: &str, key: Option<&str>, statements: &[(&str, u64)]) -> LogEntryInfo {
+        let (db, key) = (Some(db.to_owned()), key.map(str::to_owned));
+        let mut entry = LogEntryInfo { slot, db, key, ..LogEntryInfo::default() };
+        statements.iter().for_each(|(sql, count)| entry.count(sql, *count));
+        entry
+    }
+
+    /// The first slot, the last slot and the number of statements of each line. The direction must not matter.
+    fn grouped(entries: &[LogEntryInfo]) -> Vec<(u64, Option<u64>, Option<u64>)> {
+        let group = |entries: Vec<&LogEntryInfo>| {
+            let mut lines = Vec::new();
+            for entry in entries {
+                if !entry.join(&mut lines) {
+                    lines.push(entry.clone());
+                }
+            }
+            lines.sort_by_key(|line| line.slot);
+            lines
+        };
+        let lines = group(entries.iter().collect());
+        assert_eq!(lines, group(entries.iter().rev().collect()));
+        lines.iter().map(|line| (line.slot, line.last_slot, line.statements)).collect()
+    }
+
+    #[test]
+    fn a_head_ends_with_the_table() {
+        assert_eq!(
+            head("/* a */ insert or ignore into main.\"a b\"(x) values(1)"),
+            "insert or ignore into main.\"a b\""
+        );
+        assert_eq!(head("UPDATE toys SET x = 1"), "UPDATE toys");
+        for whole in ["DELETE FROM toys", "SELECT 1 FROM toys", "INSERT INTO", "UPDATE main.", ""] {
+            assert_eq!(head(whole), whole);
+        }
+    }
+
+    #[test]
+    fn statements_are_counted_by_table_and_few_are_listed() {
+        let mut entry = entry(1, "shop", None, &[("DELETE FROM a WHERE x", 1)]);
+        for number in 0..100 {
+            entry.count(&format!("INSERT INTO a VALUES({number})"), 1);
+            entry.count(&format!("SELECT {number}, '{}'", "é".repeat(number * 100)), 1);
+        }
+        assert_eq!(entry.sql[..2], ["DELETE FROM a WHERE x", "INSERT INTO a"]);
+        assert_eq!((entry.counts, entry.statements), (vec![1, 100, 1, 1, 1, 1, 1, 1, 1, 1], Some(201)));
+        assert!(entry.sql.iter().all(|sql| sql.len() <= SHORT_TEXT_BYTES_MAX + "...".len()));
+    }
+
+    #[test]
+    fn the_batches_of_an_import_are_one_line_whatever_lies_between_them() {
+        let batch = |slot, id: &str, rows| {
+            let key = format!("{IMPORT_KEY}{}-{slot}-0", id.repeat(IMPORT_ID_BYTES));
+            entry(slot, "shop", Some(&key), &[("INSERT INTO toys VALUES(?)", rows)])
+        };
+        let refused = LogEntryInfo { outcome: Some("constraint".to_owned()), ..batch(3, "a", 9_000) };
+        let other = entry(2, "shop", None, &[("DELETE FROM t", 1)]);
+        let entries = [batch(1, "a", 9_000), other, refused, batch(4, "a", 1), batch(5, "b", 9_000)];
+        let expected = [(1, Some(4), Some(9_001)), (2, None, Some(1)), (3, None, Some(9_000)), (5, None, Some(9_000))];
+        assert_eq!(grouped(&entries), expected);
+    }
+
+    #[test]
+    fn other_entries_are_one_line_while_they_repeat_the_same_in_one_database() {
+        let fill = |slot, db, table: &str| entry(slot, db, None, &[(&format!("INSERT INTO {table} VALUES(?)"), 50)]);
+        let entries = [fill(1, "a", "t"), fill(2, "b", "t"), fill(3, "a", "t"), fill(4, "a", "u"), fill(5, "a", "t")];
+        let expected = [(1, Some(3), Some(100)), (2, None, Some(50)), (4, None, Some(50)), (5, None, Some(50))];
+        assert_eq!(grouped(&entries), expected);
+    }
+}
