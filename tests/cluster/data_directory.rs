@@ -45,7 +45,7 @@ fn seen(cluster: &Cluster) -> Value {
         let list = list.as_array().expect("a list");
         list.iter().map(|one| fields.iter().map(|field| one[field].clone()).collect()).collect()
     };
-    let databases: Value = get("/v1/db").json();
+    let databases: Value = get("/v1/db?level=linearizable").json();
     let log: Value = get("/v1/log?from=1&limit=1000&args=true&full=true").json();
     let mut log = fields(&log["entries"], &["kind", "slot", "db", "sql", "args", "change", "time", "account", "key"]);
     // Each start adds such an entry.

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use d3b::Code;
-use d3b::api::LogPage;
+use d3b::api::{DatabaseList, LogPage};
 use d3b_tests::raw::connect;
 use d3b_tests::replica::TestReplica;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
@@ -91,6 +91,8 @@ fn a_slow_write_delays_only_its_own_database() {
         }
         let stale = leader.get("/v1/db/busy/query?level=stale&sql=SELECT%20count(*)%20FROM%20t").expect(200);
         assert_eq!(stale.rows(), json!([[0]]));
+        let listed: DatabaseList = leader.get("/v1/db").expect(200).json();
+        assert_eq!(listed.databases.len(), 2);
         assert!(!long.is_finished(), "it still runs when the others are answered");
         // A linearizable read of the busy database waits for it.
         let late =

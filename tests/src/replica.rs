@@ -284,7 +284,7 @@ impl TestReplica {
     /// Every database, by a linearizable read. It waits for long writes.
     #[track_caller]
     pub fn databases(&self) -> Vec<DatabaseInfo> {
-        self.get("/v1/db?timeout=5m").expect(200).json::<DatabaseList>().databases
+        self.get("/v1/db?level=linearizable&timeout=5m").expect(200).json::<DatabaseList>().databases
     }
 
     /// Whether it has opened a connection to another replica. Both must run on hosts of their own.

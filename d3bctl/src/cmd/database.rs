@@ -10,7 +10,7 @@ use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
 use crate::error::{CliError, Exit, REPLACE, at};
-use crate::output::{Column, Output, cell, columns, escaped, fields, json, text};
+use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, text};
 use crate::progress::Indicator;
 use crate::session::Session;
 use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suffix};
@@ -22,6 +22,8 @@ const UPLOAD_WAIT: Duration = Duration::from_secs(10);
 const UPLOAD_BYTES_PER_SECOND: u64 = 4 << 20;
 /// How long a replica may take to copy a database. d3bd has the same default.
 const EXPORT_WAIT: Duration = Duration::from_secs(1800);
+/// How many databases of a list are fetched at once.
+const LIST_PAGE: u32 = 500;
 
 /// Reads a file before its upload. Returns the value of `Repr-Digest`, and how long to wait after the last byte.
 pub(super) fn prepare_upload(
@@ -178,8 +180,15 @@ pub(super) fn delete(db: &str, session: &Session, output: &mut Output) -> Result
 const COLUMNS: &[Column<DatabaseInfo>] = columns![name, size, media, slot, created, owner,];
 
 pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let (list, body): (DatabaseList, _) = session.send(&session.read(&["v1", "db"]))?.json_and_bytes()?;
-    output.list(&body, COLUMNS, &list.databases)
+    let mut listing = Listing::new(output, Some("databases"), COLUMNS);
+    let mut after = None;
+    loop {
+        let request = session.read(&["v1", "db"]).parameter("limit", LIST_PAGE).optional("after", after);
+        let page: DatabaseList = session.send(&request)?.json()?;
+        page.databases.iter().try_for_each(|info| listing.add(info))?;
+        let Some(next) = page.next else { return listing.end() };
+        after = Some(next);
+    }
 }
 
 pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {

@@ -41,6 +41,10 @@ const HASTE: u64 = 16;
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often the scrubber asks whether a read has met damage.
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(500);
+/// How many databases the scrubber opens in each such interval, at most, so that lists of databases need not.
+const SUMMARIES_MAX: usize = 100;
+/// It leaves out databases that have changed within this time, because they may soon change again.
+const SUMMARY_QUIET: Duration = Duration::from_secs(5);
 /// How many blobs that no peer could send are remembered for the next round.
 const MISSING_MAX: usize = 1_024;
 /// In how many further rounds the scrubber tries to fetch such a blob.
@@ -72,6 +76,7 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
         let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
         while speed.rest() {
             readers.take_suspect().into_iter().for_each(|id| check_database(&readers, &events, id, &pace));
+            readers.describe().read_summaries(SUMMARY_QUIET, SUMMARIES_MAX);
             speed.pause(SUSPECT_INTERVAL);
         }
     };

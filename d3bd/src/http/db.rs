@@ -27,7 +27,11 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
     let find = call.parameters.text("find").unwrap_or_default();
     let limit = call.parameters.limit(PAGE_MAX)?;
     let page = DatabasePage { after, find, limit, only: call.caller.rights().databases.clone() };
-    let list = call.handle().databases().list(page, call.read_options()?).await?;
+    let (databases, options) = (call.handle().databases(), call.read_options()?);
+    let list = match call.parameters.level()? {
+        Some(_) => databases.list(page, options).await?,
+        None => databases.list_at_once(page, options).await?,
+    };
     Ok(with_slot(json(StatusCode::OK, &list), call.newest_slot()))
 }
 

@@ -8,7 +8,8 @@ use d3b_sqlite::{connection, missing};
 use rusqlite::{OptionalExtension, Row, params};
 
 use super::connection::ReadConnection;
-use super::{CancelToken, Readers, deadline};
+use super::summaries::DatabaseSummary;
+use super::{CancelToken, Readers, deadline, timed_out};
 use crate::catalogue::not_found;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, requests};
@@ -44,7 +45,7 @@ pub struct StoredRequest {
 
 /// Reads what d3b itself knows about databases: their tables, media files and idempotency keys.
 #[derive(Debug)]
-pub struct Describer<'r>(&'r Readers);
+pub struct Describer<'r>(pub(super) &'r Readers);
 
 impl Readers {
     #[must_use]
@@ -82,11 +83,11 @@ impl Readers {
 }
 
 impl Describer<'_> {
-    /// The databases that a page selects, ordered by name. Each of them is opened, so a page is much faster than all.
+    /// The databases that a page selects, ordered by name. Only those are opened that have changed lately.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
-    pub fn databases(&self, page: &DatabasePage) -> Result<DatabaseList, Rejection> {
+    /// The catalogue cannot be read; `request-timeout` if it is cancelled.
+    pub fn databases(&self, page: &DatabasePage, token: &CancelToken) -> Result<DatabaseList, Rejection> {
         // SQLite takes a negative limit as none.
         let limit = page.limit.map_or(-1, |limit| i64::from(limit) + 1);
         let only: Vec<&str> = page.only.iter().map(DatabaseName::as_str).collect();
@@ -112,8 +113,11 @@ impl Describer<'_> {
         let mut databases = Vec::with_capacity(rows.len());
         for info in rows {
             let Ok(id) = info.id.parse() else { continue };
-            match self.0.on_database(id, deadline(), |connection| complete(connection, info.clone())) {
-                Ok(info) => databases.push(info),
+            if token.is_cancelled() {
+                return Err(timed_out());
+            }
+            match self.summary(id) {
+                Ok(summary) => databases.push(summary.complete(info)),
                 // A damaged database is listed with what the catalogue knows.
                 Err(rejection) if rejection.code == Code::DatabaseFenced => databases.push(info),
                 // The database was dropped after the catalogue was read.
@@ -155,7 +159,7 @@ impl Describer<'_> {
             None => return Err(not_found(db)),
         };
         let complaint = self.0.complaints().of(id);
-        let info = self.0.on_database(id, deadline(), |connection| complete(connection, info.clone()))?;
+        let info = self.0.on_database(id, deadline(), DatabaseSummary::read)?.complete(info);
         Ok(DatabaseInfo { complaint, ..info })
     }
 
@@ -294,18 +298,6 @@ fn new_info(name: String, id: String, owner: String, created: String) -> Databas
 fn info_of(row: &Row<'_>) -> rusqlite::Result<DatabaseInfo> {
     let text = |column| Ok::<_, rusqlite::Error>(row.get::<_, Option<String>>(column)?.unwrap_or_default());
     Ok(new_info(row.get(0)?, text(1)?, text(2)?, row.get(3)?))
-}
-
-/// Adds what the database itself knows.
-fn complete(connection: &mut ReadConnection, info: DatabaseInfo) -> Result<DatabaseInfo, OperationError> {
-    connection.snapshot(|connection| {
-        let (slot, fingerprint) = connection.state()?;
-        let number = |sql: &str| connection.own(sql)?.query_row([], |row| row.get::<_, u64>(0));
-        let pages = number("/*d3b*/PRAGMA page_count")?;
-        let size = pages * number("/*d3b*/PRAGMA page_size")?;
-        let media = number("/*d3b*/SELECT count(*) FROM sqlite_d3b_media")?;
-        Ok(DatabaseInfo { size, slot: slot.0, fingerprint: fingerprint.to_string(), media, ..info })
-    })
 }
 
 fn media_of(row: &Row<'_>) -> rusqlite::Result<(MediaInfo, Digest)> {

@@ -6,6 +6,7 @@
 //! * `query` runs users' statements, `describe` reads what d3b knows about databases, `accounts` who may use them,
 //!   `changes` which rows entries have changed, and `outcomes` how the last entries ended. `export` copies a database for
 //!   a user.
+//! * `summaries` keeps what a list shows of each database.
 //! * `pool` has the connections, each a `connection::ReadConnection`.
 //! * `quick` decides which statements may run on threads that must not block.
 
@@ -26,6 +27,7 @@ mod quick;
 pub mod release;
 pub mod scrub;
 pub mod snapshot;
+mod summaries;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +52,7 @@ use cache::Cache;
 use connection::ReadConnection;
 use outcomes::LastOutcomes;
 use pool::Pool;
+use summaries::Summaries;
 
 pub use cache::Kind;
 pub use cancel_token::CancelToken;
@@ -83,6 +86,7 @@ struct ReadersState {
     cache: Cache,
     progress: CommitProgress,
     outcomes: LastOutcomes,
+    summaries: Summaries,
     complaints: Mutex<Complaints>,
     /// The databases that the scrubber checks out of turn, each once.
     suspects: Mutex<VecDeque<DatabaseId>>,
@@ -105,6 +109,7 @@ impl Readers {
                 cache,
                 progress,
                 outcomes,
+                summaries: Summaries::default(),
                 complaints: Mutex::default(),
                 suspects: Mutex::default(),
             }),
@@ -119,6 +124,7 @@ impl Readers {
     /// The catalogue has changed. Called before the slot of the change is published.
     pub(crate) fn forget_names(&self) {
         self.shared.cache.forget_names();
+        self.shared.summaries.set_catalogue_changed();
     }
 
     /// The engine has stopped serving a damaged database.
@@ -126,6 +132,7 @@ impl Readers {
         self.shared.pool.fence(id, problem);
         self.complaints().set(id, None);
         self.shared.cache.forget_statements(id);
+        self.shared.summaries.forget(id);
     }
 
     /// The engine has removed a dropped database.
@@ -133,6 +140,7 @@ impl Readers {
         self.shared.pool.forget(id);
         self.complaints().set(id, None);
         self.shared.cache.forget_statements(id);
+        self.shared.summaries.forget(id);
     }
 
     /// Closes connections that were idle for too long.

@@ -311,7 +311,7 @@ fn databases_are_listed_and_described() {
         let change = MediaChange::Upload { file_id: file_id(id), blob, media_type: "image/jpeg".to_owned() };
         results(&lab.one(with_media(sql("shop", &[]), change)));
     }
-    let databases = readers.describe().databases(&DatabasePage::default()).unwrap().databases;
+    let databases = readers.describe().databases(&DatabasePage::default(), &soon()).unwrap().databases;
     assert_eq!(databases.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["another", "shop"]);
     assert_eq!(databases[0].id, id.to_string());
     let info = readers.describe().database(&name("shop")).unwrap();
@@ -332,6 +332,26 @@ fn databases_are_listed_and_described() {
 }
 
 #[test]
+fn a_list_opens_only_databases_that_have_changed() {
+    let (mut lab, readers) = shop();
+    let (closed, _) = made(&lab.one(create("closed")));
+    let list = || readers.describe().databases(&DatabasePage::default(), &soon()).unwrap().databases;
+    assert_eq!(readers.describe().read_summaries(Duration::from_secs(3_600), 10), 0, "all have changed lately");
+    let opened = [1, 10, 10].map(|count_max| readers.describe().read_summaries(Duration::ZERO, count_max));
+    assert_eq!(opened, [1, 1, 0]);
+
+    // A list that opened this database would not find it.
+    fs::remove_file(database::path(readers.directory(), closed)).unwrap();
+    let before = list();
+    assert_eq!(before.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["closed", "shop"]);
+    let written = lab.one(sql("shop", &["INSERT INTO t(x) VALUES(hex(zeroblob(10000)))"]));
+    let after = list();
+    assert_eq!(after, [before[0].clone(), readers.describe().database(&name("shop")).unwrap()]);
+    assert!(after[1].slot == written.slot.0 && after[1].size > before[1].size, "{after:?}");
+    assert_eq!(readers.describe().read_summaries(Duration::ZERO, 10), 0, "the list has kept what it has read");
+}
+
+#[test]
 fn databases_are_listed_in_pages() {
     let (mut lab, readers) = shop();
     for name in ["Shoes", "a", "b", "workshop"] {
@@ -339,7 +359,7 @@ fn databases_are_listed_in_pages() {
     }
     let list = |after: &str, find: &str, limit| {
         let page = DatabasePage { after: after.to_owned(), find: find.to_owned(), limit, ..DatabasePage::default() };
-        let list = readers.describe().databases(&page).unwrap();
+        let list = readers.describe().databases(&page, &soon()).unwrap();
         (list.databases.into_iter().map(|info| info.name).collect::<Vec<_>>().join(" "), list.next)
     };
     assert_eq!(list("", "", None), ("Shoes a b shop workshop".to_owned(), None));
@@ -349,7 +369,7 @@ fn databases_are_listed_in_pages() {
     assert_eq!(list("", "SHO", Some(2)), ("Shoes shop".to_owned(), Some("shop".to_owned())));
     assert_eq!(list("", "%", Some(2)), (String::new(), None));
     let only = DatabasePage { only: vec![name("b"), name("nowhere")], ..DatabasePage::default() };
-    assert_eq!(readers.describe().databases(&only).unwrap().databases.len(), 1);
+    assert_eq!(readers.describe().databases(&only, &soon()).unwrap().databases.len(), 1);
 }
 
 #[test]

@@ -281,6 +281,9 @@ impl Scheduler {
     /// Takes back what a job has done.
     pub fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
         let id = job.id;
+        if job.committed_bytes > 0 {
+            self.readers.describe().set_changed(id);
+        }
         let (is_catalogue, retry) = (id == DatabaseId::catalogue(), self.without_room.remove(&id));
         let mut state = RecordState::Idle;
         match job.failure.take() {

@@ -35,7 +35,22 @@ impl DatabaseApi<'_> {
     /// The cluster cannot answer.
     pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, Problem> {
         self.handle.wait_until_fresh(options, None).await?;
-        self.handle.on_readers(options.deadline, move |readers, _| Ok(readers.describe().databases(&page)?)).await
+        self.read_list(page, options.deadline).await
+    }
+
+    /// As [`Self::list`], but the level only holds for the catalogue. A database that is busy with a long write is listed as it
+    /// was before that write.
+    ///
+    /// # Errors
+    /// The cluster cannot answer.
+    pub async fn list_at_once(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, Problem> {
+        self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
+        self.handle.wait_for_recent(None).await;
+        self.read_list(page, options.deadline).await
+    }
+
+    async fn read_list(self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, Problem> {
+        self.handle.on_readers(deadline, move |readers, token| Ok(readers.describe().databases(&page, token)?)).await
     }
 
     /// Describes one database.
