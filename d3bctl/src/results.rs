@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader};
 
 use d3b::client::{Body, ClientError, Request, Response};
 use d3b::json::{JsonError, parse_value};
+use d3b::pragma::Pragma;
 use d3b::{Problem, Value};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,12 @@ pub fn request(db: &str, sql: &str, args: &[u8], session: &Session) -> Request {
     let request =
         Request::post(&["v1", "db", db, "query"]).body("application/json", Body::bytes(body(None, sql, args)));
     session.long_read(request, TIMEOUT_DEFAULT)
+}
+
+/// Gives the request for a statement an idempotency key, unless the statement certainly only reads.
+pub fn with_key(request: Request, db: &str, sql: &str, session: &Session) -> Request {
+    let only_reads = d3b::sql::only_reads(sql) || Pragma::parse(sql).is_some_and(|pragma| !pragma.writes());
+    if only_reads { request } else { request.write(&session.key(), db) }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -63,7 +63,7 @@ impl Session {
             ReadLevel::Stale | ReadLevel::AtLeast(_) => "livez",
         };
         let timeout = self.settings.timeout;
-        self.at_level(request).waiting(timeout.unwrap_or(default), timeout.is_some()).probing(probe)
+        self.at_level(request).waiting(timeout.unwrap_or(default), timeout.is_some()).reading(probe)
     }
 
     fn at_level(&self, request: Request) -> Request {

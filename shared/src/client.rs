@@ -11,6 +11,7 @@
 //! | sent, but no answer: connection reset, timeout | the next endpoint, in several rounds while there is time |
 //! | refused for now: `no-quorum`, `not-ready`, `overloaded`, `outcome-unknown` | the same |
 //! | refused by this replica: `quarantined`, `database-fenced`, `disk-full` | the next endpoint, in one round |
+//! | a long read ran out of time on a replica that can serve | the client gives up |
 //!
 //! Any other answer is final. The timeout of a request limits the time in which the client waits for connections and for
 //! answers to begin. The time for sending and receiving bodies does not count; a body fails when no byte moves for a while.
@@ -197,6 +198,28 @@ struct EndpointAttempt<'a> {
 impl EndpointAttempt<'_> {
     /// `others` is the number of endpoints after it in this round, with which it shares the time left.
     fn run(&mut self, request: &Request, others: usize, left: Duration) -> Result<Response, AttemptError> {
+        let result = self.probe_and_send(request, others, left);
+        let Some(probe) = request.probe.filter(|_| request.is_long_read && request.key.is_none()) else {
+            return result;
+        };
+        let endpoint = self.endpoint.clone();
+        match result {
+            Err(AttemptError::Failed(FailedAttempt { problem: Some(problem), .. }))
+                if problem.code == Code::RequestTimeout =>
+            {
+                Err(AttemptError::Final(ClientError::Problem { endpoint, problem }))
+            }
+            // Silence may also mean that the replica has stopped meanwhile.
+            Err(AttemptError::Failed(FailedAttempt { late: true, sent: true, .. }))
+                if self.probe(probe, GRACE).is_ok() =>
+            {
+                Err(AttemptError::Final(ClientError::SlowRead { endpoint, wait: request.wait }))
+            }
+            result => result,
+        }
+    }
+
+    fn probe_and_send(&mut self, request: &Request, others: usize, left: Duration) -> Result<Response, AttemptError> {
         let divisor = u32::try_from(others + 1).unwrap_or(u32::MAX);
         let share = (left / divisor).max(WAIT_MIN);
         let Some(probe) = request.probe.filter(|_| others > 0) else {
@@ -205,13 +228,17 @@ impl EndpointAttempt<'_> {
         };
         // The replica gets all the time left, but only after it has answered a short probe.
         let began = Instant::now();
-        let question = Request::get(&[probe]).waiting(share, false);
-        self.exchange(&question, share).map_err(|error| match error {
-            AttemptError::Failed(failed) => AttemptError::Failed(FailedAttempt { sent: false, ..failed }),
-            AttemptError::Final(_) => error,
-        })?;
+        self.probe(probe, share)?;
         let wait = request.long_wait(left.saturating_sub(began.elapsed()));
         self.exchange(request, wait.max(WAIT_MIN))
+    }
+
+    /// Asks a route whether the replica can serve.
+    fn probe(&mut self, route: &str, wait: Duration) -> Result<Response, AttemptError> {
+        self.exchange(&Request::get(&[route]).waiting(wait, false), wait).map_err(|error| match error {
+            AttemptError::Failed(failed) => AttemptError::Failed(FailedAttempt { sent: false, ..failed }),
+            AttemptError::Final(_) => error,
+        })
     }
 
     /// Sends a request once and reads the head of the answer, or all of it if it is small.

@@ -170,6 +170,12 @@ pub fn begins_with(sql: &str, keywords: &[&str]) -> bool {
     first.is_some_and(|first| keywords.iter().any(|keyword| first.is(keyword)))
 }
 
+/// Whether a statement certainly only reads rows, or is wrong.
+pub fn only_reads(sql: &str) -> bool {
+    let writes = || tokens(sql).any(|token| ["INTO", "UPDATE", "DELETE"].iter().any(|word| token.is(word)));
+    begins_with(sql, &["SELECT", "VALUES", "EXPLAIN"]) || begins_with(sql, &["WITH"]) && !writes()
+}
+
 /// Whether a text calls a function that tells what earlier statements of its connection have inserted or changed.
 pub fn asks_for_counters(sql: &str) -> bool {
     let functions = ["last_insert_rowid", "changes", "total_changes"];

@@ -9,6 +9,8 @@ use d3b_tests::replica::TestReplica;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::json;
 
+use crate::shell::ctl;
+
 /// A read that lasts longer than a test on replicas with [`PAUSE`], and half a second on others.
 pub(crate) const LASTING: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000000) SELECT count(*) FROM n";
@@ -42,6 +44,30 @@ fn slow_reads_end_at_their_timeout_and_do_not_stop_the_leader() {
     wait_until("no read runs any more", || reads_running(leader) == 0);
     let after = leader.cluster_info();
     assert_eq!((after.leader, after.ballot), (before.leader, before.ballot), "the leader has not changed");
+}
+
+#[test]
+fn d3bctl_sends_a_slow_read_once_and_says_how_to_allow_more_time() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1).environment(PAUSE));
+    cluster.create_with("shop", "t(x)");
+    let replica = cluster.replica(1);
+    let endpoints = vec![replica.url(""); 3].join(",");
+    let applied = replica.cluster_info().applied;
+    let (batch, input) = (format!("SELECT 1; {LASTING}"), format!("{LASTING};"));
+    for command in [&["query", "shop", LASTING][..], &["query", "shop", &batch], &["shell", "shop"]] {
+        let said =
+            ctl(&cluster, 8, &[&["-v", "-e", &endpoints, "--timeout", "1s"][..], command].concat(), &input).errors;
+        assert_eq!(said.matches("> POST ").count(), 1, "{said}");
+        assert!(said.contains("with --timeout") && !said.contains("write"), "{said}");
+    }
+    let said = ctl(&cluster, 8, &["--timeout", "1s", "shell", "shop"], &format!("BEGIN; {LASTING}; COMMIT;")).errors;
+    assert!(said.contains("rolled back; allow more time with --timeout"), "{said}");
+    let rows = ctl(&cluster, 0, &["-o", "line", "query", "shop", "SELECT 7 AS a; SELECT count(*) AS b FROM t"], "").out;
+    assert!(rows.contains('7') && rows.contains('0'), "{rows}");
+    let write = json!({ "statements": [{ "sql": "SELECT 1" }, { "sql": "INSERT INTO t VALUES(1)" }] });
+    let refused = replica.post("/v1/db/shop/batch?read_only=true", &write).expect_problem(Code::StatementDenied);
+    assert_eq!(refused.statement, Some(1));
+    assert_eq!(replica.cluster_info().applied, applied, "no read went through the log");
 }
 
 #[test]

@@ -14,8 +14,9 @@ use crate::cli::{Format, Query};
 use crate::error::{CliError, at, usage};
 use crate::output::{Output, json};
 use crate::place::Text;
-use crate::results::{NDJSON, ResultEnd, ResultReader, request, values};
+use crate::results::{NDJSON, ResultEnd, ResultReader, request, values, with_key};
 use crate::session::{Session, print_error};
+use crate::settings::TIMEOUT_DEFAULT;
 use crate::transfer::InputFile;
 
 /// The most statements that a replica takes in a batch.
@@ -57,7 +58,7 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
         let sent = run_batch(&query.db, &batch_body(&statements), session, output);
         return sent.map_err(|error| locate_in_batch(error, session, &query.db, place));
     }
-    let request = request(&query.db, &sql, &args, session).write(&session.key(), &query.db);
+    let request = with_key(request(&query.db, &sql, &args, session), &query.db, &sql, session);
     // Both types are streamed, and show when a result is incomplete.
     let is_copied = output.format() == Format::Csv && !query.no_header;
     let request = request.header("accept", if is_copied { "text/csv" } else { NDJSON });
@@ -220,21 +221,37 @@ fn batch(db: &str, body: &[u8], session: &Session, output: &mut Output) -> Resul
     })
 }
 
-/// Sends a batch. `text` is the body of the request, or only its array of statements.
+/// `text` is the body of the request, or only its array of statements.
+fn batch_request(db: &str, text: &str) -> Request {
+    let text = if text.starts_with('[') { format!("{{\"statements\":{text}}}") } else { text.to_owned() };
+    Request::post(&["v1", "db", db, "batch"]).body("application/json", Body::bytes(text))
+}
+
+/// Sends a batch as a write.
 pub(super) fn send_batch(
     db: &str,
     text: &str,
     key: &IdempotencyKey,
     session: &Session,
 ) -> Result<Option<Response>, CliError> {
-    let text = if text.starts_with('[') { format!("{{\"statements\":{text}}}") } else { text.to_owned() };
-    let request = Request::post(&["v1", "db", db, "batch"]).body("application/json", Body::bytes(text));
-    session.write(&request.write(key, db).waiting(session.settings.wait(), true))
+    session.write(&batch_request(db, text).write(key, db).waiting(session.settings.wait(), true))
+}
+
+/// Whether all statements of a batch only read, and expect nothing.
+fn is_read_only(text: &str) -> bool {
+    let batch: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
+    let reads = |one: &serde_json::Value| one["expect"].is_null() && one["sql"].as_str().is_some_and(sql::only_reads);
+    batch.get("statements").unwrap_or(&batch).as_array().is_some_and(|statements| statements.iter().all(reads))
 }
 
 /// Runs a batch, and writes the results.
 fn run_batch(db: &str, text: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    write_results(send_batch(db, text, &session.key(), session)?, session, output)
+    let response = if is_read_only(text) {
+        session.write(&session.long_read(batch_request(db, text).parameter("read_only", "true"), TIMEOUT_DEFAULT))
+    } else {
+        send_batch(db, text, &session.key(), session)
+    };
+    write_results(response?, session, output)
 }
 
 fn write_results(response: Option<Response>, session: &Session, output: &mut Output) -> Result<(), CliError> {

@@ -1,12 +1,12 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: runs SQL.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{Counters, DatabaseName, Digest, Operation, Problem};
+use d3b::{Answer, Counters, DatabaseName, Digest, Operation, Problem};
 use hyper::StatusCode;
 use warp::reply::Response;
 
 use super::body::{check_length, utf8};
-use super::call::{Call, request_digest, respond};
+use super::call::{Call, request_digest, respond, with_slot};
 use super::encode::{self, Form};
 use super::problem::bad_request;
 use super::results::{MakeWriteOptions, Run, of_write};
@@ -42,6 +42,17 @@ pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response,
     let (rows, integers) = call.parameters.form()?;
     let body = call.json_body().await?;
     let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
+    if call.parameters.flag("read_only")? {
+        if statements.iter().any(|statement| statement.expect.is_some()) {
+            return Err(bad_request("a batch with read_only takes no expect"));
+        }
+        let (results, slot) = call.handle().databases().read_batch(db, statements, call.read_options()?).await?;
+        let out = encode::batch(&Answer::Results(results), Form::Json(rows, integers), slot);
+        return Ok(with_slot(respond(StatusCode::OK, "application/json", out), slot));
+    }
+    if call.parameters.level()?.is_some() {
+        return Err(bad_request("level belongs to a batch with read_only=true"));
+    }
     let name = db.clone();
     let options = call.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };

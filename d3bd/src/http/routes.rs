@@ -87,7 +87,8 @@ pub(super) const ROUTES: &[Route] = &[
     get("/v1/db/{db}/query", READ, "Run a statement that reads", handler!(query::get, 0), RESULT)
         .with(&[&[required("sql", ParameterKind::Text, "The statement"), parameter("args", ParameterKind::Text, "Its arguments, in JSON")], LEVEL, TIMEOUT, FORM]),
     post("/v1/db/{db}/batch", WRITE, "Run statements of which all take effect, or none", handler!(query::batch, 0))
-        .with(&[TIMEOUT, FORM]).takes(json!(statement::BatchBody<'_>)).returns(200, json!(BatchResults)),
+        .with(&[&[parameter("read_only", ParameterKind::Flag, "The statements only read, on one replica and without the log")], LEVEL, TIMEOUT, FORM])
+        .takes(json!(statement::BatchBody<'_>)).returns(200, json!(BatchResults)),
     post("/v1/db/{db}/v3/pipeline", READ, "Run requests of the protocol Hrana 3", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
     post("/v1/db/{db}/v2/pipeline", READ, "Run requests of the protocol Hrana 2", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
     post("/v1/db/{db}/v3/cursor", READ, "Run a batch of the protocol Hrana 3, and stream its rows", handler!(hrana::cursor::post, 0))

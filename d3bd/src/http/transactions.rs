@@ -82,7 +82,11 @@ pub(crate) async fn query(
         call.handle().transactions().run(db.clone(), &id.parse()?, (statement, form.shown()), None, deadline).await?;
     let result = result.map_err(|rejection| {
         let problem = Problem::from(rejection).with_db(db.as_str());
-        if open { problem } else { problem.with_hint("the transaction was rolled back") }
+        if open {
+            return problem;
+        }
+        let remedy = problem.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+        problem.with_hint(format!("the transaction was rolled back{remedy}"))
     })?;
     let mut out = Vec::new();
     encode::write_result(&mut out, &result, form, None);

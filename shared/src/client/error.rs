@@ -1,10 +1,13 @@
 //! Errors of the client, and whether they allow another attempt.
 
 use std::io;
+use std::time::Duration;
 
 use super::endpoint::Endpoint;
 use super::request::WriteKey;
-use crate::{Problem, tls};
+use crate::{Code, Problem, tls};
+
+const MORE_TIME: &str = "allow more time with --timeout (such as --timeout 5m)";
 
 /// Why a request has no good answer.
 #[derive(Debug, thiserror::Error)]
@@ -23,6 +26,14 @@ pub enum ClientError {
     /// At least one endpoint was reached, but none answered in time.
     #[error("there was no answer in time: {}", listed(.0))]
     Timeout(Vec<EndpointFailure>),
+    /// A read has used up its time on a replica that can serve. The replica ends it, because its connection is closed.
+    #[error("the read took longer than {wait:?} on {endpoint}, and was stopped")]
+    SlowRead {
+        /// The endpoint that ran the read.
+        endpoint: Endpoint,
+        /// The time that the read had.
+        wait: Duration,
+    },
     /// A write was sent, and no answer says whether it took effect.
     #[error("it is not known whether the write took effect: {}", listed(.failures))]
     OutcomeUnknown {
@@ -85,7 +96,10 @@ impl ClientError {
         match self {
             ClientError::Problem { problem, .. } => problem.code.exit_code(),
             ClientError::Unreachable(_) => 3,
-            ClientError::Timeout(_) | ClientError::OutcomeUnknown { .. } | ClientError::BrokenOff { .. } => 8,
+            ClientError::Timeout(_)
+            | ClientError::SlowRead { .. }
+            | ClientError::OutcomeUnknown { .. }
+            | ClientError::BrokenOff { .. } => 8,
             ClientError::Foreign { .. }
             | ClientError::Malformed { .. }
             | ClientError::Source(_)
@@ -96,7 +110,12 @@ impl ClientError {
     /// What the user of `d3bctl` can do about it.
     pub fn hint(&self) -> Option<String> {
         match self {
+            // The server does not know how its client allows more time.
+            ClientError::Problem { problem, .. } if problem.code == Code::RequestTimeout => {
+                problem.hint.as_ref().map(|hint| hint.replacen("allow more time", MORE_TIME, 1))
+            }
             ClientError::Problem { problem, .. } => problem.hint.clone(),
+            ClientError::SlowRead { .. } => Some(format!("{MORE_TIME}, or ask for less")),
             ClientError::Unreachable(failures) => {
                 let usual = "check that d3bd runs there, or name other endpoints with -e or D3B_ENDPOINTS";
                 Some(failures.iter().find_map(|failure| failure.hint).unwrap_or(usual).to_owned())

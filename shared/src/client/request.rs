@@ -60,6 +60,8 @@ pub struct Request {
     pub(super) sends_timeout: bool,
     /// A route that tells whether a replica can serve.
     pub(super) probe: Option<&'static str>,
+    /// See [`Request::reading`].
+    pub(super) is_long_read: bool,
     pub(super) once: bool,
     pub(super) endless: bool,
     pub(super) progress: Option<Arc<SendProgress>>,
@@ -138,6 +140,12 @@ impl Request {
     /// long: a replica that can serve gets all the time left, and not only its share.
     pub fn probing(self, route: &'static str) -> Request {
         Request { probe: Some(route), ..self }
+    }
+
+    /// As [`Request::probing`], for a read. If it runs out of time on a replica that can serve, no other replica gets it: it
+    /// would take as long there. This does not hold if the request is made a [write](Request::write).
+    pub fn reading(self, probe: &'static str) -> Request {
+        Request { is_long_read: true, ..self.probing(probe) }
     }
 
     /// Tries each endpoint only once.

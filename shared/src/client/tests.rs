@@ -166,6 +166,22 @@ fn the_client_gives_up_at_once_when_all_endpoints_are_dead() {
 }
 
 #[test]
+fn a_long_read_goes_to_another_replica_only_if_the_first_one_has_stopped() {
+    let ready = || Act::Answer(200, String::new());
+    let send = |acts: &[Act]| {
+        let (first, second) = (TestServer::start(acts), TestServer::answering(200, "done"));
+        let result = client(&[&first.endpoint, &second.endpoint]).send(&read(1_000).reading("readyz"));
+        (result.map(|_| ()), second.seen().len())
+    };
+    let slow = send(&[ready(), Act::Hang, ready()]);
+    assert!(matches!(slow, (Err(ClientError::SlowRead { .. }), 0)), "{slow:?}");
+    let ended = send(&[ready(), problem(Code::RequestTimeout)]);
+    assert!(matches!(ended, (Err(ClientError::Problem { .. }), 0)), "{ended:?}");
+    let stopped = send(&[ready(), Act::Hang, Act::Close]);
+    assert!(matches!(stopped, (Ok(()), 1)), "{stopped:?}");
+}
+
+#[test]
 fn a_write_whose_answer_is_lost_is_sent_again_with_its_key() {
     let (first, second) = (TestServer::start(&[Act::Close]), TestServer::answering(200, "done"));
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&write(5_000))), "done");

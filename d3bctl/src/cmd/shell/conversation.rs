@@ -14,7 +14,7 @@ use super::draft::{Draft, DraftStep};
 use super::editor::LineEditor;
 use super::screen::Redirection;
 use super::words::path;
-use super::{Shell, names, pending};
+use super::{Shell, names};
 use crate::credentials::variable;
 use crate::error::{CliError, EXIT_PIPE, Exit, at, rejected};
 use crate::output::{Records, escaped};
@@ -153,7 +153,7 @@ impl Conversation {
             return Ok(());
         }
         self.editor.remember(format!("{sql} {command}").trim_end());
-        self.only_reads = sql::statements(&sql).all(pending::only_reads);
+        self.only_reads = sql::statements(&sql).all(sql::only_reads);
         self.last = sql;
         self.shell.run_input(self.last.as_bytes(), None)
     }

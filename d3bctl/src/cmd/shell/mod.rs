@@ -120,7 +120,7 @@ impl Shell {
                 let client = self.session.client.only(holder);
                 self.session.write_with(&client, &request.parameter("transaction", id).once(), &[])
             }
-            None => self.session.write(&request.write(&self.session.key(), &db)),
+            None => self.session.write(&results::with_key(request, &db, sql, &self.session)),
         };
         sent.inspect_err(|error| self.check_transaction(error))
     }

@@ -37,19 +37,13 @@ impl InputStatement {
     }
 
     pub fn only_reads(&self) -> bool {
-        only_reads(&self.statement.sql)
+        sql::only_reads(&self.statement.sql)
     }
 
     /// Whether it is better sent as a query than in a script. A query streams its rows, and needs no right to write.
     pub fn is_query(&self) -> bool {
         self.control.is_none() && (self.only_reads() || sql::begins_with(&self.statement.sql, &["PRAGMA", "VACUUM"]))
     }
-}
-
-/// Whether a statement writes nothing, as far as its words tell.
-pub(super) fn only_reads(sql: &str) -> bool {
-    let writes = || sql::tokens(sql).any(|token| ["INTO", "UPDATE", "DELETE"].iter().any(|word| token.is(word)));
-    sql::begins_with(sql, &["SELECT", "VALUES", "EXPLAIN"]) || sql::begins_with(sql, &["WITH"]) && !writes()
 }
 
 /// The PRAGMAs that are on, and `foreign_keys` if it was set. Each script and transaction begins with them.

@@ -23,7 +23,7 @@ const RANDOM_DIGITS_MIN: usize = 5;
 
 /// What a value costs in a result beside its bytes: about the memory of a row with this value alone. So a result of
 /// many empty texts is bounded too.
-const VALUE_OVERHEAD: u64 = 64;
+pub(crate) const VALUE_OVERHEAD: u64 = 64;
 
 /// Runs a statement, and checks its expectation. `budget` is how many bytes the operation's result may still take.
 pub(crate) fn run(

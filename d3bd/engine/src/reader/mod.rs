@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::Complaint;
 use d3b::entry::Applied;
-use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement};
+use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::text;
 use d3b_sqlite::wal_index::log_path;
@@ -319,6 +319,22 @@ impl Readers {
         self.on_database(id, token.deadline(), |connection| {
             let query = |connection: &mut _| query::query(connection, statement, applied, result_bytes_max, sink);
             connection.run_cancellable(token, query)
+        })
+    }
+
+    /// Runs reads that see the same state of a database. Returns their results, and a slot as [`Readers::query`] does.
+    ///
+    /// # Errors
+    /// Those of [`Readers::query`].
+    pub fn batch(
+        &self,
+        db: &DatabaseName,
+        statements: &[Statement],
+        token: &CancelToken,
+    ) -> Result<(Vec<StatementResult>, Slot), Rejection> {
+        let (applied, id) = (self.progress().committed(db), self.existing(db)?);
+        self.on_database(id, token.deadline(), |connection| {
+            connection.run_cancellable(token, |connection| query::batch(connection, statements, applied))
         })
     }
 

@@ -1,18 +1,19 @@
 //! Users' statements on a read-only connection.
 
 use d3b::pragma::Pragma;
-use d3b::{Code, Rejection, RowSink, Slot, Statement, ValueRef};
+use d3b::{Code, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
 use d3b_sqlite::error::{OperationError, sqlite_error};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::rejection;
-use d3b_sqlite::{arguments, missing, text};
+use d3b_sqlite::{arguments, limits, missing, text};
 use rusqlite::{ErrorCode, StatementStatus};
 
 use super::cache::Kind;
 use super::connection::ReadConnection;
 use super::pool::timed_out;
 use super::quick::{ProgramKind, ResultColumns, analyse};
+use crate::database::statement::VALUE_OVERHEAD;
 
 /// How often a quick read runs, if a write commits each time before its slot is known.
 const QUICK_TRIES: usize = 3;
@@ -65,6 +66,59 @@ pub(super) fn query(
         run(connection, version.as_ref().unwrap_or(statement), result_bytes_max, sink)?;
         Ok(slot.max(applied))
     })
+}
+
+/// Runs reads in one snapshot. The database is known to be applied up to `applied`.
+pub(super) fn batch(
+    connection: &mut ReadConnection,
+    statements: &[Statement],
+    applied: Slot,
+) -> Result<(Vec<StatementResult>, Slot), OperationError> {
+    connection.snapshot(|connection| {
+        let slot = connection.state()?.0;
+        let mut sink = BatchSink::default();
+        for (index, statement) in (0..).zip(statements) {
+            run(connection, statement, None, &mut sink).map_err(|error| match error {
+                _ if sink.bytes > limits::result_bytes_max() => too_large(limits::result_bytes_max()),
+                OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
+                failed @ OperationError::Failed(_) => failed,
+            })?;
+        }
+        Ok((sink.results, slot.max(applied)))
+    })
+}
+
+/// Collects one result for each statement.
+#[derive(Default)]
+struct BatchSink {
+    results: Vec<StatementResult>,
+    /// About how much memory they take.
+    bytes: u64,
+}
+
+impl BatchSink {
+    fn add(&mut self, sizes: impl Iterator<Item = usize>) -> Result<(), SinkClosed> {
+        self.bytes += sizes.map(|size| size as u64 + VALUE_OVERHEAD).sum::<u64>();
+        if self.bytes > limits::result_bytes_max() { Err(SinkClosed) } else { Ok(()) }
+    }
+}
+
+impl RowSink for BatchSink {
+    fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
+        self.add(names.iter().chain(types).map(String::len))?;
+        self.results.push(StatementResult {
+            columns: names.to_vec(),
+            types: types.to_vec(),
+            ..StatementResult::default()
+        });
+        Ok(())
+    }
+
+    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+        self.add(values.iter().map(ValueRef::size))?;
+        self.results.last_mut().ok_or(SinkClosed)?.rows.push(values.iter().map(ValueRef::to_owned).collect());
+        Ok(())
+    }
 }
 
 /// The rights of a text on a read-only connection. EXPLAIN of a write only reads.

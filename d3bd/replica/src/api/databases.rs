@@ -6,12 +6,13 @@ use bytes::Bytes;
 use d3b::api::{DatabaseInfo, DatabaseList, Schema};
 use d3b::{
     BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode, Operation, Outcome,
-    Problem, Slot, Statement,
+    Problem, Slot, Statement, StatementResult,
 };
 use d3b_engine::reader::{ChangesPage, DatabasePage};
 use futures_util::Stream;
 
 use super::reads::run_cancellable;
+use super::running::StatementKind;
 use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, about, holding, place};
 use crate::error::io_problem;
 use crate::shares::Share;
@@ -86,6 +87,25 @@ impl DatabaseApi<'_> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 readers.describe().schema(db).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Runs reads that see the same state of a database, without the log.
+    ///
+    /// # Errors
+    /// A statement is wrong or writes, or the cluster cannot answer.
+    pub async fn read_batch(
+        self,
+        db: DatabaseName,
+        statements: Vec<Statement>,
+        options: ReadOptions,
+    ) -> Result<(Vec<StatementResult>, Slot), Problem> {
+        let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
+        let _running = self.handle.inner.running.begin(&db, StatementKind::read(&texts.join("; ")));
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                readers.batch(db, &statements, token).map_err(|rejection| about(db, rejection))
             })
             .await
     }
