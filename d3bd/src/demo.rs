@@ -1,5 +1,7 @@
 //! `d3bd demo`: a temporary cluster on loopback with a sample database. Each replica is a process of its own.
 
+mod sightings;
+
 use std::fs::File;
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -13,6 +15,8 @@ use d3b::client::{Body, ClientError, HttpClient, Method, Request};
 use d3b::tls::ClientTls;
 use rustix::process::{self, Pid, Signal};
 use serde_json::json;
+
+use sightings::Sightings;
 
 /// How long the replicas may take to become ready.
 const READY_MAX: Duration = Duration::from_secs(30);
@@ -174,21 +178,36 @@ fn play(
     interrupted: &AtomicBool,
 ) -> Result<(), DemoError> {
     let Some(leader) = wait_until_ready(directory, processes, interrupted)? else { return Ok(()) };
-    fill(&client(&processes[0]))?;
+    let cluster = client(processes);
+    fill(&cluster)?;
+    let mut sightings = Sightings::create(cluster, BIRDS.iter().map(|(name, ..)| *name).collect())?;
     let mut out = std::io::stdout();
     match writeln!(out, "{}", explain(directory, processes, leader)).and_then(|()| out.flush()) {
         // The reader of the output has closed the pipe.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
         result => result.map_err(system("write"))?,
     }
-    let mut noticed = vec![false; processes.len()];
+    let mut ended = Vec::new();
     while !arguments.once && !interrupted.load(Ordering::Acquire) {
-        for (process, noticed) in processes.iter_mut().zip(&mut noticed) {
-            if !*noticed && let Ok(Some(status)) = process.child.try_wait() {
-                *noticed = true;
-                let id = process.id;
-                say(&format!("replica {id} has ended ({status}); a majority of the others goes on without it"));
+        for process in processes.iter_mut() {
+            if !ended.contains(&process.id)
+                && let Ok(Some(status)) = process.child.try_wait()
+            {
+                ended.push(process.id);
+                say(&format!("\nReplica {} has ended ({status}).", process.id));
+                let left = arguments.replicas as usize - ended.len();
+                if left > ended.len() {
+                    sightings.report_next_write();
+                } else {
+                    say(&format!(
+                        "{left} of {} replicas are no majority, so the cluster takes no more writes. Ctrl-C ends the demo.",
+                        arguments.replicas
+                    ));
+                }
             }
+        }
+        if 2 * ended.len() < processes.len() {
+            sightings.write_if_due().into_iter().for_each(|news| say(&news));
         }
         std::thread::sleep(LOOK);
     }
@@ -207,7 +226,7 @@ fn wait_until_ready(
 ) -> Result<Option<u32>, DemoError> {
     let deadline = Instant::now() + READY_MAX;
     for process in processes.iter_mut() {
-        while client(process).send(&Request::get(&["readyz"]).once()).is_err() {
+        while client(std::slice::from_ref(process)).send(&Request::get(&["readyz"]).once()).is_err() {
             if interrupted.load(Ordering::Acquire) {
                 return Ok(None);
             }
@@ -220,13 +239,14 @@ fn wait_until_ready(
             std::thread::sleep(LOOK);
         }
     }
-    let cluster: d3b::api::ClusterInfo = client(&processes[0]).send(&Request::get(&["v1", "cluster"]))?.json()?;
+    let cluster: d3b::api::ClusterInfo = client(processes).send(&Request::get(&["v1", "cluster"]))?.json()?;
     Ok(Some(cluster.leader.unwrap_or(1)))
 }
 
-fn client(process: &ReplicaProcess) -> HttpClient {
-    let endpoint = endpoint(process).parse().expect("a port on loopback is an endpoint");
-    HttpClient::new(vec![endpoint], &ClientTls::default(), "d3bd demo")
+fn client(processes: &[ReplicaProcess]) -> HttpClient {
+    let endpoints =
+        processes.iter().map(|process| endpoint(process).parse().expect("a port on loopback is an endpoint"));
+    HttpClient::new(endpoints.collect(), &ClientTls::default(), "d3bd demo")
 }
 
 /// Creates the sample: a database of birds, and a picture of each.
@@ -234,6 +254,8 @@ fn fill(client: &HttpClient) -> Result<(), DemoError> {
     const CREATE: &str = "CREATE TABLE birds(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, wingspan_cm REAL, \
         picture TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)";
     const INSERT: &str = "INSERT INTO birds(name, wingspan_cm, picture) VALUES(?, ?, ?)";
+    // These writes have no keys, so they must not be sent to a second replica.
+    let client = client.only(&client.endpoints()[0]);
     let send = |request: Request| client.send(&request.waiting(READY_MAX, false).once());
     send(Request::new(Method::PUT, &["v1", "db", "birds", "file"]))?;
     let mut statements = vec![json!({ "sql": CREATE })];
@@ -268,31 +290,36 @@ fn picture(wingspan: f64, colour: &str) -> String {
 }
 
 fn explain(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> String {
-    let endpoints: Vec<String> = processes.iter().map(endpoint).collect();
-    let first = &endpoints[0];
-    let last = endpoints.last().unwrap_or(first);
+    // The link and the commands still work when the leader is killed.
+    let mut followers = processes.iter().filter(|process| process.id != leader).map(endpoint);
+    let first = followers.next().unwrap_or_else(|| endpoint(&processes[0]));
+    let last = followers.next_back().unwrap_or_else(|| first.clone());
     let mut text = format!("\nThe cluster is up: {} replicas, replica {leader} leads.\n\n", processes.len());
     for process in processes {
         text.push_str(&format!("  replica {}  {}  pid {}\n", process.id, endpoint(process), process.child.id()));
     }
-    let all = endpoints.join(",");
+    let all = processes.iter().map(endpoint).collect::<Vec<_>>().join(",");
     let victim = processes.iter().find(|process| process.id == leader).map_or(0, |process| process.child.id());
+    let kill = if processes.len() >= 3 {
+        format!(
+            "Then kill the leader from another terminal. The rows keep coming, and the demo tells what happened:\n\n     kill -9 {victim}"
+        )
+    } else {
+        "With three replicas or more, you could kill the leader now, and the rows would keep coming.".to_owned()
+    };
     text.push_str(&format!(
-        "\nThe database `birds` has a table and {count} pictures. Ask any replica:\n\n\
-         \x20 curl -s {first}/v1/db/birds/query -d '{{\"sql\":\"SELECT name, wingspan_cm FROM birds ORDER BY 2\"}}'\n\
-         \x20 curl -s {last}/v1/db/birds/query -d '{{\"sql\":\"INSERT INTO birds(name) VALUES(?)\",\"args\":[\"wren\"]}}'\n\
-         \x20 curl -s {last}/v1/db/birds/media/heron.svg\n\
-         \x20 curl -s {first}/v1/cluster\n\n\
-         With the command line (cargo run --release --bin d3bctl -- ..., or target/release/d3bctl):\n\n\
-         \x20 export D3B_ENDPOINTS={all}\n\
-         \x20 d3bctl query birds 'SELECT * FROM birds'\n\
-         \x20 d3bctl media list birds\n\
-         \x20 d3bctl upload shop FILE.sqlite3\n\
-         \x20 d3bctl log list\n\
-         \x20 d3bctl cluster status\n\n\
-         Kill the leader: kill -9 {victim}. The others go on, and no acknowledged write is lost.\n\
+        "\n1. Open the web console. The demo adds a row to this table every second:\n\n\
+         \x20    {first}/#/db/birds/tables/sightings\n\n\
+         2. {kill}\n\n\
+         3. Ask any replica, with curl or with d3bctl (which is beside d3bd):\n\n\
+         \x20    curl -s {first}/v1/db/birds/query -d '{{\"sql\":\"SELECT * FROM sightings ORDER BY id DESC LIMIT 3\"}}'\n\
+         \x20    curl -s {last}/v1/db/birds/query -d '{{\"sql\":\"INSERT INTO birds(name) VALUES(?)\",\"args\":[\"wren\"]}}'\n\
+         \x20    curl -s {last}/v1/db/birds/media/heron.svg\n\
+         \x20    export D3B_ENDPOINTS={all}\n\
+         \x20    d3bctl shell birds\n\
+         \x20    d3bctl log tail -f\n\
+         \x20    d3bctl cluster status\n\n\
          Logs and data are in {directory}. Ctrl-C stops the cluster and removes them.",
-        count = BIRDS.len(),
         directory = directory.display(),
     ));
     text

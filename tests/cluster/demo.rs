@@ -9,7 +9,7 @@ use d3b_tests::{Http, wait_until};
 use serde_json::{Value, json};
 
 #[test]
-fn the_demo_starts_explains_itself_and_cleans_up() {
+fn the_demo_explains_itself_goes_on_without_its_leader_and_cleans_up() {
     let _permit = Permit::wait();
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut command = d3bd(home.path());
@@ -51,7 +51,21 @@ fn the_demo_starts_explains_itself_and_cleans_up() {
         let answer: Value = http.post(&format!("{endpoint}/v1/db/birds/query"), &query).expect(200).json();
         assert!(answer["rows"][0][0].as_u64().is_some_and(|count| count > 0), "{answer}");
     }
-    // Every curl command that it prints works.
+
+    // The table of the link is written to, also after the leader was killed.
+    let link = said.split_whitespace().find_map(|word| word.strip_suffix("/#/db/birds/tables/sightings"));
+    let query = format!("{}/v1/db/birds/query", link.expect("it prints a link to the console"));
+    let newest =
+        || http.post(&query, &json!({"sql": "SELECT max(id) FROM sightings"})).expect(200).rows()[0][0].as_u64();
+    let before = newest().expect("the table has a row");
+    let kill = said.lines().map(str::trim).find(|line| line.starts_with("kill -9 ")).expect("it prints how to kill");
+    assert!(std::process::Command::new("bash").args(["-c", kill]).status().expect("bash can be run").success());
+    let mut errors = BufReader::new(demo.child().stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    let news = errors.find(|line| line.contains("Sighting")).expect("it tells what happened");
+    assert!(news.contains("is the leader now") && news.ends_with("is still there."), "{news}");
+    wait_until("more rows come", || newest() >= Some(before + 2));
+
+    // Every curl command that it prints still works.
     for line in said.lines().map(str::trim).filter(|line| line.starts_with("curl ")) {
         let output = std::process::Command::new("bash").args(["-c", &format!("{line} --fail-with-body")]).output();
         let output = output.expect("bash can be run");
