@@ -1,7 +1,7 @@
 // Shows the replicated log as a timeline and as a table, and follows it.
 
 import { lines, path, pause, persist, send } from "./api.js";
-import { h, problem, time, whileVisible } from "./dom.js";
+import { count, h, number, problem, time, whileVisible } from "./dom.js";
 import { session } from "./session.js";
 import { hasFailed, timeline } from "./timeline.js";
 
@@ -14,9 +14,11 @@ const AGAIN = 2_000;
 const GATHER = 500;
 
 export async function logPage(place, [db], signal) {
-  const page = async (query) =>
-    (await persist(() => send("GET", "v1/log", { query: { limit: PAGE, db, ...query }, signal }), signal)).json();
-  const first = await page({});
+  const page = async (before) => {
+    const query = { limit: PAGE, group: true, db, before };
+    return (await persist(() => send("GET", "v1/log", { query, signal }), signal)).json();
+  };
+  const first = await page();
   // The entries on the page, and those that wait to be shown. Both begin with the oldest.
   let entries = first.entries;
   const arrived = [];
@@ -78,7 +80,7 @@ export async function logPage(place, [db], signal) {
     follow.checked = false;
     older.disabled = true;
     try {
-      const found = await page({ before });
+      const found = await page(before);
       entries = [...found.entries, ...entries];
       before = found.next;
       older.hidden = before === undefined;
@@ -141,19 +143,26 @@ export async function logPage(place, [db], signal) {
 }
 
 function row(entry) {
-  const { slot, time: at, db, kind, sql = [], change, outcome, key, state, account } = entry;
+  const { slot, last_slot: last, time: at, db, kind, change, outcome, key, state, account } = entry;
   // The beginning of a digest is enough to tell files apart.
-  const changes = [...sql, change?.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/g, "$1…")].filter(Boolean);
+  const changes = [...statementsOf(entry), change?.replace(/\b([0-9a-f]{12})[0-9a-f]{52}\b/g, "$1…")].filter(Boolean);
   const what = changes.length > 0 ? changes.join("; ") : kind;
   const result = outcome ?? (state === "applied" ? "" : state);
   return h(
     "tr",
     { "data-slot": slot },
-    h("td", { class: "number" }, slot),
+    h("td", { class: "number" }, last ? `${slot}–${last}` : slot),
     h("td", { class: "minor" }, time(at)),
     session.access && h("td", { class: "minor" }, account),
     h("td", { class: "names" }, db && h("a", { href: path`#/db/${db}` }, db)),
     h("td", { class: "change", title: key && `key ${key}` }, what.slice(0, 1000)),
     h("td", { class: hasFailed(entry) ? "bad" : outcome && "good" }, result),
   );
+}
+
+// A list counts the statements of a large entry, such as an import, instead of sending each.
+function statementsOf({ sql = [], counts = [], statements = 0 }) {
+  const texts = sql.map((text, index) => (counts[index] > 1 ? `${number(counts[index])} × ${text}` : text));
+  const others = counts.reduce((rest, counted) => rest - counted, statements);
+  return others > 0 ? [...texts, `and ${count(others, "more statement")}`] : texts;
 }
