@@ -106,9 +106,10 @@ function row(replica, cluster) {
   const { id, role, applied, lag, reachable: up, stalled, files_missing: missing } = replica;
   const states = [
     id === cluster.leader && h("span", { class: "badge good" }, "leader"),
-    role === "learner" && h("span", { class: "badge" }, "learner"),
+    role !== "voter" && h("span", { class: "badge" }, role),
     up && id !== cluster.leader && role === "voter" && h("span", { class: "badge" }, "follower"),
     !up && h("span", { class: "badge bad" }, "not reachable"),
+    replica.link && h("small", { title: replica.link.hint }, replica.link.problem),
     stalled !== undefined && h("span", { class: "badge bad" }, `stalled at slot ${stalled}`),
     replica.disk_full && h("span", { class: "badge bad" }, "disk full"),
     missing > 0 && h("span", { class: "badge" }, `fetches ${count(missing, "file")}`),
