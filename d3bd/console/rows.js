@@ -1,18 +1,22 @@
 // The page of one table: its tools, its filters, its rows, and the way through them.
 
-import { path } from "./api.js";
-import { count, dialog, field, h, number, problem } from "./dom.js";
+import { path, pause } from "./api.js";
+import { count, dialog, field, h, number, problem, whileVisible } from "./dom.js";
 import { editsPanel } from "./edits.js";
 import { exportRows } from "./export.js";
 import { focusCell } from "./grid.js";
 import { Listing, OPERATORS, PAGE } from "./listing.js";
+import { run } from "./query.js";
 import { editRow } from "./row.js";
 import { Sheet } from "./sheet.js";
 import { draft } from "./sql.js";
 import { coloured } from "./syntax.js";
+import { same } from "./values.js";
 
 // How long the search waits for the next letter, in milliseconds.
 const TYPING = 250;
+// The page looks for new rows after this many milliseconds. It waits 10 times as long as a slow look has taken.
+const LOOK = 1000;
 
 // `importFile` asks for a CSV file, and imports it.
 export async function showRows(place, table, { edits, importFile, signal }) {
@@ -56,6 +60,36 @@ export async function showRows(place, table, { edits, importFile, signal }) {
     editsPanel(edits, reload, signal),
   );
   await load();
+  whileVisible(signal, follow);
+
+  // Shows what others write, but moves no row while the user works with it.
+  async function follow(visible) {
+    const isInUse = () =>
+      content.ariaBusy === "true" ||
+      edits.all.length > 0 ||
+      sheet?.selected.size > 0 ||
+      document.querySelector("dialog[open]") ||
+      (content.contains(document.activeElement) && !document.activeElement.closest("thead"));
+    for (let seen, took = 0; ; ) {
+      await pause(Math.max(LOOK, 10 * took), visible);
+      if (isInUse()) continue;
+      const [began, both] = [performance.now(), AbortSignal.any([visible, loading.signal])];
+      try {
+        const { rows: version } = await run(table.db, "PRAGMA data_version", [], { signal: both });
+        const found = same(version, seen) ? page : await listing.load(both);
+        if (!isInUse()) {
+          if (!same(found, page)) {
+            listing.total = undefined;
+            show(found, true, both);
+          }
+          seen = version;
+        }
+      } catch {
+        // The rows stay. Refresh shows the error.
+      }
+      took = performance.now() - began;
+    }
+  }
 
   // Changes the choice of rows. The button Back of the browser leads to the one before, but not to each typed letter.
   function choose(choice) {
@@ -71,15 +105,15 @@ export async function showRows(place, table, { edits, importFile, signal }) {
     return load({ stay: true });
   }
 
-  // Shows the rows first, and counts them afterwards.
   async function load({ stay = false } = {}) {
     loading.abort();
     loading = new AbortController();
     const both = AbortSignal.any([signal, loading.signal]);
     chips.replaceChildren(...listing.filters.map(chip));
     content.ariaBusy = true;
+    let found;
     try {
-      page = await listing.load(both);
+      found = await listing.load(both);
     } catch (error) {
       if (both.aborted) return;
       content.ariaBusy = false;
@@ -89,6 +123,12 @@ export async function showRows(place, table, { edits, importFile, signal }) {
       return;
     }
     content.ariaBusy = false;
+    show(found, stay, both);
+  }
+
+  // Shows the rows first, and counts them afterwards.
+  function show(found, stay, both) {
+    page = found;
     if (!page.more && (page.rows.length > 0 || listing.page === 1)) listing.total = listing.offset + page.rows.length;
     draw(stay);
     pager.show(page);

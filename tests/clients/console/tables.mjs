@@ -58,6 +58,9 @@ async function filterAndSort() {
   await browser.see("10 rows");
   await filter("rest", "is NULL");
   await browser.shows(cells(1), ["9", "6", "3"]);
+  // The page follows what others write.
+  await column("UPDATE many SET rest = 1 WHERE n = 6");
+  await browser.shows(cells(1), ["9", "3"]);
 
   await open("few");
   await filter("twice", ">", "2");
