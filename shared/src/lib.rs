@@ -22,6 +22,7 @@ pub mod operation;
 pub mod pragma;
 pub mod restore;
 pub mod script;
+pub mod shape;
 pub mod shares;
 pub mod sql;
 pub mod time;

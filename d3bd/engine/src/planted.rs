@@ -92,6 +92,8 @@ planted! {
     MarkPassesPutOff,
     /// A repair takes a copy that lacks entries.
     OldCopyAccepted,
+    /// Each part of the copy of a shape has the rows as they are when it is read.
+    PartsOfCopyAsOfNow,
 }
 
 /// Whether this process breaks a rule.

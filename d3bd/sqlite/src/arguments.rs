@@ -57,7 +57,13 @@ fn bind_named(
     }
 }
 
-fn bind_one(statement: &mut Statement<'_>, index: usize, value: &Value, guard: &Guard) -> Result<(), OperationError> {
+/// Binds the parameter with an index, from 1.
+pub fn bind_one(
+    statement: &mut Statement<'_>,
+    index: usize,
+    value: &Value,
+    guard: &Guard,
+) -> Result<(), OperationError> {
     let value = match value {
         Value::Null => ValueRef::Null,
         Value::Integer(integer) => ValueRef::Integer(*integer),

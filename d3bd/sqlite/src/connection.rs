@@ -11,7 +11,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::guard::Guard;
 use crate::limits::{READ_VALUE_BYTES_MAX, SQL_BYTES_MAX};
-use crate::{functions, room, vfs};
+use crate::{functions, missing, room, vfs};
 
 /// How many pages of the write-ahead log make a commit fold it into the database. The second number is for a disk with little
 /// room.
@@ -91,6 +91,20 @@ pub fn open_branch(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
     let (mut connection, guard) = open(Path::new("branch"), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.execute_batch("PRAGMA secure_delete=FAST; PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     guard.limit_steps(&mut connection)?;
+    Ok((connection, guard))
+}
+
+/// Opens a database in memory with one empty table, which `definition` creates. It takes any row of the original.
+///
+/// # Errors
+/// The definition is no valid CREATE TABLE.
+pub fn open_twin(definition: &str) -> rusqlite::Result<(Connection, Guard)> {
+    let (connection, guard) = open(Path::new(":memory:"), vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    connection.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON")?;
+    missing::create_table(&connection, definition)?;
+    // A misspelled column must be an error.
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, false)?;
     Ok((connection, guard))
 }
 

@@ -124,6 +124,16 @@ pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec
     Ok(missed)
 }
 
+/// Runs a CREATE TABLE, with stand-ins for the functions and collations that it misses.
+pub(crate) fn create_table(connection: &Connection, definition: &str) -> rusqlite::Result<()> {
+    for _ in 0..STAND_INS_MAX {
+        let missed = add_functions(connection, definition)?;
+        let Some(collation) = missed.last().and_then(|last| last.strip_prefix("collation ")) else { break };
+        connection.create_collation(collation, str::cmp)?;
+    }
+    connection.execute(definition, []).map(drop)
+}
+
 /// All that the tables, indexes, views and triggers of a database miss, as far as `goes_on` allows to look. The connection gets
 /// stand-ins, and must not be read-only: SQLite would skip CHECK constraints. Nothing is written.
 pub fn find(connection: &Connection, goes_on: impl Fn() -> bool) -> rusqlite::Result<Vec<String>> {

@@ -33,6 +33,26 @@ pub struct ChangedRow {
     pub table: usize,
     pub old: Option<Vec<Value>>,
     pub new: Option<Vec<Value>>,
+    /// The rowids of `old` and `new`; `None` if an older release has kept the row.
+    #[serde(skip)]
+    pub rowids: Option<[i64; 2]>,
+}
+
+impl Changes {
+    /// Returns the bytes that are stored, and how many of them count. The rowids come last and do not count, so older releases
+    /// read the bytes and keep as many changes.
+    pub(crate) fn encode(&self) -> (Vec<u8>, usize) {
+        let bytes = postcard::to_allocvec(self).expect("changes are made of what postcard can write");
+        let (counted, rowids): (_, Vec<_>) = (bytes.len(), self.rows.iter().filter_map(|row| row.rowids).collect());
+        (postcard::to_extend(&rowids, bytes).expect("postcard can write integers"), counted)
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<Changes> {
+        let (mut changes, rest) = postcard::take_from_bytes::<Changes>(bytes)?;
+        let rowids: Vec<[i64; 2]> = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
+        changes.rows.iter_mut().zip(rowids).for_each(|(row, rowids)| row.rowids = Some(rowids));
+        Ok(changes)
+    }
 }
 
 /// The changes of an operation that is under way.
@@ -53,7 +73,7 @@ impl Collector {
     }
 
     /// Adds a changed row, whose values take `bytes`.
-    pub fn add(&mut self, table: &str, old: Option<Vec<Value>>, new: Option<Vec<Value>>, bytes: u64) {
+    pub fn add(&mut self, table: &str, old: Option<Vec<Value>>, new: Option<Vec<Value>>, rowids: [i64; 2], bytes: u64) {
         self.bytes += bytes;
         if self.bytes > ENTRY_BYTES_MAX {
             self.changes.left_out = true;
@@ -71,7 +91,7 @@ impl Collector {
                 tables.len() - 1
             }
         };
-        self.changes.rows.push(ChangedRow { table, old, new });
+        self.changes.rows.push(ChangedRow { table, old, new, rowids: Some(rowids) });
     }
 
     /// The tables whose columns are not known yet.

@@ -70,10 +70,10 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
 
 /// Stores the changes of an entry, and removes the oldest ones if there are too many.
 pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) -> rusqlite::Result<()> {
-    let bytes = postcard::to_allocvec(changes).expect("changes are made of what postcard can write");
+    let (bytes, counted) = changes.encode();
     let sql = "/*d3b*/SELECT total FROM sqlite_d3b_changes ORDER BY slot DESC LIMIT 1";
     let before: u64 = database.own(sql)?.query_row([], |row| row.get(0))?;
-    let total = before + ENTRY_OVERHEAD + bytes.len() as u64;
+    let total = before + ENTRY_OVERHEAD + counted as u64;
     let account = entry.author.and_then(|author| author.identity.name());
     database
         .own("/*d3b*/INSERT INTO sqlite_d3b_changes(slot, time_ms, account, total, changes) VALUES(?, ?, ?, ?, ?)")?

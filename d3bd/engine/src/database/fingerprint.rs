@@ -291,7 +291,7 @@ unsafe extern "C" fn preupdate(
         if let Some(changes) = effects.changes.borrow_mut().as_mut().filter(|changes| !changes.is_full()) {
             let before = (operation != ffi::SQLITE_INSERT).then(|| values(db, count, sqlite3_preupdate_old));
             let after = (operation != ffi::SQLITE_DELETE).then(|| values(db, count, sqlite3_preupdate_new));
-            changes.add(&table.to_string_lossy(), before, after, old + new);
+            changes.add(&table.to_string_lossy(), before, after, [old_rowid, new_rowid], old + new);
         }
     }
 }

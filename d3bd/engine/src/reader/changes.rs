@@ -46,7 +46,12 @@ impl Readers {
     }
 }
 
-fn check(connection: &ReadConnection, db: &DatabaseName, from: Slot, applied: Slot) -> Result<(), OperationError> {
+pub(super) fn check(
+    connection: &ReadConnection,
+    db: &DatabaseName,
+    from: Slot,
+    applied: Slot,
+) -> Result<(), OperationError> {
     let mut first = connection.own("/*d3b*/SELECT min(slot) FROM sqlite_d3b_changes")?;
     let begins: Option<u64> = first.query_row([], |row| row.get(0))?;
     match begins {
@@ -62,7 +67,12 @@ fn check(connection: &ReadConnection, db: &DatabaseName, from: Slot, applied: Sl
     }
 }
 
-fn read(connection: &ReadConnection, from: Slot, applied: Slot, bytes_max: usize) -> rusqlite::Result<ChangesPage> {
+pub(super) fn read(
+    connection: &ReadConnection,
+    from: Slot,
+    applied: Slot,
+    bytes_max: usize,
+) -> rusqlite::Result<ChangesPage> {
     let sql = "/*d3b*/SELECT slot, time_ms, account, changes FROM sqlite_d3b_changes WHERE slot >= ? ORDER BY slot";
     let mut statement = connection.own(sql)?;
     let mut rows = statement.query([from.0])?;
@@ -82,7 +92,7 @@ fn read(connection: &ReadConnection, from: Slot, applied: Slot, bytes_max: usize
 }
 
 fn entry(row: &Row<'_>) -> rusqlite::Result<ChangedEntry> {
-    let changes = postcard::from_bytes(row.get_ref(3)?.as_blob()?)
+    let changes = Changes::decode(row.get_ref(3)?.as_blob()?)
         .map_err(|error| rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into()))?;
     Ok(ChangedEntry { slot: Slot(row.get(0)?), time_ms: row.get(1)?, account: row.get(2)?, changes })
 }

@@ -1,5 +1,6 @@
 //! A read-only connection, which one read uses at a time.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use d3b::{DatabaseId, Rejection, Slot};
@@ -19,7 +20,7 @@ use crate::database::fingerprint::Fingerprint;
 const STATEMENTS_MAX: usize = 64;
 
 /// A read checks its deadline once in this number of steps of SQLite's virtual machine.
-const STEPS_PER_CALL: i32 = 4_000;
+pub(super) const STEPS_PER_CALL: i32 = 4_000;
 
 /// A read on a thread that must not block may take `QUICK_CALLS` times `QUICK_STEPS` steps.
 const QUICK_CALLS: u32 = 4;
@@ -32,6 +33,8 @@ pub(super) struct ReadConnection {
     admission: Admission,
     /// Which cached statements may run on a thread that must not block.
     pub quick: QuickStatements,
+    /// Empty twins of tables whose shapes were read, by their CREATE TABLE.
+    pub twins: HashMap<String, (Connection, Guard)>,
     /// A value of [`ReadConnection::data_version`], and the last slot that the database had applied at that version.
     seen: Option<(u32, Slot)>,
 }
@@ -41,8 +44,8 @@ impl ReadConnection {
         let (connection, guard) = connection::open_reader(path)?;
         missing::add_collations(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-        let (admission, quick) = Default::default();
-        Ok(ReadConnection { id, connection, guard, admission, quick, seen: None })
+        let (admission, quick, twins) = Default::default();
+        Ok(ReadConnection { id, connection, guard, admission, quick, twins, seen: None })
     }
 
     /// The connection itself, with d3b's rights.

@@ -7,6 +7,7 @@
 //!   `changes` which rows entries have changed, and `outcomes` how the last entries ended. `export` copies a database for
 //!   a user.
 //! * `summaries` keeps what a list shows of each database.
+//! * [`shape`] reads the rows of which clients keep live copies.
 //! * `pool` has the connections, each a `connection::ReadConnection`.
 //! * `quick` decides which statements may run on threads that must not block.
 
@@ -26,6 +27,7 @@ mod query;
 mod quick;
 pub mod release;
 pub mod scrub;
+pub mod shape;
 pub mod snapshot;
 mod summaries;
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use d3b::{DatabaseId, DatabaseName, Slot};
 use foldhash::HashMap;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// What the engine and its readers tell each other. No call blocks, unless it says so.
 #[derive(Default)]
@@ -14,6 +15,8 @@ pub struct CommitProgress {
     queued: AtomicU64,
     /// A copy of [`Overview::committed`], so that most reads need no lock.
     committed: AtomicU64,
+    /// The last entry that the engine has taken for any database whose name has a certain hash.
+    last_entries: [[AtomicU64; 32]; 32],
     lags: Mutex<Lags>,
     published: Condvar,
     /// Called when a read asks for work that was put off.
@@ -77,6 +80,21 @@ impl CommitProgress {
     /// The last entry that the engine has taken. A later read that waits for it sees at least what any read has seen by now.
     pub fn queued(&self) -> Slot {
         Slot(self.queued.load(Ordering::Acquire))
+    }
+
+    /// No entry that the engine has taken after this slot concerns the database. An entry of the catalogue may concern any.
+    pub fn last_entry(&self, db: &DatabaseName) -> Slot {
+        let last = |db| self.last_entry_of(db).load(Ordering::Acquire);
+        Slot(last(db).max(last(&DatabaseName::catalogue())))
+    }
+
+    pub(crate) fn set_last_entry(&self, db: &DatabaseName, slot: Slot) {
+        self.last_entry_of(db).store(slot.0, Ordering::Release);
+    }
+
+    fn last_entry_of(&self, db: &DatabaseName) -> &AtomicU64 {
+        let all = self.last_entries.as_flattened();
+        &all[xxh3_64(db.as_str().as_bytes()) as usize % all.len()]
     }
 
     /// The last entry that the engine has reported on. No answer of this replica was for a later one.

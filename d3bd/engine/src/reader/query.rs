@@ -200,7 +200,7 @@ fn send_rows(
             (Ok(Some(row)), Ok(())) => row,
             (Ok(None), Ok(())) => return Ok(()),
             (Err(error), _) if is_interrupt(&error) => return Err(timed_out().into()),
-            (_, Err(error)) | (Err(error), _) => return Err(rejection(error, guard)?.into()),
+            (_, Err(error)) | (Err(error), _) => return Err(failure(error, guard)),
         };
         begin.take().map_or(Ok(()), |begin| begin(row.as_ref(), sink))?;
         let width = row.as_ref().column_count();
@@ -222,7 +222,7 @@ fn send_columns(ResultColumns { names, types }: &ResultColumns, sink: &mut dyn R
     Ok(sink.columns(names, types).map_err(|closed| Rejection::new(Code::TooLarge, closed.to_string()))?)
 }
 
-fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
+pub(super) fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
     match value {
         rusqlite::types::ValueRef::Null => ValueRef::Null,
         rusqlite::types::ValueRef::Integer(integer) => ValueRef::Integer(integer),
@@ -233,6 +233,14 @@ fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
         }
         rusqlite::types::ValueRef::Blob(bytes) => ValueRef::Blob(bytes),
     }
+}
+
+/// What an error of SQLite means for a read.
+pub(super) fn failure(error: rusqlite::Error, guard: &Guard) -> OperationError {
+    if is_interrupt(&error) {
+        return timed_out().into();
+    }
+    rejection(error, guard).map_or_else(OperationError::Failed, OperationError::Rejected)
 }
 
 fn is_interrupt(error: &rusqlite::Error) -> bool {

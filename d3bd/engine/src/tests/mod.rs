@@ -28,6 +28,7 @@ mod sameness;
 mod scripts;
 mod scrub;
 mod serials;
+mod shapes;
 mod slow;
 mod snapshot;
 mod transactions;

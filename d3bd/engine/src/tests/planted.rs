@@ -57,6 +57,7 @@ fn finder(planted: Planted) -> &'static str {
         Planted::OpenTransactionNotAwaited => "tests::put_off::a_read_waits_for_the_commit",
         Planted::MarkPassesPutOff => "tests::put_off::a_crash_loses_nothing",
         Planted::OldCopyAccepted => "tests::repair::a_copy_takes_the_place_of_a_damaged_database_while_entries_wait",
+        Planted::PartsOfCopyAsOfNow => "tests::shapes::a_copy_in_parts_is_of_one_slot",
         Planted::RefusalsNotKept => "tests::keys::a_refusal_is_stored_as_well",
     }
 }

@@ -1,0 +1,144 @@
+//! Confines SQL that a client has written to one expression about one row, and writes its arguments into it.
+
+use std::collections::BTreeMap;
+
+use d3b::sql::{SqlToken, TokenKind, quoted_text, tokens};
+use d3b::{Code, Rejection};
+
+/// Returns SQL that stays within parentheses that are put around it, and reads no table.
+///
+/// Clients of Electric write for Postgres, so `$1`, `= ANY($1)` and ILIKE are translated. `is_boolean` tells for a name whether it
+/// is a boolean column, and returns `None` if it is no column.
+pub(super) fn confine(
+    sql: &str,
+    arguments: &BTreeMap<String, String>,
+    is_boolean: impl Fn(&str) -> Option<bool>,
+) -> Result<String, Rejection> {
+    let refuse = |cause: &str| Rejection::new(Code::BadRequest, format!("the expression {cause}"));
+    let argument = |token: &SqlToken<'_>| {
+        let value = token.text.strip_prefix('$').and_then(|number| arguments.get(number));
+        value.ok_or_else(|| refuse(&format!("has no value for {}", token.text)).with_hint("params[1] gives that of $1"))
+    };
+    let all: Vec<SqlToken<'_>> = tokens(sql).collect();
+    let words_from = |at: usize| all[at..].iter().enumerate().filter(|(_, token)| token.kind != TokenKind::Space);
+    let (mut out, mut depth, mut after_boolean, mut at) = (String::new(), 0_u32, false, 0);
+    while let Some(token) = all.get(at) {
+        at += 1;
+        after_boolean = token.name().and_then(|name| is_boolean(&name)).unwrap_or(after_boolean);
+        let is_before_list = || words_from(at).next().is_some_and(|(_, next)| next.text == "(");
+        match token.kind {
+            TokenKind::Space => out.push(' '),
+            TokenKind::Semicolon => return Err(refuse("must not hold a semicolon")),
+            TokenKind::Quoted if !is_closed(token.text) => return Err(refuse("has a quote without an end")),
+            TokenKind::Word if token.is("SELECT") || token.is("VALUES") || token.is("IN") && !is_before_list() => {
+                return Err(refuse("must not hold a subquery").with_hint("a filter sees one row of one table"));
+            }
+            TokenKind::Word if token.is("ILIKE") => out.push_str("LIKE"),
+            TokenKind::Parameter => out.push_str(&format!("({})", literal(argument(token)?, after_boolean))),
+            TokenKind::Other if token.text == "=" => match words_from(at).take(4).collect::<Vec<_>>()[..] {
+                [(_, any), (_, open), (_, list), (end, close)]
+                    if any.is("ANY") && [open.text, close.text] == ["(", ")"] =>
+                {
+                    let elements =
+                        elements(argument(list)?).ok_or_else(|| refuse("needs an array such as {1,2} for ANY"))?;
+                    let literals: Vec<String> = elements.iter().map(|it| literal(it, after_boolean)).collect();
+                    out.push_str(&format!(" IN ({})", literals.join(", ")));
+                    at += end + 1;
+                }
+                _ => out.push('='),
+            },
+            TokenKind::Word | TokenKind::Quoted | TokenKind::Other => {
+                depth += u32::from(token.text == "(");
+                depth = depth.checked_sub((token.text == ")").into()).ok_or_else(|| refuse("has a ) without a ("))?;
+                out.push_str(token.text);
+            }
+        }
+    }
+    if depth > 0 {
+        return Err(refuse("has a ( without a )"));
+    }
+    if out.contains('\0') { Err(refuse("holds a NUL character")) } else { Ok(out.trim().to_owned()) }
+}
+
+fn is_closed(quoted: &str) -> bool {
+    match quoted.chars().next() {
+        Some('[') => quoted.ends_with(']'),
+        // Quotes within the text come in pairs.
+        Some(quote) => quoted.matches(quote).count() % 2 == 0,
+        None => false,
+    }
+}
+
+/// Arguments come as texts. One that is written like a number is a number; a column of texts turns it back.
+fn literal(text: &str, is_for_boolean: bool) -> String {
+    let is_integer = text.parse::<i64>().is_ok_and(|integer| integer.to_string() == text);
+    let is_real =
+        text.len() <= 15 && text.contains('.') && text.parse::<f64>().is_ok_and(|real| real.to_string() == text);
+    match text {
+        "true" | "t" if is_for_boolean => "1".to_owned(),
+        "false" | "f" if is_for_boolean => "0".to_owned(),
+        _ if is_integer || is_real => text.to_owned(),
+        _ => quoted_text(text),
+    }
+}
+
+/// The elements of an array of Postgres, such as `{1,"a b"}`, but for NULL, which equals nothing.
+fn elements(array: &str) -> Option<Vec<String>> {
+    let mut chars = array.strip_prefix('{')?.strip_suffix('}')?.chars().chain([',']);
+    let (mut elements, mut element, mut is_inside, mut was_quoted) = (Vec::new(), String::new(), false, false);
+    while let Some(char) = chars.next() {
+        match char {
+            '"' => (is_inside, was_quoted) = (!is_inside, true),
+            '\\' => element.push(chars.next()?),
+            ',' if !is_inside => {
+                let element = std::mem::take(&mut element);
+                let is_value = std::mem::take(&mut was_quoted) || !matches!(element.as_str(), "" | "NULL");
+                elements.extend(is_value.then_some(element));
+            }
+            ' ' if !is_inside && element.is_empty() => {}
+            _ => element.push(char),
+        }
+    }
+    (!is_inside).then_some(elements)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn confined(sql: &str, arguments: &[&str]) -> Result<String, String> {
+        let arguments =
+            arguments.iter().zip(1..).map(|(value, number): (_, u32)| (number.to_string(), (*value).to_owned()));
+        let is_boolean = |name: &str| matches!(name, "done" | "a").then_some(name == "done");
+        confine(sql, &arguments.collect(), is_boolean).map_err(|rejection| rejection.detail)
+    }
+
+    #[test]
+    fn arguments_are_written_in() {
+        assert_eq!(confined("a = $1 OR a -$2 -- why", &["it's", "-5"]).unwrap(), "a = ('it''s') OR a -(-5)");
+        assert_eq!(confined("a IN ($1, $2, $3)", &["007", "1.5", "1.50"]).unwrap(), "a IN (('007'), (1.5), ('1.50'))");
+        assert_eq!(
+            confined(r#""done" = $1 AND a ILIKE $1"#, &["true"]).unwrap(),
+            r#""done" = (1) AND a LIKE ('true')"#
+        );
+        assert_eq!(confined("a = ANY($1)", &[r#"{1,"b,\"c",NULL,""}"#]).unwrap(), r#"a  IN (1, 'b,"c', '')"#);
+        assert_eq!(confined("a = ANY($1)", &["{}"]).unwrap(), "a  IN ()");
+    }
+
+    #[test]
+    fn only_an_expression_is_taken() {
+        for (sql, cause) in [
+            ("a = 1)", "a ) without"),
+            ("(a = 1", "a ( without"),
+            ("a = 'x''", "a quote without"),
+            ("a = 1;", "semicolon"),
+            ("a = (SELECT 1)", "subquery"),
+            ("a IN t", "subquery"),
+            ("a = $2", "no value for $2"),
+            ("a = ?", "no value for ?"),
+            ("a = ANY($1)", "needs an array"),
+        ] {
+            assert!(confined(sql, &["1"]).unwrap_err().contains(cause), "{sql}");
+        }
+    }
+}

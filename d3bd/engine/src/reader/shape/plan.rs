@@ -1,0 +1,395 @@
+//! Checks a shape against the schema, and makes the SQL that selects its rows.
+
+use std::collections::BTreeMap;
+
+use d3b::shape::Shape;
+use d3b::sql::quoted_text;
+use d3b::{Code, DatabaseId, Rejection, Slot, Value};
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::prepare::prepare_single;
+use d3b_sqlite::text::{self, quoted_name};
+use d3b_sqlite::{arguments, connection, missing, vfs};
+use rusqlite::{Connection, OptionalExtension as _};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::expression;
+use crate::reader::connection::ReadConnection;
+use crate::reader::query;
+
+/// A shape that fits a table as it was defined when the plan was made.
+#[derive(Debug)]
+pub struct ShapePlan {
+    /// As the schema spells it.
+    pub table: String,
+    /// A table without a primary key has its rowid as the first column.
+    pub columns: Vec<ShapeColumn>,
+    /// The same on every replica. It differs for other rows, columns, definitions of the table, and databases.
+    pub digest: u64,
+    pub(super) identity: TableIdentity,
+    /// What orders the rows of a copy: the rowid, or the primary key of a table without rowids.
+    cursor: Vec<CursorColumn>,
+    /// Up to the end of the WHERE clause. The result has the cursor, and then the columns.
+    select: String,
+    /// What follows the WHERE clause of a subset.
+    subset: Option<String>,
+    /// Whether the shape has every row, and only values that are stored.
+    is_plain: bool,
+    /// Puts a row into the twin of the table, with the values from `inserted`.
+    pub(super) insert: String,
+    pub(super) inserted: Vec<ValueSource>,
+    /// Empties the twin.
+    pub(super) delete: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShapeColumn {
+    pub name: String,
+    /// In lower case.
+    pub declared_type: String,
+    /// Its place in the key of a row, from 0.
+    pub key_index: Option<usize>,
+    source: ValueSource,
+    /// As `PRAGMA table_xinfo` tells it: 2 for a virtual generated column, 3 for a stored one.
+    hidden: u8,
+}
+
+/// What a shape has of a row.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ShapeRow {
+    /// The primary key as SQL literals. No other row of the table has it.
+    pub key: String,
+    /// In the order of [`ShapePlan::columns`].
+    pub values: Vec<Value>,
+}
+
+/// A row as the change feed has it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StoredRow<'r> {
+    pub rowid: i64,
+    pub values: &'r [Value],
+}
+
+/// Where a [`StoredRow`] has a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ValueSource {
+    Rowid,
+    Column(usize),
+}
+
+pub(super) struct SelectedRow {
+    pub cursor: Vec<Value>,
+    pub row: ShapeRow,
+}
+
+/// The rows after one cursor, up to and with another one. An empty cursor is no bound.
+pub(super) type CursorRange<'c> = (&'c [Value], &'c [Value]);
+
+#[derive(Debug)]
+struct CursorColumn {
+    name: String,
+    collation: String,
+    source: ValueSource,
+}
+
+/// Tells a table from the one that has had its name before.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TableIdentity {
+    database: DatabaseId,
+    created: Slot,
+    /// The CREATE TABLE.
+    pub definition: String,
+}
+
+impl TableIdentity {
+    pub fn read(reader: &ReadConnection, table: &str) -> rusqlite::Result<Option<TableIdentity>> {
+        let sql = "/*d3b*/SELECT created, sql FROM sqlite_d3b_state, sqlite_schema WHERE type = 'table' AND name = ?";
+        let identity = |row: &rusqlite::Row<'_>| {
+            Ok(TableIdentity { database: reader.id, created: Slot(row.get(0)?), definition: row.get(1)? })
+        };
+        reader.own(sql)?.query_row([table], identity).optional()
+    }
+}
+
+impl ShapePlan {
+    pub(super) fn new(reader: &mut ReadConnection, shape: &Shape) -> Result<ShapePlan, OperationError> {
+        let (table, has_rowids) = find_table(reader, &shape.table)?;
+        let identity = TableIdentity::read(reader, &table)?.ok_or_else(|| no_table(&table))?;
+        let mut all = columns_of(reader, &table)?;
+        let cursor = if has_rowids { vec![rowid_of(&all)?] } else { primary_key_of(reader, &table)? };
+        let name = quoted_name(&table);
+
+        let stored = all.iter().filter(|column| column.hidden == 0).map(|column| (&column.name, column.source));
+        let rowid = cursor.iter().filter(|_| has_rowids).map(|rowid| (&rowid.name, rowid.source));
+        // If a column is another name for the rowid, SQLite takes the last of the two equal values.
+        let (names, inserted): (Vec<&String>, Vec<ValueSource>) = rowid.chain(stored).unzip();
+        let insert = format!("INSERT INTO {name}({}) VALUES({})", list(names), vec!["?"; inserted.len()].join(", "));
+
+        if all.iter().all(|column| column.key_index.is_none()) {
+            let (name, declared_type) = (cursor[0].name.clone(), "integer".to_owned());
+            let rowid = ShapeColumn { name, declared_type, key_index: Some(0), source: ValueSource::Rowid, hidden: 0 };
+            all.insert(0, rowid);
+        }
+        let visible = choose(&all, shape.grant.as_ref().map_or(&[], |grant| &grant.columns))?;
+        let columns = choose(&visible, &shape.columns)?;
+
+        let checker = FilterChecker::new(&identity.definition, &name, &all, &visible)?;
+        let granted = checker.filter(shape.grant.as_ref().map_or("", |grant| &grant.filter), &BTreeMap::new())?;
+        let mut wanted = vec![checker.client_filter(&shape.filter.sql, &shape.filter.arguments)?];
+        let selected = list(cursor.iter().map(|it| &it.name).chain(columns.iter().map(|it| &it.name)));
+        let digest = xxh3_64(format!("{identity:?} {selected} {granted} {}", wanted[0]).as_bytes());
+        let is_plain = [&granted, &wanted[0]] == ["1", "1"] && columns.iter().all(|column| column.hidden != 2);
+        let mut subset = None;
+        if let Some(asked) = &shape.subset {
+            wanted.push(checker.client_filter(&asked.filter.sql, &asked.filter.arguments)?);
+            let order = checker.order(&asked.order, &asked.filter.arguments)?;
+            subset = Some(format!("{order} LIMIT {} OFFSET {}", asked.limit.map_or(-1, i64::from), asked.skip));
+        }
+        let wanted = wanted.join(" AND ");
+        // The client's filter never sees a row outside of the grant. Its errors could tell what is in that row.
+        let condition =
+            if granted == "1" { wanted } else { format!("{granted} AND CASE WHEN {granted} THEN {wanted} END") };
+        let (select, delete) =
+            (format!("SELECT {selected} FROM {name} WHERE {condition}"), format!("DELETE FROM {name}"));
+        reader.prepare(&select, Mode::Read, |_| ())?.map_err(without_offset)?;
+        Ok(ShapePlan { table, columns, digest, identity, cursor, select, subset, is_plain, insert, inserted, delete })
+    }
+
+    pub(super) fn is_subset(&self) -> bool {
+        self.subset.is_some()
+    }
+
+    pub(super) fn is_cursor(&self, values: &[Value]) -> bool {
+        values.len() == self.cursor.len()
+    }
+
+    /// Passes on the rows of the shape that a connection has, in order, for as long as `take` returns true.
+    pub(super) fn select(
+        &self,
+        connection: &Connection,
+        guard: &Guard,
+        (after, last): CursorRange<'_>,
+        mut take: impl FnMut(SelectedRow) -> Result<bool, OperationError>,
+    ) -> Result<(), OperationError> {
+        let collated = |name: &str, column: &CursorColumn| format!("{name} COLLATE {}", quoted_name(&column.collation));
+        let mut sql = self.select.clone();
+        for (_, relation) in [(after, ">"), (last, "<=")].into_iter().filter(|(bound, _)| !bound.is_empty()) {
+            let bound: Vec<String> = self.cursor.iter().map(|column| collated("?", column)).collect();
+            sql += &format!(" AND ({}) {relation} ({})", list(self.cursor.iter().map(|it| &it.name)), bound.join(", "));
+        }
+        let order: Vec<String> = self.cursor.iter().map(|it| collated(&quoted_name(&it.name), it)).collect();
+        sql += &self.subset.clone().unwrap_or_else(|| format!(" ORDER BY {}", order.join(", ")));
+
+        let _ = (vfs::take_time_asked(), missing::check_comparisons());
+        let failed = |error| query::failure(error, guard);
+        let mut statement = connection.prepare_cached(&sql).map_err(failed)?;
+        for (index, value) in after.iter().chain(last).enumerate() {
+            arguments::bind_one(&mut statement, index + 1, value, guard)?;
+        }
+        let mut rows = statement.raw_query();
+        while let Some(row) = rows.next().map_err(failed)? {
+            let value = |column| row.get_ref(column).map(|value| query::value(value).to_owned());
+            let mut cursor = (0..row.as_ref().column_count()).map(value).collect::<Result<Vec<_>, _>>()?;
+            let values = cursor.split_off(self.cursor.len());
+            if !take(SelectedRow { row: self.row(&cursor, values), cursor })? {
+                break;
+            }
+        }
+        missing::check_comparisons().map_err(failed)?;
+        if vfs::take_time_asked() {
+            let rejection = Rejection::new(Code::BadRequest, "a filter must not depend on the present time");
+            return Err(rejection.with_hint("write the time into it, or give it as a parameter").into());
+        }
+        Ok(())
+    }
+
+    /// What the shape has of a row, if no SQL is needed to tell that.
+    pub(super) fn without_sql(&self, row: StoredRow<'_>) -> Option<ShapeRow> {
+        let rowid = Value::Integer(row.rowid);
+        let values = self.columns.iter().map(|column| column.as_read(row.value(column.source, &rowid)));
+        self.is_plain.then(|| self.row(std::slice::from_ref(&rowid), values.collect()))
+    }
+
+    /// The [`literals`] of a row's cursor.
+    pub(super) fn cursor_text(&self, row: &StoredRow<'_>) -> String {
+        let rowid = Value::Integer(row.rowid);
+        literals(self.cursor.iter().map(|column| row.value(column.source, &rowid)))
+    }
+
+    fn row(&self, cursor: &[Value], values: Vec<Value>) -> ShapeRow {
+        let keys = || self.columns.iter().zip(&values).filter_map(|(column, value)| column.key_index.and(Some(value)));
+        // In a table with rowids, several rows may have NULL in their primary key.
+        let rowid = cursor.iter().filter(|_| keys().any(|value| *value == Value::Null));
+        ShapeRow { key: literals(keys().chain(rowid)), values }
+    }
+}
+
+impl ShapeColumn {
+    #[must_use]
+    pub fn is_boolean(&self) -> bool {
+        matches!(self.declared_type.as_str(), "bool" | "boolean")
+    }
+
+    /// SQLite stores whole numbers in a column of REALs as integers, and turns them back when it reads them.
+    fn as_read(&self, stored: &Value) -> Value {
+        let has = |parts: &[&str]| parts.iter().any(|part| self.declared_type.contains(part));
+        match stored {
+            Value::Integer(whole)
+                if has(&["real", "floa", "doub"]) && !has(&["int", "char", "clob", "text", "blob"]) =>
+            {
+                Value::Real(*whole as f64)
+            }
+            _ => stored.clone(),
+        }
+    }
+}
+
+impl<'r> StoredRow<'r> {
+    pub fn value(&self, source: ValueSource, rowid: &'r Value) -> &'r Value {
+        match source {
+            ValueSource::Rowid => rowid,
+            ValueSource::Column(at) => self.values.get(at).unwrap_or(&Value::Null),
+        }
+    }
+}
+
+/// Values as SQL literals, with slashes between them. A whole REAL is written like an integer, as SQLite may store it.
+pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> String {
+    let literal = |value: &Value| match value {
+        Value::Null => "NULL".to_owned(),
+        Value::Integer(integer) => integer.to_string(),
+        Value::Real(real) if real.fract() == 0.0 => format!("{:.0}", real + 0.0),
+        Value::Real(real) => real.to_string(),
+        Value::Text(text) => quoted_text(text),
+        Value::Blob(bytes) => format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
+    };
+    values.into_iter().map(literal).collect::<Vec<_>>().join("/")
+}
+
+/// Has SQLite check filters on a twin of the table, where nothing else exists that they could read.
+struct FilterChecker<'c> {
+    twin: (Connection, Guard),
+    /// The name of the table, in quotes.
+    table: &'c str,
+    columns: &'c [ShapeColumn],
+    /// A query of the columns that the client may see, without a WHERE clause.
+    of_visible: String,
+}
+
+impl<'c> FilterChecker<'c> {
+    fn new(
+        definition: &str,
+        table: &'c str,
+        columns: &'c [ShapeColumn],
+        visible: &[ShapeColumn],
+    ) -> rusqlite::Result<FilterChecker<'c>> {
+        let names = list(visible.iter().map(|column| &column.name));
+        let of_visible = format!("SELECT 1 FROM (SELECT {names} FROM {table}) AS {table}");
+        Ok(FilterChecker { twin: connection::open_twin(definition)?, table, columns, of_visible })
+    }
+
+    /// A filter in parentheses, or `1` for an empty one.
+    fn filter(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
+        if sql.is_empty() {
+            return Ok("1".to_owned());
+        }
+        let filter = format!("({})", self.confine(sql, arguments)?);
+        // The filter of an index must give the same answer for the same row for ever. So must that of a shape.
+        let index = quoted_name(&format!("of {}", self.table));
+        self.check(&format!("CREATE INDEX {index} ON {}(0) WHERE {filter}", self.table))?;
+        Ok(filter)
+    }
+
+    /// The same for a filter that may use the visible columns only.
+    fn client_filter(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
+        let filter = self.filter(sql, arguments)?;
+        self.check(&format!("{} WHERE {filter}", self.of_visible))?;
+        Ok(filter)
+    }
+
+    /// An ORDER BY clause over the visible columns, or nothing.
+    fn order(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
+        let order = if sql.is_empty() { String::new() } else { format!(" ORDER BY {}", self.confine(sql, arguments)?) };
+        self.check(&format!("{}{order} LIMIT 1", self.of_visible))?;
+        Ok(order)
+    }
+
+    fn confine(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, Rejection> {
+        let find = |name: &str| self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name));
+        expression::confine(sql, arguments, |name| find(name).map(ShapeColumn::is_boolean))
+    }
+
+    fn check(&self, sql: &str) -> Result<(), OperationError> {
+        let (connection, guard) = &self.twin;
+        guard.set(Mode::Write);
+        let Err(rejection) = prepare_single(connection, guard, sql)? else { return Ok(()) };
+        let detail = rejection.detail.replace("partial index WHERE clauses", "filters");
+        Err(without_offset(Rejection { detail, ..rejection }).into())
+    }
+}
+
+/// The place of an error is one in our SQL, which the client has not seen.
+fn without_offset(rejection: Rejection) -> Rejection {
+    Rejection { offset: None, ..rejection }
+}
+
+fn list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
+    names.into_iter().map(|name| quoted_name(name)).collect::<Vec<_>>().join(", ")
+}
+
+fn no_table(name: &str) -> Rejection {
+    Rejection::new(Code::NotFound, format!("there is no table {name}")).with_hint("d3bctl schema lists the tables")
+}
+
+/// The name of a table as the schema spells it, and whether it has rowids.
+fn find_table(reader: &ReadConnection, name: &str) -> Result<(String, bool), OperationError> {
+    // A read makes SQLite notice a new schema.
+    reader.state()?;
+    let sql = "/*d3b*/SELECT name, type, wr FROM temp.pragma_table_list(?) WHERE schema = 'main'";
+    let found = reader.own(sql)?.query_row([name], |row| <(String, String, bool)>::try_from(row)).optional()?;
+    match found.filter(|(name, ..)| !text::starts_with(name, "sqlite_")) {
+        None => Err(no_table(name).into()),
+        Some((name, kind, without_rowids)) if kind == "table" => Ok((name, !without_rowids)),
+        Some((name, ..)) => Err(Rejection::new(Code::BadRequest, format!("{name} is no ordinary table"))
+            .with_hint("views and virtual tables have no changes; follow the tables that they read")
+            .into()),
+    }
+}
+
+fn columns_of(reader: &ReadConnection, table: &str) -> rusqlite::Result<Vec<ShapeColumn>> {
+    let sql = "/*d3b*/SELECT name, lower(type), pk, cid, hidden FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
+    let column = |row: &rusqlite::Row<'_>| {
+        let (name, declared_type, key, at, hidden) = <(_, _, usize, _, _)>::try_from(row)?;
+        Ok(ShapeColumn { name, declared_type, key_index: key.checked_sub(1), source: ValueSource::Column(at), hidden })
+    };
+    reader.own(sql)?.query_map([table], column)?.collect()
+}
+
+fn rowid_of(columns: &[ShapeColumn]) -> Result<CursorColumn, Rejection> {
+    let is_free = |name: &&str| columns.iter().all(|column| !column.name.eq_ignore_ascii_case(name));
+    let name = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).ok_or_else(|| {
+        Rejection::new(Code::BadRequest, "the columns rowid, _rowid_ and oid hide the rowid").with_hint("rename one")
+    })?;
+    Ok(CursorColumn { name: name.to_owned(), collation: "BINARY".to_owned(), source: ValueSource::Rowid })
+}
+
+fn primary_key_of(reader: &ReadConnection, table: &str) -> rusqlite::Result<Vec<CursorColumn>> {
+    let sql = "/*d3b*/SELECT name, coll, cid FROM temp.pragma_index_xinfo(?, 'main') WHERE key ORDER BY seqno";
+    let column = |row: &rusqlite::Row<'_>| {
+        Ok(CursorColumn { name: row.get(0)?, collation: row.get(1)?, source: ValueSource::Column(row.get(2)?) })
+    };
+    reader.own(sql)?.query_map([table], column)?.collect()
+}
+
+/// The columns with these names and those of the key; all without names.
+fn choose(columns: &[ShapeColumn], names: &[String]) -> Result<Vec<ShapeColumn>, Rejection> {
+    let is = |column: &ShapeColumn, name: &String| column.name.eq_ignore_ascii_case(name);
+    if let Some(unknown) = names.iter().find(|name| !columns.iter().any(|column| is(column, name))) {
+        let hint = format!("the columns are {}", list(columns.iter().map(|column| &column.name)));
+        return Err(Rejection::new(Code::BadRequest, format!("there is no column {unknown}")).with_hint(hint));
+    }
+    let is_chosen = |column: &&ShapeColumn| {
+        names.is_empty() || column.key_index.is_some() || names.iter().any(|name| is(column, name))
+    };
+    Ok(columns.iter().filter(is_chosen).cloned().collect())
+}

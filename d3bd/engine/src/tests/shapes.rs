@@ -1,0 +1,228 @@
+//! Shapes: a copy that is read in parts and then follows the changes equals the table at each slot.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use d3b::shape::{Shape, ShapeFilter, ShapeGrant, ShapeOffset, Subset};
+
+use super::generated::{Generator, Making};
+use super::*;
+use crate::reader::shape::{ShapePage, ShapePlan, ShapeReader};
+
+type RowsByKey = BTreeMap<String, Vec<Value>>;
+
+fn token() -> CancelToken {
+    CancelToken::until(Instant::now() + Duration::from_secs(60))
+}
+
+fn shape(table: &str, filter: &str) -> Shape {
+    let filter = ShapeFilter { sql: filter.to_owned(), ..ShapeFilter::default() };
+    Shape { table: table.to_owned(), filter, ..Shape::default() }
+}
+
+/// A database that keeps its changes.
+fn lab_with(statements: &[&str]) -> Lab {
+    let mut lab = Lab::in_memory(Options::default());
+    lab.one(create("shop"));
+    results(&lab.one(sql("shop", statements)));
+    lab.one(Operation::KeepChanges { db: name("shop"), keep: true });
+    lab
+}
+
+/// A client's copy.
+struct LiveCopy {
+    db: DatabaseName,
+    plan: ShapePlan,
+    offset: ShapeOffset,
+    rows: RowsByKey,
+}
+
+impl LiveCopy {
+    fn new(lab: &mut Lab, db: &str, shape: &Shape) -> Result<LiveCopy, Rejection> {
+        let plan = ShapeReader { readers: &lab.engine().readers(), db: &name(db), token: &token() }.plan(shape)?;
+        Ok(LiveCopy { db: name(db), plan, offset: ShapeOffset::Start, rows: RowsByKey::new() })
+    }
+
+    fn page(&self, lab: &mut Lab, offset: &ShapeOffset, bytes_max: usize) -> Result<ShapePage, Rejection> {
+        ShapeReader { readers: &lab.engine().readers(), db: &self.db, token: &token() }
+            .read(&self.plan, offset, bytes_max)
+    }
+
+    /// Reads one row of the copy, or the changes of one entry. Returns whether the copy is up to date.
+    fn step(&mut self, lab: &mut Lab) -> Result<bool, Rejection> {
+        let page = self.page(lab, &self.offset, 1)?;
+        for change in page.changes {
+            if let Some(old) = change.old {
+                assert_eq!(self.rows.remove(&old.key), Some(old.values), "{}", self.plan.table);
+            }
+            if let Some(new) = change.new {
+                assert_eq!(self.rows.insert(new.key, new.values), None, "{}", self.plan.table);
+            }
+        }
+        self.offset = page.next;
+        Ok(self.offset == ShapeOffset::Following(page.newest))
+    }
+
+    /// The rows as they are now, read at once.
+    fn table(&self, lab: &mut Lab) -> Result<RowsByKey, Rejection> {
+        let page = self.page(lab, &ShapeOffset::Start, usize::MAX)?;
+        Ok(page.changes.into_iter().filter_map(|change| change.new).map(|row| (row.key, row.values)).collect())
+    }
+}
+
+#[test]
+fn a_copy_in_parts_is_of_one_slot() {
+    for (definition, filter) in [
+        ("t(a INTEGER PRIMARY KEY, b TEXT, c REAL)", ""),
+        ("t(a, b TEXT COLLATE NOCASE, c REAL)", "b <> 'x1' AND c < '3'"),
+        ("t(a INT, b TEXT, c REAL, rowid AS (a + 1), PRIMARY KEY(b, a))", "rowid % 2"),
+        ("t(a REAL, d AS (a * 2), b COLLATE NOCASE, c, PRIMARY KEY(b COLLATE BINARY DESC, a)) WITHOUT ROWID", "d <> 4"),
+        ("t(a REAL, b, c, e AS (b || c) STORED, PRIMARY KEY(a, b)) WITHOUT ROWID", ""),
+    ] {
+        let (mut lab, mut dice) = (lab_with(&[&format!("CREATE TABLE {definition}")]), Dice::new(1));
+        let mut write = |lab: &mut Lab| {
+            let (a, b, c) =
+                (dice.below(12), dice.one_of(&["'x1'", "'X1'", "'y'", "7", "x'00'", "NULL"]), dice.below(5));
+            let text = match dice.below(6) {
+                0 => format!("DELETE FROM t WHERE a = {a} AND c < 2"),
+                1 => format!("UPDATE OR REPLACE t SET a = 12 - a WHERE c = {c}"),
+                2 => format!("UPDATE OR REPLACE t SET b = {b}, c = {c} WHERE a = {a}"),
+                _ => format!("REPLACE INTO t(a, b, c) VALUES({a}, {b}, {c})"),
+            };
+            lab.one(sql("shop", &[&text])).slot
+        };
+        for _ in 0..30 {
+            write(&mut lab);
+        }
+        let mut copy = LiveCopy::new(&mut lab, "shop", &shape("T", filter)).unwrap();
+        let mut tables = BTreeMap::from([(lab.engine().queued(), copy.table(&mut lab).unwrap())]);
+        let count =
+            lab.one(sql("shop", &[&format!("SELECT 1 FROM t WHERE {}", if filter.is_empty() { "1" } else { filter })]));
+        assert_eq!(results(&count)[0].rows.len(), copy.table(&mut lab).unwrap().len(), "{definition}");
+        tables.insert(count.slot, copy.table(&mut lab).unwrap());
+        let mut parts = 0;
+        for _ in 0..80 {
+            copy.step(&mut lab).unwrap();
+            match copy.offset {
+                ShapeOffset::Following(slot) => assert_eq!(copy.rows, tables[&slot], "{definition}, slot {slot}"),
+                _ => parts += 1,
+            }
+            tables.insert(write(&mut lab), copy.table(&mut lab).unwrap());
+        }
+        assert!((2..60).contains(&parts), "{definition}: {parts} parts");
+    }
+}
+
+/// Random SQL with triggers, foreign keys, conflicts, savepoints, transactions and changes of the schema.
+#[test]
+fn copies_of_generated_tables_follow() {
+    let (mut compared, mut begun_anew) = (0, 0);
+    for seed in 0..3 {
+        let mut lab = Lab::in_memory(Options::default());
+        let mut making = Making::new(&mut lab, seed);
+        let mut generator = Generator::new(seed);
+        generator.begin(&mut making);
+        let mut copies: BTreeMap<(&str, String), LiveCopy> = BTreeMap::new();
+        for round in 0..150 {
+            generator.step(&mut making);
+            for db in ["a", "app"].into_iter().filter(|_| round % 10 == 0) {
+                making.lab.one(Operation::KeepChanges { db: name(db), keep: true });
+                let schema = making.lab.engine().readers().describe().schema(&name(db));
+                for table in schema.into_iter().flat_map(|schema| schema.objects).filter(|it| it.r#type == "table") {
+                    // A filter makes each changed row pass through the twin of the table.
+                    if let Ok(copy) =
+                        LiveCopy::new(making.lab, db, &shape(&table.name, ["", "2"][table.name.len() % 2]))
+                    {
+                        copies.entry((db, table.name)).or_insert(copy);
+                    }
+                }
+            }
+            copies.retain(|_, copy| {
+                match (0..4).try_fold(false, |is_all, _| if is_all { Ok(true) } else { copy.step(making.lab) }) {
+                    Ok(is_all) => {
+                        assert!(
+                            !is_all || copy.rows == copy.table(making.lab).unwrap(),
+                            "seed {seed}: {:?}",
+                            copy.plan
+                        );
+                        compared += usize::from(is_all && !copy.rows.is_empty());
+                        true
+                    }
+                    Err(rejection) => {
+                        let is_expected =
+                            matches!(rejection.code, Code::SlotCompacted | Code::Precondition | Code::DatabaseNotFound);
+                        assert!(is_expected, "seed {seed}: {rejection:?} for {:?}", copy.plan);
+                        begun_anew += 1;
+                        false
+                    }
+                }
+            });
+        }
+    }
+    assert!(compared > 200 && begun_anew > 5, "{compared} comparisons, {begun_anew} new beginnings");
+}
+
+#[test]
+fn what_cannot_follow_begins_anew() {
+    let large = "INSERT INTO t VALUES(randomblob(30000))";
+    for (operations, code) in [
+        (vec![sql("shop", &["ALTER TABLE t ADD y"])], Code::SlotCompacted),
+        (vec![sql("shop", &["DROP TABLE t", "CREATE TABLE t(x)"])], Code::SlotCompacted),
+        (vec![upload("shop", None, InsertMode::Replace), sql("shop", &["CREATE TABLE t(x)"])], Code::SlotCompacted),
+        (vec![sql("shop", &[large; 3])], Code::SlotCompacted),
+        (vec![sql("shop", &[large]); 8], Code::SlotCompacted),
+        (vec![Operation::KeepChanges { db: name("shop"), keep: false }], Code::Precondition),
+    ] {
+        let mut lab = lab_with(&["CREATE TABLE t(x)", "INSERT INTO t VALUES(1), (2)"]);
+        let [mut copying, mut following] = [(); 2].map(|()| LiveCopy::new(&mut lab, "shop", &shape("t", "")).unwrap());
+        copying.step(&mut lab).unwrap();
+        while !following.step(&mut lab).unwrap() {}
+        operations.iter().for_each(|operation| drop(lab.one(operation.clone())));
+        for mut copy in [copying, following] {
+            assert_eq!(copy.step(&mut lab).unwrap_err().code, code, "{operations:?}");
+        }
+    }
+}
+
+#[test]
+fn a_shape_that_does_not_fit_is_refused() {
+    let mut lab = lab_with(&["CREATE TABLE t(x)", "INSERT INTO t VALUES(1)", "CREATE VIEW v AS SELECT 1"]);
+    for (table, filter, cause) in [
+        ("u", "", "no table u"),
+        ("sqlite_d3b_state", "", "no table"),
+        ("v", "", "no ordinary table"),
+        ("t", r#""y" = 1"#, "no such column"),
+        ("t", "x > random()", "non-deterministic functions prohibited in filters"),
+        ("t", "x > changes()", "prohibited"),
+        ("t", "x < CURRENT_DATE", "prohibited"),
+        ("t", "x < datetime('now')", "present time"),
+        ("t", "max(x) > 1", "misuse of aggregate"),
+    ] {
+        let read = LiveCopy::new(&mut lab, "shop", &shape(table, filter)).and_then(|copy| copy.table(&mut lab));
+        let detail = read.unwrap_err().detail;
+        assert!(detail.contains(cause), "{filter}: {detail}");
+    }
+}
+
+#[test]
+fn a_grant_hides_other_rows_and_columns() {
+    let rows = "INSERT INTO t VALUES(1, 'ann', '[1]', 's'), (2, 'bob', 'no JSON', 's'), (3, 'ann', '[3]', 's')";
+    let mut lab = lab_with(&["CREATE TABLE t(id INTEGER PRIMARY KEY, owner, data, secret)", rows]);
+    let grant: ShapeGrant = "shop/t(data) WHERE owner = 'ann'".parse().unwrap();
+    let mut read = |shape: Shape| {
+        let copy = LiveCopy::new(&mut lab, "shop", &Shape { grant: Some(grant.clone()), ..shape });
+        let rows = copy.and_then(|copy| copy.table(&mut lab)).map_err(|rejection| rejection.detail)?;
+        Ok::<_, String>(rows.into_iter().map(|(key, values)| (key, values.len())).collect::<Vec<_>>())
+    };
+    assert_eq!(read(shape("t", "")).unwrap(), [("1".to_owned(), 2), ("3".to_owned(), 2)]);
+    assert_eq!(read(shape("t", "data ->> 0 = 3 OR id = 2")).unwrap(), [("3".to_owned(), 2)]);
+    let subset = |order: &str| Some(Subset { order: order.to_owned(), limit: Some(1), ..Subset::default() });
+    assert_eq!(read(Shape { subset: subset("id DESC"), ..shape("t", "") }).unwrap(), [("3".to_owned(), 2)]);
+    for hidden in [
+        shape("t", "secret = 's'"),
+        Shape { columns: vec!["secret".to_owned()], ..shape("t", "") },
+        Shape { subset: subset("secret"), ..shape("t", "") },
+    ] {
+        assert!(read(hidden).unwrap_err().contains("column"));
+    }
+}
