@@ -20,14 +20,17 @@ fn options(engine: MachineKind) -> RunOptions {
 #[track_caller]
 fn check(options: RunOptions, seeds: Range<u64>) {
     let (mut answered, mut chosen, mut committed, mut conflicts) = (0, 0, 0, 0);
+    let mut compared = 0;
     for seed in seeds {
         let report = run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
+        compared += report.copies_compared;
         (answered, chosen) = (answered + report.answered, chosen + report.chosen);
         (committed, conflicts) = (committed + report.committed, conflicts + report.conflicts);
     }
     println!(
         "{chosen} slots chosen, {answered} operations answered, {committed} transactions committed, {conflicts} conflicts"
     );
+    assert!(compared > 100 || options.engine != MachineKind::Real, "live copies were compared {compared} times");
     assert!(answered > 0, "runs without an answer to a client check nothing");
     assert!(committed > 0 && conflicts > 0, "{committed} transactions were committed, with {conflicts} conflicts");
 }

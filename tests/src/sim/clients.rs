@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use d3b::{Code, IdempotencyKey, Outcome, ReplicaId, Slot, Ticket};
 use d3b_driver::{Turn, WriteFailure};
 
+use super::live::SimCopy;
 use super::machine::file_value;
 use super::random::Random;
 use super::scenario::Scenario;
@@ -115,6 +116,8 @@ pub struct ClientHistory {
     pub committed: u32,
     /// How many transfers had no effect because of a conflict.
     pub conflicts: u32,
+    /// The copy of a client that follows a shape.
+    pub live: SimCopy,
     next_token: u64,
 }
 

@@ -22,6 +22,7 @@ use d3b_engine::{ApplyResult, Blobs, Engine, Fatal, Options, Readers, SnapshotEr
 use tempfile::TempDir;
 
 use super::SimBug;
+use super::live::{LIVE_ROWS, SimCopy};
 use super::machine::{Audit, Machine, ScrubbedContent, file_value};
 use super::random::Random;
 use super::transfers::{BankAccount, BankBranch};
@@ -266,6 +267,14 @@ impl Machine for Real {
         // The database may be under repair.
         let rows = self.rows(DATABASE, "SELECT token, noise FROM done").unwrap_or_default();
         rows.into_iter().map(|row| pair(row).expect("two numbers")).collect()
+    }
+
+    fn follow(&self, copy: &mut SimCopy) -> Result<(), String> {
+        // The table may not exist yet, or be under repair.
+        let Some(table) = self.rows(DATABASE, LIVE_ROWS).ok().filter(|_| self.damaged().is_empty()) else {
+            return Ok(());
+        };
+        copy.step(&self.readers_of(DATABASE), table)
     }
 
     fn crash(self, image: &mut EngineFiles, power_cut: bool, random: &mut Random) {

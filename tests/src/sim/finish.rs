@@ -51,10 +51,8 @@ impl<M: Machine> World<'_, M> {
     /// Creates the tables before the faults begin.
     fn set_up(&mut self) -> Result<(), Violation> {
         let first = self.ids()[0];
-        self.add_scripted(
-            first,
-            vec![(Register::SetUp(0), RegisterAction::Write(0)), (Register::SetUp(1), RegisterAction::Write(0))],
-        );
+        let steps = if M::REAL { 0..3 } else { 0..2 };
+        self.add_scripted(first, steps.map(|step| (Register::SetUp(step), RegisterAction::Write(0))).collect());
         let end = self.time + PROGRESS_US;
         let index = self.clients.len() - 1;
         let done = self.run_until(end, |world| matches!(world.clients[index].stage, ClientStage::Done))?;

@@ -187,6 +187,11 @@ pub trait Machine: Sized {
     /// The random values that entries have stored, by the numbers of their rows.
     fn random_values(&self) -> Vec<(u64, u64)>;
 
+    /// Gives a live copy its next page. Only the real engine has shapes.
+    fn follow(&self, _copy: &mut super::live::SimCopy) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Ends the process. A power cut can undo what was not synced.
     fn crash(self, image: &mut Self::Image, power_cut: bool, random: &mut Random);
 

@@ -28,6 +28,7 @@ pub mod disk;
 mod engine;
 mod faults;
 mod finish;
+mod live;
 mod machine;
 mod members;
 pub mod network;
@@ -130,6 +131,8 @@ pub struct RunReport {
     pub committed: u32,
     /// How many interactive transactions had no effect because of a conflict.
     pub conflicts: u32,
+    /// How often a live copy was compared with its table.
+    pub copies_compared: u32,
     /// How many snapshots were installed.
     pub installed: u32,
     /// How many replicas were quarantined because of their data.
@@ -202,6 +205,7 @@ fn run_on<M: Machine>(seed: u64, options: RunOptions, prepare: Option<&Prepare<'
             simulated_us: world.time,
             committed: world.history.committed,
             conflicts: world.history.conflicts,
+            copies_compared: world.history.live.compared,
             installed: world.installed,
             quarantined: world.quarantined,
             rebuilt: world.rebuilt,

@@ -414,7 +414,8 @@ impl<M: Machine> World<'_, M> {
             return Ok(());
         }
         self.read_accounts(id)?;
-        let Some(process) = &self.node(id).process else { return Ok(()) };
+        let Some(process) = &self.nodes[&id].process else { return Ok(()) };
+        process.machine.follow(&mut self.history.live)?;
         // The tables may not exist yet.
         let Ok(value) = process.machine.look(register) else { return Ok(()) };
         let known = self.history.written.get(&register).is_some_and(|written| written.contains(&value));

@@ -157,9 +157,12 @@ pub fn poison(victim: u64) -> Operation {
     Operation::Sql { db: name(DATABASE), statements, deferred_foreign_keys: false, media: None }
 }
 
-/// A step of creating [`DATABASE`] with its tables.
+/// A step of creating [`DATABASE`] with its tables. The last one is only for the real engine.
 fn set_up(step: usize) -> Operation {
-    if step > 0 {
+    if step == 2 {
+        return Operation::KeepChanges { db: name(DATABASE), keep: true };
+    }
+    if step == 1 {
         return Operation::Sql {
             db: name(DATABASE),
             statements: SCHEMA.iter().map(|sql| statement(sql, &[], None)).collect(),
