@@ -499,6 +499,13 @@ pub struct TokenCreate {
     /// The account that it acts for; the default is your own
     #[arg(long = "for", value_name = "ACCOUNT")]
     pub account: Option<String>,
+    /// Make a token for a web page, which can only keep live copies of this: DB/TABLE, or 'DB/TABLE(COLUMNS) WHERE FILTER'.
+    /// May be repeated
+    #[arg(long = "shape", value_name = "SHAPE")]
+    pub shapes: Vec<d3b::shape::ShapeGrant>,
+    /// Print an id and a key instead, with which your server signs tokens for shapes itself
+    #[arg(long, conflicts_with = "shapes")]
+    pub signing_key: bool,
 }
 
 #[derive(Debug, Args)]

@@ -41,6 +41,7 @@ mod releases;
 mod repair;
 mod schema;
 mod scripts;
+mod shapes;
 mod shares;
 mod shell;
 mod slow;

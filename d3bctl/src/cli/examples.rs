@@ -84,7 +84,13 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("account list", &["d3bctl account list"]),
     ("account rights", &["d3bctl account rights bob --role writer --db shop"]),
     ("account password", &["d3bctl account password bob"]),
-    ("token create", &["d3bctl token create --for bob --note 'the web shop' --days 90 >shop.token"]),
+    (
+        "token create",
+        &[
+            "d3bctl token create --for bob --note 'the web shop' --days 90 >shop.token",
+            "d3bctl token create --for bob --shape 'shop/users(name) WHERE id = 7'",
+        ],
+    ),
     ("token list", &["d3bctl token list"]),
     ("token delete", &["d3bctl token delete 5f0c2a17"]),
     ("account delete", &["d3bctl account delete bob"]),

@@ -90,15 +90,18 @@ pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<(), 
 }
 
 pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let TokenCreate { note, days, account } = arguments;
+    let TokenCreate { note, days, account, shapes, signing_key } = arguments;
     let account = account.as_deref().map(AccountName::new).transpose().map_err(usage)?;
-    let body = TokenRequest { account, note: note.clone().unwrap_or_default(), days: *days };
+    let tables: Vec<String> = shapes.iter().map(|shape| format!("{}/{}", shape.db, shape.table)).collect();
+    let note = note.clone().unwrap_or_else(|| d3b::beginning(&tables.join(" "), 200).to_owned());
+    let body = TokenRequest { account, note, days: *days, shapes: shapes.clone(), signing_key: *signing_key };
     let request = Request::post(&["v1", "tokens"]).json(&body);
     // A repeated request would make another token.
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true).once())? else { return Ok(()) };
     let (created, body): (CreatedToken, _) = response.json_and_bytes()?;
     match output.format() {
         Format::Json | Format::Ndjson => output.line(&body),
+        _ if *signing_key => output.line(format!("{} {}", created.id, created.token).as_bytes()),
         Format::Table | Format::Csv | Format::Line => output.line(created.token.as_bytes()),
     }
 }

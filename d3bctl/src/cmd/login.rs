@@ -102,7 +102,8 @@ fn read_line() -> Result<String, CliError> {
 fn create_token(days: u32, session: &Session) -> Result<CreatedToken, CliError> {
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").map(|name| format!(" on {}", name.trim()));
     let note = format!("d3bctl login{}", machine.unwrap_or_default());
-    let request = Request::post(&["v1", "tokens"]).json(&TokenRequest { account: None, note, days: Some(days) });
+    let request =
+        Request::post(&["v1", "tokens"]).json(&TokenRequest { note, days: Some(days), ..TokenRequest::default() });
     // A repeated request would make another token.
     Ok(session.send(&request.waiting(session.settings.wait(), true).once())?.json()?)
 }

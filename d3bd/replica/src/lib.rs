@@ -45,6 +45,7 @@ mod transactions;
 pub use d3b_engine::Changes;
 pub use d3b_engine::STACK_BYTES;
 pub use d3b_engine::branch::Answered;
+pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection};
 
 pub use api::{

@@ -1,4 +1,4 @@
-//! How many databases the engine may keep open with the memory and the files of this process.
+//! How many databases the engine may keep open, and how many clients may connect, with the memory and the files of this process.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -8,6 +8,12 @@ const CONNECTION_BYTES: u64 = 100 << 10;
 /// The files of a connection: the database and its write-ahead log.
 const CONNECTION_FILES: u64 = 2;
 
+/// How many files are left for peers, blobs and temporary data, unless the process may open only few.
+const OTHER_FILES: u64 = 4_096;
+
+/// The most connections of clients. One address may have half of them.
+const CLIENTS_MAX: u64 = 32_768;
+
 /// As many connections are always possible.
 const CONNECTIONS_MIN: u64 = 64;
 
@@ -16,6 +22,12 @@ const CONNECTIONS_MIN: u64 = 64;
 pub(crate) fn connections_max(memory: u64, files: u64) -> usize {
     let possible = (memory / CONNECTION_BYTES).min(files / 2 / CONNECTION_FILES) / 2;
     usize::try_from(possible.max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
+}
+
+/// How many connections of clients are served at a time: a quarter of the files, or all that the rest of the replica leaves.
+pub(crate) fn clients_max(memory: u64, files: u64) -> u64 {
+    let of_databases = 2 * CONNECTION_FILES * connections_max(memory, files) as u64;
+    files.saturating_sub(of_databases + OTHER_FILES).max(files / 4).min(CLIENTS_MAX)
 }
 
 /// Raises the number of files that this process may have open as far as the system allows. Returns that number.
@@ -29,12 +41,13 @@ pub(crate) fn raise_file_limit() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::connections_max;
+    use super::*;
 
     #[test]
     fn memory_and_files_bound_the_connections() {
         assert_eq!(connections_max(200 << 20, 65_536), 1_024);
         assert_eq!(connections_max(200 << 20, 6_000), 750);
         assert_eq!(connections_max(0, 1_024), 64);
+        assert_eq!([1_024, 20_000, 65_536].map(|files| clients_max(200 << 20, files)), [256, 11_808, 32_768]);
     }
 }

@@ -40,7 +40,7 @@ use crate::quarantine;
 use crate::rate::Rate;
 use crate::repair::{Copier, Repairer};
 use crate::replies::Replies;
-use crate::resources::{connections_max, raise_file_limit};
+use crate::resources::{clients_max, connections_max, raise_file_limit};
 use crate::scrub::{self, Scrubber};
 use crate::settings::ReplicaSettings;
 use crate::snapshot::exchange::{SnapshotFetcher, Snapshotter};
@@ -340,6 +340,7 @@ impl OpenReplica {
         let steps = Arc::default();
         let handle = Handle::new(Parts {
             replica: settings.id,
+            clients_max: clients_max(settings.database_memory, raise_file_limit()),
             incarnation,
             started: clock.started,
             events: events.clone(),

@@ -8,18 +8,20 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use d3b::access::{Accounts, Proof};
 use d3b::api::LogEntryInfo;
+use d3b::shape::ShapeGrant;
 use d3b::time::now_ms;
 use d3b::{AccountName, Author, Client, Code, DatabaseName, Identity, Problem, Rights, Role};
 use d3b_replica::Handle;
 use hyper::header::{AUTHORIZATION, COOKIE, HeaderValue};
-use hyper::{HeaderMap, Version};
+use hyper::{HeaderMap, Uri, Version};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::parameters;
+use super::parameters::{self, Parameters};
 use super::passwords::Passwords;
 use super::problem::bad_request;
 use super::proxies::{self, Proxies};
+use super::shape_token;
 
 /// The cookie of a browser that is logged in.
 pub(crate) const COOKIE_NAME: &str = "d3b_session";
@@ -35,6 +37,9 @@ pub(crate) enum Permission {
     /// A role for the database in the path.
     #[display("{_0} of the database")]
     Database(Role),
+    /// The role reader for the database in the path, or a token for shapes. The handler shows only what such a token grants.
+    #[display("reader of the database, or a token for the shape")]
+    Shape,
     /// To own the database in the path, or the role admin for it. That is checked when the change is applied, and the role
     /// writer before.
     #[display("owner or admin of the database")]
@@ -101,6 +106,8 @@ pub(crate) struct Caller {
     author: Author,
     rights: Rights,
     sender: Sender,
+    /// What a token for shapes grants; `None` for other callers.
+    grants: Option<Vec<ShapeGrant>>,
 }
 
 impl Caller {
@@ -122,6 +129,11 @@ impl Caller {
         self.is_admin() || self.author.identity == *identity
     }
 
+    /// Whether these accounts have admitted the caller, and its token has not expired since.
+    pub(crate) fn is_checked_by(&self, accounts: &Accounts) -> bool {
+        self.author.checked_at == accounts.changed && !self.author.proof.has_expired(now_ms())
+    }
+
     pub(crate) fn sender(&self) -> Sender {
         self.sender
     }
@@ -140,6 +152,14 @@ impl Caller {
             return Ok(());
         }
         Err(self.lacks(&format!("the role {role} for the database {db}")).with_db(db.as_str()))
+    }
+
+    /// What the caller may see of a table of a database that it may read; `None` for everything.
+    pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>, Problem> {
+        let Some(grants) = &self.grants else { return Ok(None) };
+        let found = grants.iter().find(|grant| grant.db == *db && grant.table.eq_ignore_ascii_case(table));
+        let refusal = || Problem::new(Code::Forbidden, format!("the token is not for the table {table} of {db}"));
+        found.cloned().map(Some).ok_or_else(|| refusal().with_hint("d3bctl token create --shape makes one"))
     }
 
     /// The author of a write to a database, or why the caller may not write to it.
@@ -214,7 +234,7 @@ impl Gate {
         &self,
         sender: Sender,
         need: Permission,
-        path: &str,
+        uri: &Uri,
         headers: &HeaderMap,
     ) -> Result<Caller, Problem> {
         let address = sender.address;
@@ -222,21 +242,25 @@ impl Gate {
             let author = Author::anyone(address);
             // A role for no database that can exist.
             let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::catalogue()] };
-            return Ok(Caller { author, rights, sender });
+            return Ok(Caller { author, rights, sender, grants: None });
         }
         let accounts = self.accounts().await?;
-        let (identity, proof, rights) = self.identify(sender, headers, &accounts).await?;
-        let author = Author { identity, address, proof, checked_at: accounts.changed };
-        let caller = Caller { author, rights, sender };
+        let in_url = if need == Permission::Shape { token_in(uri)? } else { None };
+        let caller = self.identify(sender, (headers, in_url), &accounts).await?;
+        if caller.grants.is_some() && need != Permission::Shape {
+            return Err(Problem::new(Code::Forbidden, "this token is only for shapes")
+                .with_hint("GET /v1/db/DB/shape takes it"));
+        }
         let role = match need {
             Permission::Nothing | Permission::Account => return Ok(caller),
             Permission::Admin if caller.is_admin() => return Ok(caller),
             Permission::Admin => return Err(caller.lacks("the role admin for all databases")),
             Permission::Database(role) => role,
+            Permission::Shape => Role::Reader,
             Permission::Owner => Role::Writer,
         };
         if !caller.is_admin() {
-            let db = path.split('/').nth(3).unwrap_or_default();
+            let db = uri.path().split('/').nth(3).unwrap_or_default();
             caller.check(role, &parameters::database(db)?)?;
         }
         Ok(caller)
@@ -245,39 +269,59 @@ impl Gate {
     async fn identify(
         &self,
         sender: Sender,
-        headers: &HeaderMap,
+        (headers, in_url): (&HeaderMap, Option<String>),
         accounts: &Arc<Accounts>,
-    ) -> Result<(Identity, Proof, Rights), Problem> {
+    ) -> Result<Caller, Problem> {
+        let caller = |identity, proof, rights, grants| {
+            let author = Author { identity, address: sender.address, proof, checked_at: accounts.changed };
+            Caller { author, rights, sender, grants }
+        };
         if accounts.by_name.is_empty() {
             if sender.is_local || self.insecure {
-                return Ok((Identity::Anyone, Proof::None, Rights::ADMIN));
+                return Ok(caller(Identity::Anyone, Proof::None, Rights::ADMIN, None));
             }
             let detail = "this cluster has no accounts yet, so it serves only clients on its own machines, \
                           which use its address or localhost, and no proxy";
             return Err(Problem::new(Code::Forbidden, detail)
                 .with_hint("create the first account on one of them: d3bctl account create NAME"));
         }
-        let (name, proof) = match SentCredentials::read(headers)? {
+        let sent =
+            in_url.map_or_else(|| SentCredentials::read(headers), |token| Ok(Some(SentCredentials::Token(token))));
+        let (name, proof, grants) = match sent? {
             Some(SentCredentials::Password(name, password)) => {
                 let proof = self.passwords.check(accounts, &name, &password, sender.address).await?;
-                (name, proof)
+                (name, proof, None)
+            }
+            Some(SentCredentials::Token(token)) if shape_token::is_one(&token) => {
+                let (key, proof, grants) = shape_token::verify(&token, accounts, now_ms())?;
+                (key.account.clone(), proof, Some(grants))
             }
             Some(SentCredentials::Token(secret)) => {
                 let token = accounts.token(&secret, now_ms());
                 let token = token
                     .ok_or_else(|| Problem::new(Code::Unauthorized, "there is no such token, or it has expired"))?;
-                (token.account.clone(), token.proof())
+                (token.account.clone(), token.proof(), None)
             }
-            None if sender.is_operator => return Ok((Identity::Operator, Proof::None, Rights::ADMIN)),
+            None if sender.is_operator => return Ok(caller(Identity::Operator, Proof::None, Rights::ADMIN, None)),
             None => {
                 return Err(Problem::new(Code::Unauthorized, "this cluster has accounts, and the request names none")
                     .with_hint("d3bctl takes a token from D3B_TOKEN; other clients send it as Authorization: Bearer"));
             }
         };
-        match accounts.by_name.get(&name) {
-            Some(account) => Ok((Identity::Account(name), proof, account.rights.clone())),
-            None => Err(Problem::new(Code::Unauthorized, format!("there is no account {name} any more"))),
-        }
+        let Some(account) = accounts.by_name.get(&name) else {
+            return Err(Problem::new(Code::Unauthorized, format!("there is no account {name} any more")));
+        };
+        let role = if grants.is_some() { Role::Reader } else { account.rights.role };
+        Ok(caller(Identity::Account(name), proof, Rights { role, ..account.rights.clone() }, grants))
+    }
+}
+
+/// The parameter `token`. URLs end up in logs, so it takes only tokens for shapes.
+fn token_in(uri: &Uri) -> Result<Option<String>, Problem> {
+    match Parameters::parse(uri.query().unwrap_or_default())?.text("token") {
+        Some(token) if !shape_token::is_one(&token) => Err(bad_request("the parameter token takes a token for shapes")
+            .with_hint("send any other token as Authorization: Bearer")),
+        token => Ok(token),
     }
 }
 
@@ -368,7 +412,7 @@ mod tests {
         let author = Author { identity, ..Author::anyone(None) };
         let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::new("shop").unwrap()] };
         let sender = Sender { address: None, server: None, is_local: true, is_operator: false, is_encrypted: false };
-        let caller = Caller { author, rights, sender };
+        let caller = Caller { author, rights, sender, grants: None };
         let mut own = entry("shop");
         caller.redact(&mut own);
         assert_eq!(own, entry("shop"));

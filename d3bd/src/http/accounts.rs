@@ -16,6 +16,7 @@ use warp::reply::{Reply, Response};
 use super::access::{COOKIE_NAME, session_of};
 use super::call::{Call, json, request_digest, set_header, with_slot};
 use super::problem::bad_request;
+use super::{shape, shape_token};
 
 /// How long a browser stays logged in.
 const SESSION_SECONDS: u64 = 12 * 3_600;
@@ -100,7 +101,7 @@ fn may_manage(call: &Call, token: &Token) -> bool {
 
 /// `POST /v1/tokens`.
 pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
-    let TokenRequest { account, note, days } = call.read_json().await?;
+    let TokenRequest { account, note, days, shapes, signing_key } = call.read_json().await?;
     if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
         return Err(bad_request(format!("a note is a line of at most {NOTE_MAX} characters")));
     }
@@ -111,34 +112,37 @@ pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
         return Err(bad_request("name the account that the token acts for"));
     };
     let expires_ms = days.map(|days| now_ms() + u64::from(days) * 86_400_000);
-    let (created, slot) = create_token(call, account, note, expires_ms, None).await?;
-    Ok(with_slot(json(StatusCode::CREATED, &created), slot))
+    let (mut new, mut token) = new_token(account, note, expires_ms)?;
+    if signing_key && !shapes.is_empty() {
+        return Err(bad_request("a signing key is for all shapes that its account may read"));
+    } else if signing_key {
+        token = shape_token::make_key(&mut new)?;
+    } else if !shapes.is_empty() {
+        shape::prepare(call, &new.account, &shapes).await?;
+        token = shape_token::sign(&shape_token::make_key(&mut new)?, &new, shapes);
+    }
+    let id = new.id.clone();
+    let slot = create_token(call, new, call.caller.author()).await?;
+    Ok(with_slot(json(StatusCode::CREATED, &CreatedToken { id, token }), slot))
 }
 
-/// Creates a token. For the login of a browser, `login` is the author: a user who logs in is not a caller with an account yet.
-async fn create_token(
-    call: &Call,
-    account: AccountName,
-    note: String,
-    expires_ms: Option<u64>,
-    login: Option<Author>,
-) -> Result<(CreatedToken, Slot), Problem> {
+/// A token and its secret.
+fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Result<(NewToken, String), Problem> {
+    let mut bytes = [0; 38];
+    getrandom::fill(&mut bytes).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let (id, secret) = bytes.split_at(6);
+    let (id, token) = (data_encoding::HEXLOWER.encode(id), format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret)));
+    Ok((NewToken { id, account, secret: Digest::of(token.as_bytes()), note, expires_ms, is_session: false }, token))
+}
+
+/// Stores a token. The author of a login is not the caller: a user who logs in is not a caller with an account yet.
+async fn create_token(call: &Call, new: NewToken, author: Author) -> Result<Slot, Problem> {
     if call.idempotency_key()?.is_some() {
         return Err(bad_request("a request for a token takes no idempotency key")
             .with_hint("each request makes another secret; delete a token whose answer was lost"));
     }
-    let mut bytes = [0; 38];
-    getrandom::fill(&mut bytes).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
-    let (id, secret) = bytes.split_at(6);
-    let id = data_encoding::HEXLOWER.encode(id);
-    let token = format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret));
-    let secret = Digest::of(token.as_bytes());
-    let is_session = login.is_some();
-    let author = login.unwrap_or_else(|| call.caller.author());
-    let options = WriteOptions { author: Ok(author), ..options(call, &["token", &id])? };
-    let new = NewToken { id: id.clone(), account, secret, note, expires_ms, is_session };
-    let (slot, _) = call.handle().change_access(AccessChange::CreateToken(new), options).await?;
-    Ok((CreatedToken { id, token }, slot))
+    let options = WriteOptions { author: Ok(author), ..options(call, &["token", &new.id])? };
+    Ok(call.handle().change_access(AccessChange::CreateToken(new), options).await?.0)
 }
 
 /// `DELETE /v1/tokens/{id}`.
@@ -180,14 +184,13 @@ pub(crate) async fn log_in(call: &mut Call) -> Result<Response, Problem> {
         return Err(Problem::new(Code::Precondition, "this cluster has no accounts: everybody may do everything"));
     }
     let proof = call.shared.gate.passwords.check(&known, &account, &password, call.caller.author().address).await?;
-    let login = Some(author(call, &known, &account, proof));
-    let expires_ms = now_ms() + SESSION_SECONDS * 1_000;
-    let (created, _) = create_token(call, account.clone(), String::new(), Some(expires_ms), login).await?;
+    let (new, secret) = new_token(account.clone(), String::new(), Some(now_ms() + SESSION_SECONDS * 1_000))?;
+    create_token(call, NewToken { is_session: true, ..new }, author(call, &known, &account, proof)).await?;
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
     let rights = rights.ok_or_else(|| Problem::new(Code::Internal, "the account has vanished"))?;
     let session = SessionInfo { access: true, account: Some(account.to_string()), rights };
     let mut response = json(StatusCode::OK, &session);
-    set_cookie(&mut response, call, &created.token, SESSION_SECONDS);
+    set_cookie(&mut response, call, &secret, SESSION_SECONDS);
     Ok(response)
 }
 

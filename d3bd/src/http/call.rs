@@ -14,6 +14,7 @@ use warp::reply::Response;
 use super::access::{Caller, Gate, Permission};
 use super::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, STRANGERS_BYTES_MAX, utf8};
 use super::encode::Form;
+use super::feeds::Feeds;
 use super::memory::Memory;
 use super::metrics::RequestCounters;
 use super::parameters::{Parameters, Timeout};
@@ -44,6 +45,8 @@ pub(crate) struct Shared {
     pub(crate) socket_memory: Shares,
     /// Places for responses without an end.
     pub(crate) followers: Shares,
+    /// The shapes that clients follow.
+    pub(super) shapes: Feeds,
     pub(super) requests: RequestCounters,
 }
 

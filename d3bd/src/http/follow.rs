@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::access::Accounts;
 use d3b::{Problem, Slot};
 use d3b_replica::Share;
 use tokio::sync::watch;
@@ -45,11 +44,7 @@ pub(super) fn response(call: &Call, need: Permission, lines: impl Lines) -> Resu
     let following = Following {
         _place: call.shared.followers.take(&call.caller.client(), 1)?,
         lines,
-        gate: Arc::clone(&call.shared.gate),
-        need,
-        head: Arc::clone(&call.head),
-        caller: Caller::clone(&call.caller),
-        accounts: None,
+        admitted: Admitted::new(call, need),
         progress: call.handle().progress(),
         drain: call.shared.drain.clone(),
     };
@@ -65,12 +60,7 @@ pub(super) fn response(call: &Call, need: Permission, lines: impl Lines) -> Resu
 /// A client that follows lines.
 struct Following<L> {
     lines: L,
-    gate: Arc<Gate>,
-    need: Permission,
-    head: Arc<Head>,
-    caller: Caller,
-    /// The accounts by which `caller` was admitted last.
-    accounts: Option<Arc<Accounts>>,
+    admitted: Admitted,
     progress: watch::Receiver<Slot>,
     drain: watch::Receiver<bool>,
     _place: Share,
@@ -82,8 +72,7 @@ impl<L: Lines> Following<L> {
         let mut is_quiet = false;
         loop {
             let applied = *self.progress.borrow_and_update();
-            self.admit(is_quiet).await?;
-            match self.lines.read(&self.caller, applied).await? {
+            match self.lines.read(self.admitted.caller().await?, applied).await? {
                 lines if !lines.is_empty() => return Ok(Some(lines)),
                 _ if self.lines.is_complete() => return Ok(None),
                 _ if is_quiet => return Ok(Some(self.lines.quiet())),
@@ -99,15 +88,32 @@ impl<L: Lines> Following<L> {
             }
         }
     }
+}
 
-    /// Checks the rights of the client again, if the accounts have changed or `always`.
-    async fn admit(&mut self, always: bool) -> Result<(), Problem> {
-        let accounts = self.gate.accounts().await?;
-        if always || !self.accounts.as_ref().is_some_and(|known| Arc::ptr_eq(known, &accounts)) {
-            let Head { uri, headers, .. } = &*self.head;
-            self.caller = self.gate.admit(self.caller.sender(), self.need, uri.path(), headers).await?;
-            self.accounts = Some(accounts);
+/// The caller of a request that lasts long enough to lose its rights.
+pub(super) struct Admitted {
+    gate: Arc<Gate>,
+    need: Permission,
+    head: Arc<Head>,
+    caller: Caller,
+}
+
+impl Admitted {
+    pub fn new(call: &Call, need: Permission) -> Admitted {
+        Admitted {
+            gate: Arc::clone(&call.shared.gate),
+            need,
+            head: Arc::clone(&call.head),
+            caller: call.caller.clone(),
         }
-        Ok(())
+    }
+
+    /// Checks the rights again if the accounts have changed, or the token has expired.
+    pub async fn caller(&mut self) -> Result<&Caller, Problem> {
+        if !self.caller.is_checked_by(&*self.gate.accounts().await?) {
+            let Head { uri, headers, .. } = &*self.head;
+            self.caller = self.gate.admit(self.caller.sender(), self.need, uri, headers).await?;
+        }
+        Ok(&self.caller)
     }
 }

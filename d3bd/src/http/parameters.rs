@@ -1,6 +1,7 @@
 //! Reads the parameters in paths and query strings.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
@@ -71,6 +72,12 @@ impl Parameters {
 
     pub(crate) fn text(&self, name: &str) -> Option<String> {
         self.get(name).map(str::to_owned)
+    }
+
+    /// The parameters such as `name[1]`, by what stands in their brackets.
+    pub(crate) fn indexed(&self, name: &str) -> BTreeMap<String, String> {
+        let index = |full: &str| Some(full.strip_prefix(name)?.strip_prefix('[')?.strip_suffix(']')?.to_owned());
+        self.pairs.iter().filter_map(|(full, value)| Some((index(full)?, value.clone()))).collect()
     }
 
     /// Reads `limit`, the size of a page.

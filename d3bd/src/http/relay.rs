@@ -50,7 +50,7 @@ pub(super) enum Concern {
 impl Concern {
     pub(super) fn of(operation: &Route, path: &str) -> Concern {
         match operation.need {
-            Permission::Database(_) | Permission::Owner => {
+            Permission::Database(_) | Permission::Shape | Permission::Owner => {
                 let db = parameters::database(path.split('/').nth(3).unwrap_or_default());
                 // The handler refuses a wrong name.
                 db.map_or(Concern::Nothing, Concern::Database)

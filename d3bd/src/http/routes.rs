@@ -26,7 +26,7 @@ use super::operation::{Content, Parameter, ParameterKind, Route, delete, get, pa
 use super::parameters::segment;
 use super::{
     accounts, admin, backup, changes, cluster, console, db, hrana, log, media, openapi, operations, problem, query,
-    raw, statement, transactions,
+    raw, shape, statement, transactions,
 };
 
 use Permission::{Account, Admin, Nothing, Owner};
@@ -71,6 +71,27 @@ const LOG_FILTER: &[Parameter] = &[
     ),
     parameter("args", ParameterKind::Flag, "With the arguments of the statements"),
     parameter("full", ParameterKind::Flag, "With all statements and arguments, however many and long they are"),
+];
+
+const SHAPE: &[Parameter] = &[
+    required("table", ParameterKind::Text, "The table"),
+    required(
+        "offset",
+        ParameterKind::Text,
+        "-1 at first, then electric-offset of the last answer; now for changes only",
+    ),
+    parameter("handle", ParameterKind::Text, "electric-handle of the last answer"),
+    parameter("where", ParameterKind::Text, "An SQL expression that selects rows; params[1] is the value of its $1"),
+    parameter("columns", ParameterKind::Text, "Only these columns and the primary key, with commas between them"),
+    parameter("live", ParameterKind::Flag, "Wait for changes"),
+    parameter("live_sse", ParameterKind::Flag, "With live: send changes as server-sent events, without an end"),
+    parameter(
+        "replica",
+        ParameterKind::OneOf(&["default", "full"]),
+        "With full, updates and deletions have whole rows",
+    ),
+    parameter("log", ParameterKind::OneOf(&["full", "changes_only"]), "Whether the shape begins with its rows"),
+    parameter("token", ParameterKind::Text, "A token for shapes, instead of the header Authorization"),
 ];
 
 const PROTOBUF: Content = &[("application/x-protobuf", schema_of::<Binary>)];
@@ -150,6 +171,11 @@ pub(super) const ROUTES: &[Route] = &[
         ]]),
     put("/v1/db/{db}/changes", WRITE, "Keep the changes of rows from now on", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
     delete("/v1/db/{db}/changes", WRITE, "Drop the changes of rows, and keep none", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
+    // Electric's clients add parameters of their own, and those of their applications.
+    get("/v1/db/{db}/shape", Permission::Shape, "Keep a live copy of a table, by the protocol of Electric", handler!(shape::get, 0), &[(JSON, schema_of::<serde_json::Value>), ("text/event-stream", schema_of::<String>)])
+        .with(&[SHAPE]).ignoring_query(),
+    post("/v1/db/{db}/shape", Permission::Shape, "Read a subset of a shape", handler!(shape::get, 0))
+        .with(&[SHAPE]).ignoring_query().takes(json!(AnyObject)).returns(200, json!(AnyObject)),
     get("/v1/db/{db}/requests/{key}", READ, "Find the outcome of a write by its idempotency key", handler!(db::outcome, 0, 1), json!(RequestOutcome)).with(&[LEVEL, TIMEOUT]),
 
     get("/v1/log", Account, "List entries of the log", handler!(log::list), json!(LogPage))

@@ -21,6 +21,7 @@ use tokio_util::either::Either;
 use super::access::{Gate, Sender};
 use super::address::Addressing;
 use super::call::{Shared, draining};
+use super::feeds::Feeds;
 use super::idle::Connections;
 use super::io::{Impatient, LINGER};
 use super::metrics::RequestCounters;
@@ -35,8 +36,8 @@ use d3b_replica::client::ClientLink;
 use d3b_replica::tls::Certificates;
 use d3b_replica::{Handle, PeerStream, Shares};
 
-/// How many connections are served at a time, if the process may open enough files. Further ones are answered with 429.
-const CONNECTIONS_MAX: u64 = 4_096;
+/// If a client may open fewer further connections than this, or than a quarter of all, each new one closes an idle one.
+const SPARE_MAX: u64 = 1_024;
 /// How many connections are refused with an answer at a time. Further ones are closed without an answer.
 const REFUSALS_MAX: usize = 64;
 /// [`LINGER`] while the daemon stops: idle clients would otherwise delay the end.
@@ -76,7 +77,7 @@ pub async fn serve(
     drain: watch::Receiver<bool>,
 ) {
     let mut relayed = handle.relay().take_relayed();
-    let connections_max = connections_max();
+    let connections_max = handle.clients_max();
     let shared = Shared {
         gate: Arc::new(Gate::new(handle.clone(), options.insecure)),
         handle,
@@ -88,11 +89,12 @@ pub async fn serve(
         result_memory: Shares::new("KiB of memory for results", 1 << 20),
         socket_memory: Shares::new("KiB of memory for WebSockets", 512 << 10),
         followers: Shares::new("places for clients that follow changes or the log", 1_024),
+        shapes: Feeds::default(),
         requests: RequestCounters::new(ROUTES.iter().map(|operation| (operation.method, operation.path))),
     };
     let mut server = HttpServer {
         layer: Arc::new(Layer::new(shared, options.pages.clone(), options.proxies.clone(), options.addressing.clone())),
-        spare: connections_max / 4,
+        spare: SPARE_MAX.min(connections_max / 4),
         refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
         connections: Connections::default(),
         keep_alive: options.keep_alive,
@@ -133,12 +135,6 @@ pub async fn serve(
     }
     drop((listener, unix, relayed, securing));
     while server.tasks.join_next().await.is_some() {}
-}
-
-/// Leaves most files of the process for databases.
-fn connections_max() -> u64 {
-    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    CONNECTIONS_MAX.min(files / 4)
 }
 
 async fn accept_unix(listener: Option<&UnixListener>) -> std::io::Result<tokio::net::UnixStream> {

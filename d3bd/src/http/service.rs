@@ -213,7 +213,7 @@ impl Layer {
             Ok(index) => &ROUTES[index],
             Err(answer) => return *answer,
         };
-        let caller = match self.shared.gate.admit(sender, operation.need, head.uri.path(), &head.headers).await {
+        let caller = match self.shared.gate.admit(sender, operation.need, &head.uri, &head.headers).await {
             Ok(caller) => caller,
             Err(problem) => return problem::response(problem),
         };

@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Rights, Role};
+use crate::shape::ShapeGrant;
 use crate::{AccountName, DatabaseName};
 
 /// The body of `POST /v1/accounts`.
@@ -81,6 +82,12 @@ pub struct TokenRequest {
     /// After how many days it expires; the default is never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub days: Option<u32>,
+    /// Makes a token that can only follow these shapes, at most one for each table. A web page may have it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shapes: Vec<ShapeGrant>,
+    /// Makes a key instead, with which a program signs such tokens itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub signing_key: bool,
 }
 
 /// A token, without its secret.
@@ -106,7 +113,7 @@ pub struct TokenInfo {
 pub struct CreatedToken {
     /// Names it in lists.
     pub id: String,
-    /// The secret, for `Authorization: Bearer`.
+    /// The secret, for `Authorization: Bearer`; or the signing key.
     pub token: String,
 }
 

@@ -73,6 +73,13 @@ pub fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> impl F
     REQUEST.scope(Arc::new(request), work)
 }
 
+/// Does work that outlives the request of this task. It uses the shares of the same client.
+pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
+    let author = current().map_or_else(|| Author::anyone(None), |request| request.author.clone());
+    // The kernel never reports a negative socket as closed.
+    serve(ClientRequest::new(String::new(), author, None, ClientLink::new(-1)), work)
+}
+
 /// The request of this task.
 pub(super) fn current() -> Option<Arc<ClientRequest>> {
     REQUEST.try_with(Arc::clone).ok()

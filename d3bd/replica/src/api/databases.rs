@@ -1,13 +1,16 @@
 //! The requests about whole databases: to list, describe, export, create, replace and drop them.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::api::{DatabaseInfo, DatabaseList, Schema};
+use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
     BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode, Operation, Outcome,
     Problem, Slot, Statement, StatementResult,
 };
+use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
 use d3b_engine::reader::{ChangesPage, DatabasePage};
 use futures_util::Stream;
 
@@ -179,6 +182,44 @@ impl DatabaseApi<'_> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 readers.changes(db, from, PAGE_BYTES).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// No entry that this replica has after this slot concerns the database.
+    #[must_use]
+    pub fn last_entry(self, db: &DatabaseName) -> Slot {
+        self.handle.parts().readers.progress().last_entry(db)
+    }
+
+    /// Checks a shape against the schema.
+    ///
+    /// # Errors
+    /// The shape does not fit, or the cluster cannot answer.
+    pub async fn plan_shape(self, db: DatabaseName, shape: Shape, options: ReadOptions) -> Result<ShapePlan, Problem> {
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                ShapeReader { readers, db, token }.plan(&shape).map_err(|rejection| about(db, rejection))
+            })
+            .await
+    }
+
+    /// Reads what follows an offset of a shape. `encode` gets it on a thread for blocking work.
+    ///
+    /// # Errors
+    /// `slot-compacted` if the client must begin anew; `precondition` if the database does not keep its changes.
+    pub async fn read_shape<T: Send + 'static>(
+        self,
+        db: DatabaseName,
+        plan: Arc<ShapePlan>,
+        offset: ShapeOffset,
+        options: ReadOptions,
+        encode: impl FnOnce(&ShapePlan, ShapePage) -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        self.handle
+            .on_database(db, options, move |readers, db, token| {
+                let page = ShapeReader { readers, db, token }.read(&plan, &offset, PAGE_BYTES);
+                Ok(encode(&plan, page.map_err(|rejection| about(db, rejection))?))
             })
             .await
     }

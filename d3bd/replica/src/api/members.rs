@@ -19,6 +19,12 @@ pub struct MemberApi<'h> {
 }
 
 impl MemberApi<'_> {
+    /// `None` until the cluster is formed.
+    #[must_use]
+    pub fn cluster(self) -> Option<d3b::ClusterId> {
+        self.handle.status().cluster
+    }
+
     /// Adds a replica. It is a learner first, and votes once it has caught up. To add it again changes nothing.
     ///
     /// # Errors

@@ -139,6 +139,8 @@ pub enum Executed<S> {
 /// The parts that a handle connects.
 pub(crate) struct Parts {
     pub(crate) replica: ReplicaId,
+    /// How many connections of clients the files of this process allow.
+    pub(crate) clients_max: u64,
     pub(crate) incarnation: u64,
     pub(crate) started: Instant,
     pub(crate) events: Events,
@@ -256,6 +258,12 @@ impl Handle {
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.parts().replica
+    }
+
+    /// How many connections of clients are served at a time.
+    #[must_use]
+    pub fn clients_max(&self) -> u64 {
+        self.parts().clients_max
     }
 
     pub fn backups(&self) -> BackupApi<'_> {

@@ -254,7 +254,7 @@ impl Handle {
     }
 
     /// Keeps the driver from gathering entries for which a client waits.
-    fn note_local_read(&self) {
+    pub fn note_local_read(&self) {
         let (now, due) = (self.parts().ticks(Instant::now()).0, &self.inner.local_read_due);
         if now >= due.load(Relaxed) {
             due.store(now + CLIENTS_STAY.0 / 2, Relaxed);

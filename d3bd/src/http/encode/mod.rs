@@ -5,6 +5,7 @@ pub(crate) mod dialect;
 mod hrana;
 pub(crate) mod hrana_error;
 mod hrana_protobuf;
+pub(super) mod shape;
 mod sink;
 
 use d3b::csv;

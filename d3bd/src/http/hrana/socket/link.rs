@@ -60,7 +60,8 @@ impl SocketLink {
 
     pub async fn admit(&self, headers: HeaderMap) -> Result<Greeting, Problem> {
         let need = Permission::Database(Role::Reader);
-        let caller = self.layer.shared.gate.admit(self.upgrade.sender, need, &self.path(), &headers).await?;
+        let uri = self.path().parse().expect("a name in a path is percent-encoded");
+        let caller = self.layer.shared.gate.admit(self.upgrade.sender, need, &uri, &headers).await?;
         Ok(Greeting { headers, client: caller.client() })
     }
 
