@@ -48,8 +48,8 @@ fn seen(cluster: &Cluster) -> Value {
     let databases: Value = get("/v1/db?level=linearizable").json();
     let log: Value = get("/v1/log?from=1&limit=1000&args=true&full=true").json();
     let mut log = fields(&log["entries"], &["kind", "slot", "db", "sql", "args", "change", "time", "account", "key"]);
-    // Each start adds such an entry.
-    log.retain(|entry| entry[0] != "noop");
+    // Each start adds a noop, and a newer build raises the execution version.
+    log.retain(|entry| entry[0] != "noop" && entry[0] != "configuration");
     let slot = |entry: Option<&Vec<Value>>| entry.and_then(|entry| entry[1].as_u64()).expect("an entry of the log");
     let (first, last) = (slot(log.iter().find(|entry| entry[0] == "changes")) + 1, slot(log.last()));
     let changes = get(&format!("/v1/db/shop/changes?from={first}&to={last}")).text();

@@ -28,7 +28,7 @@ fn write(cluster: &Cluster, id: u32) -> u64 {
 fn the_execution_version_rises_when_every_replica_supports_it() {
     let mut cluster = Cluster::prepare(ClusterOptions::default());
     for id in cluster.ids() {
-        cluster.replica_mut(id).set_environment(EXECUTION, "1");
+        cluster.replica_mut(id).set_environment(EXECUTION, "2");
         cluster.replica_mut(id).start();
     }
     cluster.wait_ready();
@@ -40,18 +40,18 @@ fn the_execution_version_rises_when_every_replica_supports_it() {
     let mut before = 0;
     for id in cluster.ids() {
         before = write(&cluster, id);
-        restart(&mut cluster, id, "2");
+        restart(&mut cluster, id, "3");
         write(&cluster, id);
     }
     wait_until("the version is raised everywhere", || {
-        cluster.ids().into_iter().all(|id| cluster.replica(id).cluster_info().execution == 2)
+        cluster.ids().into_iter().all(|id| cluster.replica(id).cluster_info().execution == 3)
     });
     // It was not raised while one replica could not follow.
     let page: LogPage = cluster.replica(1).get("/v1/log?from=1&limit=1000").expect(200).json();
     let raises: Vec<_> = page.entries.iter().filter(|entry| entry.kind == "configuration").collect();
     assert_eq!(raises.len(), 1, "{raises:?}");
     assert!(raises[0].slot > before, "{} {before}", raises[0].slot);
-    assert!(raises[0].change.as_deref().is_some_and(|change| change.ends_with("execution version 2")), "{raises:?}");
+    assert!(raises[0].change.as_deref().is_some_and(|change| change.ends_with("execution version 3")), "{raises:?}");
 
     let before = cluster.replica(1).value("shop", MILLISECONDS);
     assert!(before.as_str().is_some_and(|all| all.split(',').any(|one| one != "0")), "the old rule held: {before}");
@@ -64,21 +64,21 @@ fn the_execution_version_rises_when_every_replica_supports_it() {
     cluster.replica_mut(old).stop();
     let other = cluster.others(old)[0];
     let slot = write(&cluster, other);
-    cluster.replica_mut(old).set_environment(EXECUTION, "1");
+    cluster.replica_mut(old).set_environment(EXECUTION, "2");
     cluster.replica_mut(old).start();
     assert!(!cluster.replica_mut(old).wait_for_end().success());
-    let reason = format!("slot {slot} must be applied with execution version 2, and this build has 1");
+    let reason = format!("slot {slot} must be applied with execution version 3, and this build has 2");
     assert!(cluster.replica(old).said().contains(&reason), "{}", cluster.replica(old).said());
     // With the new version it works again.
     write(&cluster, other);
-    cluster.replica_mut(old).set_environment(EXECUTION, "2");
+    cluster.replica_mut(old).set_environment(EXECUTION, "3");
     cluster.replica_mut(old).start_ready();
     assert_eq!(cluster.replica(old).value("shop", "SELECT count(*) FROM t"), 10);
 
     // A new replica applies the whole log, and keeps the old rule for the old entries.
     let new = cluster.join();
     cluster.replica_mut(new).kill();
-    cluster.replica_mut(new).set_environment(EXECUTION, "2");
+    cluster.replica_mut(new).set_environment(EXECUTION, "3");
     cluster.replica_mut(new).start();
     cluster.wait_until_votes(new, other);
     cluster.assert_same_everywhere();

@@ -48,7 +48,9 @@ pub use schedule::job::Job;
 ///
 /// It covers everything that an outcome depends on, but for the [release] of SQLite: limits of memory and steps, and the rules
 /// of this crate. An entry of an older version is applied with the rules of that version, see `entry::set_clock`.
-pub const EXECUTION: u32 = 1;
+///
+/// Version 2 has added sinks.
+pub const EXECUTION: u32 = 2;
 
 /// The stack that a thread needs to run SQL, in bytes. SQLite recurses over triggers that fire triggers, nested
 /// expressions and views. This is bounded, and takes up to 4 MiB.
