@@ -80,3 +80,12 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations: { summary: "The bucket for media fails, or lacks files; see the log of {{ $labels.instance }}" }
+      - alert: D3bSinkStuck
+        expr: d3b_sinks_failing > 0 or d3b_sinks_paused > 0 or d3b_sink_backlog_age_seconds > 600
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "A sink fails, is paused or is too slow; d3bctl sink list says which" }
+      - alert: D3bSinkLosesChanges
+        expr: d3b_sink_backlog_bytes > 48 * 1024 * 1024 or delta(d3b_sink_gaps[1h]) > 0
+        labels: { severity: critical }
+        annotations: { summary: "The receiver of a sink has missed changes, or soon will; d3bctl sink list says which" }

@@ -12,6 +12,7 @@ pub mod access;
 pub mod backup;
 pub mod history;
 pub mod log;
+pub mod sinks;
 
 /// The answer of `GET /v1/db`: all databases but the catalogue, or one page of them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -161,7 +162,7 @@ pub struct LogEntryInfo {
     pub ballot: String,
     /// `accepted`, `chosen` or `applied`.
     pub state: String,
-    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access` or `changes`.
+    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access`, `changes` or `sink`.
     pub kind: String,
     /// The name of the database that the entry changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -319,6 +320,9 @@ pub struct ClusterInfo {
     /// The continuous backup, if the replica has the settings for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<backup::BackupStatus>,
+    /// The sinks, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sinks: Option<sinks::SinkSummary>,
     /// Why the replica cannot use the bucket for media files. Only admins get the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_problem: Option<String>,

@@ -24,6 +24,7 @@ pub mod restore;
 pub mod script;
 pub mod shape;
 pub mod shares;
+pub mod sink;
 pub mod sql;
 pub mod time;
 

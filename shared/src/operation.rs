@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::script::ScriptText;
+use crate::sink::SinkChange;
 use crate::{AccessChange, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Problem, Slot, Value};
 
 /// The arguments of one statement.
@@ -251,6 +252,8 @@ pub enum Operation {
         /// The statements.
         text: ScriptText,
     },
+    /// A change to the sinks, from [`SINKS_EXECUTION`](crate::sink::SINKS_EXECUTION) on.
+    Sink(SinkChange),
 }
 
 impl Operation {
@@ -260,7 +263,7 @@ impl Operation {
         match self {
             Operation::Sql { db, .. } | Operation::KeepChanges { db, .. } | Operation::Script { db, .. } => db.clone(),
             Operation::Transaction(transaction) => transaction.db.clone(),
-            Operation::Catalogue(_) | Operation::Access(_) => DatabaseName::catalogue(),
+            Operation::Catalogue(_) | Operation::Access(_) | Operation::Sink(_) => DatabaseName::catalogue(),
         }
     }
 
@@ -292,7 +295,8 @@ impl Operation {
             Operation::Sql { .. }
             | Operation::Transaction(_)
             | Operation::Script { .. }
-            | Operation::KeepChanges { .. } => false,
+            | Operation::KeepChanges { .. }
+            | Operation::Sink(_) => false,
             Operation::Catalogue(
                 CatalogueChange::Upload { .. }
                 | CatalogueChange::Delete { .. }
@@ -323,7 +327,8 @@ impl Operation {
             | Operation::Catalogue(_)
             | Operation::Access(_)
             | Operation::Script { .. }
-            | Operation::KeepChanges { .. } => {
+            | Operation::KeepChanges { .. }
+            | Operation::Sink(_) => {
                 return None;
             }
         };
@@ -339,7 +344,8 @@ impl Operation {
             | Operation::Transaction(_)
             | Operation::Access(_)
             | Operation::Script { text: ScriptText::Inline(_), .. }
-            | Operation::KeepChanges { .. } => None,
+            | Operation::KeepChanges { .. }
+            | Operation::Sink(_) => None,
             Operation::Script { text: ScriptText::Blob(blob), .. } => Some(*blob),
             Operation::Catalogue(CatalogueChange::Upload { blob, .. }) => *blob,
             Operation::Catalogue(

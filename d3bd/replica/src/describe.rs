@@ -8,6 +8,7 @@ use d3b::api::{ByteSize, LogEntryInfo};
 use d3b::command::{self, Command};
 use d3b::json::{self, Integers, NonJsonValues, Style};
 use d3b::script::{ScriptReader, ScriptText};
+use d3b::sink::SinkChange;
 use d3b::time::rfc3339;
 use d3b::{AccessChange, Arguments, CatalogueChange, InsertMode, MediaChange, Operation, Rights, Statement, Value};
 use d3b_paxos::types::{Configuration, Payload, Record};
@@ -218,6 +219,7 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
             ("changes", Some(words.to_owned()), Vec::new())
         }
         Operation::Access(change) => ("access", Some(access_words(&change)), Vec::new()),
+        Operation::Sink(change) => ("sink", Some(sink_words(&change)), Vec::new()),
         Operation::Catalogue(change) => {
             let words = Some(catalogue_words(&change));
             match change {
@@ -230,6 +232,19 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
     };
     (entry.kind, entry.change) = (kind.to_owned(), change);
     statements
+}
+
+/// Leaves out the target, because even its URL may be a secret.
+fn sink_words(change: &SinkChange) -> String {
+    match change {
+        SinkChange::Add { db, .. } => format!("add a sink to {db}"),
+        SinkChange::Remove { id } => format!("remove sink {id}"),
+        SinkChange::Pause { id, is_paused } => format!("{} sink {id}", if *is_paused { "pause" } else { "resume" }),
+        SinkChange::Report(reports) => match reports.first_key_value() {
+            Some((id, progress)) if reports.len() == 1 => format!("sink {id} goes on at slot {}", progress.next),
+            _ => format!("note how far {} sinks are", reports.len()),
+        },
+    }
 }
 
 fn media_words(change: &MediaChange) -> String {

@@ -42,15 +42,15 @@ mod steps;
 pub mod tls;
 mod transactions;
 
-pub use d3b_engine::Changes;
 pub use d3b_engine::STACK_BYTES;
 pub use d3b_engine::branch::Answered;
 pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
-pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection};
+pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};
+pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 
 pub use api::{
     BackupStream, BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, Recorded, RestoreAnswer,
-    WriteAnswer, WriteOptions, client,
+    SinkSlots, WriteAnswer, WriteOptions, client,
 };
 pub use backup::RestoreWish;
 pub use blocking::{BlockingTask, NoResult, blocking};

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use d3b::sink::StoredSink;
 use d3b::{Code, DatabaseName, Digest, Hasher, IdempotencyKey, Problem, Slot};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
@@ -48,6 +49,8 @@ pub(crate) struct Shared {
     /// The shapes that clients follow.
     pub(super) shapes: Feeds,
     pub(super) requests: RequestCounters,
+    /// The sinks, as far as this replica has applied the log.
+    pub(super) sinks: watch::Receiver<Vec<StoredSink>>,
 }
 
 /// Waits until the daemon stops.

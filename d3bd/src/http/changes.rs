@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use d3b::api::SlotAnswer;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
-use d3b::{DatabaseName, Problem, Role, Slot, Value};
+use d3b::sink::SinkSource;
+use d3b::{Code, DatabaseName, Problem, Role, Slot, Value};
 use d3b_replica::{ChangedEntry, Handle, Shares};
 use hyper::header::HeaderName;
 use hyper::{Method, StatusCode};
@@ -28,8 +29,17 @@ pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, 
     let keep = call.method == Method::PUT;
     let request = request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]);
     let options = call.write_options(&db, request)?;
+    if !keep && has_sinks(&db, call).await? {
+        return Err(Problem::new(Code::Precondition, format!("the database {db} has sinks, which need its changes"))
+            .with_hint("an admin can remove them: d3bctl sink list, d3bctl sink remove"));
+    }
     let slot = call.handle().databases().keep_changes(db, keep, options).await?;
     Ok(with_slot(json_response(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
+}
+
+async fn has_sinks(db: &DatabaseName, call: &Call) -> Result<bool, Problem> {
+    let sinks = call.handle().sinks().list(call.read_options()?).await?;
+    Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
 }
 
 /// `GET /v1/db/{db}/changes`.
@@ -119,52 +129,85 @@ impl Lines for Feed {
 impl Feed {
     /// Writes a line for each changed row of an entry.
     fn write_entry(&self, out: &mut Vec<u8>, entry: &ChangedEntry) {
-        let time = d3b::time::rfc3339(entry.time_ms);
-        let head = json!({ "slot": entry.slot.0, "time": time, "account": entry.account }).to_string();
-        let head = &head[..head.len() - 1];
-        let changes = &entry.changes;
-        for (op, applies) in [("schema", changes.schema), ("left-out", changes.left_out)] {
-            if applies {
-                let members = format!("{head},\"op\":\"{op}\"");
-                self.write_line(out, entry.slot, |out| out.extend_from_slice(members.as_bytes()));
+        let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });
+        for item in items(entry, self.table.as_deref()) {
+            if self.as_events {
+                out.extend_from_slice(format!("id: {}\ndata: ", entry.slot).as_bytes());
             }
+            encoder.write(out, item);
+            out.extend_from_slice(if self.as_events { b"\n\n" } else { b"\n" });
         }
-        let tables = changes.tables.iter().map(|table| {
+    }
+}
+
+/// What one line says about an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FeedItem {
+    /// Something else than a row, by its `op`.
+    Notice(&'static str),
+    /// The changed row at this place of the entry.
+    Row(usize),
+}
+
+/// The lines of an entry. With `table`, the rows of other tables are left out.
+pub(super) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<Item = FeedItem> {
+    let changes = &entry.changes;
+    let notices = [("schema", changes.schema), ("left-out", changes.left_out)];
+    let notices = notices.into_iter().filter_map(|(op, applies)| applies.then_some(FeedItem::Notice(op)));
+    let is_wanted = move |at: &usize| {
+        table.is_none_or(|wanted| wanted.eq_ignore_ascii_case(&changes.tables[changes.rows[*at].table].name))
+    };
+    notices.chain((0..changes.rows.len()).filter(is_wanted).map(FeedItem::Row))
+}
+
+/// Writes what an entry has changed as JSON.
+pub(super) struct EntryEncoder<'e> {
+    entry: &'e ChangedEntry,
+    style: Style,
+    /// The members that all objects begin with, without a closing brace.
+    head: String,
+    /// The name of each table as JSON, and its columns.
+    tables: Vec<(String, ObjectKeys)>,
+}
+
+impl EntryEncoder<'_> {
+    pub(super) fn new(entry: &ChangedEntry, style: Style) -> EntryEncoder<'_> {
+        let time = d3b::time::rfc3339(entry.time_ms);
+        let mut head = json!({ "slot": entry.slot.0, "time": time, "account": entry.account }).to_string();
+        head.pop();
+        let tables = entry.changes.tables.iter().map(|table| {
             let names: Vec<String> = table.columns.iter().flatten().cloned().collect();
             (json!(table.name).to_string(), ObjectKeys::new(&names))
         });
-        let tables: Vec<(String, ObjectKeys)> = tables.collect();
-        for row in &changes.rows {
-            let table = &changes.tables[row.table];
-            if self.table.as_ref().is_some_and(|wanted| !wanted.eq_ignore_ascii_case(&table.name)) {
-                continue;
-            }
-            let (name, keys) = &tables[row.table];
-            let op = match (&row.old, &row.new) {
-                (None, _) => "insert",
-                (Some(_), None) => "delete",
-                (Some(_), Some(_)) => "update",
-            };
-            self.write_line(out, entry.slot, |out| {
-                out.extend_from_slice(format!("{head},\"table\":{name},\"op\":\"{op}\"").as_bytes());
-                for (member, values) in [("old", &row.old), ("new", &row.new)] {
-                    let Some(values) = values else { continue };
-                    let stored = values.iter().zip(&table.columns).filter(|(_, column)| column.is_some());
-                    let stored: Vec<_> = stored.map(|(value, _)| Value::as_ref(value)).collect();
-                    out.extend_from_slice(format!(",\"{member}\":").as_bytes());
-                    let style = Style { integers: self.integers, non_json: NonJsonValues::Tagged };
-                    keys.write_object(out, &stored, style);
-                }
-            });
-        }
+        EntryEncoder { entry, style, head, tables: tables.collect() }
     }
 
-    /// Writes an object that `members` leaves open.
-    fn write_line(&self, out: &mut Vec<u8>, slot: Slot, members: impl FnOnce(&mut Vec<u8>)) {
-        if self.as_events {
-            out.extend_from_slice(format!("id: {slot}\ndata: ").as_bytes());
+    /// Writes the object of one line.
+    pub(super) fn write(&self, out: &mut Vec<u8>, item: FeedItem) {
+        out.extend_from_slice(self.head.as_bytes());
+        let row = match item {
+            FeedItem::Notice(op) => return out.extend_from_slice(format!(",\"op\":\"{op}\"}}").as_bytes()),
+            FeedItem::Row(at) => &self.entry.changes.rows[at],
+        };
+        let op = match (&row.old, &row.new) {
+            (None, _) => "insert",
+            (Some(_), None) => "delete",
+            (Some(_), Some(_)) => "update",
+        };
+        out.extend_from_slice(format!(",\"table\":{},\"op\":\"{op}\"", self.tables[row.table].0).as_bytes());
+        for (member, values) in [("old", &row.old), ("new", &row.new)] {
+            let Some(values) = values else { continue };
+            out.extend_from_slice(format!(",\"{member}\":").as_bytes());
+            self.write_values(out, row.table, values);
         }
-        members(out);
-        out.extend_from_slice(if self.as_events { b"}\n\n" } else { b"}\n" });
+        out.push(b'}');
+    }
+
+    /// Writes a row of the table at a place of the entry, as an object.
+    pub(super) fn write_values(&self, out: &mut Vec<u8>, table: usize, values: &[Value]) {
+        let stored =
+            values.iter().zip(&self.entry.changes.tables[table].columns).filter(|(_, column)| column.is_some());
+        let stored: Vec<_> = stored.map(|(value, _)| Value::as_ref(value)).collect();
+        self.tables[table].1.write_object(out, &stored, self.style);
     }
 }

@@ -171,7 +171,9 @@ struct FeedTask {
 impl FeedTask {
     /// Runs until no client follows, or a read fails. Each follower then meets the error in a read of its own.
     async fn run(self) -> Option<()> {
-        let (mut progress, mut look) = (self.handle.progress(), tokio::time::interval(LOOK));
+        let (mut entries, mut look) = (self.handle.databases().watch(&self.key.db), tokio::time::interval(LOOK));
+        // The catalogue drops and replaces the database. Most of its entries do neither, so they wait for the next look.
+        let (catalogue, mut newest) = (self.handle.databases().watch(&DatabaseName::catalogue()), Slot::ZERO);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let (mut seen, mut followed_at) = (self.recent.borrow().last, Instant::now());
         loop {
@@ -180,15 +182,15 @@ impl FeedTask {
             } else if followed_at.elapsed() > KEPT_FOR {
                 return None;
             }
-            progress.mark_unchanged();
-            let newest = self.handle.databases().last_entry(&self.key.db);
+            newest = newest.max(*entries.borrow_and_update());
             if newest > seen {
                 seen = self.read(newest).await.ok()?;
                 continue;
             }
             tokio::select! {
-                changed = progress.changed() => changed.ok()?,
+                changed = entries.changed() => changed.ok()?,
                 _ = look.tick() => {
+                    newest = newest.max(*catalogue.borrow());
                     self.handle.note_local_read();
                     self.recent.send_if_modified(|recent| {
                         recent.drop_old();

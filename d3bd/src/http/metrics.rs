@@ -175,6 +175,13 @@ fn state(page: &mut Page, cluster: &ClusterInfo) {
         page.gauge("d3b_backup_age_seconds", "Every write that is older can be restored.", backup.age_ms / 1_000);
         page.gauge("d3b_backup_failing", "1 while a step of the backup fails.", backup.problem.is_some().into());
     }
+    let sinks = cluster.sinks.unwrap_or_default();
+    page.gauge("d3b_sinks", "Webhooks to which the cluster sends changes.", sinks.count);
+    page.gauge("d3b_sinks_failing", "Sinks whose last attempt has failed.", sinks.failing);
+    page.gauge("d3b_sinks_paused", "Sinks that an admin or a restore has paused.", sinks.paused);
+    page.gauge("d3b_sink_backlog_bytes", "The largest backlog of a sink.", sinks.backlog_bytes);
+    page.gauge("d3b_sink_backlog_age_seconds", "The oldest change in a backlog.", sinks.backlog_age_ms / 1_000);
+    page.gauge("d3b_sink_gaps", "How often the sinks have told their receivers of missing changes.", sinks.gaps);
     let name = "d3b_certificate_expiry_timestamp_seconds";
     page.begin(name, "gauge", "When the certificate expires.");
     for certificate in &cluster.certificates {

@@ -56,6 +56,7 @@ mod server;
 mod service;
 mod shape;
 mod shape_token;
+mod sinks;
 mod statement;
 mod streams;
 mod tls;

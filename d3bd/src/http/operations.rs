@@ -7,13 +7,19 @@ use warp::reply::Response;
 
 use super::call::{Call, json, respond, with_slot};
 use super::metrics::text;
+use super::sinks;
 
 /// How many databases are shown at most with what SQLite finds wrong with them.
 const COMPLAINTS_MAX: usize = 100;
 
+fn cluster_with_sinks(call: &Call) -> ClusterInfo {
+    let cluster = call.handle().cluster();
+    ClusterInfo { sinks: sinks::summary(&call.shared.sinks.borrow(), d3b::time::now_ms()), ..cluster }
+}
+
 /// `GET /v1/cluster`.
 pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
-    let mut cluster = call.handle().cluster();
+    let mut cluster = cluster_with_sinks(call);
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| call.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
     cluster.complaints = complaints.into_iter().filter(|(db, _)| may_read(db)).take(COMPLAINTS_MAX).collect();
@@ -58,7 +64,7 @@ pub(crate) async fn livez(_call: &Call) -> Result<Response, Problem> {
 
 /// `GET /metrics`: measurements for Prometheus.
 pub(crate) async fn metrics(call: &Call) -> Result<Response, Problem> {
-    let text = text(&call.handle().cluster(), &call.handle().admin().measurements(), &call.shared.requests);
+    let text = text(&cluster_with_sinks(call), &call.handle().admin().measurements(), &call.shared.requests);
     Ok(respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text))
 }
 

@@ -35,7 +35,7 @@ static OF_CONNECTION: [HeaderName; 6] =
 /// How long another replica may take to say whether it would answer.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The routes that write to the catalogue, and name no database.
-const OF_CATALOGUE: [&str; 4] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore"];
+const OF_CATALOGUE: [&str; 5] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore", "/v1/sinks"];
 /// How many connections are kept for the next requests.
 const IDLE_MAX: usize = 64;
 

@@ -9,11 +9,13 @@ use d3b::api::access::{
 };
 use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
 use d3b::api::history::ClusterHistory;
+use d3b::api::sinks::{SinkChanged, SinkList, SinkPause};
 use d3b::api::{
     AddReplica, Begun, Cancelled, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList, DebugInfo,
     LogEntryInfo, LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome, Restore, Schema,
     SlotAnswer, Snapshotted, TransferRequest, Verified, Version,
 };
+use d3b::sink::SinkTarget;
 use d3b::{Code, Problem, Role};
 use hyper::header::{ALLOW, HeaderValue};
 use hyper::{Method, StatusCode};
@@ -26,7 +28,7 @@ use super::operation::{Content, Parameter, ParameterKind, Route, delete, get, pa
 use super::parameters::segment;
 use super::{
     accounts, admin, backup, changes, cluster, console, db, hrana, log, media, openapi, operations, problem, query,
-    raw, shape, statement, transactions,
+    raw, shape, sinks, statement, transactions,
 };
 
 use Permission::{Account, Admin, Nothing, Owner};
@@ -177,6 +179,13 @@ pub(super) const ROUTES: &[Route] = &[
     post("/v1/db/{db}/shape", Permission::Shape, "Read a subset of a shape", handler!(shape::get, 0))
         .with(&[SHAPE]).ignoring_query().takes(json!(AnyObject)).returns(200, json!(AnyObject)),
     get("/v1/db/{db}/requests/{key}", READ, "Find the outcome of a write by its idempotency key", handler!(db::outcome, 0, 1), json!(RequestOutcome)).with(&[LEVEL, TIMEOUT]),
+
+    post("/v1/db/{db}/sinks", Admin, "Send the changes of a database to a webhook from now on", handler!(sinks::add, 0))
+        .with(&[TIMEOUT]).takes(json!(SinkTarget)).returns(201, json!(SinkChanged)),
+    get("/v1/sinks", Admin, "List the sinks with their backlogs", handler!(sinks::list), json!(SinkList))
+        .with(&[&[parameter("db", ParameterKind::Text, "Only sinks of this database")], LEVEL, TIMEOUT]),
+    patch("/v1/sinks/{id}", Admin, "Pause a sink, or let it go on", handler!(sinks::pause, 0)).with(&[TIMEOUT]).takes(json!(SinkPause)).returns(200, json!(SinkChanged)),
+    delete("/v1/sinks/{id}", Admin, "Remove a sink", handler!(sinks::remove, 0)).with(&[TIMEOUT]).returns(200, json!(SinkChanged)),
 
     get("/v1/log", Account, "List entries of the log", handler!(log::list), json!(LogPage))
         .with(&[&[

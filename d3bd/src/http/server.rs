@@ -31,13 +31,15 @@ use super::routes::ROUTES;
 use super::service::{AcceptedClient, HEADER_BYTES_MAX, Layer};
 use super::tls::{Securing, Spoken};
 use super::upgrade::Upgrade;
-use super::{hrana, http2};
+use super::{hrana, http2, sinks};
 use d3b_replica::client::ClientLink;
 use d3b_replica::tls::Certificates;
 use d3b_replica::{Handle, PeerStream, Shares};
 
 /// If a client may open fewer further connections than this, or than a quarter of all, each new one closes an idle one.
 const SPARE_MAX: u64 = 1_024;
+/// How many connections sinks may have to their receivers, if the process may open enough files.
+const SINK_CONNECTIONS_MAX: u64 = 2_048;
 /// How many connections are refused with an answer at a time. Further ones are closed without an answer.
 const REFUSALS_MAX: usize = 64;
 /// [`LINGER`] while the daemon stops: idle clients would otherwise delay the end.
@@ -77,8 +79,11 @@ pub async fn serve(
     drain: watch::Receiver<bool>,
 ) {
     let mut relayed = handle.relay().take_relayed();
-    let connections_max = handle.clients_max();
+    let connections_max = handle.admin().clients_max();
+    let (known_sinks, sinks) = watch::channel(Vec::new());
+    let sending = sinks::run(handle.clone(), known_sinks, SINK_CONNECTIONS_MAX.min(connections_max / 2), drain.clone());
     let shared = Shared {
+        sinks,
         gate: Arc::new(Gate::new(handle.clone(), options.insecure)),
         handle,
         upload_max: options.upload_max,
@@ -100,6 +105,7 @@ pub async fn serve(
         keep_alive: options.keep_alive,
         tasks: JoinSet::new(),
     };
+    server.tasks.spawn(sending);
     let mut draining = pin!(draining(drain));
     let mut logged = None;
     let mut securing = Securing::new();

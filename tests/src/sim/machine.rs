@@ -436,6 +436,7 @@ impl StandInData {
             }
             Operation::Access(_)
             | Operation::KeepChanges { .. }
+            | Operation::Sink(_)
             | Operation::Script { .. }
             | Operation::Catalogue(
                 CatalogueChange::RawUpload { .. }
@@ -512,7 +513,11 @@ fn bytes_of(operation: &Operation) -> u64 {
     match operation {
         Operation::Sql { statements, .. } => 100 * statements.iter().filter(|it| it.sql != DELETE).count() as u64,
         Operation::Transaction(transaction) => 100 * transaction.steps.len() as u64,
-        Operation::Access(_) | Operation::KeepChanges { .. } | Operation::Script { .. } | Operation::Catalogue(_) => 0,
+        Operation::Access(_)
+        | Operation::KeepChanges { .. }
+        | Operation::Script { .. }
+        | Operation::Catalogue(_)
+        | Operation::Sink(_) => 0,
     }
 }
 

@@ -171,8 +171,8 @@ pub(crate) fn refusal(
         }
     };
     let may = match operation {
-        // It has rules of its own, see `check_author`.
-        Operation::Access(_) => true,
+        // They have rules of their own, see `check_author` and `check_admin`.
+        Operation::Access(_) | Operation::Sink(_) => true,
         _ if operation.may_concern_any() => rights.include_everywhere(Role::Admin),
         _ => rights.include(Role::Writer, &operation.subject()),
     };
@@ -195,7 +195,12 @@ fn check_author(catalogue: &Database, author: Option<&Author>, change: &AccessCh
         | AccessChange::DeleteAccount { .. } => None,
     };
     let is_own = own.is_some() && account_of(author) == own;
-    if is_own || author_rights(catalogue, author)?.include_everywhere(Role::Admin) {
+    if is_own { Ok(()) } else { check_admin(catalogue, author) }
+}
+
+/// Checks that an author is an admin of all databases.
+pub(crate) fn check_admin(catalogue: &Database, author: Option<&Author>) -> Result<(), OperationError> {
+    if author_rights(catalogue, author)?.include_everywhere(Role::Admin) {
         return Ok(());
     }
     refuse(Code::Forbidden, "only an admin of all databases may do this")
@@ -326,7 +331,7 @@ pub(crate) fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountN
     AccountName::new(row.get::<_, String>(column)?).map_err(|error| broken(column, error))
 }
 
-fn encode(value: &impl serde::Serialize) -> Vec<u8> {
+pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).expect("it is made of what postcard can write")
 }
 
@@ -335,6 +340,6 @@ pub(crate) fn rights_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Rights
     postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| broken(column, error))
 }
 
-fn broken(column: usize, error: impl std::error::Error + Send + Sync + 'static) -> rusqlite::Error {
+pub(crate) fn broken(column: usize, error: impl std::error::Error + Send + Sync + 'static) -> rusqlite::Error {
     rusqlite::Error::FromSqlConversionFailure(column, rusqlite::types::Type::Blob, error.into())
 }

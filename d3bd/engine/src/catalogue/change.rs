@@ -126,7 +126,7 @@ impl CatalogueWork {
             Gathered::Refused(rejection) => Err(rejection),
             Gathered::Complete(backup) => {
                 let (from, names) = backup.open()?;
-                let rows = |to: &mut Database| super::restore(to, &from, &names, entry.keyed.key.as_str(), entry.slot);
+                let rows = |to: &mut Database| super::restore(to, &from, &names, entry);
                 let files = |work: &mut CatalogueWork, _: &Database, made: &_| {
                     backup.install(&work.directory, entry.slot, made).map(|()| None)
                 };

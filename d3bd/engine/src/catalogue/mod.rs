@@ -13,6 +13,7 @@ pub(crate) mod install;
 mod restore;
 pub(crate) mod revoked;
 pub(crate) mod serials;
+pub(crate) mod sinks;
 
 use std::collections::BTreeMap;
 
@@ -111,9 +112,9 @@ const TABLES: &str = "
     );
 ";
 
-/// Whether a definition is one of [`TABLES`], or the empty one of an automatic index.
+/// Whether a definition is one of [`TABLES`], [`sinks::TABLE`], or the empty one of an automatic index.
 pub(crate) fn is_own(sql: &str) -> bool {
-    sql.is_empty() || TABLES.split(';').any(|made| made.trim() == sql)
+    sql.is_empty() || sql == sinks::TABLE || TABLES.split(';').any(|made| made.trim() == sql)
 }
 
 /// A change whose rows are written. The database's file must still be created, if `made`.
@@ -181,7 +182,7 @@ fn owner_of(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Optio
     Ok(statement.query_row([name.as_str()], |row| row.get(0)).optional()?.flatten())
 }
 
-fn id_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<DatabaseId> {
+pub(crate) fn id_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<DatabaseId> {
     row.get_ref(column)?.as_str()?.parse().map_err(|error: d3b::InvalidId| {
         rusqlite::Error::FromSqlConversionFailure(column, rusqlite::types::Type::Text, error.into())
     })
@@ -225,6 +226,7 @@ pub(crate) fn change(
             access::check_may_replace(catalogue, entry.author, name, owner_of(catalogue, name)?.as_deref())?;
             catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
             record_dropped(catalogue, id, slot)?;
+            sinks::note_dropped(catalogue, name, slot)?;
             Ok(Changed { id, name: name.clone(), replaced: Some(id), made: false, result: None })
         }
         CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
@@ -295,9 +297,9 @@ pub(crate) fn restore(
     catalogue: &mut Database,
     from: &Connection,
     files: &BTreeMap<DatabaseId, DatabaseName>,
-    unique: &str,
-    slot: Slot,
+    entry: Entry<'_>,
 ) -> Result<BTreeMap<DatabaseId, DatabaseId>, OperationError> {
+    let (unique, slot) = (entry.keyed.key.as_str(), entry.slot);
     check_empty(catalogue)?;
     let foreign = |detail: String| Rejection::new(Code::BadRequest, detail);
     let value = |row: &rusqlite::Row<'_>, column| row.get::<_, rusqlite::types::Value>(column);
@@ -333,6 +335,7 @@ pub(crate) fn restore(
     }
     requests::restore(from, catalogue)?;
     access::restore(from, catalogue)?;
+    sinks::restore(from, catalogue, entry)?;
     Ok(made)
 }
 
@@ -424,6 +427,7 @@ fn raw_delete(
     access::check_may_replace(catalogue, entry.author, &name, owner.as_deref())?;
     let id = live(catalogue, &name)?.ok_or_else(|| not_found(&name))?;
     record_dropped(catalogue, id, slot)?;
+    sinks::note_dropped(catalogue, &name, slot)?;
     Ok(Changed { id, name, replaced: Some(id), made: false, result: Some(result) })
 }
 

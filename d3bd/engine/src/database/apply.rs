@@ -21,7 +21,7 @@ use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, r
 use d3b_sqlite::{random, vfs};
 
 use crate::catalogue;
-use crate::catalogue::access;
+use crate::catalogue::{access, sinks};
 use crate::database::Database;
 use crate::database::changed_rows::Collector;
 use crate::database::fingerprint::Fingerprint;
@@ -80,6 +80,10 @@ pub(crate) fn execute(
         Operation::Access(change) => {
             let changed = atomically(database, entry, false, |catalogue| access::change(catalogue, entry, change));
             return conclude_sql(database, entry, changed, &access::describe(change));
+        }
+        Operation::Sink(change) => {
+            let changed = atomically(database, entry, false, |catalogue| sinks::change(catalogue, entry, change));
+            return conclude_sql(database, entry, changed, &sinks::describe(change));
         }
         Operation::KeepChanges { keep, .. } => {
             let set = |database: &mut Database| changes::set_kept(database, entry.slot, *keep);

@@ -28,6 +28,7 @@ mod quick;
 pub mod release;
 pub mod scrub;
 pub mod shape;
+mod sinks;
 pub mod snapshot;
 mod summaries;
 #[cfg(test)]
@@ -64,6 +65,7 @@ pub use inspect::Inspection;
 pub(crate) use pool::failed;
 pub use pool::timed_out;
 pub use progress::{CommitProgress, Demand};
+pub use sinks::{SinkPage, SinkReader};
 
 /// How long a read without a deadline waits for a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);

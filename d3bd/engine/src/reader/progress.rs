@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use d3b::{DatabaseId, DatabaseName, Slot};
 use foldhash::HashMap;
-use xxhash_rust::xxh3::xxh3_64;
 
 /// What the engine and its readers tell each other. No call blocks, unless it says so.
 #[derive(Default)]
@@ -15,13 +14,15 @@ pub struct CommitProgress {
     queued: AtomicU64,
     /// A copy of [`Overview::committed`], so that most reads need no lock.
     committed: AtomicU64,
-    /// The last entry that the engine has taken for any database whose name has a certain hash.
-    last_entries: [[AtomicU64; 32]; 32],
     lags: Mutex<Lags>,
     published: Condvar,
     /// Called when a read asks for work that was put off.
     on_asked: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    on_entry: OnceLock<OnEntry>,
 }
+
+/// Is told the database and the slot of each entry that the engine takes.
+type OnEntry = Box<dyn Fn(&DatabaseName, Slot) + Send + Sync>;
 
 /// What a read needs of the entries up to some slot.
 #[derive(Debug, Clone, Copy)]
@@ -80,21 +81,6 @@ impl CommitProgress {
     /// The last entry that the engine has taken. A later read that waits for it sees at least what any read has seen by now.
     pub fn queued(&self) -> Slot {
         Slot(self.queued.load(Ordering::Acquire))
-    }
-
-    /// No entry that the engine has taken after this slot concerns the database. An entry of the catalogue may concern any.
-    pub fn last_entry(&self, db: &DatabaseName) -> Slot {
-        let last = |db| self.last_entry_of(db).load(Ordering::Acquire);
-        Slot(last(db).max(last(&DatabaseName::catalogue())))
-    }
-
-    pub(crate) fn set_last_entry(&self, db: &DatabaseName, slot: Slot) {
-        self.last_entry_of(db).store(slot.0, Ordering::Release);
-    }
-
-    fn last_entry_of(&self, db: &DatabaseName) -> &AtomicU64 {
-        let all = self.last_entries.as_flattened();
-        &all[xxh3_64(db.as_str().as_bytes()) as usize % all.len()]
     }
 
     /// The last entry that the engine has reported on. No answer of this replica was for a later one.
@@ -165,6 +151,15 @@ impl CommitProgress {
     /// [`Engine::next_job`](crate::Engine::next_job). The callback must not block.
     pub fn set_on_asked(&self, on_asked: impl Fn() + Send + Sync + 'static) {
         self.on_asked.get_or_init(|| Box::new(on_asked));
+    }
+
+    /// Sets the callback that learns the database and the slot of each entry, before that is applied. It must not block.
+    pub fn set_on_entry(&self, on_entry: impl Fn(&DatabaseName, Slot) + Send + Sync + 'static) {
+        self.on_entry.get_or_init(|| Box::new(on_entry));
+    }
+
+    pub(crate) fn note_entry(&self, db: &DatabaseName, slot: Slot) {
+        self.on_entry.get().inspect(|on_entry| on_entry(db, slot));
     }
 
     pub(crate) fn set_queued(&self, slot: Slot) {

@@ -66,7 +66,7 @@ impl Router {
         let mut entry = QueuedEntry::new(chosen, command);
         entry.refusal = self.revoked.judge(&self.catalogue, entry.entry())?;
         let (name, progress) = (entry.operation().database(), scheduler.readers.progress());
-        progress.set_last_entry(&name, slot);
+        progress.note_entry(&name, slot);
         let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
         let is_changing = first_change.is_some() && progress.last_in_catalogue(&name) >= first_change;
         if !is_changing || planted::breaks(Planted::WaitingChangePassed) {

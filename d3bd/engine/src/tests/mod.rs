@@ -29,6 +29,7 @@ mod scripts;
 mod scrub;
 mod serials;
 mod shapes;
+mod sinks;
 mod slow;
 mod snapshot;
 mod transactions;
@@ -456,6 +457,7 @@ pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation
         | Operation::Transaction(_)
         | Operation::Access(_)
         | Operation::KeepChanges { .. }
+        | Operation::Sink(_)
         | Operation::Script { .. } => operation,
     }
 }

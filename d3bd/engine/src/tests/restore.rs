@@ -25,7 +25,7 @@ fn old_cluster() -> Lab {
 }
 
 /// Backs up a lab, and stores the files as blobs of another lab.
-fn back_up(from: &mut Lab, to: &mut Lab) -> BlobReference {
+pub(super) fn back_up(from: &mut Lab, to: &mut Lab) -> BlobReference {
     let source = from.engine().begin_snapshot().unwrap();
     let directory = directory_in_memory();
     let path = |id: DatabaseId| directory.path().join(id.to_string());
@@ -42,7 +42,7 @@ fn back_up(from: &mut Lab, to: &mut Lab) -> BlobReference {
     to.blob(&manifest.encode())
 }
 
-fn restore(manifest: BlobReference) -> Operation {
+pub(super) fn restore(manifest: BlobReference) -> Operation {
     Operation::Catalogue(CatalogueChange::Restore { manifest })
 }
 

@@ -212,3 +212,14 @@ fn entries_that_are_applied_again_are_judged_as_before() {
     let of_shop = |all: Vec<(DatabaseId, Slot, Fingerprint)>| all.into_iter().find(|(id, ..)| *id == shop);
     assert_eq!(of_shop(lab.fingerprints()), of_shop(fingerprints));
 }
+
+#[test]
+fn only_an_admin_of_all_databases_changes_sinks() {
+    let mut lab = guarded();
+    let known = lab.last();
+    lab.append_by("ann", password("ann"), known, super::sinks::add("shop", "http://a"));
+    lab.append_by("root", password("root"), known, super::sinks::add("shop", "http://a"));
+    let applied = lab.catch_up(10);
+    check_code(&applied[0], Code::Forbidden);
+    results(&applied[1]);
+}

@@ -25,6 +25,12 @@ pub struct AdminApi<'h> {
 }
 
 impl AdminApi<'_> {
+    /// How many connections of clients are served at a time.
+    #[must_use]
+    pub fn clients_max(self) -> u64 {
+        self.handle.parts().clients_max
+    }
+
     /// Makes every applied entry durable in the databases of this replica, and returns the last durable slot.
     ///
     /// # Errors

@@ -186,12 +186,6 @@ impl DatabaseApi<'_> {
             .await
     }
 
-    /// No entry that this replica has after this slot concerns the database.
-    #[must_use]
-    pub fn last_entry(self, db: &DatabaseName) -> Slot {
-        self.handle.parts().readers.progress().last_entry(db)
-    }
-
     /// Checks a shape against the schema.
     ///
     /// # Errors

@@ -29,6 +29,8 @@ pub(super) struct Limits {
     /// Media files that are read from the bucket, and those that are sent there. Each needs a thread and some MiB of memory.
     pub bucket_reads: Shares,
     pub bucket_uploads: Shares,
+    /// Reads of changes for sinks. Each may need the memory of a large entry.
+    pub sink_reads: Shares,
     pub backup: OneAtATime,
     pub restore: OneAtATime,
     pub log_check: OneAtATime,
@@ -47,6 +49,7 @@ impl Default for Limits {
             stores: Shares::new("places for requests to the store of the backup", 4),
             bucket_reads: Shares::new("places for reads from the bucket", 128),
             bucket_uploads: Shares::new("places for uploads to the bucket", 32),
+            sink_reads: Shares::new("places for reads of sinks", 8),
             backup: OneAtATime::default(),
             restore: OneAtATime::default(),
             log_check: OneAtATime::default(),

@@ -17,8 +17,10 @@ mod reads;
 mod relay;
 mod running;
 pub(crate) mod sampler;
+mod sinks;
 mod transactions;
 mod upload;
+mod watchers;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,8 +68,11 @@ pub use media::MediaFile;
 use members::MemberApi;
 use relay::RelayApi;
 use running::{StatementKind, StatementList};
+use sinks::SinkApi;
+pub use sinks::SinkSlots;
 use transactions::{TransactionApi, WeakHandle};
 pub use upload::BlobUpload;
+use watchers::EntryWatchers;
 
 /// How long requests wait for the repair of a database after it was found damaged.
 const REPAIR_MAX: Duration = Duration::from_secs(5);
@@ -234,6 +239,7 @@ struct Inner {
     local_read_due: AtomicU64,
     limits: Limits,
     staged: Arc<Mutex<backup::StagedFiles>>,
+    watchers: Arc<Mutex<EntryWatchers>>,
 }
 
 /// Sends requests to the replica. It reads and writes by itself, and has a type for each other group of requests.
@@ -250,7 +256,9 @@ impl Handle {
         let next_ticket = AtomicU64::new(parts.incarnation >> 1);
         let running = StatementList::new(parts.slow);
         let (local_read_due, limits, staged) = Default::default();
-        let handle = Handle { inner: Arc::new(Inner { parts, running, next_ticket, local_read_due, limits, staged }) };
+        let watchers = EntryWatchers::of(parts.readers.progress());
+        let inner = Inner { parts, running, next_ticket, local_read_due, limits, staged, watchers };
+        let handle = Handle { inner: Arc::new(inner) };
         handle.parts().transactions.start(WeakHandle(Arc::downgrade(&handle.inner)));
         handle
     }
@@ -258,12 +266,6 @@ impl Handle {
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.parts().replica
-    }
-
-    /// How many connections of clients are served at a time.
-    #[must_use]
-    pub fn clients_max(&self) -> u64 {
-        self.parts().clients_max
     }
 
     pub fn backups(&self) -> BackupApi<'_> {
@@ -292,6 +294,10 @@ impl Handle {
 
     pub fn relay(&self) -> RelayApi<'_> {
         RelayApi { handle: self }
+    }
+
+    pub fn sinks(&self) -> SinkApi<'_> {
+        SinkApi { handle: self }
     }
 
     pub fn transactions(&self) -> TransactionApi<'_> {

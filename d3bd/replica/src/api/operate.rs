@@ -62,6 +62,7 @@ impl Handle {
             replicas: replicas.collect(),
             damaged: damaged.into_iter().map(|(id, problem)| DamagedDatabase { id: id.to_string(), problem }).collect(),
             backup: parts.backup.status(),
+            sinks: None,
             media_problem: parts.blobs.bucket().and_then(|bucket| bucket.problem().clone()),
             complaints: parts.readers.all_complaints(),
             divergent: status.divergences.iter().map(crate::describe::divergence).collect(),

@@ -56,7 +56,7 @@ impl Oracle {
                     Some(file) => compare(&open(file), operation, outcome),
                 },
                 Operation::KeepChanges { .. } => Ok(()),
-                Operation::Transaction(_) | Operation::Access(_) | Operation::Script { .. } => {
+                Operation::Transaction(_) | Operation::Access(_) | Operation::Script { .. } | Operation::Sink(_) => {
                     unreachable!("logs that are compared with plain SQLite have none")
                 }
                 Operation::Catalogue(change) => {
