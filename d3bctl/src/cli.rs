@@ -14,11 +14,13 @@ pub mod examples;
 mod globals;
 mod local;
 mod login;
+mod sinks;
 
 pub use diagnosis::{DebugCommand, Requests};
 pub use globals::{Color, Format, Globals, LevelName, given};
 pub use local::{ContextCommand, ContextName, LocalCommand};
 pub use login::{LoginArguments, LoginCommand};
+pub use sinks::{SinkAdd, SinkCommand, SinkFormatName, SinkId};
 pub use sql::{Import, ImportFormat, Migrate, Query, ShellArguments, Watch};
 
 /// The command line of d3b, a RESTful distributed database server.
@@ -73,6 +75,9 @@ pub enum RemoteCommand {
     Migrate(Migrate),
     /// Follow the rows that writes change in a database
     Watch(Watch),
+    /// Send the rows that writes change to webhooks
+    #[command(subcommand)]
+    Sink(SinkCommand),
     /// Store and fetch the media files of a database
     #[command(subcommand)]
     Media(MediaCommand),

@@ -44,6 +44,7 @@ mod scripts;
 mod shapes;
 mod shares;
 mod shell;
+mod sinks;
 mod slow;
 mod supervised;
 mod tls;

@@ -33,6 +33,17 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "sink add",
+        &[
+            "d3bctl sink add shop http://127.0.0.1:9/changes",
+            "d3bctl sink add shop http://127.0.0.1:9/users --table users --format debezium --header 'X-Key: 7f3a'",
+        ],
+    ),
+    ("sink list", &["d3bctl sink list"]),
+    ("sink pause", &["d3bctl sink pause 17"]),
+    ("sink resume", &["d3bctl sink resume 17"]),
+    ("sink remove", &["d3bctl sink remove 17"]),
+    (
         "media put",
         &["d3bctl media put shop cat.jpg", "d3bctl media put shop cat.jpg --sql 'INSERT INTO pics VALUES(?)' cat.jpg"],
     ),

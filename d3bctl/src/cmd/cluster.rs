@@ -86,7 +86,8 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
             if own == counts { "its databases are not compared yet".to_owned() } else { format!("{counts} counts") };
         format!("replica {id} has SQLite {own} and relays its requests: {reason}")
     });
-    relaying.chain(lines.into_iter().flatten()).chain(cluster.backup.iter().map(ToString::to_string)).collect()
+    let outward = cluster.backup.iter().map(ToString::to_string).chain(cluster.sinks.iter().map(ToString::to_string));
+    relaying.chain(lines.into_iter().flatten()).chain(outward).collect()
 }
 
 /// Completes a sentence that begins with the name of the replica: when the first of its certificates expires.

@@ -21,6 +21,7 @@ mod query;
 mod requests;
 mod script;
 mod shell;
+mod sinks;
 mod status;
 mod watch;
 
@@ -68,6 +69,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Dump(arguments) => dump::run(arguments, session, output),
         RemoteCommand::Migrate(arguments) => migrate::run(arguments, session, output),
         RemoteCommand::Watch(arguments) => watch::run(arguments, session, output),
+        RemoteCommand::Sink(command) => sinks::run(command, session, output),
         RemoteCommand::Media(MediaCommand::Put(arguments)) => media::put::run(arguments, session, output),
         RemoteCommand::Media(MediaCommand::Get(arguments)) => media::get::run(arguments, session),
         RemoteCommand::Media(MediaCommand::List(arguments)) => media::list(&arguments.db, session, output),

@@ -83,6 +83,7 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     let ready = ask(&["readyz"]);
     status.ready = ready.is_ok();
     let link = cluster.replicas.iter().find_map(|replica| Some(replica.link.as_ref()?.problem.clone()));
+    let sinks = cluster.sinks.filter(|sinks| sinks.failing + sinks.paused > 0).map(|sinks| sinks.to_string());
     status.problem = match (ready, status.damaged) {
         (Err(error), _) if error.problem().is_some_and(|it| it.code == Code::NoQuorum) && link.is_some() => link,
         (Err(error), _) => Some(cause(&error)),
@@ -90,7 +91,7 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
         (_, 0) if cluster.media_problem.is_some() => {
             cluster.media_problem.map(|it| format!("the bucket for media fails: {it}"))
         }
-        (_, 0) => cluster.backup.filter(|backup| backup.is_late()).map(|backup| backup.to_string()).or(link),
+        (_, 0) => cluster.backup.filter(|backup| backup.is_late()).map(|backup| backup.to_string()).or(link).or(sinks),
         (_, 1) => Some("a database is damaged: see d3bctl cluster status".to_owned()),
         (_, several) => Some(format!("{several} databases are damaged: see d3bctl cluster status")),
     };
