@@ -169,7 +169,10 @@ fn a_token_for_shapes_opens_nothing_else() {
     let mut client = ShapeClient::new(&format!("table=t&token={token}"));
     assert_eq!(client.catch_up(replica), json!([{ "id": 1, "owner": "ann" }]));
     let first = "/v1/db/shop/shape?offset=-1&table=t";
-    assert!(with(&token, first).expect(200).header("cache-control").is_some_and(|kept| kept.starts_with("private")));
+    let answer = with(&token, first).expect(200);
+    assert!(answer.header("cache-control").is_some_and(|kept| kept.starts_with("private")));
+    assert!(answer.header("vary").is_some_and(|names| names.contains("authorization")));
+    replica.get(&client.next_path("&subset__where=secret")).expect_problem(Code::SqlError);
     for path in
         ["db/shop/shape?offset=-1&table=other", "db/shop/query?sql=SELECT+1", "db/shop/changes", "tokens", "log"]
     {

@@ -119,9 +119,9 @@ impl Caller {
         }
     }
 
-    /// Who has a share of what is limited.
+    /// Who has a share of what is limited. The visitors of a page all have tokens of one account, so they count by their addresses.
     pub(crate) fn client(&self) -> Client {
-        Client::of(&self.author.identity, self.sender.address)
+        Client::of(if self.grants.is_some() { &Identity::Anyone } else { &self.author.identity }, self.sender.address)
     }
 
     /// Whether the caller sees and cancels the requests of an identity: its own, and as an admin all.

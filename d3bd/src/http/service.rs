@@ -218,7 +218,7 @@ impl Layer {
             Err(problem) => return problem::response(problem),
         };
         let rights = (operation.need != Permission::Nothing).then(|| caller.rights().clone());
-        let known = ClientRequest::new(head.request_id.clone(), caller.author(), rights, link);
+        let known = ClientRequest::new(head.request_id.clone(), caller.author(), caller.client(), rights, link);
         let mut call = Call::new(Arc::clone(&self.shared), Arc::clone(head), (caller, operation.need), body);
         client::serve(known, async {
             let handle = &self.shared.handle;

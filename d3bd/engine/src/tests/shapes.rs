@@ -176,6 +176,8 @@ fn what_cannot_follow_begins_anew() {
         let mut lab = lab_with(&["CREATE TABLE t(x)", "INSERT INTO t VALUES(1), (2)"]);
         let [mut copying, mut following] = [(); 2].map(|()| LiveCopy::new(&mut lab, "shop", &shape("t", "")).unwrap());
         copying.step(&mut lab).unwrap();
+        let ahead = ShapeOffset::Following(lab.engine().queued().next());
+        assert_eq!(copying.page(&mut lab, &ahead, 1).unwrap_err().code, Code::SlotCompacted);
         while !following.step(&mut lab).unwrap() {}
         operations.iter().for_each(|operation| drop(lab.one(operation.clone())));
         for mut copy in [copying, following] {
@@ -217,7 +219,10 @@ fn a_grant_hides_other_rows_and_columns() {
     assert_eq!(read(shape("t", "")).unwrap(), [("1".to_owned(), 2), ("3".to_owned(), 2)]);
     assert_eq!(read(shape("t", "data ->> 0 = 3 OR id = 2")).unwrap(), [("3".to_owned(), 2)]);
     let subset = |order: &str| Some(Subset { order: order.to_owned(), limit: Some(1), ..Subset::default() });
-    assert_eq!(read(Shape { subset: subset("id DESC"), ..shape("t", "") }).unwrap(), [("3".to_owned(), 2)]);
+    assert_eq!(
+        read(Shape { subset: subset("abs(id) DESC NULLS LAST, data"), ..shape("t", "") }).unwrap(),
+        [("3".to_owned(), 2)]
+    );
     for hidden in [
         shape("t", "secret = 's'"),
         Shape { columns: vec!["secret".to_owned()], ..shape("t", "") },

@@ -58,8 +58,7 @@ impl ClientLink {
 
 impl ClientRequest {
     #[must_use]
-    pub fn new(id: String, author: Author, rights: Option<Rights>, link: ClientLink) -> ClientRequest {
-        let client = Client::of(&author.identity, author.address);
+    pub fn new(id: String, author: Author, client: Client, rights: Option<Rights>, link: ClientLink) -> ClientRequest {
         ClientRequest { id, author, rights, client, link }
     }
 
@@ -75,9 +74,8 @@ pub fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> impl F
 
 /// Does work that outlives the request of this task. It uses the shares of the same client.
 pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
-    let author = current().map_or_else(|| Author::anyone(None), |request| request.author.clone());
     // The kernel never reports a negative socket as closed.
-    serve(ClientRequest::new(String::new(), author, None, ClientLink::new(-1)), work)
+    serve(ClientRequest::new(String::new(), Author::anyone(None), current_client(), None, ClientLink::new(-1)), work)
 }
 
 /// The request of this task.

@@ -124,7 +124,8 @@ fn write_value(out: &mut Vec<u8>, value: &Value) {
 fn type_of(column: &ShapeColumn) -> &str {
     match column.declared_type.split('(').next().unwrap_or_default().trim() {
         _ if column.is_boolean() => "bool",
-        "bool" | "int2" | "int4" | "int8" => "integer",
+        "bool" => "integer",
+        declared if declared.contains("int") => "integer",
         "float4" | "float8" => "real",
         "jsonb" => "json",
         "" => "any",

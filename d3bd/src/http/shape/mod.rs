@@ -13,7 +13,7 @@ use d3b::shape::{Shape, ShapeGrant, ShapeOffset};
 use d3b::{AccountName, Code, DatabaseName, Problem, Role, Slot};
 use d3b_replica::{Level, ReadOptions, ShapePage, ShapePlan};
 use hyper::StatusCode;
-use hyper::header::{IF_NONE_MATCH, VARY};
+use hyper::header::IF_NONE_MATCH;
 use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
@@ -45,7 +45,7 @@ pub(crate) async fn get(db: DatabaseName, call: &mut Call) -> Result<Response, P
     let result = answer(&request, call).await;
     match (result, &request.handle) {
         // The client shows no errors of its later requests, but begins anew. If the cause stays, the first request tells it.
-        (Err(problem), Some(handle)) if request.slot().is_some() && ends_copy(&problem) => {
+        (Err(problem), Some(handle)) if request.slot().is_some() && ends_copy(&problem, &request.shape) => {
             let mut response = respond(StatusCode::CONFLICT, "application/json", must_refetch(&problem));
             set_header(&mut response, "electric-handle", &handle.successor().to_string());
             set_header(&mut response, "cache-control", "no-store");
@@ -59,10 +59,10 @@ pub(crate) async fn get(db: DatabaseName, call: &mut Call) -> Result<Response, P
     }
 }
 
-fn ends_copy(problem: &Problem) -> bool {
+fn ends_copy(problem: &Problem, shape: &Shape) -> bool {
     use Code as C;
     matches!(problem.code, C::SlotCompacted | C::Precondition | C::NotFound | C::DatabaseNotFound)
-        || matches!(problem.code, C::BadRequest | C::SqlError | C::Constraint)
+        || shape.subset.is_none() && matches!(problem.code, C::BadRequest | C::SqlError | C::Constraint)
 }
 
 fn must_refetch(problem: &Problem) -> String {
@@ -107,7 +107,8 @@ async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, Problem
         let kept = format!("{}, {kept}", if is_public { "public" } else { "private" });
         set_header(&mut response, "cache-control", &kept);
     }
-    response.headers_mut().append(VARY, hyper::header::ORIGIN.into());
+    // The next user of the same browser may have another token.
+    set_header(&mut response, "vary", "origin, authorization, cookie");
     Ok(response)
 }
 
@@ -135,13 +136,7 @@ async fn read(
         let options = options(Level::AtLeast(Slot::ZERO));
         call.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
-    let (mut body, mut next, newest) = match read().await {
-        Err(problem) if problem.code == Code::Precondition && request.slot().is_none() => {
-            keep_changes(call, &request.db, problem).await?;
-            read().await?
-        }
-        page => page?,
-    };
+    let (mut body, mut next, newest) = read_keeping(call, &request.db, request.slot().is_none(), read).await?;
 
     let is_up_to_date = !is_copy && next == ShapeOffset::Following(newest);
     match &next {
@@ -189,12 +184,22 @@ async fn read(
     Ok(response)
 }
 
-/// Makes a database keep its changes, if the caller may write to it. `refusal` is the answer otherwise.
-async fn keep_changes(call: &Call, db: &DatabaseName, refusal: Problem) -> Result<(), Problem> {
-    call.caller.check(Role::Writer, db).map_err(|_| refusal)?;
-    let options = call.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[1]]))?;
-    let slot = call.handle().databases().keep_changes(db.clone(), true, options).await?;
-    call.handle().wait_until_fresh(self::options(Level::AtLeast(slot)), Some(db)).await.map(drop)
+/// Runs a read. The first one of a copy makes the database keep its changes, if the caller may write to it.
+async fn read_keeping<T, F: Future<Output = Result<T, Problem>>>(
+    call: &Call,
+    db: &DatabaseName,
+    is_first: bool,
+    read: impl Fn() -> F,
+) -> Result<T, Problem> {
+    match read().await {
+        Err(problem)
+            if problem.code == Code::Precondition && is_first && call.caller.check(Role::Writer, db).is_ok() => {}
+        result => return result,
+    }
+    let write = call.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[1]]))?;
+    let slot = call.handle().databases().keep_changes(db.clone(), true, write).await?;
+    call.handle().wait_until_fresh(options(Level::AtLeast(slot)), Some(db)).await?;
+    read().await
 }
 
 /// Checks the shapes for which an account is to get a token, and makes their databases keep their changes.
@@ -212,12 +217,12 @@ pub(super) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeG
             );
         }
         let shape = Shape { table: table.clone(), grant: Some(grant.clone()), ..Shape::default() };
-        let plan = databases.plan_shape(db.clone(), shape, options(Level::Linearizable)).await?;
+        let plan = Arc::new(databases.plan_shape(db.clone(), shape, options(Level::Linearizable)).await?);
         let at_once = options(Level::AtLeast(Slot::ZERO));
-        match databases.read_shape(db.clone(), Arc::new(plan), ShapeOffset::Now, at_once, |_, _| ()).await {
-            Err(problem) if problem.code == Code::Precondition => keep_changes(call, db, problem).await?,
-            read => read?,
-        }
+        read_keeping(call, db, true, || {
+            databases.read_shape(db.clone(), Arc::clone(&plan), ShapeOffset::Start, at_once, |_, _| ())
+        })
+        .await?;
     }
     Ok(())
 }

@@ -5,6 +5,11 @@ use std::collections::BTreeMap;
 use d3b::sql::{SqlToken, TokenKind, quoted_text, tokens};
 use d3b::{Code, Rejection};
 
+/// The longest expression with its arguments written in, in bytes.
+const EXPRESSION_BYTES_MAX: usize = 128 << 10;
+/// Outside of names, numbers and quotes, an expression has only these signs. SQLite may cut others into tokens differently than we do.
+const OPERATORS: &str = "()+-*/%<>=!&|~,.";
+
 /// Returns SQL that stays within parentheses that are put around it, and reads no table.
 ///
 /// Clients of Electric write for Postgres, so `$1`, `= ANY($1)` and ILIKE are translated. `is_boolean` tells for a name whether it
@@ -15,6 +20,13 @@ pub(super) fn confine(
     is_boolean: impl Fn(&str) -> Option<bool>,
 ) -> Result<String, Rejection> {
     let refuse = |cause: &str| Rejection::new(Code::BadRequest, format!("the expression {cause}"));
+    let too_long = || {
+        let detail = format!("the expression and its parameters have more than {} KiB", EXPRESSION_BYTES_MAX >> 10);
+        Rejection::new(Code::TooLarge, detail)
+    };
+    if arguments.values().map(String::len).sum::<usize>() + sql.len() > EXPRESSION_BYTES_MAX {
+        return Err(too_long());
+    }
     let argument = |token: &SqlToken<'_>| {
         let value = token.text.strip_prefix('$').and_then(|number| arguments.get(number));
         value.ok_or_else(|| refuse(&format!("has no value for {}", token.text)).with_hint("params[1] gives that of $1"))
@@ -32,6 +44,10 @@ pub(super) fn confine(
             TokenKind::Quoted if !is_closed(token.text) => return Err(refuse("has a quote without an end")),
             TokenKind::Word if token.is("SELECT") || token.is("VALUES") || token.is("IN") && !is_before_list() => {
                 return Err(refuse("must not hold a subquery").with_hint("a filter sees one row of one table"));
+            }
+            TokenKind::Other if !token.text.starts_with(|it: char| it.is_ascii_digit() || OPERATORS.contains(it)) => {
+                return Err(refuse(&format!("must not hold {:?}", token.text))
+                    .with_hint("it is SQL of SQLite, with CAST for ::"));
             }
             TokenKind::Word if token.is("ILIKE") => out.push_str("LIKE"),
             TokenKind::Parameter => out.push_str(&format!("({})", literal(argument(token)?, after_boolean))),
@@ -53,11 +69,25 @@ pub(super) fn confine(
                 out.push_str(token.text);
             }
         }
+        if out.len() > EXPRESSION_BYTES_MAX {
+            return Err(too_long());
+        }
     }
     if depth > 0 {
         return Err(refuse("has a ( without a )"));
     }
     if out.contains('\0') { Err(refuse("holds a NUL character")) } else { Ok(out.trim().to_owned()) }
+}
+
+/// The terms of an ORDER BY clause without their directions.
+pub(super) fn without_directions(order: &str) -> String {
+    let mut is_after_nulls = false;
+    let is_kept = |token: &SqlToken<'_>| {
+        token.kind == TokenKind::Space
+            || !std::mem::replace(&mut is_after_nulls, token.is("NULLS"))
+                && !["ASC", "DESC", "NULLS"].iter().any(|it| token.is(it))
+    };
+    tokens(order).filter(is_kept).map(|token| token.text).collect()
 }
 
 fn is_closed(quoted: &str) -> bool {
@@ -132,6 +162,8 @@ mod tests {
             ("(a = 1", "a ( without"),
             ("a = 'x''", "a quote without"),
             ("a = 1;", "semicolon"),
+            ("a = #b", "must not hold"),
+            ("a::int = 1", "must not hold"),
             ("a = (SELECT 1)", "subquery"),
             ("a IN t", "subquery"),
             ("a = $2", "no value for $2"),
@@ -140,5 +172,6 @@ mod tests {
         ] {
             assert!(confined(sql, &["1"]).unwrap_err().contains(cause), "{sql}");
         }
+        assert!(confined("a IN ($1, $1, $1)", &[&"x".repeat(50_000)]).unwrap_err().contains("128 KiB"));
     }
 }

@@ -82,6 +82,9 @@ impl ShapeReader<'_> {
                 ShapeOffset::Start | ShapeOffset::Now => newest,
                 ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => *slot,
             };
+            if since > newest {
+                return Err(begin_anew("the database has not reached this offset"));
+            }
             changes::check(connection, db, since.next(), newest)?;
             let mut reading = ShapeReading { connection, plan, since, newest, bytes_max, token };
             match offset {

@@ -309,7 +309,12 @@ impl<'c> FilterChecker<'c> {
 
     /// An ORDER BY clause over the visible columns, or nothing.
     fn order(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
-        let order = if sql.is_empty() { String::new() } else { format!(" ORDER BY {}", self.confine(sql, arguments)?) };
+        if sql.is_empty() {
+            return Ok(String::new());
+        }
+        // SQLite itself refuses subqueries there.
+        self.filter(&format!("coalesce({}, 0)", expression::without_directions(sql)), arguments)?;
+        let order = format!(" ORDER BY {}", self.confine(sql, arguments)?);
         self.check(&format!("{}{order} LIMIT 1", self.of_visible))?;
         Ok(order)
     }
