@@ -8,7 +8,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "Prometheus cannot reach {{ $labels.instance }}" }
       - alert: D3bReplicaUnreachable
-        expr: d3b_replica_reachable == 0
+        expr: d3b_replica_reachable == 0 unless on (instance, replica) d3b_replica_role{role="reader"}
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} does not reach replica {{ $labels.replica }}; d3bctl cluster status says why" }
@@ -71,7 +71,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "A step of the backup keeps failing; d3bctl cluster status says which" }
       - alert: D3bNoBackup
-        expr: up{job="d3b"} == 1 unless on (instance) d3b_backup_age_seconds
+        expr: up{job="d3b"} == 1 unless on (instance) (d3b_backup_age_seconds or d3b_reader == 1)
         for: 1h
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} has no continuous backup" }

@@ -387,7 +387,7 @@ pub enum ClusterCommand {
     Status,
     /// The same as status
     Members,
-    /// Add a replica that runs on a fresh disk, and wait until it votes
+    /// Add a replica that runs on a fresh disk, and wait until it votes, or has caught up as a reader
     Add {
         /// The id of the new replica; no replica ever had it
         id: u32,

@@ -105,6 +105,8 @@ macro_rules! settings {
 settings! {
     "replica.id", "id", "ID", "1", "This replica's id: a number from 1 up, its own within the cluster.";
     "replica.data_dir", "data-dir", "DIR", "", "Where this replica keeps its log, databases and blobs.";
+    "replica.reader", "reader", "", "false",
+        "Join as a read replica, which follows the log and never votes; the data directory keeps this role.";
     "http.listen", "listen", "ADDR:PORT", "127.0.0.1:8055", "Address for HTTP.";
     "http.listen_unix", "listen-unix", "PATH", "", "Path of a unix socket on which HTTP is served as well.";
     "http.hosts", "hosts", "NAME,...", "",
@@ -330,6 +332,7 @@ impl Merged {
         let replica = d3b_replica::ReplicaSettings {
             id,
             id_given: self.is_given("replica.id"),
+            is_reader: self.parse("replica.reader", str::parse)?,
             join: Some(self.get("peer.join").trim().trim_end_matches('/').to_owned()).filter(|url| !url.is_empty()),
             join_token: self.parse("peer.join_token_file", read_token)?,
             data_dir: self.data_dir(id)?,

@@ -357,7 +357,7 @@ pub struct ReplicaInfo {
     pub http: Option<String>,
     /// Its address for other replicas.
     pub peer: String,
-    /// `voter`, or `learner` until it has caught up.
+    /// `voter`, or `learner` until it has caught up. A `reader` follows the log and never votes.
     pub role: String,
     /// The member that is removed when this one becomes a voter.
     #[serde(default)]
@@ -386,6 +386,14 @@ pub struct ReplicaInfo {
     /// Whether other replicas answer its clients, because its SQLite does not count or its databases are not compared yet.
     #[serde(default)]
     pub relays: bool,
+}
+
+impl ReplicaInfo {
+    /// Whether it is a read replica, on which the cluster does not depend.
+    #[must_use]
+    pub fn is_reader(&self) -> bool {
+        self.role == "reader"
+    }
 }
 
 /// What is wrong with the connections between two replicas.
@@ -439,7 +447,7 @@ impl fmt::Display for ByteSize {
 pub struct AddReplica {
     /// The id of the new replica. No member ever had it.
     pub id: u32,
-    /// Its [`ClusterInfo::disk`].
+    /// Its [`ClusterInfo::disk`]. That also tells whether it is a reader.
     pub disk: String,
     /// Its address for other replicas.
     pub peer: String,

@@ -61,6 +61,25 @@ hex_id! {
     DiskId, 16, "disk id"
 }
 
+impl DiskId {
+    /// The id of a reader's disk begins with these bytes. So the role goes wherever the disk is named, and neither a
+    /// restart nor a request can change it.
+    const READER: &[u8] = b"reader";
+
+    /// This id, changed into that of a disk which is formatted for a reader.
+    #[must_use]
+    pub fn for_reader(mut self) -> DiskId {
+        self.0[..Self::READER.len()].copy_from_slice(Self::READER);
+        self
+    }
+
+    /// Whether the disk was formatted for a reader: a replica that follows the log and never votes.
+    #[must_use]
+    pub fn is_for_reader(self) -> bool {
+        self.0.starts_with(Self::READER)
+    }
+}
+
 /// The id of a database on disk and between replicas: a hash, see [`DatabaseId::derive`].
 #[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -37,6 +37,7 @@ mod old_disk;
 mod operations;
 #[cfg(debug_assertions)]
 mod poison;
+mod readers;
 mod releases;
 mod repair;
 mod schema;

@@ -159,6 +159,15 @@ impl Cluster {
         self.start_fresh(&["--join", &member], free_address())
     }
 
+    /// Starts a fresh reader, and waits until it is ready. Its later starts do not say that it is one. Returns its id.
+    pub fn join_reader(&mut self) -> u32 {
+        let member = self.replica(self.live()[0]).url("");
+        let id = self.start_fresh(&["--reader", "--join", &member], free_address());
+        self.replica_mut(id).flags.retain(|flag| flag != "--reader");
+        self.replica_mut(id).wait_ready();
+        id
+    }
+
     /// Starts a fresh replica that knows the others and waits to be added. Returns its id.
     pub fn prepare_spare(&mut self) -> u32 {
         let peer = free_address();

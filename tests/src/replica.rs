@@ -27,7 +27,8 @@ pub struct TestReplica {
     /// What all its processes have printed.
     pub log: PathBuf,
     address: SocketAddr,
-    flags: Vec<String>,
+    /// The flags of its next start.
+    pub flags: Vec<String>,
     host: Option<NetworkHost>,
     environment: Vec<(OsString, OsString)>,
     process: Option<ChildProcess>,

@@ -147,11 +147,12 @@ const COMPARISON_COLUMNS: &[Column<Comparison>] =
     columns![id, state, applied, databases, compared, "divergent" = |it| text(it.divergent.join(" ")), problem,];
 
 pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
-    let comparisons = in_parallel(&session.cluster()?.replicas, |replica| compare(replica, session));
+    let replicas = session.cluster()?.replicas;
+    let comparisons = in_parallel(&replicas, |replica| compare(replica, session));
     output.list(&json(&comparisons), COMPARISON_COLUMNS, &comparisons)?;
     output.flush()?;
     all_agree(comparisons.iter().any(|it| !it.divergent.is_empty()))?;
-    all_serve(comparisons.iter().filter(|it| it.problem.is_some()).count())
+    all_serve(replicas.iter().zip(&comparisons).filter(|(of, it)| !of.is_reader() && it.problem.is_some()).count())
 }
 
 fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {

@@ -55,7 +55,7 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliEr
         let cause = format!("the logs of {damaged} replicas are damaged or differ from the others");
         return Err(Exit::Integrity.with_hint(cause, "see d3b-recovery(7) for what to do about a damaged log"));
     }
-    all_serve(logs.iter().filter(|log| log.problem.is_some()).count())
+    all_serve(cluster.replicas.iter().zip(&logs).filter(|(of, log)| !of.is_reader() && log.problem.is_some()).count())
 }
 
 /// Lets a replica check each record of its log against its checksum.

@@ -15,7 +15,7 @@ use crate::session::{Session, print_error};
 /// How long a new replica may take to catch up without `--timeout`.
 const CATCH_UP_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Adds a replica, and waits until it votes and the replica that it replaces is removed.
+/// Adds a replica, and waits until it votes, or has caught up as a reader, and the replica that it replaces is removed.
 pub(super) fn add(
     id: u32,
     url: &str,
@@ -41,21 +41,24 @@ pub(super) fn add(
     // If the replica was a member already, the cluster did not note which member it replaces.
     let noted = |old: &u32| cluster.replicas.iter().any(|it| it.id == id && it.replaces == Some(*old));
     let (removed_by_leader, removed_here) = (replaces.filter(noted), replaces.filter(|old| !noted(old)));
-    let mut joined = wait_until_it_votes(id, removed_by_leader, cluster, session)?;
+    let mut joined = wait_until_it_serves(id, removed_by_leader, cluster, session)?;
     if let Some(old) = removed_here {
         joined = send_change(removal(old), session)?.unwrap_or(joined);
     }
-    report(&format!("replica {id} votes (epoch {})", joined.epoch), &joined, output)
+    let is_reader = joined.replicas.iter().any(|replica| replica.id == id && replica.is_reader());
+    let role = if is_reader { "is a reader" } else { "votes" };
+    report(&format!("replica {id} {role} (epoch {})", joined.epoch), &joined, output)
 }
 
-/// Waits until the leader has made a learner a voter, and has removed the replica that it replaces.
-fn wait_until_it_votes(
+/// Waits until the leader has made a learner a voter, or a reader has caught up, and the replica that it replaces is removed.
+fn wait_until_it_serves(
     id: u32,
     replaces: Option<u32>,
     cluster: ClusterInfo,
     session: &Session,
 ) -> Result<ClusterInfo, CliError> {
     let progress = Indicator::waiting(&session.settings, format!("replica {id} catches up"));
+    let added_at = cluster.commit;
     let mut latest = Some(cluster);
     let joined = wait_until(session.settings.timeout.unwrap_or(CATCH_UP_MAX), || {
         let cluster = match latest.take() {
@@ -64,7 +67,8 @@ fn wait_until_it_votes(
         };
         let Some(replica) = cluster.replicas.iter().find(|replica| replica.id == id) else { return Ok(None) };
         let replaced = replaces.is_none_or(|old| cluster.replicas.iter().all(|replica| replica.id != old));
-        if replica.role == "voter" && replaced {
+        let serves = replica.role == "voter" || replica.is_reader() && replica.applied >= Some(added_at);
+        if serves && replaced {
             return Ok(Some(cluster));
         }
         let state = format!("replica {id} is at slot {} of {}", replica.applied.unwrap_or(0), cluster.commit);

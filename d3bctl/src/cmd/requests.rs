@@ -20,7 +20,7 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
         match list {
             Ok(list) => requests.extend(list.requests),
             Err(error) => {
-                silent += 1;
+                silent += usize::from(!replica.is_reader());
                 print_error(&format!("replica {}: {error}", replica.id));
             }
         }

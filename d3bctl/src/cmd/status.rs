@@ -82,7 +82,8 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.backup_age_ms = cluster.backup.as_ref().map(|backup| backup.age_ms);
     let ready = ask(&["readyz"]);
     status.ready = ready.is_ok();
-    let link = cluster.replicas.iter().find_map(|replica| Some(replica.link.as_ref()?.problem.clone()));
+    let mut needed = cluster.replicas.iter().filter(|replica| !replica.is_reader());
+    let link = needed.find_map(|replica| Some(replica.link.as_ref()?.problem.clone()));
     let sinks = cluster.sinks.filter(|sinks| sinks.failing + sinks.paused > 0).map(|sinks| sinks.to_string());
     status.problem = match (ready, status.damaged) {
         (Err(error), _) if error.problem().is_some_and(|it| it.code == Code::NoQuorum) && link.is_some() => link,

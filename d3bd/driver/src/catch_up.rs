@@ -80,8 +80,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// them have applied the entry, and a replica that joins later still finds the entry in the log.
     pub(super) fn skip_by_snapshot(&mut self, slot: Slot) {
         let has_applied = |id: &ReplicaId| self.local.is_reachable(*id) && self.local.peers.applied(*id) >= Some(slot);
-        let giver = self.local.core().and_then(|core| core.configuration().members.keys().copied().find(has_applied));
-        if let Some(giver) = giver {
+        let members = self.local.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
+        if let Some(giver) = members.filter(has_applied).min_by_key(|id| self.local.is_reader(*id)) {
             self.begin_catch_up(giver, false);
         }
     }

@@ -199,7 +199,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Some(configuration) => driver.run(configuration)?,
             None => {
                 let Start { settings, replicas, joins, execution, sqlite, .. } = &driver.local.start;
-                let formation = if *joins {
+                let formation = if *joins || settings.disk.is_for_reader() {
                     Formation::join(settings.id, settings.disk, replicas.clone())
                 } else {
                     Formation::new(settings.id, settings.disk, replicas.clone(), settings.seed, *execution, *sqlite)

@@ -46,6 +46,24 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
     }
 
+    /// Like [`Local::send_to_members`], but leaves the readers out.
+    pub(crate) fn send_without_readers(&mut self, message: &PeerMessage) {
+        let Stage::Active(active) = &self.stage else { return };
+        let others = active.core.configuration().without_readers().filter(|id| *id != self.start.settings.id);
+        self.effects.extend(others.map(|to| Effect::Send { to, message: message.clone() }));
+    }
+
+    /// Whether a replica is a reader. This one knows that of itself before it is a member.
+    pub(crate) fn is_reader(&self, id: ReplicaId) -> bool {
+        match &self.stage {
+            Stage::Active(active) => active.core.configuration().is_reader(id),
+            Stage::Quarantined(quarantine) => quarantine.configuration.is_reader(id),
+            Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) => {
+                id == self.me() && self.start.settings.disk.is_for_reader()
+            }
+        }
+    }
+
     pub(crate) fn me(&self) -> ReplicaId {
         self.start.settings.id
     }
@@ -100,6 +118,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// What this replica's build can do, and what it has on its disk.
     pub(crate) fn about(&self) -> PeerMessage {
         let Disks { missing_files, disk, .. } = self.disks;
+        // A leader of an earlier build takes a reader for a learner. It would promote one that says it has all files.
+        let missing_files = missing_files.filter(|count| *count > 0 || !self.is_reader(self.me()));
         PeerMessage::About(About {
             execution: self.start.execution,
             missing_files,

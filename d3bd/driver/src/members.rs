@@ -1,6 +1,6 @@
 //! Changes of the members: those that operators request, and those that the leader makes by itself. The leader promotes
 //! a learner that has caught up, removes the member that a new voter replaces, voids an entry at which every member is
-//! stalled, raises the execution version when every member has it, and makes another release of SQLite count.
+//! stalled, raises the execution version when every voter and learner has it, and makes another release of SQLite count.
 
 use std::collections::BTreeMap;
 
@@ -240,13 +240,21 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             let peer = status.peers.get(id)?;
             let close = |slot: Slot| slot.0 + CLOSE >= status.commit.0;
             let applied = peer.applied.max(self.local.peers.applied(*id).unwrap_or(Slot::ZERO));
+            if member.is_reader() {
+                let has_caught_up = peer.reachable && close(applied) && applied >= configuration.slot;
+                match member.replaces.filter(|_| has_caught_up) {
+                    Some(replaced) => return Some(Change::Remove { id: replaced }),
+                    None => continue,
+                }
+            }
             // In a cluster with few entries, a member that has applied nothing is close as well.
             if peer.reachable && close(peer.upto) && close(applied) && self.has_all_files(*id, configuration.slot) {
                 return Some(Change::Promote { id: *id });
             }
         }
-        let others = configuration.members.keys().filter(|id| **id != self.local.me());
-        let mut executions = others.map(|id| self.local.peers.about(*id).map(|about| about.execution));
+        // A reader without the new version stops at the first entry that needs it, until it is updated.
+        let others = configuration.without_readers().filter(|id| *id != self.local.me());
+        let mut executions = others.map(|id| self.local.peers.about(id).map(|about| about.execution));
         #[cfg(feature = "planted-bugs")]
         if self.local.breaks(super::Planted::ExecutionOfMajority) {
             let newer = executions.clone().flatten().filter(|version| *version > configuration.execution).count();
@@ -371,5 +379,63 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             self.members.asked.remove(&ticket);
             self.local.effects.push(Effect::MemberRequestDone { ticket, result: Err(MemberFailure::NoLeader) });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use d3b::Release;
+
+    use super::*;
+    use crate::quarantine::tests::{Empty, Written, now, start};
+    use crate::releases::Releases;
+    use crate::{DiskRoom, Driver, Event, ReleaseMark, Repair, Start};
+
+    const READER: ReplicaId = ReplicaId(2);
+
+    /// What replica 1 starts with as the only voter, beside a reader.
+    fn with_reader() -> Start {
+        let mut start = start(1, Repair::default());
+        let add = Change::Add { id: READER, disk: DiskId([2; 16]).for_reader(), peer: String::new(), replaces: None };
+        start.configuration = start.configuration.map(|alone| alone.changed(&add, Slot::ZERO).unwrap());
+        start
+    }
+
+    #[test]
+    fn the_disk_of_a_reader_limits_no_write() {
+        let mut driver: Driver<Empty, Written> = Driver::new(with_reader(), Empty, now(0)).unwrap();
+        let room = |writes| DiskRoom { writes, deletions: writes, ..DiskRoom::default() };
+        driver.handle(now(0), Event::Disk(room(1 << 30))).unwrap();
+        let about = About { execution: 1, missing_files: None, disk: Some(room(9)), sqlite: driver.status().sqlite };
+        driver.handle(now(0), Event::Peer { from: READER, message: PeerMessage::About(about) }).unwrap();
+        assert_eq!(driver.status().least_room, Some((ReplicaId(1), room(1 << 30))));
+    }
+
+    #[test]
+    fn an_update_of_all_voters_waits_only_for_a_reader_that_keeps_up() {
+        let configuration = with_reader().configuration.unwrap();
+        let new = Release(Release::FIRST.0 + 1);
+        let switches_at = |reader_has: Option<Slot>| {
+            let mut releases = Releases::new(ReplicaId(1), new, ReleaseMark::FIRST, Slot(7));
+            releases.review::<Written>(&configuration, Some(ReplicaId(1)), Ticks(0), &mut Vec::new());
+            let report = crate::ApplyReport::new(
+                crate::Process { replica: ReplicaId(1), incarnation: 0 },
+                Slot(9),
+                Vec::new(),
+                true,
+            );
+            releases.note_applied(&report);
+            if let Some(applied) = reader_has {
+                releases.hear(
+                    READER,
+                    Releases::new(READER, Release::FIRST, ReleaseMark::FIRST, applied).standing(),
+                    Ticks(0),
+                );
+            }
+            (0..30).find(|second| releases.next_change(&configuration, Slot(9), Ticks(second * 1_000)).is_some())
+        };
+        assert_eq!(switches_at(None), Some(10));
+        assert_eq!(switches_at(Some(Slot(3))), Some(10));
+        assert_eq!(switches_at(Some(Slot(9))), None, "the voter must first compare its databases with this witness");
     }
 }

@@ -147,13 +147,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             return self.local.send_to_members(|_| true, &message);
         }
         self.judge_broken();
-        let (chains, mut contents) = (self.fingerprints.chains.tell(), self.fingerprints.contents.tell());
-        contents.extend(self.fingerprints.broken.iter().map(|(database, (slot, _))| (*database, *slot, BROKEN)));
-        contents.extend(self.repairs.damaged().map(|database| (database, Slot::ZERO, BROKEN)));
-        let message = PeerMessage::Gossip { applied: self.local.applied, fingerprints: chains.clone() };
-        self.local.send_to_members(|_| true, &message);
-        if !contents.is_empty() {
-            self.local.send_to_members(|_| true, &PeerMessage::Contents { digests: contents.clone() });
+        let (chains, contents) = (self.fingerprints.chains.tell(), self.fingerprints.contents.tell());
+        // A reader compares its sums with those of the voters, and tells none. What is wrong there concerns no other replica.
+        let (fingerprints, mut digests) =
+            if self.local.is_reader(self.local.me()) { Default::default() } else { (chains.clone(), contents.clone()) };
+        digests.extend(self.fingerprints.broken.iter().map(|(database, (slot, _))| (*database, *slot, BROKEN)));
+        digests.extend(self.repairs.damaged().map(|database| (database, Slot::ZERO, BROKEN)));
+        self.local.send_to_members(|_| true, &PeerMessage::Gossip { applied: self.local.applied, fingerprints });
+        if !digests.is_empty() {
+            self.local.send_to_members(|_| true, &PeerMessage::Contents { digests });
         }
         // A peer may have sent its sum of a slot before this replica had one, so that they were never compared.
         self.judge(SumKind::Chain, &chains);
@@ -198,7 +200,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         }
     }
 
-    /// Stops serving the broken databases that another member has whole.
+    /// Stops serving the broken databases that a voter or learner has whole.
     fn judge_broken(&mut self) {
         let Some(core) = self.local.core() else { return };
         let members = &core.configuration().members;
@@ -297,9 +299,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// The replicas to ask for a snapshot to rebuild from. It is the first of these groups that is not empty:
     ///
     /// 1. the voters that send gossip, which only replicas do that take part;
-    /// 2. all replicas that send gossip: they may have joined after this replica was quarantined;
+    /// 2. all replicas but readers that send gossip: they may have joined after this replica was quarantined;
     /// 3. the voters that can be reached;
-    /// 4. the voters.
+    /// 4. the voters;
+    /// 5. the readers: the only voter has no other source.
     pub(super) fn healthy_members(&self) -> Vec<ReplicaId> {
         let configuration = match &self.local.stage {
             Stage::Active(active) => active.core.configuration(),
@@ -309,9 +312,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         let others: Vec<ReplicaId> = configuration.voters().filter(|id| *id != self.local.me()).collect();
         let is_heard = |id: &ReplicaId| *id != self.local.me() && self.local.is_reachable(*id);
         let heard: Vec<ReplicaId> = others.iter().copied().filter(is_heard).collect();
-        let telling: Vec<ReplicaId> = self.local.peers.gossiping().filter(is_heard).collect();
+        let is_reader = |id: &ReplicaId| configuration.is_reader(*id);
+        let telling: Vec<ReplicaId> =
+            self.local.peers.gossiping().filter(|id| is_heard(id) && !is_reader(id)).collect();
+        let mut readers: Vec<ReplicaId> = configuration.members.keys().copied().filter(is_reader).collect();
+        if readers.iter().any(is_heard) {
+            readers.retain(is_heard);
+        }
         let both = telling.iter().copied().filter(|id| others.contains(id)).collect();
-        [both, telling, heard, others].into_iter().find(|some| !some.is_empty()).unwrap_or_default()
+        [both, telling, heard, others, readers].into_iter().find(|some| !some.is_empty()).unwrap_or_default()
     }
 }
 

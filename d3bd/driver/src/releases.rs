@@ -11,6 +11,7 @@
 //!    promise depends on it.
 //! 4. If there is no witness, because all replicas were updated at once, the leader waits for every member. The one that has
 //!    applied most with the old release has everything that clients were told. It becomes the first witness.
+//!    The leader waits for a reader only while that keeps up with the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +32,8 @@ const ROUND_MAX: usize = 512;
 const PAUSE: (Ticks, Ticks) = (Ticks(2_000), Ticks(64_000));
 /// After such a pause, clients are served this many times as long.
 const REST: u64 = 3;
+/// An update goes on without a reader that is silent or lags for this long.
+const READER_PATIENCE: Ticks = Ticks(10_000);
 
 /// Knows whether this replica is a witness, and makes it one.
 #[derive(Debug)]
@@ -58,6 +61,17 @@ pub(crate) struct Releases {
     pause_for: Option<Release>,
     /// The leader's attempts to make another release count.
     switch: Option<Switch>,
+    /// `None` while this replica does not lead.
+    reader_pace: Option<ReaderPace>,
+}
+
+/// How far readers must have applied the log to count in an update.
+#[derive(Debug)]
+struct ReaderPace {
+    /// The end of the log at least [`READER_PATIENCE`] ago; `None` while the leader is newer than that.
+    due: Option<Slot>,
+    /// The slot that is due next, and when the log ended there.
+    next: (Slot, Ticks),
 }
 
 #[derive(Debug, Default)]
@@ -113,6 +127,7 @@ impl Releases {
             heard: BTreeMap::new(),
             pause_for: None,
             switch: None,
+            reader_pace: None,
         }
     }
 
@@ -185,6 +200,7 @@ impl Releases {
             self.pause_for = self.switch.as_ref().filter(|switch| now < switch.until).map(|switch| switch.release);
         } else {
             (self.pause_for, self.switch) = (leader.and_then(|id| self.standing_of(id)?.pause_for), None);
+            self.reader_pace = None;
         }
         if self.mark.doubts && self.next_deadline().is_none_or(|at| at <= now) {
             self.compare(configuration, now, effects);
@@ -377,9 +393,21 @@ impl Releases {
         best.is_some_and(|best| best.exact > self.standing().exact && best.applied.next() < base)
     }
 
+    /// The members that an update waits for: all but the readers that do not keep up with the log, which ends at `last`.
+    fn awaited(&mut self, configuration: &Configuration, last: Slot, now: Ticks) -> Vec<ReplicaId> {
+        let pace = self.reader_pace.get_or_insert(ReaderPace { due: None, next: (last, now) });
+        if now.0 >= pace.next.1.0 + READER_PATIENCE.0 {
+            *pace = ReaderPace { due: Some(pace.next.0), next: (last, now) };
+        }
+        let due = pace.due;
+        let keeps_up = |id| self.standing_of(id).map(|standing| standing.applied) >= due;
+        configuration.members.keys().copied().filter(|id| !configuration.is_reader(*id) || keeps_up(*id)).collect()
+    }
+
     /// The change that makes a release count, if it is due. `last` is the slot before the one that it would get.
     pub(crate) fn next_change(&mut self, configuration: &Configuration, last: Slot, now: Ticks) -> Option<Change> {
-        let known = configuration.members.keys().filter_map(|id| Some((*id, self.standing_of(*id)?)));
+        let awaited = self.awaited(configuration, last, now);
+        let known = awaited.iter().filter_map(|id| Some((*id, self.standing_of(*id)?)));
         let known: Vec<(ReplicaId, Standing)> = known.collect();
         let wanted = self.of_majority(configuration);
         let change = |&(source, Standing { release, exact, .. }): &(_, _)| Change::Sqlite { release, source, exact };
@@ -390,8 +418,10 @@ impl Releases {
         let mut witnesses = known.iter().filter(|(_, it)| it.is_witness).peekable();
         if witnesses.peek().is_none() {
             // A member that is silent or lags may have answered more than the others know.
-            let all = known.iter().filter(|(_, it)| it.applied >= last).count() == configuration.members.len();
-            let best = known.iter().max_by_key(|(_, it)| (it.exact, Some(it.release) == wanted));
+            let all = known.iter().filter(|(_, it)| it.applied >= last).count() == awaited.len();
+            let best = known
+                .iter()
+                .max_by_key(|(id, it)| (it.exact, Some(it.release) == wanted, !configuration.is_reader(*id)));
             return exact_upto(last).next().or(best.filter(|_| all)).map(change);
         }
         let Some(release) = wanted.filter(|wanted| *wanted != configuration.sqlite.release) else {
@@ -404,7 +434,8 @@ impl Releases {
         let is_compared = |slot: Slot| exact_upto(slot).count() >= configuration.majority();
         if now < switch.until {
             switch.goal = last;
-            let is_due = witnesses.all(|(_, it)| it.pause_for == wanted) && is_compared(last);
+            let is_due =
+                witnesses.all(|(id, it)| it.pause_for == wanted || configuration.is_reader(*id)) && is_compared(last);
             return exact_upto(last).next().filter(|_| is_due).map(change);
         }
         if now.0 >= switch.until.0 + REST * switch.pause.0 && is_compared(switch.goal) {

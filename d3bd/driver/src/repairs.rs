@@ -120,6 +120,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         let counts = |id: &&ReplicaId| is_last || !self.local.releases.is_doubted(**id);
         let givers: Vec<ReplicaId> =
             others.iter().filter(takes_part).filter(counts).filter(is_right).copied().collect();
+        // After all voters were updated at once, a reader may be the only witness.
+        let is_needed = |id: &&ReplicaId| {
+            !self.local.releases.is_witness() && self.local.is_reader(**id) && !self.local.releases.is_doubted(**id)
+        };
+        let readers = self.local.core()?.configuration().members.keys().filter(is_needed).filter(takes_part);
+        let givers = if givers.is_empty() { readers.copied().collect() } else { givers };
         givers.get(failed as usize % givers.len().max(1)).copied()
     }
 

@@ -258,8 +258,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
     }
 
     fn send_offer(&mut self, reference: BlobReference) {
-        self.local
-            .send_to_members(|_| true, &PeerMessage::BlobOffer { digest: reference.digest, size: reference.size });
+        // Readers do not count, and would take bandwidth from those that do. They fetch the file when its entry comes.
+        self.local.send_without_readers(&PeerMessage::BlobOffer { digest: reference.digest, size: reference.size });
     }
 
     /// A member holds a file that this replica offers.

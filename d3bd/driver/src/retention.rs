@@ -7,6 +7,7 @@
 //! 3. A file without which an entry cannot be applied, such as an uploaded database, is kept until every member has
 //!    applied that entry. It may be dropped earlier if the log begins after the entry, because members that lack the
 //!    entry then take a snapshot. No other replica may have the file.
+//!    A reader is not waited for: it takes a snapshot if the file is gone.
 //!    A backup needs all files of the entries that it has yet to copy.
 //! 4. Only a replica that is [settled](DriverStatus::settled_at) drops files. On any other, the entry that names a file
 //!    may still be on its way.
@@ -121,7 +122,7 @@ impl Retention {
         if !status.is_settled(now) {
             return Ok(None);
         }
-        let others = status.members.iter().filter(|member| member.id != self.me);
+        let others = status.members.iter().filter(|member| member.id != self.me && !member.is_reader);
         let applied = others.map(|member| member.applied.unwrap_or(Slot::ZERO)).min().unwrap_or(Slot(u64::MAX));
         // During an update of SQLite, the driver may cut less than this has asked for.
         let base = if status.sqlite.is_witness { self.base } else { status.base };

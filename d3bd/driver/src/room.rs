@@ -5,6 +5,7 @@
 //!    room is refused by every replica.
 //! 3. A member whose disk is full all the same, because another program has taken the room, counts like one that is down: the
 //!    others go on without it if they are a majority. It votes, applies nothing, and goes on when there is room.
+//! 4. The disk of a reader limits only the writes of its own clients.
 //!
 //! [`PeerMessage::About`]: crate::PeerMessage::About
 
@@ -180,13 +181,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(crate) fn find_least_room(&mut self) {
         let Some(core) = self.core() else { return };
         let configuration = core.configuration();
-        let members = configuration.members.iter().filter_map(|(id, member)| {
-            let disk = if *id == self.me() {
+        let members = configuration.without_readers().filter_map(|id| {
+            let disk = if id == self.me() {
                 self.disks.disk
             } else {
-                self.peers.about(*id).and_then(|about| about.disk).filter(|_| self.is_reachable(*id))
+                self.peers.about(id).and_then(|about| about.disk).filter(|_| self.is_reachable(id))
             };
-            Some((*id, member.votes, disk?))
+            Some((id, configuration.votes(id), disk?))
         });
         self.disks.least_room = least(members, configuration.majority());
     }

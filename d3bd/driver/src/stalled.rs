@@ -10,6 +10,8 @@
 //!    leader then accepts [`Change::Void`] from the operator, unless it knows of a member that has applied the entry,
 //!    or may do so soon.
 //!
+//! Readers count as members here, because they answer clients.
+//!
 //! A member's word that it is stalled stays true as long as its process lives: a stalled replica gets past the slot
 //! only by a void, or by a snapshot from a member that was never stalled there.
 

@@ -200,12 +200,12 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         let Some(core) = self.local.core() else { return Ok(()) };
         let configuration = self.starts.asked_of(core.configuration()).clone();
         let Some(current) = &mut self.starts.current else { return Ok(()) };
-        let missing = |id: &ReplicaId| *id != me && !current.noted_by.contains(id) && !current.gone.contains(id);
+        let missing = |id: ReplicaId| id != me && !current.noted_by.contains(&id) && !current.gone.contains(&id);
         let is_alone = self.local.start.last > Slot::ZERO && configuration.voters().eq([me]);
         let CoreSettings { election_timeout_min, election_timeout_max, .. } = &self.local.start.settings;
         let patience = if is_alone { election_timeout_max } else { election_timeout_min };
         let patient = now.0 < current.began.0 + patience.0;
-        let waits = !current.has_voted && patient && (is_alone || configuration.members.keys().any(missing));
+        let waits = !current.has_voted && patient && (is_alone || configuration.without_readers().any(missing));
         let is_written = current.has_voted || self.starts.durable.own.last() == Some(current.id);
         let votes = is_written && is_known(&configuration, me, &current.noted_by) && !waits;
         if votes == current.votes {

@@ -56,8 +56,10 @@ pub struct MemberStatus {
     pub peer: String,
     /// Its disk; `None` while the cluster is being formed.
     pub disk: Option<DiskId>,
-    /// Whether it votes. If not, it is a learner.
+    /// Whether it votes. If not, it is a learner or a reader.
     pub votes: bool,
+    /// Whether it never votes.
+    pub is_reader: bool,
     /// The member that it replaces: the leader removes that member when this one votes and has all files.
     pub replaces: Option<ReplicaId>,
     /// How many files it has yet to fetch; `None` if it has not said so.
@@ -75,6 +77,18 @@ pub struct MemberStatus {
     pub is_disk_full: bool,
     /// `None` if it has said nothing lately.
     pub sqlite: Option<Standing>,
+}
+
+impl MemberStatus {
+    /// The name of its role in the API.
+    #[must_use]
+    pub fn role(&self) -> &'static str {
+        match (self.votes, self.is_reader) {
+            (true, _) => "voter",
+            (false, true) => "reader",
+            (false, false) => "learner",
+        }
+    }
 }
 
 /// The status of a replica.
@@ -160,18 +174,25 @@ impl DriverStatus {
         }
     }
 
-    /// The other members, with those first that can be reached: asking one that does not answer costs a time-out.
+    /// The other members, with those first that can be reached: asking one that does not answer costs a time-out. Readers
+    /// may be far away, so they come after the voters, and only if they can be reached.
     #[must_use]
     pub fn others(&self, than: ReplicaId) -> Vec<ReplicaId> {
         let mut others: Vec<&MemberStatus> = self.members.iter().filter(|member| member.id != than).collect();
-        others.sort_by_key(|member| !member.reachable);
+        others.retain(|member| member.reachable || !member.is_reader);
+        others.sort_by_key(|member| (!member.reachable, member.is_reader));
         others.into_iter().map(|member| member.id).collect()
     }
 
-    /// Whether a replica is a voter.
+    /// Whether a replica has the role that it will keep: it is a voter or a reader.
     #[must_use]
-    pub fn votes_here(&self, id: ReplicaId) -> bool {
-        self.members.iter().any(|member| member.id == id && member.votes)
+    pub fn has_its_role(&self, id: ReplicaId) -> bool {
+        self.members.iter().any(|member| member.id == id && (member.votes || member.is_reader))
+    }
+
+    #[must_use]
+    pub fn is_reader(&self, id: ReplicaId) -> bool {
+        self.members.iter().any(|member| member.id == id && member.is_reader)
     }
 
     #[must_use]
@@ -356,7 +377,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             id,
             peer: peer.to_owned(),
             disk: None,
-            votes: true,
+            votes: !self.local.is_reader(id),
+            is_reader: self.local.is_reader(id),
             replaces: None,
             missing_files: about,
             applied: self.local.peers.applied(id),
@@ -402,7 +424,7 @@ impl DriverStatus {
         if let Some(catch_up) = &self.catch_up {
             text.push_str(&format!("; {}", catch_up.to_api()));
         }
-        for link in self.members.iter().filter_map(|member| member.link.as_ref()) {
+        for link in self.members.iter().filter(|member| !member.is_reader).filter_map(|member| member.link.as_ref()) {
             text.push_str(&format!("; {}", link.problem));
         }
         text

@@ -13,8 +13,10 @@ pub use crate::voided::Voided;
 
 /// How many voters a cluster may have.
 pub const REPLICAS_MAX: usize = 9;
-/// How many members a cluster may have, learners included.
+/// How many voters and learners a cluster may have together.
 pub const MEMBERS_MAX: usize = 16;
+/// How many readers a cluster may have beside them. The leader sends every entry to each one.
+pub const READERS_MAX: usize = 100;
 /// How long a peer address may be, in bytes.
 const PEER_ADDRESS_MAX: usize = 300;
 /// The execution version of a cluster before its members have told theirs.
@@ -29,11 +31,11 @@ pub struct Configuration {
     /// The slot of the entry that carries this configuration, which governs the slots above. Zero for the configuration
     /// that formed the cluster.
     pub slot: Slot,
-    /// 1 to 9 voters, and the learners.
+    /// 1 to 9 voters, the learners and the readers.
     pub members: BTreeMap<ReplicaId, Member>,
     /// The lowest id that no member ever had. Ids are never used again.
     pub next_id: ReplicaId,
-    /// The execution version that leaders stamp entries with. It rises when every member supports the next one.
+    /// The execution version that leaders stamp entries with. It rises when all but the readers support the next one.
     pub execution: u32,
     pub sqlite: CountingRelease,
     pub voided: Voided,
@@ -103,7 +105,7 @@ pub struct Member {
     /// The address for its peers, as `host:port`. The core only carries it.
     pub peer: String,
     /// Whether the member counts in quorums. A learner does not: it receives the log until it has caught up and is
-    /// promoted.
+    /// promoted. A reader is never promoted.
     pub votes: bool,
     /// The member to remove once this one votes. The core only carries it.
     pub replaces: Option<ReplicaId>,
@@ -114,12 +116,18 @@ impl Member {
     pub fn voter(disk: DiskId, peer: String) -> Member {
         Member { disk, peer, votes: true, replaces: None }
     }
+
+    /// Whether the member only follows the log. Its disk votes only in a cluster that was recovered from it.
+    #[must_use]
+    pub fn is_reader(&self) -> bool {
+        !self.votes && self.disk.is_for_reader()
+    }
 }
 
 /// A change of the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {
-    /// Adds a replica with a fresh disk as a learner.
+    /// Adds a replica with a fresh disk as a learner, or as a reader if the disk is for one.
     Add {
         /// An id that no member ever had.
         id: ReplicaId,
@@ -133,7 +141,7 @@ pub enum Change {
     Promote { id: ReplicaId },
     /// Removes a member for good.
     Remove { id: ReplicaId },
-    /// Raises the execution version, which every member must support.
+    /// Raises the execution version, which every voter and learner must support.
     Execution { version: u32 },
     /// Voids a chosen slot: its entry stopped the replicas that executed it. The core only carries the list.
     Void { slot: Slot },
@@ -155,7 +163,9 @@ pub enum ChangeError {
     Votes(ReplicaId),
     #[error("replica {0} is the only one that votes")]
     LastVoter(ReplicaId),
-    #[error("a cluster has at most {REPLICAS_MAX} replicas that vote, and {MEMBERS_MAX} in all")]
+    #[error(
+        "a cluster has at most {REPLICAS_MAX} replicas that vote, {MEMBERS_MAX} with the learners, and {READERS_MAX} readers"
+    )]
     TooMany,
     #[error("the execution version is {0} already")]
     Execution(u32),
@@ -165,6 +175,8 @@ pub enum ChangeError {
     Leads(ReplicaId),
     #[error("slot {0} is voided already")]
     Voided(Slot),
+    #[error("replica {0} is a reader: it never votes, and only readers replace each other")]
+    Reader(ReplicaId),
 }
 
 impl Configuration {
@@ -193,6 +205,16 @@ impl Configuration {
         self.members.get(&id).is_some_and(|member| member.votes)
     }
 
+    #[must_use]
+    pub fn is_reader(&self, id: ReplicaId) -> bool {
+        self.members.get(&id).is_some_and(Member::is_reader)
+    }
+
+    /// The members on which the cluster may depend: the voters, and the learners, which will vote.
+    pub fn without_readers(&self) -> impl Iterator<Item = ReplicaId> + Clone + '_ {
+        self.members.iter().filter(|(_, member)| !member.is_reader()).map(|(id, _)| *id)
+    }
+
     /// How many voters make a quorum.
     #[must_use]
     pub fn majority(&self) -> usize {
@@ -202,9 +224,10 @@ impl Configuration {
     /// Whether a cluster can have this configuration. Peers and disks may send others.
     #[must_use]
     pub fn is_sane(&self) -> bool {
-        let voters = self.voters().count();
+        let (voters, without_readers) = (self.voters().count(), self.without_readers().count());
         (1..=REPLICAS_MAX).contains(&voters)
-            && self.members.len() <= MEMBERS_MAX
+            && without_readers <= MEMBERS_MAX
+            && self.members.len() - without_readers <= READERS_MAX
             && self.members.keys().all(|id| *id < self.next_id)
             && self.members.values().all(|member| member.peer.len() <= PEER_ADDRESS_MAX)
             && self.voided.slots.len() <= VOIDED_MAX
@@ -232,10 +255,11 @@ impl Configuration {
                 if let Some((other, _)) = self.members.iter().find(|(_, member)| member.disk == *disk) {
                     return Err(ChangeError::DiskUsed(*other));
                 }
-                if let Some(replaced) = replaces
-                    && !self.members.contains_key(replaced)
-                {
-                    return Err(ChangeError::NotMember(*replaced));
+                if let Some(replaced) = *replaces {
+                    let old = self.members.get(&replaced).ok_or(ChangeError::NotMember(replaced))?;
+                    if old.is_reader() != disk.is_for_reader() {
+                        return Err(ChangeError::Reader(if old.is_reader() { replaced } else { *id }));
+                    }
                 }
                 next.next_id = ReplicaId(id.0.saturating_add(1));
                 let member = Member { disk: *disk, peer: peer.clone(), votes: false, replaces: *replaces };
@@ -243,6 +267,9 @@ impl Configuration {
             }
             Change::Promote { id } => {
                 let member = next.members.get_mut(id).ok_or(ChangeError::NotMember(*id))?;
+                if member.is_reader() {
+                    return Err(ChangeError::Reader(*id));
+                }
                 if std::mem::replace(&mut member.votes, true) {
                     return Err(ChangeError::Votes(*id));
                 }
@@ -309,6 +336,31 @@ mod tests {
             four.changed(&Change::Promote { id: ReplicaId(4) }, Slot(12)),
             Err(ChangeError::Votes(ReplicaId(4)))
         );
+    }
+
+    fn add_reader(id: u32, replaces: Option<u32>) -> Change {
+        let mut disk = DiskId([0; 16]).for_reader();
+        disk.0[12..].copy_from_slice(&id.to_le_bytes());
+        Change::Add { id: ReplicaId(id), disk, peer: String::new(), replaces: replaces.map(ReplicaId) }
+    }
+
+    #[test]
+    fn a_reader_never_votes_and_changes_places_with_readers_only() {
+        let four = cluster(3).changed(&add_reader(4, None), Slot(1)).unwrap();
+        let refusal = |change: Change| four.changed(&change, Slot(2)).err();
+        assert_eq!(refusal(Change::Promote { id: ReplicaId(4) }), Some(ChangeError::Reader(ReplicaId(4))));
+        assert_eq!(refusal(add_reader(5, Some(3))), Some(ChangeError::Reader(ReplicaId(5))));
+        let voter = Change::Add { id: ReplicaId(5), disk: disk(5), peer: String::new(), replaces: Some(ReplicaId(4)) };
+        assert_eq!(refusal(voter), Some(ChangeError::Reader(ReplicaId(4))));
+        assert_eq!(refusal(add_reader(5, Some(4))), None);
+    }
+
+    #[test]
+    fn readers_leave_room_for_learners() {
+        let ids = (10..).take(READERS_MAX);
+        let full = ids.fold(cluster(9), |before, id| before.changed(&add_reader(id, None), Slot(1)).unwrap());
+        assert_eq!(full.changed(&add_reader(200, None), Slot(2)), Err(ChangeError::TooMany));
+        assert_eq!(full.changed(&add(200), Slot(2)).unwrap().majority(), 5);
     }
 
     #[test]

@@ -136,7 +136,8 @@ impl Formation {
         }
         match formed {
             Some(configuration) => self.on_configuration(from, disk, configuration),
-            None if self.replicas.contains_key(&from) => {
+            // Founders vote, so a reader is never one of them.
+            None if self.replicas.contains_key(&from) && !disk.is_for_reader() => {
                 self.met.insert(from, disk);
                 self.form_if_complete();
             }

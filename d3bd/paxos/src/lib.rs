@@ -40,7 +40,7 @@
 //! - **Barrier**: the no-op that a new leader proposes after everything that it found.
 //! - **Round** of heartbeats: a number in each heartbeat that its acknowledgement repeats.
 //! - **Configuration**: the members of the cluster. **Epoch**: its number. **Learner**: a member that does not vote
-//!   yet.
+//!   yet. **Reader**: a learner that is never promoted.
 //! - **Snapshot**: the state machine as of a slot, in place of the log up to there.
 //!
 //! # The protocol step by step

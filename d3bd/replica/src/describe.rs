@@ -173,19 +173,20 @@ fn take_apart(record: &Record) -> (LogEntryInfo, Vec<Statement>) {
 
 /// For example "epoch 3: replicas 1, 2, 4; learning 5; SQLite 3.54.1; execution version 1".
 fn describe_configuration(configuration: &Configuration) -> String {
-    let join = |votes: bool| {
-        let members = configuration.members.iter().filter(|(_, member)| member.votes == votes);
+    let join = |votes: bool, reads: bool| {
+        let members = configuration.members.iter().filter(|(_, it)| (it.votes, it.is_reader()) == (votes, reads));
         members.map(|(id, _)| id.to_string()).collect::<Vec<_>>().join(", ")
     };
-    let learners = join(false);
+    let (learners, readers) = (join(false, false), join(false, true));
+    let reading = if readers.is_empty() { String::new() } else { format!("; readers {readers}") };
     let learning = if learners.is_empty() { String::new() } else { format!("; learning {learners}") };
     let Configuration { epoch, execution, .. } = configuration;
     let voided = configuration.voided.slots().map(|slot| slot.to_string()).collect::<Vec<_>>().join(", ");
     let voiding = if voided.is_empty() { String::new() } else { format!("; voided slots {voided}") };
     format!(
-        "epoch {}: replicas {}{learning}; SQLite {}; execution version {execution}{voiding}",
+        "epoch {}: replicas {}{learning}{reading}; SQLite {}; execution version {execution}{voiding}",
         epoch.0,
-        join(true),
+        join(true, false),
         configuration.sqlite.release
     )
 }

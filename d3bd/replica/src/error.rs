@@ -45,6 +45,8 @@ pub enum ReplicaError {
         /// What the settings say instead.
         setting: String,
     },
+    #[error("this replica cannot be a reader: {problem} (hint: {hint})")]
+    Reader { problem: &'static str, hint: &'static str },
     #[error("the system refused {what}")]
     System {
         /// For example "a thread".

@@ -32,6 +32,10 @@ pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError
         }
         return Ok(());
     }
+    if settings.is_reader && settings.join.is_none() && settings.replicas.len() < 2 {
+        let hint = "add --join with the URL of any member";
+        return Err(ReplicaError::Reader { problem: "it knows no cluster to follow", hint });
+    }
     let Some(url) = settings.join.clone() else { return Ok(()) };
     let refused = |problem: String| ReplicaError::Join { url: url.clone(), problem };
     let response =
@@ -52,6 +56,20 @@ pub(crate) fn prepare(settings: &mut ReplicaSettings) -> Result<(), ReplicaError
         settings.replicas.insert(settings.id, own);
     }
     Ok(())
+}
+
+/// Whether the replica with this log is a reader. The data directory decides that, with or without the setting.
+///
+/// # Errors
+/// The setting asks for a reader, and the replica votes or is going to.
+pub(crate) fn is_reader(log: &crate::log::OpenLog, settings: &ReplicaSettings) -> Result<bool, ReplicaError> {
+    let votes = log.configuration.as_ref().is_some_and(|formed| formed.votes(settings.id));
+    let is_reader = log.disk.is_for_reader() && !votes;
+    if settings.is_reader && !is_reader {
+        let hint = "start it without --reader, or remove it from the cluster and let it join with an empty directory";
+        return Err(ReplicaError::Reader { problem: "its data directory is that of a voter", hint });
+    }
+    Ok(is_reader)
 }
 
 /// The id of the replica to which a data directory belongs; `None` if it is not formatted.

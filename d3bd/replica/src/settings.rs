@@ -19,6 +19,8 @@ pub struct ReplicaSettings {
     /// Whether the operator has set the id. Otherwise it is the default, and a replica that joins a cluster may take
     /// another one.
     pub id_given: bool,
+    /// Whether an empty data directory is formatted for a reader. A directory keeps the role that it has.
+    pub is_reader: bool,
     /// The URL of any replica of the cluster that this replica should join.
     pub join: Option<String>,
     /// The token with which it asks to be added, for a cluster that has accounts.

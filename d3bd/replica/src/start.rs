@@ -133,6 +133,7 @@ impl OpenReplica {
         let stop = Arc::new(Stop::default());
         let log = open_log(&settings, &events, &stop)?;
         log.configuration.as_ref().map_or(Ok(()), |formed| crate::join::check_cluster(formed, &settings))?;
+        given.is_reader = crate::join::is_reader(&log, &settings)?;
         let connections_max = connections_max(settings.database_memory, raise_file_limit());
         let options = d3b_engine::Options {
             connections_max,
@@ -352,7 +353,7 @@ impl OpenReplica {
             steps: Arc::clone(&steps),
             blobs: blobs.clone(),
             fetcher: fetcher.clone(),
-            forwarder: Forwarder { connect: connect(&peers), others: sources },
+            forwarder: Forwarder { connect: connect(&peers), others: without_readers(sources, status_watch.clone()) },
             peers: peers.clone(),
             relayed: Mutex::new(Some(relayed)),
             transactions,
@@ -455,7 +456,7 @@ impl RunningReplica {
         while tokio::time::Instant::now() < deadline {
             let (leads, others) = {
                 let status = status.borrow();
-                let others = status.members.iter().any(|member| member.id != me && member.reachable);
+                let others = status.members.iter().any(|member| member.id != me && member.votes && member.reachable);
                 (status.phase == Phase::Leader, others)
             };
             if leads && others {
@@ -553,7 +554,9 @@ fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Re
         Ok(proof) => events.send(Event::Durable(proof)),
         Err(error) => stop.fatal(format!("the log cannot be written: {error}")),
     });
-    let mut locked = log::lock(&settings.data_dir, settings.id, DiskId(random()?))?;
+    let disk = DiskId(random()?);
+    let disk = if settings.is_reader { disk.for_reader() } else { disk };
+    let mut locked = log::lock(&settings.data_dir, settings.id, disk)?;
     // This process has locked the directory now, and has not opened the log or the databases yet.
     snapshot::install(&mut locked)?;
     Ok(locked.start(on_durable)?)
@@ -595,6 +598,11 @@ fn listen(what: &'static str, address: SocketAddr) -> Result<TcpListener, Replic
 fn sources(me: ReplicaId, status: &watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
     let status = status.clone();
     Arc::new(move || status.borrow().others(me))
+}
+
+/// Readers fetch a file when its entry comes, so that an upload shares no bandwidth with them.
+fn without_readers(all: blobs::Sources, status: watch::Receiver<Arc<DriverStatus>>) -> blobs::Sources {
+    Arc::new(move || all().into_iter().filter(|id| !status.borrow().is_reader(*id)).collect())
 }
 
 fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::CoreSettings, ReplicaError> {

@@ -149,6 +149,7 @@ fn state(page: &mut Page, cluster: &ClusterInfo) {
         ("d3b_commit_slot", "The last slot that is known to be chosen.", cluster.commit),
         ("d3b_epoch", "The number of the cluster's configuration.", cluster.epoch),
         ("d3b_leads", "1 while this replica leads.", is("leader")),
+        ("d3b_reader", "1 if this replica is a read replica.", u64::from(own.is_some_and(ReplicaInfo::is_reader))),
         ("d3b_has_leader", "1 while this replica knows of a leader.", u64::from(cluster.leader.is_some())),
         ("d3b_quarantined", "1 while this replica is quarantined.", is("quarantined")),
         ("d3b_outcast", "1 while this replica may not vote, because its disk went back in time.", is("outcast")),
@@ -171,6 +172,10 @@ fn state(page: &mut Page, cluster: &ClusterInfo) {
     let help = "1 while messages go to the member and come from it.";
     replicas("d3b_replica_reachable", help, &|replica| Some(replica.reachable.into()));
     replicas("d3b_replica_lag_slots", "Chosen slots that the member has not applied.", &|replica| replica.lag);
+    page.begin("d3b_replica_role", "gauge", "1 for the role of the member: voter, learner or reader.");
+    for ReplicaInfo { id, role, .. } in &cluster.replicas {
+        let _ = writeln!(page.0, "d3b_replica_role{{replica=\"{id}\",role=\"{role}\"}} 1");
+    }
     if let Some(backup) = &cluster.backup {
         page.gauge("d3b_backup_age_seconds", "Every write that is older can be restored.", backup.age_ms / 1_000);
         page.gauge("d3b_backup_failing", "1 while a step of the backup fails.", backup.problem.is_some().into());

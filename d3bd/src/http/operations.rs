@@ -75,7 +75,8 @@ pub(crate) async fn readyz(call: &Call) -> Result<Response, Problem> {
     if !verbose {
         return Ok(with_slot(respond(StatusCode::OK, "text/plain", "ok\n"), slot));
     }
-    let cluster = call.handle().cluster();
+    let mut cluster = call.handle().cluster();
+    cluster.replicas.retain(|replica| !replica.is_reader());
     let leader = cluster.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
     let reachable = cluster.replicas.iter().filter(|replica| replica.reachable).count();
     let ClusterInfo { replica, state, ballot, commit, applied, replicas, .. } = cluster;

@@ -50,7 +50,8 @@ impl<M: Machine> World<'_, M> {
                         referenced.contains(digest) || !careless && (kept.contains(digest) || pinned.contains(digest))
                     };
                     let dropped = node.disk.blobs.collect(needed, grace, time);
-                    let members: Vec<ReplicaId> = status.members.iter().map(|member| member.id).collect();
+                    let members: Vec<ReplicaId> =
+                        status.members.iter().filter(|it| !it.is_reader).map(|it| it.id).collect();
                     self.demand_not_needed(id, &dropped, &members)?;
                 }
                 Ok(None) => {}
@@ -97,16 +98,16 @@ impl<M: Machine> World<'_, M> {
     fn look_for_files(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let node = self.node(id);
         let Some(process) = &mut node.process else { return Ok(()) };
-        let votes = process.driver.status().votes_here(id);
+        let has_role = process.driver.status().has_its_role(id);
         // A file that was overwritten or deleted meanwhile is not needed any more.
         let referenced: BTreeSet<Digest> = process.machine.referenced().map_err(Violation)?.into_iter().collect();
         process.wanted.retain(|digest| !node.disk.blobs.holds(digest) && referenced.contains(digest));
-        let missing: Vec<Digest> = if process.look_up || !votes {
+        let missing: Vec<Digest> = if process.look_up || !has_role {
             referenced.into_iter().filter(|digest| !node.disk.blobs.holds(digest)).collect()
         } else {
             process.wanted.iter().copied().collect()
         };
-        process.look_up &= !(missing.is_empty() && votes);
+        process.look_up &= !(missing.is_empty() && has_role);
         let count = missing.len() as u64;
         let news = process.told_wanting.replace(count) != Some(count);
         for digest in missing {

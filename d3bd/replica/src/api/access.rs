@@ -27,7 +27,7 @@ impl Handle {
     }
 
     /// Changes the accounts or tokens. Returns when all members that can be reached have applied the change, so that a
-    /// deleted account is refused everywhere. The number is that of the tokens which the change has ended.
+    /// deleted account is refused everywhere. Readers are not waited for. The number is that of the tokens which the change has ended.
     ///
     /// # Errors
     /// The author has no right to the change, it contradicts what is there, or the cluster cannot answer.
@@ -42,7 +42,10 @@ impl Handle {
         let applied_everywhere = status.wait_for(|status| {
             status.members.iter().all(|member| {
                 let is_here = member.id == self.replica();
-                is_here || !member.reachable || member.applied.is_some_and(|applied| applied >= slot)
+                is_here
+                    || member.is_reader
+                    || !member.reachable
+                    || member.applied.is_some_and(|applied| applied >= slot)
             })
         });
         // A replica that is far behind must not hold up the answer.

@@ -83,7 +83,8 @@ impl AdminApi<'_> {
         let (readers, here) = (parts.readers.clone(), self.handle.cluster());
         let databases = blocking(move || readers.ids()).await?.map_err(Problem::from)?.len() as u64;
         let status = DriverStatus::clone(&parts.status.borrow());
-        let others = status.members.iter().filter(|member| member.id != parts.replica);
+        // Readers tell no fingerprints.
+        let others = status.members.iter().filter(|member| member.id != parts.replica && !member.is_reader);
         let compared =
             others.map(|member| Compared { replica: member.id.0, databases: (member.compared as u64).min(databases) });
         let compared = compared.collect();

@@ -7,7 +7,7 @@ use d3b::{Code, DiskId, Problem, ReplicaId, Slot};
 use d3b_paxos::types::{Change, ChangeError};
 
 use super::{Handle, stopping, unavailable};
-use d3b_driver::{DriverStatus, Event, MemberFailure, MemberRequest, Phase, Unavailable};
+use d3b_driver::{DriverStatus, Event, MemberFailure, MemberRequest, MemberStatus, Phase, Unavailable};
 
 /// Back-off before a request is repeated that was refused for a temporary reason.
 const AGAIN: Duration = Duration::from_millis(50);
@@ -25,7 +25,8 @@ impl MemberApi<'_> {
         self.handle.status().cluster
     }
 
-    /// Adds a replica. It is a learner first, and votes once it has caught up. To add it again changes nothing.
+    /// Adds a replica. It is a learner first, and votes once it has caught up, unless its disk is for a reader. To add it
+    /// again changes nothing.
     ///
     /// # Errors
     /// `exists` if another replica has the id or the disk,
@@ -38,7 +39,12 @@ impl MemberApi<'_> {
             return Err(Problem::new(Code::BadRequest, "id must be above 0 and peer a host:port").with_hint(hint));
         }
         let id = ReplicaId(id);
-        let change = Change::Add { id, disk, peer: peer.clone(), replaces: replaces.map(ReplicaId) };
+        // A new replica at the address of a reader that is gone is that reader with an empty disk.
+        let (status, me) = (self.handle.status(), self.handle.replica());
+        let is_gone = |old: &&MemberStatus| old.is_reader && !old.reachable && old.id != id && old.id != me;
+        let wiped = status.members.iter().filter(is_gone).find(|old| old.peer == peer);
+        let replaces = replaces.map(ReplicaId).or(wiped.map(|old| old.id));
+        let change = Change::Add { id, disk, peer: peer.clone(), replaces };
         let done = move |status: &DriverStatus| {
             status.members.iter().any(|member| member.id == id && member.peer == peer && member.disk == Some(disk))
         };
@@ -173,6 +179,10 @@ fn problem(failure: MemberFailure) -> Problem {
         MemberFailure::Refused(error) => match error {
             ChangeError::IdUsed(..) | ChangeError::DiskUsed(_) => Problem::new(Code::Exists, detail),
             ChangeError::NotMember(_) => Problem::new(Code::NotFound, detail),
+            ChangeError::Reader(_) => Problem::new(Code::Precondition, detail).with_hint(
+                "--reader at the first start in an empty directory makes a reader; to change a role, remove the old replica \
+                 and add a new one",
+            ),
             ChangeError::Votes(_)
             | ChangeError::LastVoter(_)
             | ChangeError::TooMany

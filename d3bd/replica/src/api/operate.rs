@@ -33,7 +33,7 @@ impl Handle {
                 id: member.id.0,
                 http: if me { Some(parts.http_address.clone()) } else { parts.peers.http_of(member.id) },
                 peer: parts.given_addresses.get(&member.id).unwrap_or(&member.peer).clone(),
-                role: if member.votes { "voter" } else { "learner" }.to_owned(),
+                role: member.role().to_owned(),
                 applied: applied.map(|slot| slot.0),
                 lag: applied.map(|slot| status.commit.0.saturating_sub(slot.0)),
                 reachable: me || member.reachable,

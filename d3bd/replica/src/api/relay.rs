@@ -40,14 +40,14 @@ impl RelayApi<'_> {
             && self.serves(db).await
     }
 
-    /// The other replicas that can be reached, the leader first: it answers soonest.
+    /// The other replicas that can be reached, the leader first: it answers soonest. Readers come last.
     #[must_use]
     pub fn stand_ins(self) -> Vec<ReplicaId> {
         let status = self.handle.status();
         let others = status.members.iter().filter(|member| member.id != self.handle.replica() && member.reachable);
         let others = others.filter(|member| member.sqlite.is_none_or(|standing| standing.takes_requests()));
         let mut others: Vec<ReplicaId> = others.map(|member| member.id).collect();
-        others.sort_by_key(|id| status.leader != Some(*id));
+        others.sort_by_key(|id| (status.leader != Some(*id), status.is_reader(*id)));
         others
     }
 

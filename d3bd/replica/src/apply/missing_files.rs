@@ -40,8 +40,8 @@ pub(crate) struct MissingFiles {
     found: Option<u64>,
     /// The number that the driver was last told.
     reported: Option<u64>,
-    /// Whether this replica was a voter at the last call of [`MissingFiles::look`].
-    voted: bool,
+    /// Whether this replica was a voter or a reader at the last call of [`MissingFiles::look`].
+    had_role: bool,
 }
 
 /// A search through every database, in parts.
@@ -71,7 +71,7 @@ impl MissingFiles {
             look: None,
             found: None,
             reported: None,
-            voted: false,
+            had_role: false,
         }
     }
 
@@ -88,23 +88,23 @@ impl MissingFiles {
     pub(crate) fn look(
         &mut self,
         (engine, blobs, prefetcher): (&Engine, &BlobStore, &Prefetcher),
-        votes: bool,
+        has_role: bool,
     ) -> Result<Option<Option<u64>>, Fatal> {
         // `waiting` must be read before `has_forgotten`: otherwise a file that the prefetcher gives up in between would
         // be in neither answer.
         let waiting = prefetcher.waiting();
-        let begins_to_vote = votes && !std::mem::replace(&mut self.voted, votes);
+        let takes_role = has_role && !std::mem::replace(&mut self.had_role, has_role);
         // When this replica becomes a voter, an earlier result no longer counts. Only a search that begins after that
         // shows that no file is missing.
-        if prefetcher.has_forgotten() || begins_to_vote {
+        if prefetcher.has_forgotten() || takes_role {
             self.doubt();
         }
-        self.look_up |= !votes;
+        self.look_up |= !has_role;
         let pause = self.look.as_ref().and_then(|look| look.pause);
         let pauses = pause
             .is_some_and(|(until, last)| Instant::now() < until && (engine.queued() > last || engine.load().ready > 0));
         if self.look_up && !pauses && (self.looks() || self.is_due(waiting)) {
-            self.look_on(engine, blobs, prefetcher, votes)?;
+            self.look_on(engine, blobs, prefetcher, has_role)?;
         }
         let known = if self.look_up { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
         let before = std::mem::replace(&mut self.reported, known);
@@ -131,7 +131,7 @@ impl MissingFiles {
         engine: &Engine,
         blobs: &BlobStore,
         prefetcher: &Prefetcher,
-        votes: bool,
+        has_role: bool,
     ) -> Result<(), Fatal> {
         let mut look = self.look.take().unwrap_or_default();
         let began = Instant::now();
@@ -156,7 +156,7 @@ impl MissingFiles {
         self.look_after = (now + least, now + self.pause);
         self.expects = prefetcher.waiting() > 0;
         self.found = Some(look.missing).filter(|missing| *missing > 0 || !look.is_stale);
-        self.look_up = look.missing > 0 || look.is_stale || !votes;
+        self.look_up = look.missing > 0 || look.is_stale || !has_role;
         Ok(())
     }
 }

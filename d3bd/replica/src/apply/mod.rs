@@ -485,7 +485,9 @@ impl Applier {
             self.closed = Instant::now();
             parts.engine.close_unused();
         }
-        if let Err(error) = parts.published.expire(Instant::now()) {
+        let cut_due = |extra: u64| parts.log.cut_due(parts.retain.bytes.saturating_add(extra), 0);
+        let now = Instant::now();
+        if let Err(error) = parts.published.expire(now).and_then(|()| parts.published.give_way(now, cut_due)) {
             tracing::warn!(%error, "an unused snapshot cannot be deleted");
         }
         let age_ms = u64::try_from(parts.retain.age.as_millis()).unwrap_or(u64::MAX);
@@ -495,8 +497,8 @@ impl Applier {
         if parts.engine.load().is_changing_catalogue {
             return Ok(());
         }
-        let votes = parts.status.borrow().votes_here(parts.process.replica);
-        if let Some(files) = self.missing_files.look((&parts.engine, &parts.blobs, &parts.prefetcher), votes)? {
+        let has_role = parts.status.borrow().has_its_role(parts.process.replica);
+        if let Some(files) = self.missing_files.look((&parts.engine, &parts.blobs, &parts.prefetcher), has_role)? {
             parts.events.send(Event::MissingFiles(files));
         }
         parts.sweep(&mut self.sweeps)

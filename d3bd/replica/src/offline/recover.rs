@@ -81,9 +81,10 @@ pub fn recover(data_dir: &Path, mut asking: Asking<'_>) -> Result<(), RecoverErr
     marks::forget(data_dir)?;
     // The replica was quarantined because it differs from the majority, and that majority no longer exists.
     quarantine::remove(data_dir)?;
+    let change = if survivor.configuration.is_reader(survivor.replica) { ", but without --reader" } else { "" };
     writeln!(
         asking.out,
-        "Replica {} is the cluster {} now. Start it as before; add replicas with fresh directories and ids from {} up.",
+        "Replica {} is the cluster {} now. Start it as before{change}; add replicas with fresh directories and ids from {} up.",
         survivor.replica, configuration.cluster, configuration.next_id
     )?;
     Ok(())

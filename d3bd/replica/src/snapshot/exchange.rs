@@ -98,6 +98,9 @@ impl Snapshotter {
             }
         };
         self.learn(&configuration);
+        if !configuration.is_reader(to) {
+            self.published.needed(Instant::now());
+        }
         if let Some((reference, manifest)) = self.published.current().filter(|(_, manifest)| manifest.slot > above) {
             self.answer(to, Ok((manifest.slot, reference)));
             return Ok(());

@@ -1,5 +1,5 @@
 //! The snapshot that this replica has published for replicas that are behind. There is at most one, and it is deleted
-//! when no replica has fetched from it for an hour.
+//! when no replica has fetched from it for an hour. One that only readers need also goes when it holds too much of the log.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -18,6 +18,8 @@ const PUBLISHED: &str = "snapshot";
 
 /// How long a snapshot stays after the last fetch of one of its blobs.
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
+/// For how long a voter or learner that has asked for a snapshot may need it.
+const NEEDED_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The published snapshot; clones share it. Its files are protected from garbage collection, also after a restart.
 #[derive(Debug, Clone)]
@@ -39,6 +41,8 @@ struct PublishedState {
     reserved: BTreeMap<u64, Slot>,
     /// The number of the last reservation.
     next: u64,
+    /// When a voter or learner last asked for a snapshot; `None` if only readers have since the last one was withdrawn.
+    needed_at: Option<Instant>,
 }
 
 /// Keeps the log from a slot on, for a snapshot or backup that is being taken, until this is dropped.
@@ -85,7 +89,8 @@ impl PublishedSnapshot {
     pub fn open(data_directory: &Path, blobs: &BlobStore, now: Instant) -> io::Result<PublishedSnapshot> {
         let path = data_directory.join(PUBLISHED);
         let current = if_exists(std::fs::read_to_string(&path))?.and_then(|text| load(text.trim(), blobs, now));
-        let state = Mutex::new(PublishedState { current, ..PublishedState::default() });
+        let needed_at = current.is_some().then_some(now);
+        let state = Mutex::new(PublishedState { current, needed_at, ..PublishedState::default() });
         let published = PublishedSnapshot { shared: Arc::new(SharedSnapshot { path, state }) };
         if published.current().is_none() {
             published.forget()?;
@@ -160,6 +165,29 @@ impl PublishedSnapshot {
         let unused = |current: &CurrentSnapshot| now.saturating_duration_since(current.used) >= UNUSED_MAX;
         if state.current.as_ref().is_some_and(unused) {
             // The name goes first: as long as it is there, the files must be.
+            self.forget()?;
+            (state.current, state.needed_at) = (None, None);
+        }
+        Ok(())
+    }
+
+    /// Notes that a voter or learner has asked for a snapshot.
+    pub fn needed(&self, now: Instant) {
+        self.shared.lock().needed_at = Some(now);
+    }
+
+    /// Withdraws a snapshot that only readers need when the log after it exceeds its limit by the size of the snapshot. A
+    /// new one costs less then. `cut_due` tells where the log would begin if it could be longer by some bytes.
+    ///
+    /// # Errors
+    /// The file that names the snapshot cannot be removed.
+    pub fn give_way(&self, now: Instant, cut_due: impl FnOnce(u64) -> Option<Slot>) -> io::Result<()> {
+        let mut state = self.shared.lock();
+        let is_needed = state.needed_at.is_some_and(|at| now.saturating_duration_since(at) < NEEDED_MAX);
+        let Some(CurrentSnapshot { manifest, .. }) = state.current.as_ref().filter(|_| !is_needed) else {
+            return Ok(());
+        };
+        if cut_due(manifest.databases.iter().map(|database| database.file.size).sum()) > Some(manifest.slot) {
             self.forget()?;
             state.current = None;
         }

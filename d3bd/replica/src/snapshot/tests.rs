@@ -446,6 +446,20 @@ fn a_published_snapshot_is_not_collected_until_it_expires() {
 }
 
 #[test]
+fn a_snapshot_that_only_readers_need_gives_way_to_a_long_log() {
+    let (source, now) = (replica(20, 14), Instant::now());
+    let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
+    published.publish(take_of(source.path(), None), now).unwrap();
+    let slot = published.slot().unwrap();
+    let stays = |cut: Slot| published.give_way(now, |_| Some(cut)).map(|()| published.slot().is_some()).unwrap();
+    assert!(stays(slot));
+    assert!(!stays(slot.next()));
+    published.needed(now);
+    published.publish(take_of(source.path(), None), now).unwrap();
+    assert!(stays(slot.next()));
+}
+
+#[test]
 fn a_published_snapshot_with_a_missing_file_is_withdrawn() {
     let source = replica(20, 14);
     let blobs = open_blobs(source.path());
