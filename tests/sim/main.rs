@@ -53,6 +53,8 @@ enum RunSize {
     Poison,
     /// A few seconds, with updates of SQLite
     Releases,
+    /// A few seconds, with read replicas
+    Readers,
     /// Weeks of continuous backups in a bad store; the operations are restores
     Backups,
 }
@@ -102,6 +104,7 @@ fn run(arguments: &SimCli, seed: u64) -> Result<RunReport, RunFailure> {
         RunSize::Files => Scale::Files,
         RunSize::Poison => Scale::Poison,
         RunSize::Releases => Scale::Releases,
+        RunSize::Readers => Scale::Readers,
         RunSize::Backups => return backups::run(seed, arguments.trace),
     };
     d3b_tests::sim::run(
@@ -234,6 +237,7 @@ fn replay_command(arguments: &SimCli, seed: u64) -> String {
         RunSize::Files => "files",
         RunSize::Poison => "poison",
         RunSize::Releases => "releases",
+        RunSize::Readers => "readers",
         RunSize::Backups => "backups",
     };
     let machine = arguments.machine.name();

@@ -51,6 +51,11 @@ fn fixed_seeds_about_files_and_hanging_disks() {
 }
 
 #[test]
+fn fixed_seeds_with_readers() {
+    check(RunOptions { scale: Scale::Readers, ..options(MachineKind::StandIn) }, 0..30);
+}
+
+#[test]
 fn fixed_seeds_with_updates_of_sqlite() {
     for (engine, seeds) in [(MachineKind::StandIn, 0..60), (MachineKind::Real, 0..6)] {
         let options = RunOptions { scale: Scale::Releases, ..options(engine) };
@@ -157,6 +162,7 @@ const FOUND: &[(u64, Scale, &str)] = &[
         "a replica counted as a holder of a file for as long as the offer lasted, and had lost its disk meanwhile",
     ),
     (1_797_520_070_222_053_781, Scale::Short, "a replica forgot that it was not the only one any more, and led alone"),
+    (1_798_236_616_066_638_003, Scale::Readers, "the only voter was quarantined, and asked no reader for a snapshot"),
 ];
 
 #[test]
@@ -189,6 +195,7 @@ fn planted_bugs_of_the_driver_are_found() {
         let scale = match planted {
             // Files are dropped after a few seconds, and most short runs end before that.
             d3b_driver::Planted::FileDroppedBeforeAll => Scale::Files,
+            d3b_driver::Planted::ExecutionWaitsForReaders => Scale::Readers,
             d3b_driver::Planted::VoidByMajority => Scale::Poison,
             d3b_driver::Planted::ReleaseWithoutComparison | d3b_driver::Planted::OtherReleaseOutvotes => {
                 Scale::Releases

@@ -252,6 +252,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
                 return Some(Change::Promote { id: *id });
             }
         }
+        #[cfg(feature = "planted-bugs")]
+        if self.local.breaks(super::Planted::ExecutionWaitsForReaders)
+            && configuration.members.iter().any(|(id, member)| member.is_reader() && !self.local.is_reachable(*id))
+        {
+            return None;
+        }
         // A reader without the new version stops at the first entry that needs it, until it is updated.
         let others = configuration.without_readers().filter(|id| *id != self.local.me());
         let mut executions = others.map(|id| self.local.peers.about(id).map(|about| about.execution));

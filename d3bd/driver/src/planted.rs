@@ -10,6 +10,8 @@ use crate::DurabilityProof;
 pub enum Planted {
     /// The execution version rises when a majority of the members has it, instead of all.
     ExecutionOfMajority,
+    /// The execution version does not rise while a reader is away.
+    ExecutionWaitsForReaders,
     /// A quarantined replica answers reads.
     QuarantinedAnswers,
     /// A quarantined replica gives snapshots of what it holds.
@@ -31,8 +33,9 @@ pub enum Planted {
 
 impl Planted {
     /// Every planted bug.
-    pub const ALL: [Planted; 9] = [
+    pub const ALL: [Planted; 10] = [
         Planted::ExecutionOfMajority,
+        Planted::ExecutionWaitsForReaders,
         Planted::QuarantinedAnswers,
         Planted::QuarantinedGives,
         Planted::CutAboveDurable,

@@ -93,10 +93,10 @@ impl<M: Machine> World<'_, M> {
         self.demand_repairs(PROGRESS_US)?;
         self.demand_version(PROGRESS_US)?;
         // A replica that was rebuilt may now replace another one, which is removed then.
-        let voters = self.come_to_rest()?;
-        let rebuilt: Vec<ReplicaId> = voters.iter().copied().filter(|id| !healthy.contains(id)).collect();
+        let serving = self.come_to_rest()?;
+        let rebuilt: Vec<ReplicaId> = serving.iter().copied().filter(|id| !healthy.contains(id)).collect();
         self.demand_answers(&rebuilt)?;
-        let healthy = voters;
+        let healthy = serving;
         let done = self.progress(|world| {
             let applied: Vec<_> = healthy.iter().map(|id| world.nodes[id].applied()).collect();
             let all_over = world.waiting.is_empty() && applied[0] >= world.oracle.told();
@@ -159,13 +159,14 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Waits until the changes of the members have ended. Returns the healthy voters.
+    /// Waits until the changes of the members have ended. Returns the healthy voters and readers.
     fn come_to_rest(&mut self) -> Result<Vec<ReplicaId>, Violation> {
         let end = self.time + ASKED_US;
         self.run_until(end, |world| !world.operator.waits(world.time))?;
         let rests = self.progress(|world| world.is_at_rest() && world.ignorant().is_empty())?;
         let (last, well) = (self.oracle.core.last_configuration(), self.well());
-        let (members, voters) = (&last.members, last.voters().filter(|id| well.contains(id)).collect());
+        let serving = well.into_iter().filter(|id| last.votes(*id) || last.is_reader(*id));
+        let (members, serving) = (&last.members, serving.collect());
         demand!(
             rests,
             "a healed majority of {members:?} ({:?}) does not end what it has begun, or {:?} does not learn of it: {}",
@@ -173,8 +174,8 @@ impl<M: Machine> World<'_, M> {
             self.ignorant(),
             self.complaints()
         );
-        self.note(2_001, |_| format!("*** these vote: {voters:?}"));
-        Ok(voters)
+        self.note(2_001, |_| format!("*** these serve: {serving:?}"));
+        Ok(serving)
     }
 
     /// Chooses the members to heal: all that can be healed, or a majority. The others stay down, paused or cut off.
@@ -271,11 +272,12 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Demands that a healthy member holds each file that the databases name.
+    /// Demands that a healthy voter holds each file that the databases name.
     fn check_files(&self, healthy: &[ReplicaId], any: ReplicaId) -> Result<(), Violation> {
         let Some(process) = &self.nodes[&any].process else { return Ok(()) };
         for digest in process.machine.referenced().map_err(Violation)? {
-            let held = healthy.iter().any(|id| self.nodes[id].disk.blobs.holds(&digest));
+            let mut voters = healthy.iter().filter(|id| self.oracle.core.last_configuration().votes(**id));
+            let held = voters.any(|id| self.nodes[id].disk.blobs.holds(&digest));
             demand!(held, "no healthy replica holds the file {digest}");
         }
         Ok(())

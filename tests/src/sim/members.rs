@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use d3b::{ReplicaId, Slot, Ticket};
 use d3b_driver::{Event, Phase};
 use d3b_driver::{MemberFailure, MemberRequest};
-use d3b_paxos::types::{Change, Configuration, Ticks};
+use d3b_paxos::types::{Change, Configuration, Member, Ticks};
 
 use super::machine::Machine;
 use super::node::Node;
@@ -91,7 +91,7 @@ impl<M: Machine> World<'_, M> {
                 |id: &ReplicaId| configuration.members.values().any(|it| it.votes && it.replaces == Some(*id));
             let leaves = |id: &ReplicaId| (leaving.contains(id) || replaced(id)) && !without.contains(id);
             let voters = configuration.voters().filter(|id| !leaves(id)).count();
-            let missing = configuration.members.keys().filter(|id| without.contains(id)).count();
+            let missing = configuration.without_readers().filter(|id| without.contains(id)).count();
             voters > 0 && missing <= (voters - 1) / 2
         };
         let before = self.oracle.core.configurations().nth_back(1).filter(|_| !self.is_adopted(without));
@@ -162,11 +162,14 @@ impl<M: Machine> World<'_, M> {
                 let id = ReplicaId(newest.max(last.next_id.0 - 1) + 1);
                 let greets = last.members.iter().map(|(id, member)| (*id, member.peer.clone()));
                 let execution = self.nodes.values().map(|node| node.execution).max().unwrap_or(1);
+                let any = self.scenario.readers > 0 && self.operator.random.percent(50);
+                let is_reader = replaces.map_or(any, |replaced| last.is_reader(replaced));
+                let disk = if is_reader { disk_id(id, 0).for_reader() } else { disk_id(id, 0) };
                 let node = Node {
                     greets: greets.chain([(id, address(id))]).collect(),
                     joins: true,
                     execution,
-                    ..Node::new(id, disk_id(id, 0))
+                    ..Node::new(id, disk)
                 };
                 self.nodes.insert(id, node);
                 self.after(0, Happening::Start { at: id });
@@ -224,7 +227,8 @@ impl<M: Machine> World<'_, M> {
         let (last, well) = (self.oracle.core.last_configuration(), self.well());
         let member = |id: &ReplicaId| last.members.get(id);
         let unfinished = |id: &ReplicaId| {
-            member(id).is_some_and(|it| !it.votes || it.replaces.is_some_and(|replaced| member(&replaced).is_some()))
+            let replaces = |it: &Member| it.replaces.is_some_and(|replaced| member(&replaced).is_some());
+            member(id).is_some_and(|it| !it.votes && !it.is_reader() || replaces(it))
         };
         // While entries of the leader are not chosen yet, a change may be among them.
         let leads = |id: &ReplicaId| {

@@ -98,7 +98,7 @@ impl SimOracle {
         let last = self.core.last_configuration();
         if last.execution > before {
             let has = |id: &ReplicaId| self.builds.get(id).is_some_and(|build| *build >= last.execution);
-            let lacks: Vec<&ReplicaId> = last.members.keys().filter(|id| !has(id)).collect();
+            let lacks: Vec<ReplicaId> = last.without_readers().filter(|id| !has(id)).collect();
             demand!(lacks.is_empty(), "execution version {} begins, and {lacks:?} do not have it", last.execution);
         }
         Ok(chosen)

@@ -288,13 +288,13 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Demands that the execution version rises if every member has it and is healthy.
+    /// Demands that the execution version rises if every voter and learner has it and is healthy.
     pub(super) fn demand_version(&mut self, patience_us: u64) -> Result<(), Violation> {
         let last = self.oracle.core.last_configuration();
         let well = self.well();
-        let builds = last.members.keys().map(|id| self.nodes[id].execution);
+        let builds = last.without_readers().map(|id| self.nodes[&id].execution);
         let lowest = builds.min().unwrap_or(0);
-        if lowest <= last.execution || well.len() < last.members.len() {
+        if lowest <= last.execution || last.without_readers().any(|id| !well.contains(&id)) {
             return Ok(());
         }
         let end = self.time + patience_us;

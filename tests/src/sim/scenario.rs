@@ -144,6 +144,8 @@ pub enum Scale {
     Poison,
     /// A few seconds, with updates of SQLite.
     Releases,
+    /// A run like [`Scale::Short`], [`Scale::Poison`] or [`Scale::Releases`], with readers.
+    Readers,
 }
 
 /// The parameters of a run. Times are in microseconds of simulated time.
@@ -151,6 +153,8 @@ pub enum Scale {
 pub struct Scenario {
     /// How many founding members there are.
     pub replicas: u32,
+    /// How many readers there are beside them at first. If there are some, the operator adds others.
+    pub readers: u32,
     /// Whether the cluster has to form itself. If not, it is formed when the run begins.
     pub forms: bool,
     /// How long faults strike.
@@ -238,11 +242,12 @@ impl Scenario {
         let changes_us = *random.pick(&[None, None, Some(SECOND / 5), Some(SECOND)]);
         let mut scenario = Scenario {
             replicas,
+            readers: 0,
             forms: random.percent(15),
             safety_us: match scale {
                 // Changes of the members need more time.
                 Scale::Short if changes_us.is_some() => random.between(3 * SECOND, 12 * SECOND),
-                Scale::Short => random.between(SECOND / 2, 3 * SECOND),
+                Scale::Short | Scale::Readers => random.between(SECOND / 2, 3 * SECOND),
                 Scale::Poison => 8 * SECOND,
                 Scale::Releases => 15 * SECOND,
                 Scale::Long | Scale::Files => random.between(10 * SECOND, 60 * SECOND),
@@ -288,6 +293,14 @@ impl Scenario {
         }
         match scale {
             Scale::Short | Scale::Long => scenario,
+            Scale::Readers => {
+                let like = *random.pick(&[Scale::Short, Scale::Short, Scale::Short, Scale::Poison, Scale::Releases]);
+                let (replicas, readers) = (*random.pick(&[1, 3, 3, 3]), *random.pick(&[1, 2, 3]));
+                let mut drawn = Scenario::draw(random, like);
+                // Readers must not hold an upgrade up.
+                drawn.faults.extend((like == Scale::Short).then_some(Fault::Upgrade));
+                Scenario { replicas, readers, forms: false, ..drawn }
+            }
             Scale::Poison => Scenario {
                 forms: false,
                 apply_us: 200_000,

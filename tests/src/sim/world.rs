@@ -135,9 +135,13 @@ impl<'p, M: Machine> World<'p, M> {
     pub fn new(scenario: Scenario, mut random: Random, prepare: Option<&'p Prepare<'p>>, tell: bool) -> World<'p, M> {
         let greets: BTreeMap<_, _> = (1..=scenario.replicas).map(ReplicaId).map(|id| (id, address(id))).collect();
         let founder = |id: &ReplicaId| (*id, Node { greets: greets.clone(), ..Node::new(*id, disk_id(*id, 0)) });
-        let nodes: BTreeMap<ReplicaId, Node<M>> = greets.keys().map(founder).collect();
-        let voter = |node: &Node<M>| (node.id, Member::voter(node.disk.id, address(node.id)));
-        let founding = Configuration::founding(ClusterId([7; 16]), nodes.values().map(voter).collect());
+        let reader =
+            |id| (id, Node { greets: greets.clone(), joins: true, ..Node::new(id, disk_id(id, 0).for_reader()) });
+        let readers = (1..=scenario.readers).map(|number| reader(ReplicaId(scenario.replicas + number)));
+        let nodes: BTreeMap<ReplicaId, Node<M>> = greets.keys().map(founder).chain(readers).collect();
+        let member =
+            |node: &Node<M>| (node.id, Member { votes: !node.joins, ..Member::voter(node.disk.id, address(node.id)) });
+        let founding = Configuration::founding(ClusterId([7; 16]), nodes.values().map(member).collect());
         let network = SimNetwork::new(&scenario, random.fork());
         let clients = (0..scenario.clients).map(|_| SimClient::new(random.fork())).collect();
         let operator = Operator::new(random.fork());
@@ -523,6 +527,8 @@ impl<'p, M: Machine> World<'p, M> {
 pub(super) fn disk_id(id: ReplicaId, exchange: u8) -> DiskId {
     let mut bytes = [exchange; 16];
     bytes[0] = u8::try_from(id.0).expect("ids are small");
+    // The disk of a reader begins with other bytes.
+    bytes[15] = bytes[0];
     DiskId(bytes)
 }
 
