@@ -79,7 +79,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// the entry has stalled this replica, or no member has its file any more. Members drop such a file when all of
     /// them have applied the entry, and a replica that joins later still finds the entry in the log.
     pub(super) fn skip_by_snapshot(&mut self, slot: Slot) {
-        let has_applied = |id: &ReplicaId| self.local.is_reachable(*id) && self.local.peers.applied(*id) >= Some(slot);
+        // A member that was removed meanwhile can still be reached, but it sends no gossip and gives no snapshot.
+        let gives =
+            |id: ReplicaId| self.local.is_reachable(id) && self.local.peers.takes_part(id, self.local.now.ticks);
+        let has_applied = |id: &ReplicaId| gives(*id) && self.local.peers.applied(*id) >= Some(slot);
         let members = self.local.core().into_iter().flat_map(|core| core.configuration().members.keys().copied());
         if let Some(giver) = members.filter(has_applied).min_by_key(|id| self.local.is_reader(*id)) {
             self.begin_catch_up(giver, false);
