@@ -8,6 +8,7 @@
 
 use d3b::{Code, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
+use d3b_sqlite::limits::Limited;
 use rusqlite::{Connection, params};
 
 use crate::database::Database;
@@ -59,10 +60,15 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
         if is_shadow || table.starts_with("sqlite_") {
             continue;
         }
-        let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name) FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
-        let columns = database.own(sql)?.query_map([&table], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+        if !database.changed_columns.contains_key(&table) {
+            // Another replica may have the answer in memory, so this work must not count for the operation.
+            let _limited = Limited::apart();
+            let sql = "/*d3b*/SELECT iif(hidden = 2, NULL, name) FROM temp.pragma_table_xinfo(?, 'main') ORDER BY cid";
+            let columns = database.own(sql)?.query_map([&table], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+            database.changed_columns.insert(table.clone(), columns);
+        }
         if let Some(changes) = &mut *database.recorder.changes() {
-            changes.set_columns(&table, columns);
+            changes.set_columns(&table, database.changed_columns[&table].clone());
         }
     }
     Ok(())

@@ -118,6 +118,8 @@ pub(crate) struct Database {
     unordered_indexes: Vec<String>,
     /// See [`Database::indexes`]; `None` if that is not known.
     indexes: Option<Indexes>,
+    /// The columns of the tables whose changes were kept since the schema has changed.
+    changed_columns: HashMap<String, Vec<Option<String>>>,
     /// Whether it keeps the rows that operations change, see [`crate::database::changes`].
     pub keeps_changes: bool,
     /// Whether a refused operation has left much in the write-ahead log, which is given back with the next commit.
@@ -222,6 +224,7 @@ impl Database {
             has_virtual: None,
             unordered_indexes: Vec::new(),
             indexes: None,
+            changed_columns: HashMap::new(),
             keeps_changes: false,
             has_long_tail: false,
             keys_expire_at: None,
@@ -407,6 +410,7 @@ impl Database {
         self.admission.clear();
         self.has_virtual = None;
         self.indexes = None;
+        self.changed_columns.clear();
         self.connection.flush_prepared_statement_cache();
     }
 
