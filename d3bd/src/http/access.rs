@@ -201,6 +201,8 @@ impl Caller {
         }
         entry.sql.clear();
         entry.args.clear();
+        // It would confirm a guess of what was written.
+        entry.fingerprint = None;
         (entry.shortened, entry.counts, entry.statements) = (false, Vec::new(), None);
         (entry.db, entry.change, entry.key, entry.account, entry.address) = (None, None, None, None, None);
     }
@@ -404,7 +406,7 @@ mod tests {
         let entry = |db: &str| -> LogEntryInfo {
             serde_json::from_value(serde_json::json!({
                 "slot": 7, "ballot": "1.1", "state": "applied", "kind": "sql", "time": "", "db": db,
-                "sql": ["INSERT"], "counts": [20], "statements": 20, "key": "k", "account": "bob",
+                "sql": ["INSERT"], "counts": [20], "statements": 20, "key": "k", "account": "bob", "fingerprint": "00",
             }))
             .unwrap()
         };
@@ -419,7 +421,8 @@ mod tests {
         let earlier = LogEntryInfo { gone: true, ..entry("shop") };
         for mut other in [entry("blog"), entry("schemas"), earlier] {
             caller.redact(&mut other);
-            let LogEntryInfo { db: None, key: None, account: None, statements: None, .. } = other else {
+            let LogEntryInfo { db: None, key: None, account: None, fingerprint: None, statements: None, .. } = other
+            else {
                 panic!("{other:?}")
             };
             assert!(other.sql.is_empty() && other.counts.is_empty());
