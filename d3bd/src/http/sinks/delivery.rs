@@ -118,6 +118,11 @@ impl Delivery {
         }
         if !courier.parcels[0].body.is_empty() {
             self.post(courier).await?;
+            // Other sinks may wait for a connection. They get it in the order in which they have asked.
+            if self.outbox.connections.available_permits() == 0 {
+                courier.webhook.close();
+                courier.place = None;
+            }
         }
         let Parcel { after, has_gap, .. } = courier.parcels.pop_front().expect("it was sent just now");
         (courier.position, courier.is_flowing) = (after, true);
