@@ -309,7 +309,7 @@ fn explain(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> Strin
     };
     text.push_str(&format!(
         "\n1. Open the web console. The demo adds a row to this table every second:\n\n\
-         \x20    {first}/#/db/birds/tables/sightings\n\n\
+         \x20    {first}/#/db/birds/tables/sightings?sort=id&desc=1\n\n\
          2. {kill}\n\n\
          3. Ask any replica, with curl or with d3bctl (which is beside d3bd):\n\n\
          \x20    curl -s {first}/v1/db/birds/query -d '{{\"sql\":\"SELECT * FROM sightings ORDER BY id DESC LIMIT 3\"}}'\n\

@@ -53,7 +53,8 @@ fn the_demo_explains_itself_goes_on_without_its_leader_and_cleans_up() {
     }
 
     // The table of the link is written to, also after the leader was killed.
-    let link = said.split_whitespace().find_map(|word| word.strip_suffix("/#/db/birds/tables/sightings"));
+    let link =
+        said.split_whitespace().find_map(|word| word.strip_suffix("/#/db/birds/tables/sightings?sort=id&desc=1"));
     let query = format!("{}/v1/db/birds/query", link.expect("it prints a link to the console"));
     let newest =
         || http.post(&query, &json!({"sql": "SELECT max(id) FROM sightings"})).expect(200).rows()[0][0].as_u64();

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 /// The time between two rows.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How many rows the table keeps. They fit on one screen.
-const ROWS_MAX: u32 = 15;
+/// How many rows the table keeps.
+const ROWS_MAX: u32 = 1_000;
 /// How long one attempt to write may take. Ctrl-C waits for it.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
