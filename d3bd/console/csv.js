@@ -13,6 +13,13 @@ export async function decode(file) {
   try {
     return { text: new TextDecoder(encoding, { fatal: true }).decode(bytes), encoding };
   } catch {
+    // A file that is mostly UTF-8 would be garbled in any other encoding.
+    const text = new TextDecoder(encoding).decode(bytes);
+    const found = (letters) => text.match(letters)?.length ?? 0;
+    if (encoding !== "UTF-8" || found(/[\x80-\ufffc]/g) >= found(/\ufffd/g)) {
+      const line = text.slice(0, text.indexOf("\ufffd")).split("\n").length;
+      throw refusal(`Line ${line} is not ${encoding}`, `The rest of ${file.name} is. Mend that line, and try again.`);
+    }
     return { text: new TextDecoder("windows-1252").decode(bytes), encoding: "Windows-1252" };
   }
 }

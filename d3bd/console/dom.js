@@ -90,6 +90,7 @@ export function dialog({ title, body, action, danger, wide, submit, required }) 
     const box = h("dialog", { class: wide ? "wide" : "", "aria-label": title }, form);
 
     function close() {
+      if (running) toast("The console waits no longer. What the cluster has received in full may still take effect.");
       running?.abort();
       box.close();
     }

@@ -225,6 +225,8 @@ export function byKey({ key }, row, bind) {
 
 // The most bytes of long values that a condition repeats. A statement may have 1 MiB.
 const COMPARED_BYTES_MAX = 500_000;
+// SQLite takes patterns of 50,000 bytes.
+const PATTERN_LETTERS_MAX = 10_000;
 
 // The condition that finds a row only if it has the values that the console has read of it.
 export function unchanged(table, row, bind) {
@@ -242,12 +244,19 @@ export function unchanged(table, row, bind) {
     const known = isCut ? value.head : value;
     const size = isCut ? [`octet_length(${sql}) = ${value.bytes}`] : [];
     const isText = typeof known === "string";
-    // The server sends this character in place of bytes that are not UTF-8, so the text cannot be sent back.
-    if (isText && known.includes("\ufffd")) return [...size, `typeof(${sql}) = 'text'`];
+    if (isText && known.includes("\ufffd")) return [...size, `${sql} GLOB ${bind(patternOf(known, isCut))}`];
     const compared = isCut ? `substr(${sql}, 1, ${isText ? TEXT_BYTES_MAX : BLOB_BYTES_MAX})` : sql;
     return [...size, `${compared} IS ${bind(known)}${isText ? exactly : ""}`];
   });
   return joined([byKey(table, row, bind), ...conditions], "AND");
+}
+
+// The server sends U+FFFD in place of bytes that are not UTF-8, so such a text cannot be sent back. This pattern has all
+// the rest of it. SQLite may take those bytes for a part of the letter before them.
+function patternOf(text, isCut) {
+  const letters = [...text];
+  const literal = letters.slice(0, PATTERN_LETTERS_MAX).join("").replace(/[*?[]/g, "[$&]");
+  return literal.replace(/[^\0-\x7f]?\ufffd+/gu, "*") + (isCut || letters.length > PATTERN_LETTERS_MAX ? "*" : "");
 }
 
 // SQLite refuses a chain of 1,000 terms, and a table may have 2,000 columns.

@@ -1,7 +1,7 @@
 // The page of one table: its tools, its filters, its rows, and the way through them.
 
 import { path, pause } from "./api.js";
-import { count, dialog, field, h, number, problem, whileVisible } from "./dom.js";
+import { count, dialog, field, h, number, problem, reload as redraw, whileVisible } from "./dom.js";
 import { editsPanel } from "./edits.js";
 import { exportRows } from "./export.js";
 import { focusCell } from "./grid.js";
@@ -62,30 +62,31 @@ export async function showRows(place, table, { edits, importFile, signal }) {
   await load();
   whileVisible(signal, follow);
 
-  // Shows what others write, but moves no row while the user works with it.
+  // Shows what others write, but moves no row while the user works with it or points at it.
   async function follow(visible) {
+    let pointedAt = -Infinity;
+    content.addEventListener("pointermove", () => (pointedAt = performance.now()), { signal: visible });
     const isInUse = () =>
       content.ariaBusy === "true" ||
       edits.all.length > 0 ||
       sheet?.selected.size > 0 ||
-      document.querySelector("dialog[open]") ||
-      (content.contains(document.activeElement) && !document.activeElement.closest("thead"));
+      document.querySelector("dialog[open], .editing") ||
+      !getSelection().isCollapsed ||
+      performance.now() - pointedAt < 2 * LOOK;
     for (let seen, took = 0; ; ) {
       await pause(Math.max(LOOK, 10 * took), visible);
       if (isInUse()) continue;
       const [began, both] = [performance.now(), AbortSignal.any([visible, loading.signal])];
       try {
         const { rows: version } = await run(table.db, "PRAGMA data_version", [], { signal: both });
-        const found = same(version, seen) ? page : await listing.load(both);
-        if (!isInUse()) {
-          if (!same(found, page)) {
-            listing.total = undefined;
-            show(found, true, both);
-          }
-          seen = version;
+        const found = same(version, seen) ? undefined : await listing.load(both);
+        if (found && !isInUse()) {
+          [seen, listing.total] = [version, undefined];
+          await show(found, both, same(found, page) ? () => {} : () => draw(true));
         }
-      } catch {
-        // The rows stay. Refresh shows the error.
+      } catch (error) {
+        // The table has other columns, or is gone. After other errors the rows stay.
+        if (error.code === "sql-error" && page.rows.length > 0 && !isInUse()) return redraw();
       }
       took = performance.now() - began;
     }
@@ -123,18 +124,18 @@ export async function showRows(place, table, { edits, importFile, signal }) {
       return;
     }
     content.ariaBusy = false;
-    show(found, stay, both);
+    show(found, both, () => draw(stay));
   }
 
   // Shows the rows first, and counts them afterwards.
-  function show(found, stay, both) {
+  async function show(found, both, drawRows) {
     page = found;
     if (!page.more && (page.rows.length > 0 || listing.page === 1)) listing.total = listing.offset + page.rows.length;
-    draw(stay);
+    drawRows();
     pager.show(page);
     if (listing.total !== undefined) return;
     // The rows can be used without their number.
-    listing.count(both).then(
+    await listing.count(both).then(
       () => pager.show(page),
       () => {},
     );

@@ -129,6 +129,16 @@ async function conflict() {
   await browser.click("Save");
   await browser.click("Undo my change");
   await saved();
+
+  // The same for a text with bytes that are not UTF-8.
+  await column("UPDATE kinds SET note = CAST(x'ff41' AS TEXT) WHERE id = 1");
+  await browser.shows(cells(6, "1"), ["\ufffdA"]);
+  await write(1, 4, "11");
+  await column("UPDATE kinds SET note = 'mended' WHERE id = 1");
+  await browser.click("Save");
+  await browser.see("Now note is 'mended'.");
+  await browser.click("Undo my change");
+  await saved();
 }
 
 async function foreignKeys() {
