@@ -21,8 +21,8 @@ use crate::logging::LogFormat;
 mod parse;
 
 use parse::{
-    list, parse_address, parse_domain, parse_duration, parse_duration_or_none, parse_grace, parse_origins, parse_rate,
-    parse_replicas, parse_size, parse_snapshot_rate, read_key, read_token,
+    list, parse_address, parse_connections, parse_domain, parse_duration, parse_duration_or_none, parse_grace,
+    parse_origins, parse_rate, parse_replicas, parse_size, parse_snapshot_rate, read_key, read_token,
 };
 
 /// What the names of our environment variables begin with.
@@ -119,6 +119,8 @@ settings! {
     "http.trusted_proxies", "trusted-proxies", "ADDR,...", "",
         "Proxies whose Forwarded and X-Forwarded-For count: addresses, networks, or unix for clients of the Unix socket.";
     "http.keep_alive", "keep-alive", "DURATION", "75s", "How long a connection waits for the next request.";
+    "http.connections_max", "connections-max", "N", "32768",
+        "The most connections of clients, if the process may open enough files; one address gets half of them.";
     "tls.cert", "tls-cert", "FILE", "", "Certificate with which HTTPS is served; without it, HTTP is not encrypted.";
     "tls.key", "tls-key", "FILE", "", "Its private key, if that is in another file.";
     "tls.ca", "tls-ca", "FILE", "", "Certificates of CAs: HTTP clients must then have a certificate of one of them.";
@@ -366,6 +368,7 @@ impl Merged {
             proxies: self.parse("http.trusted_proxies", |text| Proxies::parse(&list(text)))?,
             tls: self.certificates(CertificateUse::Http)?,
             keep_alive: self.parse("http.keep_alive", parse_duration)?,
+            connections_max: self.parse("http.connections_max", parse_connections)?,
             upload_max: self.parse("limits.upload_max", parse_size)?,
             settings: self.describe(),
         };

@@ -81,7 +81,7 @@ fn slow_or_silent_connections_are_closed() {
 fn ten_thousand_idle_connections_keep_nobody_out() {
     const COUNT: u64 = 10_000;
     allow_files(COUNT + 1_000);
-    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--connections-max", "4096"));
     cluster.create("shop");
     let replica = cluster.replica(1);
     let mut idle = Vec::new();

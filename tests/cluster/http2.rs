@@ -151,7 +151,8 @@ fn a_body_that_is_given_up_is_not_carried_out() {
 #[test]
 fn streams_take_the_places_of_connections_until_their_client_counts_as_gone() {
     allow_files(4 * 4_096);
-    let server = SecureReplica::start(ClusterOptions::replicas(1).flag("--keep-alive", "5s").environment(PAUSE));
+    let options = ClusterOptions::replicas(1).flag("--keep-alive", "5s").flag("--connections-max", "4096");
+    let server = SecureReplica::start(options.environment(PAUSE));
     let (idle, mixed) = (server.connect(WINDOW), server.connect(0));
     let _read = mixed.send("POST", "/v1/db/shop/query?timeout=600s", json!({ "sql": LASTING }).to_string().as_bytes());
     let _paused = server.runtime.block_on(mixed.send("GET", "/livez", b"")).unwrap();

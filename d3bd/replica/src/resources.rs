@@ -11,9 +11,6 @@ const CONNECTION_FILES: u64 = 2;
 /// How many files are left for peers, blobs and temporary data, unless the process may open only few.
 const OTHER_FILES: u64 = 4_096;
 
-/// The most connections of clients. One address may have half of them.
-const CLIENTS_MAX: u64 = 32_768;
-
 /// As many connections are always possible.
 const CONNECTIONS_MIN: u64 = 64;
 
@@ -24,10 +21,10 @@ pub(crate) fn connections_max(memory: u64, files: u64) -> usize {
     usize::try_from(possible.max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
 }
 
-/// How many connections of clients are served at a time: a quarter of the files, or all that the rest of the replica leaves.
+/// How many connections of clients the files allow: a quarter of the files, or all that the rest of the replica leaves.
 pub(crate) fn clients_max(memory: u64, files: u64) -> u64 {
     let of_databases = 2 * CONNECTION_FILES * connections_max(memory, files) as u64;
-    files.saturating_sub(of_databases + OTHER_FILES).max(files / 4).min(CLIENTS_MAX)
+    files.saturating_sub(of_databases + OTHER_FILES).max(files / 4)
 }
 
 /// Raises the number of files that this process may have open as far as the system allows. Returns that number.
@@ -48,6 +45,6 @@ mod tests {
         assert_eq!(connections_max(200 << 20, 65_536), 1_024);
         assert_eq!(connections_max(200 << 20, 6_000), 750);
         assert_eq!(connections_max(0, 1_024), 64);
-        assert_eq!([1_024, 20_000, 65_536].map(|files| clients_max(200 << 20, files)), [256, 11_808, 32_768]);
+        assert_eq!([1_024, 20_000, 65_536].map(|files| clients_max(200 << 20, files)), [256, 11_808, 57_344]);
     }
 }

@@ -104,6 +104,10 @@ pub(super) fn parse_duration_or_none(text: &str) -> Result<Option<Duration>, Str
     if matches!(text, "0" | "0s" | "0ms") { Ok(None) } else { parse_duration(text).map(Some) }
 }
 
+pub(super) fn parse_connections(text: &str) -> Result<u64, String> {
+    text.parse().ok().filter(|count| *count >= 16).ok_or_else(|| "must be a whole number, and at least 16".to_owned())
+}
+
 pub(super) fn parse_grace(text: &str) -> Result<Duration, String> {
     let grace = parse_duration(text)?;
     if grace < GRACE_MIN { Err(format!("must be at least {GRACE_MIN:?}")) } else { Ok(grace) }

@@ -65,6 +65,8 @@ pub struct HttpOptions {
     pub insecure: bool,
     /// The time from the opening of a connection, or from the end of a response, to the end of the next request's headers.
     pub keep_alive: Duration,
+    /// How many connections are served at a time, if the process may open enough files. Further ones are answered with 429.
+    pub connections_max: u64,
     /// A description of all settings, for bug reports.
     pub settings: String,
 }
@@ -79,7 +81,7 @@ pub async fn serve(
     drain: watch::Receiver<bool>,
 ) {
     let mut relayed = handle.relay().take_relayed();
-    let connections_max = handle.admin().clients_max();
+    let connections_max = handle.admin().clients_max().min(options.connections_max);
     let (known_sinks, sinks) = watch::channel(Vec::new());
     let sending = sinks::run(handle.clone(), known_sinks, SINK_CONNECTIONS_MAX.min(connections_max / 2), drain.clone());
     let shared = Shared {

@@ -25,7 +25,7 @@ pub struct AdminApi<'h> {
 }
 
 impl AdminApi<'_> {
-    /// How many connections of clients are served at a time.
+    /// How many connections of clients the files of this process allow.
     #[must_use]
     pub fn clients_max(self) -> u64 {
         self.handle.parts().clients_max
