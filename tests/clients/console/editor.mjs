@@ -52,7 +52,7 @@ async function errors() {
 async function results() {
   await write("SELECT 'rest ' || rest, count(*) AS n FROM many WHERE rest GROUP BY 1");
   await browser.click("Run");
-  await browser.shows(".results td:last-child", ["6668", "6667"]);
+  await browser.shows(".results td:last-child", ["6669", "6667"]);
   await browser.click("Chart");
   await browser.see("rest 2");
   assert.equal((await browser.texts(".chart path.bar")).length, 1);

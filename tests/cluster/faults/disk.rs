@@ -438,7 +438,9 @@ fn a_write_through_a_replica_with_a_damaged_file_is_refused_or_its_outcome_unkno
     for db in ["single", "batch"] {
         let info: d3b::api::DatabaseInfo = cluster.replica(healthy).get(&format!("/v1/db/{db}")).expect(200).json();
         let file = cluster.replica(damaged).database_file(&info.id);
-        std::fs::remove_file(format!("{}-wal", file.display())).expect("a write-ahead log");
+        assert!(file.exists());
+        // A clean stop leaves a write-ahead log only if a reader had the database open.
+        let _ = std::fs::remove_file(format!("{}-wal", file.display()));
         std::fs::write(file, [0; 4_096]).expect("it can be written");
     }
     cluster.replica_mut(damaged).start_ready();
