@@ -174,12 +174,27 @@ fn seeds_that_found_something() {
     }
 }
 
+/// Where the search begins for the planted bugs that take long to find from seed 0. When the scenarios change, it only takes
+/// longer; `--nocapture` prints the new seeds.
+const FIRST_SEEDS: &[(&str, u64)] = &[
+    ("AnyValueInPhaseOne", 165),
+    ("BallotReusedAfterRestart", 31),
+    ("CarelessManifest", 81),
+    ("CarelessQuarantine", 35),
+    ("NoPromiseCheck", 113),
+    ("ProposalsAfterConfiguration", 227),
+    ("QuarantinedGives", 71),
+    ("QuestionConfirmsAlone", 1_121),
+    ("ReadWithoutRound", 46),
+];
+
 /// Tries seeds until a planted bug shows.
 #[track_caller]
 fn check_planted(name: &str, scale: Scale, attempt: impl Fn(u64, RunOptions) -> Result<RunReport, RunFailure>) {
     let began = Instant::now();
     let options = RunOptions { scale, ..options(MachineKind::StandIn) };
-    let found = (0..SEEDS_MAX).find_map(|seed| {
+    let first = FIRST_SEEDS.iter().find(|(bug, _)| *bug == name).map_or(0, |(_, seed)| *seed);
+    let found = (first..first + SEEDS_MAX).find_map(|seed| {
         let failure = attempt(seed, options).err()?;
         // The planted bug is found only if the same seed passes without it.
         run(seed, options).is_ok().then_some((seed, failure))
