@@ -7,7 +7,7 @@ use d3b::api::SlotAnswer;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::sink::SinkSource;
 use d3b::{Code, DatabaseName, Problem, Role, Slot, Value};
-use d3b_replica::{ChangedEntry, Handle, Shares};
+use d3b_replica::{ChangedEntry, Handle, Shares, WriteOptions};
 use hyper::header::HeaderName;
 use hyper::{Method, StatusCode};
 use serde_json::json;
@@ -27,14 +27,18 @@ const EVENTS: &str = "text/event-stream";
 /// `PUT /v1/db/{db}/changes` and `DELETE /v1/db/{db}/changes`.
 pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
     let keep = call.method == Method::PUT;
-    let request = request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]);
-    let options = call.write_options(&db, request)?;
+    let options = write_options(&db, keep, call)?;
     if !keep && has_sinks(&db, call).await? {
         return Err(Problem::new(Code::Precondition, format!("the database {db} has sinks, which need its changes"))
             .with_hint("an admin can remove them: d3bctl sink list, d3bctl sink remove"));
     }
     let slot = call.handle().databases().keep_changes(db, keep, options).await?;
     Ok(with_slot(json_response(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
+}
+
+/// The options for the write that makes a database keep its changes, or drop them.
+pub(super) fn write_options(db: &DatabaseName, keep: bool, call: &Call) -> Result<WriteOptions, Problem> {
+    call.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]))
 }
 
 async fn has_sinks(db: &DatabaseName, call: &Call) -> Result<bool, Problem> {

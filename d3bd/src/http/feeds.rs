@@ -26,13 +26,18 @@ const KEPT_BYTES_MAX: usize = 4 << 20;
 const KEPT_PAGES_MAX: usize = 64;
 /// How often a feed looks after itself. This also keeps the replica from gathering entries.
 const LOOK: Duration = Duration::from_millis(400);
-/// How long a read of changes may take.
+/// How long a read of a shape may take. A filter may have to pass many rows until a part is full.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A feed pauses this long for each follower after it has had changes, so that many followers get few large answers.
 const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(50);
 /// It also pauses this many times as long as its read took, so that writes keep most of the processor.
 const PAUSE_PER_READ: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The options for a read of a shape.
+pub(super) fn options(level: Level) -> ReadOptions {
+    ReadOptions { level, deadline: Instant::now() + READ_TIMEOUT, result_bytes_max: None }
+}
 
 /// Followers with equal keys get the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -204,11 +209,7 @@ impl FeedTask {
 
     /// Reads the next changes when the entry of a slot is applied, and pauses. Returns up to which slot it has seen all entries.
     async fn read(&self, newest: Slot) -> Result<Slot, Problem> {
-        let options = ReadOptions {
-            level: Level::AtLeast(newest),
-            deadline: Instant::now() + READ_TIMEOUT,
-            result_bytes_max: None,
-        };
+        let options = options(Level::AtLeast(newest));
         self.handle.wait_until_fresh(options, Some(&self.key.db)).await?;
         let (plan, after) = (Arc::clone(&self.recent.borrow().plan), self.recent.borrow().last);
         let (began, values) = (Instant::now(), self.key.values);

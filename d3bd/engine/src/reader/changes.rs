@@ -6,6 +6,7 @@ use rusqlite::Row;
 
 use super::connection::ReadConnection;
 use super::{Readers, deadline};
+use crate::catalogue::access::broken;
 use crate::database::changed_rows::Changes;
 
 /// A part of the changes that a database keeps.
@@ -92,7 +93,6 @@ pub(super) fn read(
 }
 
 fn entry(row: &Row<'_>) -> rusqlite::Result<ChangedEntry> {
-    let changes = Changes::decode(row.get_ref(3)?.as_blob()?)
-        .map_err(|error| rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into()))?;
+    let changes = Changes::decode(row.get_ref(3)?.as_blob()?).map_err(|error| broken(3, error))?;
     Ok(ChangedEntry { slot: Slot(row.get(0)?), time_ms: row.get(1)?, account: row.get(2)?, changes })
 }

@@ -14,11 +14,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use warp::reply::Response;
 
-use super::{LIVE, options};
+use super::LIVE;
 use crate::http::access::Permission;
 use crate::http::call::{Call, Shared, draining, set_header};
 use crate::http::encode::shape::{MessageFrame, up_to_date, write_messages};
-use crate::http::feeds::{FeedKey, RecentChanges};
+use crate::http::feeds::{FeedKey, RecentChanges, options};
 use crate::http::follow::Admitted;
 use crate::http::memory::{Memory, held};
 use crate::http::streams;

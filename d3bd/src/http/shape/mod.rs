@@ -7,27 +7,23 @@ mod follower;
 mod request;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use d3b::shape::{Shape, ShapeGrant, ShapeOffset};
 use d3b::{AccountName, Code, DatabaseName, Problem, Role, Slot};
-use d3b_replica::{Level, ReadOptions, ShapePage, ShapePlan};
+use d3b_replica::{Level, ShapePage, ShapePlan};
 use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
 use serde_json::json;
 use warp::reply::{Reply as _, Response};
 
-use super::call::{Call, request_digest, respond, set_header};
+use super::call::{Call, respond, set_header};
 use super::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
-use super::feeds::FeedKey;
+use super::feeds::{FeedKey, options};
 use super::parameters::Parameters;
 use super::problem::bad_request;
-use super::streams;
+use super::{changes, streams};
 use follower::ShapeFollower;
 use request::{ShapeHandle, ShapeRequest, offset_text};
-
-/// How long a read may take. A filter may have to pass many rows until a part is full.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// For how long caches may keep the first part of a copy. Its clients then read all changes since.
 const FIRST_PART: &str = "max-age=60, stale-while-revalidate=300";
@@ -112,10 +108,6 @@ async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, Problem
     Ok(response)
 }
 
-fn options(level: Level) -> ReadOptions {
-    ReadOptions { level, deadline: Instant::now() + READ_TIMEOUT, result_bytes_max: None }
-}
-
 /// Answers with a part of the copy, with a subset, or with the changes that are there. The plan has waited for the slot.
 async fn read(
     request: &ShapeRequest,
@@ -196,7 +188,7 @@ async fn read_keeping<T, F: Future<Output = Result<T, Problem>>>(
             if problem.code == Code::Precondition && is_first && call.caller.check(Role::Writer, db).is_ok() => {}
         result => return result,
     }
-    let write = call.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[1]]))?;
+    let write = changes::write_options(db, true, call)?;
     let slot = call.handle().databases().keep_changes(db.clone(), true, write).await?;
     call.handle().wait_until_fresh(options(Level::AtLeast(slot)), Some(db)).await?;
     read().await

@@ -74,7 +74,7 @@ impl Delivery {
             Ok(webhook) => Courier {
                 webhook,
                 place: None,
-                cluster: self.outbox.handle.cluster().cluster,
+                cluster: self.outbox.handle.members().cluster().map(|id| id.to_string()).unwrap_or_default(),
                 position: LinePosition::first_of(self.progress.borrow().next),
                 parcels: VecDeque::new(),
                 is_flowing: false,
