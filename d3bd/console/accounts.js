@@ -1,6 +1,6 @@
 // Accounts, for admins, and one account with its tokens.
 
-import { change, path, persist, send } from "./api.js";
+import { change, getJson, path, send } from "./api.js";
 import { dialog, field, h, pageOf, reload, time, toast } from "./dom.js";
 import { may, openSession, renewSession, session } from "./session.js";
 
@@ -29,7 +29,7 @@ export async function accountsPage(place, [name], signal) {
     );
     return;
   }
-  const list = async (url) => (await persist(() => send("GET", url, { signal }), signal)).json();
+  const list = (url) => getJson(url, { signal });
   const { accounts } = await list("v1/accounts");
   if (name === undefined) {
     showAccounts(place, accounts);

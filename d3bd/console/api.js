@@ -122,6 +122,11 @@ function setStale(stale) {
   staleUntil = stale ? Date.now() + STALE_FOR : 0;
 }
 
+// Gets JSON. Unlike read(), it never falls back to stale data.
+export async function getJson(url, options = {}) {
+  return (await persist(() => send("GET", url, options), options.signal)).json();
+}
+
 // Reads. If no majority can be reached, this replica answers from what it has.
 export async function read(url, { method = "GET", query, ...options } = {}) {
   const ask = (level) =>

@@ -1,6 +1,6 @@
 // Shows the replicas, who leads them, how far each is, and what they have measured.
 
-import { pause, persist, send } from "./api.js";
+import { getJson, pause } from "./api.js";
 import { key } from "./chart.js";
 import { colourOf, curves } from "./curves.js";
 import { count, h, number, problem, whileVisible } from "./dom.js";
@@ -23,7 +23,7 @@ export function summary(cluster) {
 }
 
 export async function clusterPage(place, _, signal) {
-  const { version, sqlite } = await (await persist(() => send("GET", "version", { signal }), signal)).json();
+  const { version, sqlite } = await getJson("version", { signal });
   const [tools, notice, content] = [h("div", { class: "tools" }), h("div", {}), h("div", {})];
   const measurements = curves();
   place.append(

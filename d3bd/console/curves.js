@@ -1,6 +1,6 @@
 // Draws what the replicas have measured in the last hour.
 
-import { persist, send } from "./api.js";
+import { getJson } from "./api.js";
 import { chart, nameOf } from "./chart.js";
 import { h, number, size } from "./dom.js";
 
@@ -66,7 +66,7 @@ export function curves() {
     const known = rounds++ % FETCH_ALL_EVERY === 0 ? [] : samples;
     const since = known.length > 0 ? known.at(-1).time_ms - MINUTE / 2 : 0;
     const query = { since: new Date(since).toISOString() };
-    const history = await (await persist(() => send("GET", "v1/cluster/history", { query, signal }), signal)).json();
+    const history = await getJson("v1/cluster/history", { query, signal });
     samples = [...known.filter(({ time_ms: time }) => time < since), ...history.samples];
     [stepMs, cluster] = [history.step_ms, now];
     draw();

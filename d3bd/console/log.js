@@ -1,6 +1,6 @@
 // Shows the replicated log as a timeline and as a table, and follows it.
 
-import { lines, path, pause, persist, send } from "./api.js";
+import { getJson, lines, path, pause, persist, send } from "./api.js";
 import { count, h, number, problem, time, whileVisible } from "./dom.js";
 import { session } from "./session.js";
 import { hasFailed, timeline } from "./timeline.js";
@@ -14,10 +14,7 @@ const AGAIN = 2_000;
 const GATHER = 500;
 
 export async function logPage(place, [db], signal) {
-  const page = async (before) => {
-    const query = { limit: PAGE, group: true, db, before };
-    return (await persist(() => send("GET", "v1/log", { query, signal }), signal)).json();
-  };
+  const page = (before) => getJson("v1/log", { query: { limit: PAGE, group: true, db, before }, signal });
   const first = await page();
   // The entries on the page, and those that wait to be shown. Both begin with the oldest.
   let entries = first.entries;

@@ -1,6 +1,6 @@
 // The frame of the console: finds the page for an address, and shows who leads the cluster.
 
-import { path, pause, persist, send, staleness } from "./api.js";
+import { getJson, path, pause, staleness } from "./api.js";
 import { accountsPage } from "./accounts.js";
 import { clusterPage, summary } from "./cluster.js";
 import { databasePage } from "./database.js";
@@ -85,7 +85,7 @@ async function watch(state, signal) {
   for (;;) {
     let [kind, text] = ["bad", "No answer"];
     try {
-      [kind, text] = summary(await (await persist(() => send("GET", "v1/cluster", { signal }), signal)).json());
+      [kind, text] = summary(await getJson("v1/cluster", { signal }));
     } catch (error) {
       if (signal.aborted) throw error;
     }

@@ -1,6 +1,6 @@
 // What operators do with a cluster: hand over, add, replace and remove. Each dialog first says what will happen.
 
-import { change, path, pause, persist, send } from "./api.js";
+import { change, getJson, path, pause } from "./api.js";
 import { count, dialog, field, h, toast } from "./dom.js";
 import { session } from "./session.js";
 
@@ -27,8 +27,7 @@ export const successors = ({ replicas, leader }) => reachable(voters(replicas)).
 
 export const isLoopback = (host) => /^(localhost|127\.[\d.]+|\[::1\])(:\d+)?$/.test(host);
 
-export const fetchCluster = async (signal) =>
-  (await persist(() => send("GET", "v1/cluster", { signal }), signal)).json();
+export const fetchCluster = (signal) => getJson("v1/cluster", { signal });
 
 const steps = (...items) =>
   h(

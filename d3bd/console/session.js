@@ -1,6 +1,6 @@
 // Who uses the console, and what that account may do.
 
-import { onUnauthorized, persist, send } from "./api.js";
+import { getJson, onUnauthorized, send } from "./api.js";
 import { dialog, field, h } from "./dom.js";
 import { clearHistory } from "./history.js";
 
@@ -28,7 +28,7 @@ export async function startSession() {
 
 // Asks for the password if the session has expired. For what cannot ask by itself, such as a download by the browser.
 export async function renewSession() {
-  session = await (await persist(() => send("GET", "v1/session"))).json();
+  session = await getJson("v1/session");
 }
 
 let login;
