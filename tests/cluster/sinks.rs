@@ -220,6 +220,19 @@ fn bad_receivers_delay_no_other_sink_and_lose_nothing() {
 }
 
 #[test]
+fn busy_sinks_take_turns_if_there_are_too_few_connections() {
+    // Sinks get half of the connections.
+    let cluster = Cluster::with(ClusterOptions::replicas(1).flag("--connections-max", "16"));
+    cluster.create_with("shop", "t(n)");
+    let hooks = [Manner::Takes; 10].map(TestWebhook::new);
+    hooks.iter().for_each(|hook| _ = add(&cluster, &hook.url, &[]));
+    wait_until("every receiver gets rows while the writes go on", || {
+        cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
+        hooks.iter().all(|hook| !hook.requests().is_empty())
+    });
+}
+
+#[test]
 fn a_sink_writes_to_the_log_only_when_its_database_has_changed() {
     let (cluster, quiet, busy) = (shop(1), TestWebhook::new(Manner::Takes), TestWebhook::new(Manner::Takes));
     let replica = cluster.replica(1);

@@ -192,7 +192,8 @@ export class Browser {
   drop(name, content) {
     return this.value(`(() => {
       const dataTransfer = new DataTransfer();
-      dataTransfer.items.add(new File([${JSON.stringify(content)}], ${JSON.stringify(name)}, { type: "text/html" }));
+      const bytes = new Uint8Array([${Buffer.from(content).join()}]);
+      dataTransfer.items.add(new File([bytes], ${JSON.stringify(name)}, { type: "text/html" }));
       for (const type of ["dragenter", "drop"]) {
         document.body.dispatchEvent(new DragEvent(type, { dataTransfer, bubbles: true, cancelable: true }));
       }

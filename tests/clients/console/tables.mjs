@@ -188,6 +188,16 @@ async function importAndExport() {
   await browser.drop("broken.csv", "a,b\n1,2\n3\n");
   await browser.see("Line 3 has 1 field instead of 2.");
   await browser.click("Cancel");
+  for (const [mark, encoding] of [
+    ["", "latin1"],
+    ["\ufeff", "utf16le"],
+  ]) {
+    await browser.drop("towns.csv", Buffer.from(`${mark}town,n\nKöln,1\n`, encoding));
+    await browser.shows(".preview td:first-child", ["Köln"]);
+    await browser.click("Cancel");
+  }
+  await browser.drop("mixed.csv", Buffer.concat([Buffer.from("town\nKöln\n"), Buffer.from("Genève\n", "latin1")]));
+  await browser.see("Line 3 is not UTF-8");
   await browser.drop("kinds.csv", "ID,name,data\n7,new,AP8=\n1,old,\n");
   await browser.see("INSERT INTO kinds (id, name, data)");
   await browser.click("Import");
