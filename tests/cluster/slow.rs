@@ -94,6 +94,26 @@ fn a_read_ends_when_its_client_goes_away() {
 const LONG: &str = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 15000000) \
     SELECT i FROM n WHERE i % 3000000 = 0";
 
+/// With `request-timeout`, a client would not ask the other replicas, which could answer.
+#[test]
+fn a_replica_that_catches_up_does_not_blame_a_long_write() {
+    let mut cluster = Cluster::start();
+    cluster.create_with("shop", "t(x)");
+    let leader = cluster.leader();
+    let late = leader % 3 + 1;
+    cluster.replica_mut(late).kill();
+    let short = LONG.replace("15000000", "100000");
+    (0..150).for_each(|_| _ = cluster.replica(leader).run("shop", &short));
+    cluster.replica_mut(late).start();
+    let replica = cluster.replica(late);
+    wait_until("it knows the leader", || replica.try_cluster_info().is_some_and(|info| info.leader.is_some()));
+    wait_until("it has caught up", || {
+        let answer = replica.post("/v1/db/shop/query?timeout=2s", &json!({ "sql": "SELECT 1 FROM t" }));
+        assert!(matches!(answer.status, 200 | 503), "{}", answer.text());
+        answer.status == 200
+    });
+}
+
 #[test]
 fn a_slow_write_delays_only_its_own_database() {
     let cluster = Cluster::start();

@@ -278,11 +278,22 @@ impl Handle {
         if progress.ask(demand, slot) {
             return Ok(());
         }
-        let waited = Box::pin(self.wait_for_engine(deadline, || progress.ask(demand, slot))).await;
+        let (is_met, now) = (|| progress.ask(demand, slot), Instant::now());
+        if Box::pin(self.wait_for_engine(now + deadline.saturating_duration_since(now) / 2, is_met)).await.is_ok() {
+            return self.check_quarantine();
+        }
+        let committed = || match demand {
+            Demand::All(Some(db)) => progress.committed(db),
+            Demand::All(None) | Demand::Quick(_) | Demand::Accounts => progress.committed_everywhere(),
+        };
+        let halfway = committed();
+        let waited = Box::pin(self.wait_for_engine(deadline, is_met)).await;
         self.check_quarantine()?;
         let here = progress.reported();
-        // Unless the database itself takes long, this replica is only late, and another one may answer in time.
-        let takes_long = || matches!(demand, Demand::All(db) if self.has_full_disk() || progress.ask(Demand::Quick(db), slot) && !progress.ask(demand, slot));
+        // Unless one entry has held the database for the second half of the wait, this replica is only late, and another one
+        // may answer in time. A database that catches up is slow, too, but it commits all the time.
+        let is_held = |db| committed() == halfway && progress.ask(Demand::Quick(db), slot) && !is_met();
+        let takes_long = || matches!(demand, Demand::All(db) if self.has_full_disk() || is_held(db));
         if waited.is_err() && (here < slot || !takes_long()) {
             let detail = format!("slot {slot} is not applied here yet; this replica has the entries up to slot {here}");
             return Err(Problem::new(Code::NotReady, detail).with_hint("try again, or ask another replica"));
