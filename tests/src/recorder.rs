@@ -224,6 +224,8 @@ impl RecordingClient {
                 }
                 // It may have been carried out. The next request with the same key tells.
                 Ok(answer) if matches!(answer.status, 429 | 503 | 504 | 507) => {}
+                // On a busy machine, one entry or the read itself may take longer than the timeout. Reads have no key.
+                Ok(answer) if answer.status == 408 && key.is_none() => {}
                 Ok(answer) => panic!("{method} {endpoint}{path} {key:?}: {} {}", answer.status, answer.text()),
                 Err(_) => {}
             }
