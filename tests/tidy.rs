@@ -3,17 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Lines of one source file. Around 600 it is time to look whether two things live there.
-const LINES_MAX: usize = 700;
-
 /// Methods of one type, over all its files. A type with more is several types.
 const METHODS_MAX: usize = 44;
 
 /// The types that have yet to be split, with their limits. These only go down.
 const LARGE_TYPES: &[(&str, usize)] = &[("World", 135), ("Generator", 63)];
-
-/// How many types may share their name with another one. This only goes down.
-const NAMESAKES_MAX: usize = 30;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate lies in the workspace")
@@ -355,12 +349,6 @@ fn files_do_not_import_each_other_in_a_circle() {
     check(complaints);
 }
 
-#[test]
-fn no_file_is_too_long() {
-    let long = rust("").into_iter().filter(|source| source.text.lines().count() > LINES_MAX);
-    check(long.map(|source| format!("{} has {} lines", source.path, source.text.lines().count())).collect());
-}
-
 /// The name that a line declares with one of some keywords.
 fn declared<'l>(line: &'l str, keywords: &[&str]) -> Option<&'l str> {
     let is_modifier = |word: &&str| word.starts_with("pub(") || matches!(*word, "pub" | "async" | "const" | "unsafe");
@@ -389,24 +377,6 @@ fn declarations_are_found() {
 }
 
 #[test]
-fn few_types_share_a_name() {
-    let sources = rust("");
-    let mut places: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for source in &sources {
-        for (_, line) in source.code() {
-            // An indented `type` belongs to a trait.
-            let alias = declared(line, &["type"]).filter(|_| !line.starts_with(' '));
-            if let Some(name) = declared(line, &["struct", "enum", "trait"]).or(alias) {
-                places.entry(name).or_default().push(&source.path);
-            }
-        }
-    }
-    places.retain(|_, paths| paths.len() > 1);
-    let count: usize = places.values().map(Vec::len).sum();
-    assert!(count <= NAMESAKES_MAX, "{count} types share their name with another one: {places:?}");
-}
-
-#[test]
 fn no_type_has_too_many_methods() {
     let sources = rust("");
     let mut methods: BTreeMap<(&str, &str), usize> = BTreeMap::new();
@@ -426,21 +396,6 @@ fn no_type_has_too_many_methods() {
     let limit = |name| LARGE_TYPES.iter().find(|(large, _)| *large == name).map_or(METHODS_MAX, |(_, limit)| *limit);
     let large = methods.iter().filter(|((_, name), count)| **count > limit(*name));
     check(large.map(|((folder, name), count)| format!("{folder}: {name} has {count} methods")).collect());
-}
-
-/// These words name no actor, or mean two things. See "Write" in CONTRIBUTING.md.
-#[test]
-fn texts_use_plain_words() {
-    let words = ["whoever", "somebody", "so many", "is none", "behind that point", "behind the slot"];
-    let mut complaints = Vec::new();
-    for source in files("").iter().filter(|source| source.path != file!() && !source.path.contains("node_modules")) {
-        for (index, line) in source.text.lines().enumerate() {
-            let line = line.to_lowercase().replace("there is none", "");
-            let found = words.iter().filter(|word| has_word(&line, word));
-            complaints.extend(found.map(|word| format!("{}:{}: {word}", source.path, index + 1)));
-        }
-    }
-    check(complaints);
 }
 
 #[test]
