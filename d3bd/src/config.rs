@@ -130,7 +130,8 @@ settings! {
     "peer.join", "join", "URL", "", "URL of any replica of a running cluster that this one is to join.";
     "peer.join_token_file", "join-token-file", "FILE", "",
         "File with a token of an admin, to join a cluster that has accounts.";
-    "peer.key_file", "cluster-key-file", "FILE", "", "File with the secret that the cluster's replicas share.";
+    "peer.key_file", "cluster-key-file", "FILE", "",
+        "File with the secret that the cluster's replicas share; without it and without peer TLS, a per-user key is generated.";
     "peer.tls.cert", "peer-tls-cert", "FILE", "", "Certificate of this replica for the others, which encrypts their connections.";
     "peer.tls.key", "peer-tls-key", "FILE", "", "Its private key, if that is in another file.";
     "peer.tls.ca", "peer-tls-ca", "FILE", "", "Certificate of the cluster's CA, which has signed those of all replicas.";

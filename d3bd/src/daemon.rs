@@ -6,14 +6,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use d3b_replica::tls::Certificates;
-use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, RunningReplica};
+use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, ReplicaSettings, RunningReplica};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::config::DaemonSettings;
-use crate::http;
 use crate::systemd::{self, Notification};
+use crate::{default_key, http};
 
 /// How long a stopping daemon waits for requests under way.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -33,6 +33,8 @@ pub enum DaemonError {
     Replica(#[from] ReplicaError),
     #[error("cannot listen on {address} (HTTP)")]
     Listen { address: String, source: std::io::Error },
+    #[error("cannot create a cluster key to authenticate peers; give all replicas the same --cluster-key-file")]
+    ClusterKey(#[source] std::io::Error),
     /// The system provided no threads, sockets or signals.
     #[error("the system refused {what}")]
     System { what: &'static str, source: std::io::Error },
@@ -45,7 +47,24 @@ fn refused(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonError {
 /// Runs a replica until a signal comes or the replica must end.
 pub fn run(settings: &DaemonSettings) -> Result<(), DaemonError> {
     let (mut settings, mut signals) = (settings.clone(), None);
+    if settings.replica.cluster_key.is_none() && settings.replica.peer_tls.is_none() {
+        use_default_key(&mut settings.replica)?;
+    }
     while run_once(&mut settings, &mut signals)? == ReplicaEnd::Again {}
+    Ok(())
+}
+
+fn use_default_key(replica: &mut ReplicaSettings) -> Result<(), DaemonError> {
+    match default_key::load(&replica.data_dir) {
+        Ok((path, key)) => {
+            tracing::info!(file = %path.display(), "authenticating peers with the per-user cluster key");
+            replica.cluster_key = Some(key);
+        }
+        Err(error) if replica.replicas.len() == 1 && replica.join.is_none() => {
+            tracing::warn!(%error, "cannot create a cluster key, so no peer can connect; set --cluster-key-file");
+        }
+        Err(error) => return Err(DaemonError::ClusterKey(error)),
+    }
     Ok(())
 }
 

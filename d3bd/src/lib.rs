@@ -4,6 +4,7 @@ pub mod cert;
 pub mod cli;
 pub mod config;
 pub mod daemon;
+mod default_key;
 pub mod demo;
 pub mod http;
 pub mod logging;

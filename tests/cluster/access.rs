@@ -31,7 +31,10 @@ impl Guarded {
     }
 
     pub(crate) fn with(options: ClusterOptions) -> Guarded {
-        let cluster = Cluster::with(options);
+        Guarded::on(Cluster::with(options))
+    }
+
+    pub(crate) fn on(cluster: Cluster) -> Guarded {
         for name in ["shop", "other"] {
             cluster.replica(1).put(&format!("/v1/db/{name}/file"), &database_bytes(SHOP)).expect(201);
         }

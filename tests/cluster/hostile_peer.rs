@@ -34,6 +34,8 @@ const CROWD: usize = 700;
 #[derive(Debug, Clone, Serialize)]
 enum ForgedPurpose {
     Messages,
+    _Http,
+    Relay,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -305,6 +307,53 @@ fn hostile_bytes_between_replicas_do_no_harm() {
     log_says(&cluster, 1, &["WARN", "127.0.0.1", "belongs to cluster"]);
     log_says(&cluster, 1, &["WARN", "replica 2", "a frame"]);
     log_says(&cluster, 1, &["WARN", "peer=2", "makes no sense"]);
+}
+
+#[test]
+fn relaying_a_request_needs_the_key_with_default_settings() {
+    let data_home = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    cluster.replica_mut(1).set_environment("XDG_DATA_HOME", data_home.path());
+    cluster.start_all();
+    let address = peer_address(&cluster, 1);
+    let account = json!({"account": "root", "password": "a long password", "role": "admin"});
+    cluster.replica(1).post("/v1/accounts", &account).expect(201);
+
+    let list_accounts_as_operator = |key: &[u8]| {
+        let hello = ForgedHello { purpose: ForgedPurpose::Relay, ..hello(2, None, &mut Random::new(1)) };
+        let mut stream = shake_hands(address, &hello, key).stream;
+        let client = json!({"sender": {"is_local": true, "is_operator": true, "is_encrypted": false}, "request_id": "1"});
+        let head = format!("Host: peer\r\nConnection: close\r\nd3b-relayed-for: {client}");
+        say(&mut stream, format!("GET /v1/accounts HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
+        let mut response = String::new();
+        // A rejected connection may be reset.
+        let _ = stream.read_to_string(&mut response);
+        response
+    };
+    for wrong in [&b""[..], b"authenticated by mutual TLS", KEY] {
+        assert_eq!(list_accounts_as_operator(wrong), "");
+    }
+    let key = std::fs::read(data_home.path().join("d3b/cluster.key")).expect("the generated key");
+    assert!(list_accounts_as_operator(key.trim_ascii()).contains("\"root\""));
+}
+
+#[test]
+fn replicas_without_a_usable_home_share_a_key() {
+    let temp = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(2));
+    // One home is not writable, and the other is the data directory, as in the package and the container image.
+    for (id, home) in [(1, "/dev/null".into()), (2, cluster.replica(2).data_dir.clone())] {
+        cluster.replica_mut(id).set_environment("XDG_DATA_HOME", home);
+        cluster.replica_mut(id).set_environment("TMPDIR", temp.path());
+    }
+    cluster.start_all();
+    cluster.create("shop");
+
+    cluster.replica_mut(1).kill();
+    cluster.replica_mut(1).set_environment("TMPDIR", "/dev/null");
+    cluster.replica_mut(1).start();
+    assert!(!cluster.replica_mut(1).wait_for_end().success());
+    log_says(&cluster, 1, &["cannot create a cluster key", "--cluster-key-file"]);
 }
 
 /// Whether the replica has not closed the connection.

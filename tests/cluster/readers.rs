@@ -5,7 +5,9 @@ use d3b::{Code, Digest};
 use d3b_tests::cluster::{d3bd, free_port};
 use d3b_tests::process::ChildProcess;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
-use serde_json::json;
+use serde_json::{Value, json};
+
+use crate::access::Guarded;
 
 /// The ids of the members with a role, as replica 1 sees them.
 fn with_role(cluster: &Cluster, role: &str) -> Vec<u32> {
@@ -91,4 +93,41 @@ fn no_replica_changes_its_role_by_accident() {
     voter.start();
     assert!(!voter.wait_for_end().success());
     assert!(voter.said().contains("its data directory is that of a voter"), "{}", voter.said());
+}
+
+#[test]
+fn a_removed_reader_stops_serving() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1));
+    let [running, stopped] = [(); 2].map(|()| cluster.join_reader());
+    let mut guarded = Guarded::on(cluster);
+    let token = guarded.account("ann", "reader", &["shop"]);
+    let get = |guarded: &Guarded, id: u32, path: &str| guarded.send(id, &token, "GET", path, &Value::Null);
+    let stale = "/v1/db/shop/query?level=stale&sql=SELECT+1";
+    let restart = |guarded: &mut Guarded, id: u32| {
+        guarded.cluster.replica_mut(id).kill();
+        guarded.cluster.replica_mut(id).start();
+        wait_until("the reader listens", || guarded.cluster.replica(id).try_get("/livez").is_some());
+    };
+    for id in [running, stopped] {
+        wait_until("the reader knows the token", || get(&guarded, id, stale).status == 200);
+    }
+    guarded.cluster.replica_mut(stopped).stop();
+    for id in [running, stopped] {
+        guarded.send(1, &guarded.root, "DELETE", &format!("/v1/cluster/replicas/{id}"), &Value::Null).expect(200);
+    }
+    guarded.send(1, &guarded.root, "DELETE", "/v1/accounts/ann", &Value::Null).expect(200);
+    restart(&mut guarded, stopped);
+    for id in [running, stopped] {
+        wait_until("the removed reader refuses reads", || get(&guarded, id, stale).status == 503);
+    }
+
+    // It remembers its removal when no member is reachable.
+    guarded.cluster.replica_mut(1).kill();
+    restart(&mut guarded, stopped);
+    for id in [running, stopped] {
+        for path in [stale, "/v1/db/shop/media/cat", "/v1/db/shop/changes", "/v1/log", "/v1/tokens", "/readyz"] {
+            let problem = get(&guarded, id, path).expect_problem(Code::NotReady);
+            assert!(problem.detail.contains("was removed"), "{path}: {problem:?}");
+        }
+    }
 }

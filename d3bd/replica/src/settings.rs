@@ -11,6 +11,7 @@ use d3b_bucket::cipher::Cipher;
 use d3b_bucket::repository::Repository;
 use d3b_bucket::store::Bucket;
 
+use crate::peer::ClusterKey;
 use crate::tls::Certificates;
 
 #[derive(Debug, Clone)]
@@ -32,8 +33,8 @@ pub struct ReplicaSettings {
     pub replicas: BTreeMap<ReplicaId, String>,
     /// The peer addresses that the operator has given for this start. They count more than those that the cluster knows.
     pub given_addresses: BTreeMap<ReplicaId, String>,
-    /// The secret that all replicas of the cluster share; empty if there is none.
-    pub cluster_key: Vec<u8>,
+    /// The secret that all replicas of the cluster share. Without it and without `peer_tls`, no peer can connect.
+    pub cluster_key: Option<ClusterKey>,
     /// The certificates for connections between replicas; `None` for plain TCP.
     pub peer_tls: Option<Arc<Certificates>>,
     /// How often the leader sends a heartbeat.

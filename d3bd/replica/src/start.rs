@@ -38,6 +38,7 @@ use crate::peer_service::PeerService;
 use crate::process::{Clock, Stop};
 use crate::quarantine;
 use crate::rate::Rate;
+use crate::removal::Removal;
 use crate::repair::{Copier, Repairer};
 use crate::replies::Replies;
 use crate::resources::{clients_max, connections_max, raise_file_limit};
@@ -221,6 +222,9 @@ impl OpenReplica {
         let held = settings.backup.as_ref().map(|_| (published.clone(), published.reserve(Slot::ZERO)));
         let history = Arc::default();
         let (relays, relayed) = mpsc::channel(RELAYS_MAX);
+        let removal = Removal::open(&settings.data_dir)
+            .map(Arc::new)
+            .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?;
         let peers = peer::start(
             PeerConfig {
                 replica: settings.id,
@@ -230,7 +234,7 @@ impl OpenReplica {
                     || settings.replicas.clone(),
                     |configuration| crate::join::addresses(configuration, &settings.given_addresses),
                 ),
-                key: settings.cluster_key.clone(),
+                key: cluster_key(&settings)?,
                 tls: settings.peer_tls.clone(),
                 http_address: http_address.clone(),
                 cluster: cluster_watch,
@@ -238,7 +242,7 @@ impl OpenReplica {
                 on_stream: peer_service(&blobs, &transactions, &published, &rate, copier, &backup, &history),
                 relays,
             },
-            peer_events(&events),
+            peer_events(&events, Arc::clone(&removal)),
             host.runtime,
         );
         let fetcher = Fetcher::new(blobs.clone(), connect(&peers));
@@ -364,6 +368,7 @@ impl OpenReplica {
             execution: execution(),
             applier_requests: applier_requests.clone(),
             slow: settings.slow,
+            removal,
             backup,
             history,
         });
@@ -622,12 +627,16 @@ fn core_settings(settings: &ReplicaSettings, disk: DiskId) -> Result<d3b_paxos::
 
 /// Returns a function that puts the messages of peers into the driver's queue. If the queue is full, it drops them. The
 /// protocol tolerates lost messages.
-fn peer_events(events: &Events) -> peer::OnEvent {
+fn peer_events(events: &Events, removal: Arc<Removal>) -> peer::OnEvent {
     let events = events.clone();
     Arc::new(move |event| {
         let event = match event {
             PeerEvent::Message { from, message } => Event::Peer { from, message },
             PeerEvent::Reset { replica } => Event::ConnectionReset(replica),
+            PeerEvent::Removed => {
+                let removal = Arc::clone(&removal);
+                return drop(tokio::task::spawn_blocking(move || removal.record()));
+            }
             // Failures are repeated. A success is not, so it must not be dropped.
             PeerEvent::Dialed { peer, address, failure: None } => {
                 return events.send(Event::Dialed { peer, address, failure: None });
@@ -636,6 +645,16 @@ fn peer_events(events: &Events) -> peer::OnEvent {
         };
         let _ = events.try_send(event);
     })
+}
+
+fn cluster_key(settings: &ReplicaSettings) -> Result<peer::ClusterKey, ReplicaError> {
+    match (&settings.cluster_key, &settings.peer_tls) {
+        (Some(key), _) => Ok(key.clone()),
+        (None, Some(certificates)) => Ok(peer::ClusterKey::for_mutual_tls(certificates)),
+        (None, None) => {
+            peer::ClusterKey::random().map_err(|source| ReplicaError::System { what: "random bytes", source })
+        }
+    }
 }
 
 /// Returns a function that answers requests of peers. A fetch from the published snapshot keeps that longer, and is

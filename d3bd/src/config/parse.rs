@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use d3b::ReplicaId;
-use d3b_replica::is_address;
+use d3b_replica::{ClusterKey, is_address};
 
 /// The longest duration that a setting takes: beyond it there is only overflow.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -79,16 +79,12 @@ pub(super) fn read_token(path: &str) -> Result<Option<String>, String> {
     Ok(Some(token.trim().to_owned()))
 }
 
-pub(super) fn read_key(path: &str) -> Result<Vec<u8>, String> {
+pub(super) fn read_key(path: &str) -> Result<Option<ClusterKey>, String> {
     if path.is_empty() {
-        return Ok(Vec::new());
+        return Ok(None);
     }
-    let key = std::fs::read(path).map_err(|error| format!("cannot be read: {error}"))?;
-    let key = key.trim_ascii().to_vec();
-    if key.len() < 16 {
-        return Err("must hold at least 16 bytes; `head -c 32 /dev/urandom | base64` makes a good one".to_owned());
-    }
-    Ok(key)
+    let contents = std::fs::read(path).map_err(|error| format!("cannot be read: {error}"))?;
+    ClusterKey::parse(&contents).map(Some).map_err(|error| error.to_string())
 }
 
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {

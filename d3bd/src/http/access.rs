@@ -26,6 +26,9 @@ use super::shape_token;
 /// The cookie of a browser that is logged in.
 pub(crate) const COOKIE_NAME: &str = "d3b_session";
 
+/// The only authenticated routes of a replica that is no longer a member. Operators need them to see its state.
+const DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/cluster", "/metrics"];
+
 /// What the account of a caller needs for an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Permission {
@@ -227,7 +230,9 @@ impl Gate {
         Gate { handle, passwords: Passwords::default(), insecure }
     }
 
+    /// The accounts, unless this replica no longer receives changes to them.
     pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, Problem> {
+        self.handle.members().check_member()?;
         self.handle.accounts().await
     }
 
@@ -246,7 +251,8 @@ impl Gate {
             let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::catalogue()] };
             return Ok(Caller { author, rights, sender, grants: None });
         }
-        let accounts = self.accounts().await?;
+        let is_diagnostic = DIAGNOSTIC_PATHS.contains(&uri.path());
+        let accounts = if is_diagnostic { self.handle.accounts().await? } else { self.accounts().await? };
         let in_url = if need == Permission::Shape { token_in(uri)? } else { None };
         let caller = self.identify(sender, (headers, in_url), &accounts).await?;
         if caller.grants.is_some() && need != Permission::Shape {

@@ -101,6 +101,21 @@ impl MemberApi<'_> {
         Ok(self.changed(self.handle.status().configured_at))
     }
 
+    /// Checks that this replica still follows the log. Otherwise its accounts and data are frozen, and it must not serve them.
+    ///
+    /// # Errors
+    /// `not-ready` if the replica was removed or evicted from the cluster.
+    pub fn check_member(self) -> Result<(), Problem> {
+        let reason = match &self.handle.parts().status.borrow().phase {
+            Phase::Outcast { reason } => reason.clone(),
+            _ if self.handle.parts().removal.is_removed() => {
+                format!("replica {} was removed from the cluster", self.handle.replica())
+            }
+            _ => return Ok(()),
+        };
+        Err(Problem::new(Code::NotReady, reason).with_hint("send the request to another replica"))
+    }
+
     async fn change_members(
         self,
         change: Change,

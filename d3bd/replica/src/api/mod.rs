@@ -171,6 +171,7 @@ pub(crate) struct Parts {
     pub(crate) applier_requests: crate::apply::ApplierRequests,
     /// Statements that take at least this long are logged; `None` for none.
     pub(crate) slow: Option<Duration>,
+    pub(crate) removal: Arc<crate::removal::Removal>,
     pub(crate) backup: Arc<crate::backup::BackupState>,
     pub(crate) history: Arc<crate::history::SampleRing>,
 }

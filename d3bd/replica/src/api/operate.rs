@@ -58,7 +58,7 @@ impl Handle {
             catching_up: status.catch_up.as_ref().map(CatchUp::to_api),
             commit: status.commit.0,
             applied: status.applied.0,
-            state: status.phase.name().to_owned(),
+            state: if parts.removal.is_removed() { "outcast" } else { status.phase.name() }.to_owned(),
             replicas: replicas.collect(),
             damaged: damaged.into_iter().map(|(id, problem)| DamagedDatabase { id: id.to_string(), problem }).collect(),
             backup: parts.backup.status(),
@@ -75,9 +75,7 @@ impl Handle {
     /// # Errors
     /// This replica is not ready.
     pub async fn ready(&self) -> Result<Slot, Problem> {
-        if let Phase::Outcast { reason } = &self.parts().status.borrow().phase {
-            return Err(Problem::new(Code::NotReady, reason.clone()));
-        }
+        self.members().check_member()?;
         self.check_quarantine()?;
         let deadline = Instant::now() + Duration::from_secs(1);
         let slot = self.read_index(deadline).await?;

@@ -104,6 +104,7 @@ impl EffectRunner {
             Effect::ServeRemains { database } => self.repairer.readers.serve_remains(database),
             Effect::Connect(configuration) => {
                 self.peers.connect_with(&crate::join::addresses(&configuration, &self.given_addresses));
+                self.peers.set_configuration(configuration);
             }
             Effect::StartOver(configuration) => {
                 let stop = Arc::clone(&self.stop);

@@ -81,6 +81,7 @@ pub fn recover(data_dir: &Path, mut asking: Asking<'_>) -> Result<(), RecoverErr
     marks::forget(data_dir)?;
     // The replica was quarantined because it differs from the majority, and that majority no longer exists.
     quarantine::remove(data_dir)?;
+    crate::removal::clear(data_dir)?;
     let change = if survivor.configuration.is_reader(survivor.replica) { ", but without --reader" } else { "" };
     writeln!(
         asking.out,

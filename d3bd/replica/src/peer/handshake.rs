@@ -13,6 +13,7 @@ use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::frame::{self, FrameError, HANDSHAKE_MAX};
+use super::key::ClusterKey;
 
 /// How long the accepting side waits for the whole handshake, and before it for that of TLS.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ pub(super) struct Myself {
     pub(super) version: u8,
     pub(super) cluster: Option<ClusterId>,
     pub(super) http: String,
-    pub(super) key: Vec<u8>,
+    pub(super) key: ClusterKey,
 }
 
 /// A peer that has proved to know the key.
@@ -45,6 +46,8 @@ pub(super) struct Myself {
 pub(super) struct VerifiedPeer {
     pub(super) replica: ReplicaId,
     pub(super) http: String,
+    /// Whether the accepting side knows that the connecting side was removed from the cluster.
+    pub(super) dialer_removed: bool,
 }
 
 /// Why a handshake failed.
@@ -65,7 +68,7 @@ pub enum HandshakeError {
     /// The side that connects speaks a version that the other side does not know.
     #[error("the other side speaks version {theirs} of the protocol between replicas, and this one version {ours}")]
     Version { theirs: u8, ours: u8 },
-    #[error("the other side does not know this cluster's key")]
+    #[error("the other side does not know this cluster's key; give all replicas the same --cluster-key-file")]
     Key,
     #[error("the other side belongs to cluster {theirs}, and this replica to {ours}")]
     Cluster { theirs: ClusterId, ours: ClusterId },
@@ -186,6 +189,8 @@ struct KeyProof {
 enum HandshakeVerdict {
     Welcome,
     Refused { reason: String },
+    /// The connection is accepted, but the connecting replica is no longer a member.
+    WelcomeRemoved,
 }
 
 /// What both sides have said. The proofs are made over it.
@@ -197,8 +202,8 @@ struct Transcript<'a> {
 }
 
 impl Transcript<'_> {
-    fn mac(&self, key: &[u8], side: &[u8]) -> Hmac<Sha256> {
-        let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length will do");
+    fn mac(&self, key: &ClusterKey, side: &[u8]) -> Hmac<Sha256> {
+        let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("a key of any length will do");
         mac.update(b"d3b peer handshake v1\0");
         mac.update(side);
         let said = (self.hello, self.replica, self.cluster, self.nonce);
@@ -206,11 +211,11 @@ impl Transcript<'_> {
         mac
     }
 
-    fn proof(&self, key: &[u8], side: &[u8]) -> [u8; 32] {
+    fn proof(&self, key: &ClusterKey, side: &[u8]) -> [u8; 32] {
         self.mac(key, side).finalize().into_bytes().into()
     }
 
-    fn check(&self, key: &[u8], side: &[u8], proof: &[u8; 32]) -> Result<(), HandshakeError> {
+    fn check(&self, key: &ClusterKey, side: &[u8], proof: &[u8; 32]) -> Result<(), HandshakeError> {
         self.mac(key, side).verify_slice(proof).map_err(|_| HandshakeError::Key)
     }
 }
@@ -264,7 +269,8 @@ pub(super) async fn connect(
         let proof = KeyProof { proof: transcript.proof(&key, b"connects") };
         stream.write_all(&frame::encode(&proof)).await?;
         match frame::read(stream, HANDSHAKE_MAX, &mut body).await? {
-            HandshakeVerdict::Welcome => Ok(VerifiedPeer { replica, http }),
+            HandshakeVerdict::Welcome => Ok(VerifiedPeer { replica, http, dialer_removed: false }),
+            HandshakeVerdict::WelcomeRemoved => Ok(VerifiedPeer { replica, http, dialer_removed: true }),
             HandshakeVerdict::Refused { reason } => Err(HandshakeError::Refused(reason)),
         }
     })
@@ -276,6 +282,7 @@ pub(super) async fn accept(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     myself: &Myself,
     expected: impl Fn(ReplicaId, Option<ClusterId>) -> bool,
+    is_removed: impl Fn(ReplicaId) -> bool,
 ) -> Result<(VerifiedPeer, ConnectionPurpose), HandshakeError> {
     within(TIMEOUT, async {
         let mut body = Vec::new();
@@ -307,8 +314,10 @@ pub(super) async fn accept(
             stream.write_all(&frame::encode(&HandshakeVerdict::Refused { reason: error.to_string() })).await?;
             return Err(error);
         }
-        stream.write_all(&frame::encode(&HandshakeVerdict::Welcome)).await?;
-        Ok((VerifiedPeer { replica: hello.replica, http: hello.http }, hello.purpose))
+        let dialer_removed = is_removed(hello.replica);
+        let verdict = if dialer_removed { HandshakeVerdict::WelcomeRemoved } else { HandshakeVerdict::Welcome };
+        stream.write_all(&frame::encode(&verdict)).await?;
+        Ok((VerifiedPeer { replica: hello.replica, http: hello.http, dialer_removed }, hello.purpose))
     })
     .await
 }
@@ -325,7 +334,7 @@ mod tests {
             version: 1,
             cluster: (cluster > 0).then_some(ClusterId([cluster; 16])),
             http: format!("http://replica-{replica}"),
-            key: key.to_vec(),
+            key: ClusterKey::parse(&key.repeat(8)).unwrap(),
         }
     }
 
@@ -338,7 +347,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let accepting = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            accept(&mut stream, &other, |id, _| id.0 < 4).await
+            accept(&mut stream, &other, |id, _| id.0 < 4, |_| false).await
         };
         let connecting = async {
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -379,7 +388,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let accepting = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            accept(&mut stream, &myself(2, 7, b"key"), |_, _| true).await
+            accept(&mut stream, &myself(2, 7, b"key"), |_, _| true, |_| false).await
         };
         let connecting = async {
             let mut stream = TcpStream::connect(address).await.unwrap();

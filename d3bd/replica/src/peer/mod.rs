@@ -7,6 +7,7 @@
 mod complaints;
 mod frame;
 mod handshake;
+mod key;
 mod link;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use d3b::{ClusterId, ReplicaId};
 use d3b_driver::PeerMessage;
+use d3b_paxos::types::Configuration;
 use futures_util::future::BoxFuture;
 use rustix::net::sockopt;
 use tokio::io::AsyncRead;
@@ -32,6 +34,7 @@ use crate::tls::Certificates;
 use complaints::{RecentWarnings, Who};
 use frame::FrameVersion;
 use handshake::{ConnectionPurpose, HandshakeError, Myself, VerifiedPeer};
+pub use key::{ClusterKey, KeyTooShort};
 
 /// The newest version of the protocol between replicas. Two replicas speak the newest one that both know. Since
 /// version 2, messages have checksums.
@@ -57,8 +60,8 @@ pub struct PeerConfig {
     pub listener: TcpListener,
     /// The peer address of every replica of the cluster. The own one is ignored.
     pub peers: BTreeMap<ReplicaId, String>,
-    /// The secret that all replicas of the cluster share. May be empty on loopback.
-    pub key: Vec<u8>,
+    /// The secret that all replicas of the cluster share.
+    pub key: ClusterKey,
     /// `None` for plain TCP.
     pub tls: Option<Arc<Certificates>>,
     /// The address at which this replica serves HTTP. The handshake tells it to the peers.
@@ -115,6 +118,8 @@ pub enum PeerEvent {
         /// Why it failed; `None` if it succeeded.
         failure: Option<String>,
     },
+    /// A peer reports that this replica was removed from the cluster.
+    Removed,
 }
 
 /// A connection between replicas: plain TCP on the left, or TLS on the right.
@@ -138,7 +143,7 @@ pub struct PeerNetwork {
 struct NetworkState {
     replica: ReplicaId,
     version: u8,
-    key: Vec<u8>,
+    key: ClusterKey,
     tls: Option<Arc<Certificates>>,
     http_address: String,
     cluster: watch::Receiver<Option<ClusterId>>,
@@ -149,6 +154,8 @@ struct NetworkState {
     https: Mutex<BTreeMap<ReplicaId, String>>,
     /// How many connections for messages each peer has opened. The peer uses only the latest one.
     heard_on: Mutex<BTreeMap<ReplicaId, u64>>,
+    /// The newest chosen configuration that this replica knows.
+    configuration: watch::Sender<Option<Configuration>>,
     complaints: Mutex<RecentWarnings>,
     events: OnEvent,
 }
@@ -240,6 +247,7 @@ pub fn start(config: PeerConfig, events: OnEvent, runtime: &tokio::runtime::Hand
         runtime: runtime.clone(),
         https: Mutex::default(),
         heard_on: Mutex::default(),
+        configuration: watch::Sender::new(None),
         complaints: Mutex::default(),
         events,
     });
@@ -273,6 +281,11 @@ impl PeerNetwork {
             outgoing.insert(*id, Arc::new(link));
             self.shared.runtime.spawn(link::keep_connected(Arc::clone(&self.shared), *id, address.clone(), link_end));
         }
+    }
+
+    /// Sets the chosen configuration. Members send nothing to a removed replica, so the handshake notifies it of its removal.
+    pub fn set_configuration(&self, configuration: Configuration) {
+        self.shared.configuration.send_replace(Some(configuration));
     }
 
     /// Sends a message with the next [`PeerNetwork::flush`]. The message is lost if the peer is not connected, or its queue is full.
@@ -370,12 +383,17 @@ impl NetworkState {
             }
         };
         let version = link.version.load(Ordering::Relaxed);
-        let met = handshake::connect(&mut stream, &self.myself(), version, purpose, to, silence * 2).await;
+        let myself = self.myself();
+        let met = handshake::connect(&mut stream, &myself, version, purpose, to, silence * 2).await;
         if let Err(HandshakeError::Version { theirs, .. }) = &met {
             // The next attempt uses a version that both know.
             link.version.store(self.version.min(*theirs), Ordering::Relaxed);
         }
         let peer = met?;
+        // A replica without a cluster is joining, and may still change its ID.
+        if peer.dialer_removed && myself.cluster.is_some() {
+            (self.events)(PeerEvent::Removed);
+        }
         self.https.lock().expect("no panic while held").insert(peer.replica, peer.http);
         Ok(stream)
     }
@@ -499,7 +517,8 @@ async fn accept_one(
         id != shared.replica
             && (shared.link(id).is_some() || (ours.is_some() && theirs.is_none_or(|it| ours == Some(it))))
     };
-    let (peer, purpose) = match handshake::accept(&mut stream, &shared.myself(), expected).await {
+    let is_removed = |id| was_removed(shared.configuration.borrow().as_ref(), id);
+    let (peer, purpose) = match handshake::accept(&mut stream, &shared.myself(), expected, is_removed).await {
         Ok(known) => known,
         Err(error) => return shared.complain(stranger, Some(address), &error),
     };
@@ -518,6 +537,11 @@ async fn accept_one(
         }
         drop(place);
     });
+}
+
+/// IDs are never reused, so an ID below `next_id` that is not a member's will never be one.
+fn was_removed(configuration: Option<&Configuration>, id: ReplicaId) -> bool {
+    configuration.is_some_and(|it| id < it.next_id && !it.members.contains_key(&id))
 }
 
 /// Receives a replica's messages, or serves it blobs, until the connection ends.
@@ -544,9 +568,19 @@ async fn serve_connection(
             if let Some(outgoing) = shared.link(peer.replica) {
                 outgoing.came.notify_waiters();
             }
-            let result = match stream {
-                Either::Left(stream) => receive_messages(shared, peer.replica, stream).await,
-                Either::Right(stream) => receive_messages(shared, peer.replica, stream).await,
+            let receiving = async {
+                match stream {
+                    Either::Left(stream) => receive_messages(shared, peer.replica, stream).await,
+                    Either::Right(stream) => receive_messages(shared, peer.replica, stream).await,
+                }
+            };
+            let mut configuration = shared.configuration.subscribe();
+            let removed = async { configuration.wait_for(|it| was_removed(it.as_ref(), peer.replica)).await.is_ok() };
+            let result = tokio::select! {
+                biased;
+                result = receiving => result,
+                // The peer reconnects, and learns of its removal in the handshake.
+                _ = removed, if !peer.dialer_removed => Ok(()),
             };
             // If the peer has a newer connection, it has replaced this one itself. The end of this one then says
             // nothing about the peer.

@@ -44,7 +44,7 @@ fn patient_side(
         version,
         listener,
         peers: peers.clone(),
-        key: b"key".to_vec(),
+        key: ClusterKey::parse(b"the key of this test").unwrap(),
         tls: None,
         http_address: format!("http://h{id}"),
         cluster,
@@ -53,7 +53,7 @@ fn patient_side(
         relays: mpsc::channel(1).0,
     };
     let on_event = move |event| match event {
-        PeerEvent::Dialed { .. } => {}
+        PeerEvent::Dialed { .. } | PeerEvent::Removed => {}
         PeerEvent::Message { .. } | PeerEvent::Reset { .. } => drop(hear.send(event)),
     };
     let peers = start(config, Arc::new(on_event), on);
@@ -152,7 +152,7 @@ fn the_end_of_an_older_connection_says_nothing_about_a_peer_that_has_a_newer_one
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut first = side(1, one, &peers, runtime.handle());
     let two_says =
-        Myself { replica: ReplicaId(2), version: VERSION, cluster: None, http: String::new(), key: b"key".to_vec() };
+        Myself { replica: ReplicaId(2), version: VERSION, cluster: None, http: String::new(), key: ClusterKey::parse(b"the key of this test").unwrap() };
     let connect = async || {
         let mut stream = TcpStream::connect(&peers[&ReplicaId(1)]).await.unwrap();
         let limit = Duration::from_secs(60);

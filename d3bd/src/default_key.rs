@@ -1,0 +1,99 @@
+//! The default cluster key: a random per-user file, so that replicas that one user starts on one machine need no setting.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use d3b_replica::ClusterKey;
+
+/// Loads the first usable key file, and creates it if it is missing.
+///
+/// # Errors
+/// No location is usable. The message lists each one with its problem.
+pub(crate) fn load(data_dir: &Path) -> io::Result<(PathBuf, ClusterKey)> {
+    let in_home = directories::ProjectDirs::from("", "", "d3b").map(|it| it.data_local_dir().join("cluster.key"));
+    let in_temp = std::env::temp_dir().join(format!("d3b-{}-cluster.key", user()));
+    // A service user's home is often the data directory, which must be empty at the first start.
+    let data_dir = std::path::absolute(data_dir)?;
+    let mut problems = Vec::new();
+    for path in in_home.into_iter().chain([in_temp]).filter(|path| !path.starts_with(&data_dir)) {
+        match read_or_create(&path) {
+            Ok(key) => {
+                problems.iter().for_each(|problem| tracing::warn!("skipped the cluster key file {problem}"));
+                return Ok((path, key));
+            }
+            Err(error) => problems.push(format!("{}: {error}", path.display())),
+        }
+    }
+    Err(io::Error::other(problems.join("; ")))
+}
+
+fn user() -> u32 {
+    rustix::process::geteuid().as_raw()
+}
+
+fn read_or_create(path: &Path) -> io::Result<ClusterKey> {
+    if !fs::exists(path)? {
+        create(path)?;
+    }
+    // Another user may have planted a file or a symlink in the temporary directory.
+    let metadata = fs::symlink_metadata(path)?;
+    if !metadata.is_file() || metadata.uid() != user() || metadata.mode() & 0o077 != 0 {
+        return Err(io::Error::other("must be a regular file with mode 0600, owned by the user that runs d3bd"));
+    }
+    ClusterKey::parse(&fs::read(path)?).map_err(io::Error::other)
+}
+
+/// Publishes a complete file atomically. When replicas start concurrently, the first file wins and all of them read it.
+fn create(path: &Path) -> io::Result<()> {
+    let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let mut key = [0; 32];
+    getrandom::fill(&mut key).map_err(|error| io::Error::other(error.to_string()))?;
+    // Temporary files have mode 0600.
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    writeln!(file, "{}", data_encoding::HEXLOWER.encode(&key))?;
+    file.as_file().sync_all()?;
+    match file.persist_noclobber(path) {
+        Err(failed) if failed.error.kind() != ErrorKind::AlreadyExists => Err(failed.error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn concurrent_starts_agree_on_one_private_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new/cluster.key");
+        let barrier = std::sync::Barrier::new(8);
+        let start = || {
+            barrier.wait();
+            read_or_create(&path).unwrap()
+        };
+        let keys = std::thread::scope(|scope| [(); 8].map(|()| scope.spawn(start)).map(|it| it.join().unwrap()));
+        assert!(keys.iter().all(|key| *key == keys[0]));
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+        assert_ne!(read_or_create(&directory.path().join("other.key")).unwrap(), keys[0]);
+    }
+
+    #[test]
+    fn exposed_empty_and_symlinked_keys_are_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cluster.key");
+        read_or_create(&path).unwrap();
+        let link = directory.path().join("link");
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        assert!(read_or_create(&link).is_err());
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(read_or_create(&path).is_err());
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::write(&path, "\n").unwrap();
+        assert!(read_or_create(&path).is_err());
+    }
+}
