@@ -231,3 +231,49 @@ fn a_grant_hides_other_rows_and_columns() {
         assert!(read(hidden).unwrap_err().contains("column"));
     }
 }
+
+fn granted(grant: &str, filter: &str, order: Option<&str>) -> Shape {
+    let subset = order.map(|order| Subset { order: order.to_owned(), limit: Some(1), ..Subset::default() });
+    Shape { grant: Some(grant.parse().unwrap()), subset, ..shape("t", filter) }
+}
+
+#[test]
+fn no_name_resolves_to_a_hidden_column() {
+    for (columns, grant, expression) in [
+        (r#"note, "true""#, "note", "true"),
+        (r#"note, "FALSE""#, "note", "note IS false"),
+        // In a subquery, SQLite renames a column `true` to `columnN`.
+        (r#""true", column2"#, r#""true""#, "column2"),
+        ("note, rowid", "note", "rowid"),
+        ("note, oid", "note", "t.oid"),
+        ("note, secret", "note", "main.t.'secret'"),
+    ] {
+        let table = format!("CREATE TABLE t(id INTEGER PRIMARY KEY, {columns})");
+        let mut lab = lab_with(&[&table, "INSERT INTO t VALUES(1, 'visible', 'hidden')"]);
+        let grant = format!("shop/t({grant})");
+        let mut in_subset = granted(&grant, "", Some(""));
+        in_subset.subset.as_mut().unwrap().filter.sql = expression.to_owned();
+        for shape in [granted(&grant, expression, None), granted(&grant, "", Some(expression)), in_subset] {
+            assert!(LiveCopy::new(&mut lab, "shop", &shape).is_err(), "{table}: {shape:?}");
+        }
+        assert!(LiveCopy::new(&mut lab, "shop", &granted(&grant, "id > 0", Some("id DESC"))).is_ok(), "{table}");
+    }
+}
+
+#[test]
+fn errors_and_row_order_reveal_no_hidden_values() {
+    let mut lab = lab_with(&[
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, note, secret)",
+        "CREATE INDEX by_secret ON t(note, secret)",
+        "INSERT INTO t VALUES(1, 'x', 'hidden 2'), (2, 'x', 'hidden 1')",
+    ]);
+    let mut read = |shape: Shape| LiveCopy::new(&mut lab, "shop", &shape).and_then(|copy| copy.table(&mut lab));
+    for (filter, order) in [("note = 'x'", ""), ("", "note")] {
+        let first = read(granted("shop/t(note)", filter, Some(order))).unwrap();
+        assert_eq!(first.keys().collect::<Vec<_>>(), ["1"], "{filter} {order}");
+    }
+    for grant in ["shop/t(note) WHERE json_extract('{}', secret)", "shop/t(renamed)"] {
+        let said = format!("{:?}", read(granted(grant, "", None)).unwrap_err());
+        assert!(!said.contains("hidden") && !said.contains("secret"), "{said}");
+    }
+}

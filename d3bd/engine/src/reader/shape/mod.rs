@@ -95,6 +95,7 @@ impl ShapeReader<'_> {
                 ShapeOffset::Following(_) => reading.follow(),
             }
         })
+        .map_err(|rejection| if plan.is_restricted { redact(rejection) } else { rejection })
     }
 
     fn in_snapshot<T>(
@@ -106,6 +107,15 @@ impl ShapeReader<'_> {
             connection.run_cancellable(token, |connection| connection.snapshot(read))
         })
     }
+}
+
+/// SQLite's messages can quote values, and the grant's filter and generated columns are evaluated on hidden data.
+fn redact(rejection: Rejection) -> Rejection {
+    if !matches!(rejection.code, Code::SqlError | Code::Constraint) {
+        return rejection;
+    }
+    Rejection::new(rejection.code, "a filter or a generated column failed for a row")
+        .with_hint("a shape token gets no details; run the filter in a query to see the error")
 }
 
 fn begin_anew(cause: &str) -> OperationError {

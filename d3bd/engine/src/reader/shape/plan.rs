@@ -1,6 +1,6 @@
 //! Checks a shape against the schema, and makes the SQL that selects its rows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use d3b::shape::Shape;
 use d3b::sql::quoted_text;
@@ -10,6 +10,7 @@ use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::prepare_single;
 use d3b_sqlite::text::{self, quoted_name};
 use d3b_sqlite::{arguments, connection, missing, vfs};
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, OptionalExtension as _};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,6 +28,8 @@ pub struct ShapePlan {
     /// The same on every replica. It differs for other rows, columns, definitions of the table, and databases.
     pub digest: u64,
     pub(super) identity: TableIdentity,
+    /// Whether a grant hides rows or columns.
+    pub(super) is_restricted: bool,
     /// What orders the rows of a copy: the rowid, or the primary key of a table without rowids.
     cursor: Vec<CursorColumn>,
     /// Up to the end of the WHERE clause. The result has the cursor, and then the columns.
@@ -130,7 +133,9 @@ impl ShapePlan {
             let rowid = ShapeColumn { name, declared_type, key_index: Some(0), source: ValueSource::Rowid, hidden: 0 };
             all.insert(0, rowid);
         }
-        let visible = choose(&all, shape.grant.as_ref().map_or(&[], |grant| &grant.columns))?;
+        // The hint would list hidden columns.
+        let visible = choose(&all, shape.grant.as_ref().map_or(&[], |grant| &grant.columns))
+            .map_err(|rejection| Rejection { hint: None, ..rejection })?;
         let columns = choose(&visible, &shape.columns)?;
 
         let checker = FilterChecker::new(&identity.definition, &name, &all, &visible)?;
@@ -139,10 +144,16 @@ impl ShapePlan {
         let selected = list(cursor.iter().map(|it| &it.name).chain(columns.iter().map(|it| &it.name)));
         let digest = xxh3_64(format!("{identity:?} {selected} {granted} {}", wanted[0]).as_bytes());
         let is_plain = [&granted, &wanted[0]] == ["1", "1"] && columns.iter().all(|column| column.hidden != 2);
+        let is_restricted = granted != "1" || visible.len() < all.len();
         let mut subset = None;
         if let Some(asked) = &shape.subset {
             wanted.push(checker.client_filter(&asked.filter.sql, &asked.filter.arguments)?);
-            let order = checker.order(&asked.order, &asked.filter.arguments)?;
+            let mut order = checker.order(&asked.order, &asked.filter.arguments)?;
+            if is_restricted {
+                // Otherwise ties would come in the order of an index, which may include hidden columns.
+                order += if order.is_empty() { " ORDER BY " } else { ", " };
+                order += &cursor_order(&cursor);
+            }
             subset = Some(format!("{order} LIMIT {} OFFSET {}", asked.limit.map_or(-1, i64::from), asked.skip));
         }
         let wanted = wanted.join(" AND ");
@@ -152,7 +163,20 @@ impl ShapePlan {
         let (select, delete) =
             (format!("SELECT {selected} FROM {name} WHERE {condition}"), format!("DELETE FROM {name}"));
         reader.prepare(&select, Mode::Read, |_| ())?.map_err(without_offset)?;
-        Ok(ShapePlan { table, columns, digest, identity, cursor, select, subset, is_plain, insert, inserted, delete })
+        Ok(ShapePlan {
+            table,
+            columns,
+            digest,
+            identity,
+            is_restricted,
+            cursor,
+            select,
+            subset,
+            is_plain,
+            insert,
+            inserted,
+            delete,
+        })
     }
 
     pub(super) fn is_subset(&self) -> bool {
@@ -171,14 +195,12 @@ impl ShapePlan {
         (after, last): CursorRange<'_>,
         mut take: impl FnMut(SelectedRow) -> Result<bool, OperationError>,
     ) -> Result<(), OperationError> {
-        let collated = |name: &str, column: &CursorColumn| format!("{name} COLLATE {}", quoted_name(&column.collation));
         let mut sql = self.select.clone();
         for (_, relation) in [(after, ">"), (last, "<=")].into_iter().filter(|(bound, _)| !bound.is_empty()) {
             let bound: Vec<String> = self.cursor.iter().map(|column| collated("?", column)).collect();
             sql += &format!(" AND ({}) {relation} ({})", list(self.cursor.iter().map(|it| &it.name)), bound.join(", "));
         }
-        let order: Vec<String> = self.cursor.iter().map(|it| collated(&quoted_name(&it.name), it)).collect();
-        sql += &self.subset.clone().unwrap_or_else(|| format!(" ORDER BY {}", order.join(", ")));
+        sql += &self.subset.clone().unwrap_or_else(|| format!(" ORDER BY {}", cursor_order(&self.cursor)));
 
         let _ = (vfs::take_time_asked(), missing::check_comparisons());
         let failed = |error| query::failure(error, guard);
@@ -222,6 +244,14 @@ impl ShapePlan {
         let rowid = cursor.iter().filter(|_| keys().any(|value| *value == Value::Null));
         ShapeRow { key: literals(keys().chain(rowid)), values }
     }
+}
+
+fn collated(expression: &str, column: &CursorColumn) -> String {
+    format!("{expression} COLLATE {}", quoted_name(&column.collation))
+}
+
+fn cursor_order(cursor: &[CursorColumn]) -> String {
+    cursor.iter().map(|column| collated(&quoted_name(&column.name), column)).collect::<Vec<_>>().join(", ")
 }
 
 impl ShapeColumn {
@@ -274,6 +304,8 @@ struct FilterChecker<'c> {
     columns: &'c [ShapeColumn],
     /// A query of the columns that the client may see, without a WHERE clause.
     of_visible: String,
+    /// A twin whose authorizer denies reads of hidden columns; `None` if there are none.
+    restricted: Option<Connection>,
 }
 
 impl<'c> FilterChecker<'c> {
@@ -285,7 +317,19 @@ impl<'c> FilterChecker<'c> {
     ) -> rusqlite::Result<FilterChecker<'c>> {
         let names = list(visible.iter().map(|column| &column.name));
         let of_visible = format!("SELECT 1 FROM (SELECT {names} FROM {table}) AS {table}");
-        Ok(FilterChecker { twin: connection::open_twin(definition)?, table, columns, of_visible })
+        let visible: HashSet<&String> = visible.iter().map(|column| &column.name).collect();
+        let hidden: HashSet<String> =
+            columns.iter().map(|column| &column.name).filter(|name| !visible.contains(name)).cloned().collect();
+        let mut restricted = None;
+        if !hidden.is_empty() {
+            let (mut twin, _) = connection::open_twin(definition)?;
+            twin.authorizer(Some(move |context: AuthContext<'_>| match context.action {
+                AuthAction::Read { column_name, .. } if hidden.contains(column_name) => Authorization::Deny,
+                _ => Authorization::Allow,
+            }))?;
+            restricted = Some(twin);
+        }
+        Ok(FilterChecker { twin: connection::open_twin(definition)?, table, columns, of_visible, restricted })
     }
 
     /// A filter in parentheses, or `1` for an empty one.
@@ -303,7 +347,7 @@ impl<'c> FilterChecker<'c> {
     /// The same for a filter that may use the visible columns only.
     fn client_filter(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
         let filter = self.filter(sql, arguments)?;
-        self.check(&format!("{} WHERE {filter}", self.of_visible))?;
+        self.check_visible(&format!(" WHERE {filter}"))?;
         Ok(filter)
     }
 
@@ -315,8 +359,22 @@ impl<'c> FilterChecker<'c> {
         // SQLite itself refuses subqueries there.
         self.filter(&format!("coalesce({}, 0)", expression::without_directions(sql)), arguments)?;
         let order = format!(" ORDER BY {}", self.confine(sql, arguments)?);
-        self.check(&format!("{}{order} LIMIT 1", self.of_visible))?;
+        self.check_visible(&format!("{order} LIMIT 1"))?;
         Ok(order)
+    }
+
+    /// Checks that the clauses after FROM read only visible columns.
+    fn check_visible(&self, clauses: &str) -> Result<(), OperationError> {
+        // This reports a hidden column like one that does not exist.
+        self.check(&format!("{}{clauses}", self.of_visible))?;
+        // Some names, such as `true`, resolve differently against the real table, so the authorizer has the last word.
+        let Some(twin) = &self.restricted else { return Ok(()) };
+        match twin.prepare(&format!("SELECT 1 FROM {}{clauses}", self.table)) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Rejection::new(Code::SqlError, "the expression uses a column that the token does not grant")
+                .with_hint("write 1 and 0 for true and false if the table has columns with those names")
+                .into()),
+        }
     }
 
     fn confine(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, Rejection> {
