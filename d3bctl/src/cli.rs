@@ -465,7 +465,7 @@ pub struct AccountRights {
 pub struct AccountPassword {
     /// The account
     pub name: Option<String>,
-    /// A token that goes on; may be repeated. The one that you use now always does
+    /// A token that stays valid; may be repeated. Your saved login always does
     #[arg(long = "keep-token", value_name = "ID")]
     pub keep_tokens: Vec<String>,
 }
@@ -498,7 +498,7 @@ pub struct TokenCreate {
     /// What the token is for
     #[arg(long, value_name = "TEXT")]
     pub note: Option<String>,
-    /// After how many days it expires; the default is never
+    /// After how many days it expires; the default is never, or with the token that creates it
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub days: Option<u32>,
     /// The account that it acts for; the default is your own

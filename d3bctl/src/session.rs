@@ -41,7 +41,7 @@ impl Session {
         Ok(Session { settings, client })
     }
 
-    /// Adds credentials to an anonymous session.
+    /// The same session with other credentials.
     pub fn with_credentials(&self, credentials: Credentials) -> Result<Session, CliError> {
         Session::new(self.settings.clone().with_credentials(credentials))
     }

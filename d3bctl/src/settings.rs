@@ -98,6 +98,8 @@ impl Settings {
     /// Adds credentials to anonymous settings.
     #[must_use]
     pub fn with_credentials(mut self, credentials: Credentials) -> Settings {
+        let replaced = self.credentials.as_ref().map(Credentials::curl);
+        self.curl_options.retain(|option| Some(option) != replaced.as_ref());
         self.curl_options.push(credentials.curl());
         Settings { credentials: Some(credentials), ..self }
     }

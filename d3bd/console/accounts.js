@@ -2,7 +2,7 @@
 
 import { change, getJson, path, send } from "./api.js";
 import { dialog, field, h, pageOf, reload, time, toast } from "./dom.js";
-import { may, openSession, renewSession, session } from "./session.js";
+import { may, openSession, session } from "./session.js";
 
 const ROLES = {
   reader: "reader: reads databases",
@@ -137,6 +137,17 @@ function newPassword() {
   return { input, parts };
 }
 
+// A session expires, so it cannot grant lasting access. Such requests authenticate with the user's password instead.
+function ownPassword() {
+  const input = h("input", { type: "password", required: true, autocomplete: "current-password" });
+  const sendWith = (method, url, options) => {
+    const bytes = new TextEncoder().encode(`${session.account}:${input.value}`);
+    const headers = { Authorization: `Basic ${btoa(String.fromCharCode(...bytes))}` };
+    return send(method, url, { ...options, headers });
+  };
+  return { part: field("Your password", input, `Confirms that you are ${session.account}.`), send: sendWith };
+}
+
 function rights({ role, databases }) {
   const roles = h(
     "select",
@@ -175,12 +186,13 @@ async function createFirst() {
 async function create() {
   const [account, password] = [nameInput(), newPassword()];
   const { parts, value } = rights({ role: "writer", databases: [] });
+  const own = ownPassword();
   const created = await dialog({
     title: "New account",
-    body: [field("Account", account), ...password.parts, ...parts],
+    body: [field("Account", account), ...password.parts, ...parts, own.part],
     action: "Create",
     submit: ({ signal }) =>
-      change("POST", "v1/accounts", {
+      own.send("POST", "v1/accounts", {
         json: { account: account.value, password: password.input.value, ...value() },
         signal,
       }),
@@ -190,11 +202,12 @@ async function create() {
 
 async function edit(account) {
   const { parts, value } = rights(account);
+  const own = ownPassword();
   const changed = await dialog({
     title: `Change the role of ${account.account}`,
-    body: parts,
+    body: [...parts, own.part],
     action: "Save",
-    submit: ({ signal }) => change("PATCH", path`v1/accounts/${account.account}`, { json: value(), signal }),
+    submit: ({ signal }) => own.send("PATCH", path`v1/accounts/${account.account}`, { json: value(), signal }),
   });
   // The pages depend on the role of the user who sees them.
   if (changed && account.account === session.account) location.reload();
@@ -203,12 +216,17 @@ async function edit(account) {
 
 async function setPassword(account) {
   const { input, parts } = newPassword();
+  const own = ownPassword();
   const changed = await dialog({
     title: `New password for ${account}`,
-    body: [...parts, h("p", {}, "This ends the account's tokens, and its logins in other browsers.")],
+    body: [own.part, ...parts, h("p", {}, "This ends the account's tokens, and its logins in other browsers.")],
     action: "Save",
-    submit: async ({ signal }) =>
-      (await change("PATCH", path`v1/accounts/${account}`, { json: { password: input.value }, signal })).json(),
+    submit: async ({ signal }) => {
+      const json = { password: input.value };
+      const response = await own.send("PATCH", path`v1/accounts/${account}`, { json, signal });
+      if (account === session.account) await openSession(account, input.value);
+      return response.json();
+    },
   });
   finish(changed, `${account} has a new password. Ended tokens and logins: ${changed?.tokens_ended}.`);
 }
@@ -233,15 +251,15 @@ async function createToken(account) {
     {},
     Object.entries(LIFETIMES).map(([days, text]) => h("option", { value: days, selected: days === "90" }, text)),
   );
+  const own = ownPassword();
   const created = await dialog({
     title: `New token for ${account}`,
-    body: [field("What it is for", note), field("It expires", lifetime)],
+    body: [field("What it is for", note), field("It expires", lifetime), own.part],
     action: "Create",
     submit: async ({ signal }) => {
-      await renewSession();
       const json = { account, note: note.value, days: Number(lifetime.value) || undefined };
       // Sent only once: each request makes another token.
-      return (await send("POST", "v1/tokens", { json, signal })).json();
+      return (await own.send("POST", "v1/tokens", { json, signal })).json();
     },
   });
   if (!created) return;
@@ -256,7 +274,7 @@ async function removeToken(id, browser) {
     body: h(
       "p",
       {},
-      browser ? "The browser must log in again." : "Programs that use the token are refused from now on.",
+      browser ? "The browser must log in again." : "The token and all tokens created with it stop working.",
     ),
     action: browser ? "End login" : "Delete",
     danger: true,

@@ -1,6 +1,6 @@
 //! Who may do what: accounts with their rights, and the authors of writes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -146,9 +146,30 @@ pub enum Proof {
 }
 
 impl Proof {
+    /// When it expires, in milliseconds since 1970; `None` for never.
+    pub fn expires_ms(&self) -> Option<u64> {
+        match self {
+            Proof::Token { expires_ms, .. } => *expires_ms,
+            Proof::None | Proof::Password(_) => None,
+        }
+    }
+
+    /// The token's ID, if it is a token.
+    pub fn token_id(&self) -> Option<&str> {
+        match self {
+            Proof::Token { id, .. } => Some(id),
+            Proof::None | Proof::Password(_) => None,
+        }
+    }
+
+    /// Caps the expiry of a token that this credential creates at the credential's own.
+    pub fn cap_expiry(&self, expires_ms: Option<u64>) -> Option<u64> {
+        expires_ms.into_iter().chain(self.expires_ms()).min()
+    }
+
     /// Whether it has expired.
     pub fn has_expired(&self, now_ms: u64) -> bool {
-        matches!(self, Proof::Token { expires_ms: Some(expires_ms), .. } if *expires_ms <= now_ms)
+        self.expires_ms().is_some_and(|expires_ms| expires_ms <= now_ms)
     }
 }
 
@@ -205,7 +226,7 @@ pub enum AccessChange {
     ChangeAccount {
         /// The name of the account.
         name: AccountName,
-        /// Its new password. All tokens of the account end, except for the one that its author uses and those in `kept`.
+        /// Its new password. It revokes all tokens of the account, except those in `kept`.
         password: Option<PasswordHash>,
         /// The ids of tokens that a new password does not end.
         kept: Vec<String>,
@@ -219,7 +240,7 @@ pub enum AccessChange {
     },
     /// Creates a token.
     CreateToken(NewToken),
-    /// Deletes a token.
+    /// Deletes a token and its descendants.
     DeleteToken {
         /// The id of the token.
         id: String,
@@ -237,6 +258,8 @@ pub struct Account {
     pub rights: Rights,
     /// When it was created, in milliseconds since 1970.
     pub created_ms: u64,
+    /// The slot that created or restored it in this cluster.
+    pub slot: Slot,
 }
 
 /// A token, as replicas know it.
@@ -246,6 +269,10 @@ pub struct Token {
     pub new: NewToken,
     /// When it was created, in milliseconds since 1970.
     pub created_ms: u64,
+    /// The slot that created or restored it in this cluster.
+    pub slot: Slot,
+    /// The ID of the token that created it; `None` if a password or the operator did.
+    pub parent: Option<String>,
 }
 
 /// All accounts and tokens of a cluster. Without an account, everybody may do everything.
@@ -264,6 +291,32 @@ impl Accounts {
     pub fn token(&self, secret: &str, now_ms: u64) -> Option<&NewToken> {
         let token = &self.tokens.get(&Digest::of(secret.as_bytes()))?.new;
         token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token)
+    }
+
+    /// Whether a name means the same account here and in a backup, or no account in either.
+    pub fn agree_on(&self, backup: &Accounts, name: &str) -> bool {
+        let Ok(name) = AccountName::new(name) else { return true };
+        let created = |accounts: &Accounts| accounts.by_name.get(&name).map(|account| account.created_ms);
+        created(self) == created(backup)
+    }
+
+    /// The IDs of the tokens that have lost their creator's authority: an ancestor is gone, or created a token for another
+    /// account and is no longer an admin of all databases.
+    pub fn orphaned_tokens(&self) -> BTreeSet<&str> {
+        let mut children: HashMap<Option<&str>, Vec<&NewToken>> = HashMap::new();
+        for token in self.tokens.values() {
+            children.entry(token.parent.as_deref()).or_default().push(&token.new);
+        }
+        let mut orphans: BTreeSet<&str> = self.tokens.values().map(|token| token.new.id.as_str()).collect();
+        let mut valid = children.remove(&None).unwrap_or_default();
+        while let Some(parent) = valid.pop() {
+            orphans.remove(parent.id.as_str());
+            let is_admin =
+                self.by_name.get(&parent.account).is_some_and(|it| it.rights.include_everywhere(Role::Admin));
+            let created = children.remove(&Some(parent.id.as_str())).unwrap_or_default();
+            valid.extend(created.into_iter().filter(|child| is_admin || child.account == parent.account));
+        }
+        orphans
     }
 
     /// The rights that an author has by these accounts; `None` if what proved the author's identity is not valid any more.

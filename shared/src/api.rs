@@ -592,6 +592,10 @@ pub struct Restore {
     pub databases: u64,
     /// The number of media files restored.
     pub media: u64,
+    /// Credentials that are valid again, including any that were deleted or changed after `restored_slot`.
+    pub revived: access::CredentialList,
+    /// Credentials that were not restored: accounts whose names exist in this cluster, their tokens, and descendants of those.
+    pub skipped: access::CredentialList,
     /// Databases that were not restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<LeftOut>,

@@ -15,7 +15,7 @@ use ureq::SendBody;
 
 use crate::slow::{LASTING, PAUSE};
 
-const PASSWORD: &str = "correct horse battery";
+pub(crate) const PASSWORD: &str = "correct horse battery";
 
 /// A cluster with accounts, and the tokens of some of them.
 pub(crate) struct Guarded {
@@ -46,7 +46,7 @@ impl Guarded {
     }
 
     /// Makes a token with the password of an account.
-    fn login(&self, account: &str) -> String {
+    pub(crate) fn login(&self, account: &str) -> String {
         let basic = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, format!("{account}:{PASSWORD}"));
         let headers = [("authorization", format!("Basic {basic}"))];
         let url = self.cluster.replica(1).url("/v1/tokens");
@@ -76,7 +76,7 @@ impl Guarded {
     }
 
     /// Creates an empty database.
-    fn create(&self, token: &str, db: &str) -> TestResponse {
+    pub(crate) fn create(&self, token: &str, db: &str) -> TestResponse {
         let (url, token) = (self.cluster.replica(1).url(&format!("/v1/db/{db}/file")), format!("Bearer {token}"));
         self.cluster.http.send("PUT", &url, &[("authorization", &token)], SendBody::none())
     }
@@ -85,7 +85,7 @@ impl Guarded {
         self.send(1, token, "GET", path, &Value::Null)
     }
 
-    fn sql(&self, token: &str, db: &str, sql: &str) -> TestResponse {
+    pub(crate) fn sql(&self, token: &str, db: &str, sql: &str) -> TestResponse {
         self.send(1, token, "POST", &format!("/v1/db/{db}/query"), &json!({ "sql": sql }))
     }
 }

@@ -322,7 +322,8 @@ fn relaying_a_request_needs_the_key_with_default_settings() {
     let list_accounts_as_operator = |key: &[u8]| {
         let hello = ForgedHello { purpose: ForgedPurpose::Relay, ..hello(2, None, &mut Random::new(1)) };
         let mut stream = shake_hands(address, &hello, key).stream;
-        let client = json!({"sender": {"is_local": true, "is_operator": true, "is_encrypted": false}, "request_id": "1"});
+        let client =
+            json!({"sender": {"is_local": true, "is_operator": true, "is_encrypted": false}, "request_id": "1"});
         let head = format!("Host: peer\r\nConnection: close\r\nd3b-relayed-for: {client}");
         say(&mut stream, format!("GET /v1/accounts HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
         let mut response = String::new();

@@ -66,7 +66,15 @@ fn a_login_lasts_until_its_token_ends_and_stays_with_its_cluster() {
     check("login ann", PASSWORD, 0, "");
     let second = token_ids();
     assert!(first.len() == 1 && second.len() == 1 && first != second, "{first:?} {second:?}");
-    check("account create bob --role reader", PASSWORD, 0, "");
+    // A login expires, so it grants lasting access only together with the password.
+    check("account create bob --role reader", PASSWORD, 4, "D3B_PASSWORD");
+    let with_password = |line: &str, input: &str| {
+        let said = run(d3bctl(&directory).env("D3B_PASSWORD", PASSWORD.trim()).args(line.split(' ')), input);
+        assert!(said.code == 0 && !said.errors.contains("revoked"), "{line}: {said:?}");
+    };
+    with_password("account create bob --role reader", PASSWORD);
+    check("account password", PASSWORD, 4, "requires the old password");
+    with_password("account password", PASSWORD);
     check("login bob", PASSWORD, 0, "");
     check("whoami", "", 0, "you are bob, reader");
     assert_eq!(token_ids().len(), 2);
@@ -74,7 +82,9 @@ fn a_login_lasts_until_its_token_ends_and_stays_with_its_cluster() {
     assert_eq!(token_ids(), second);
 
     // A token that the user brings outlives the login.
-    let token = run(d3bctl(&directory).args(["token", "create", "--for", "bob", "-o", "line"]), "").out;
+    let created = run(d3bctl(&directory).args(["token", "create", "--for", "bob", "-o", "line"]), "");
+    assert!(created.errors.contains(&format!("revoked together with token {}", second[0])), "{created:?}");
+    let token = created.out;
     check("login --with-token", "nothing\n", 4, "no such token");
     check("login --with-token", &token, 0, "you are bob");
     check("logout", "", 0, "stays valid");

@@ -19,6 +19,7 @@ mod console;
 mod data_directory;
 mod deferred;
 mod demo;
+mod escalation;
 mod examples;
 mod failures;
 mod history;

@@ -12,15 +12,15 @@ use serde::Serialize;
 
 use super::confirm;
 use crate::cli::{AccountCreate, AccountPassword, AccountRights, Format, RoleName, TokenCreate};
-use crate::credentials::prompt;
+use crate::credentials::{Credentials, password_of, prompt, variable};
 use crate::error::{CliError, Exit, usage};
 use crate::output::{Column, Output, columns, fields, text};
-use crate::session::{CATALOGUE, Session};
+use crate::session::{CATALOGUE, Session, print_error};
 
 const ACCOUNTS: &[Column<AccountInfo>] =
     columns![account, "role" = |it| text(it.rights.role.to_string()), "databases" = |it| text(databases(it)), created,];
 
-const TOKENS: &[Column<TokenInfo>] = columns![id, account, note, created, expires, browser,];
+const TOKENS: &[Column<TokenInfo>] = columns![id, account, note, created, expires, browser, parent,];
 
 fn databases(account: &AccountInfo) -> String {
     let names: Vec<&str> = account.rights.databases.iter().map(DatabaseName::as_str).collect();
@@ -41,6 +41,7 @@ pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut 
         None if session.get::<AccountList>(&["v1", "accounts"])?.accounts.is_empty() => Role::Admin,
         None => Role::Writer,
     };
+    let session = &reauthenticate(session)?;
     let body = NewAccount { account, password: new_password(name, session)?, role, databases };
     let request = Request::post(&["v1", "accounts"]);
     match send(request, &body, session) {
@@ -54,6 +55,7 @@ pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut 
 
 pub(super) fn set_rights(arguments: &AccountRights, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let AccountRights { name, role, databases } = arguments;
+    let session = &reauthenticate(session)?;
     let (role, databases) = (Some(role_of(*role)), Some(names(databases)?));
     let body = AccountChanges { role, databases, ..AccountChanges::default() };
     let sent = send(Request::new(Method::PATCH, &["v1", "accounts", name]), &body, session)?;
@@ -65,14 +67,16 @@ pub(super) fn set_password(
     session: &Session,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let name = match &arguments.name {
-        Some(name) => name.clone(),
-        None => {
-            let login: SessionInfo = session.get(&["v1", "session"])?;
-            login.account.ok_or(usage("name the account: this command is not sent by one"))?
-        }
-    };
-    let (password, keep_tokens) = (Some(new_password(&name, session)?), arguments.keep_tokens.clone());
+    let caller = session.get::<SessionInfo>(&["v1", "session"])?.account;
+    let name = arguments.name.clone().or(caller.clone());
+    let name = name.ok_or(usage("name the account: this command is not sent by one"))?;
+    let is_own = caller.as_ref() == Some(&name);
+    let mut keep_tokens = arguments.keep_tokens.clone();
+    if let Some(Credentials::Login(login)) = &session.settings.credentials {
+        keep_tokens.extend(login.token_id.clone());
+    }
+    let session = &if is_own { with_password(&name, session)? } else { reauthenticate(session)? };
+    let password = Some(new_password(&name, session)?);
     let body = AccountChanges { password, keep_tokens, ..AccountChanges::default() };
     let sent = send(Request::new(Method::PATCH, &["v1", "accounts", &name]), &body, session)?;
     report(sent, &format!("the password of {name} was changed"), output)
@@ -96,9 +100,20 @@ pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &
     let note = note.clone().unwrap_or_else(|| d3b::beginning(&tables.join(" "), 200).to_owned());
     let body = TokenRequest { account, note, days: *days, shapes: shapes.clone(), signing_key: *signing_key };
     let request = Request::post(&["v1", "tokens"]).json(&body);
+    let session = &reauthenticate(session)?;
     // A repeated request would make another token.
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true).once())? else { return Ok(()) };
     let (created, body): (CreatedToken, _) = response.json_and_bytes()?;
+    if let Some(parent) = &created.parent {
+        let expiry = created.expires.as_ref().map(|at| format!(", and expires at {at}")).unwrap_or_default();
+        let notice = format!(
+            "notice: the new token is revoked together with token {parent}, which created it{expiry}; \
+             authenticate with a password for an independent token"
+        );
+        if !session.settings.flags.quiet {
+            print_error(&notice);
+        }
+    }
     match output.format() {
         Format::Json | Format::Ndjson => output.line(&body),
         _ if *signing_key => output.line(format!("{} {}", created.id, created.token).as_bytes()),
@@ -109,6 +124,28 @@ pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &
 pub(super) fn delete_token(id: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let request = session.change(Request::new(Method::DELETE, &["v1", "tokens", id]), CATALOGUE);
     report(session.write(&request)?, &format!("the token {id} was deleted"), output)
+}
+
+/// Replaces a saved login with its account's password, for a command that grants lasting access. A login is an expiring
+/// token: it cannot create accounts, and tokens that it creates are revoked at logout.
+pub(super) fn reauthenticate(session: &Session) -> Result<Session, CliError> {
+    match &session.settings.credentials {
+        Some(Credentials::Login(login)) if login.token_id.is_some() => with_password(&login.account, session),
+        _ => Ok(session.clone()),
+    }
+}
+
+/// Authenticates with the password from `D3B_PASSWORD` or a prompt. If there is neither, the credentials stay as they are.
+fn with_password(account: &str, session: &Session) -> Result<Session, CliError> {
+    if session.settings.flags.dry_run || matches!(session.settings.credentials, Some(Credentials::Password { .. })) {
+        return Ok(session.clone());
+    }
+    let password = match variable("D3B_PASSWORD") {
+        Some(password) => password,
+        None if std::io::stdin().is_terminal() => password_of(account)?,
+        None => return Ok(session.clone()),
+    };
+    session.with_credentials(Credentials::Password { account: account.to_owned(), password })
 }
 
 fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Option<Response>, CliError> {

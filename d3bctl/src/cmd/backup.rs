@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Code;
-use d3b::api;
+use d3b::api::{self, access::CredentialList};
 use d3b::archive::{self, ArchiveError, Header};
 use d3b::client::{Request, Response};
 
@@ -14,7 +14,7 @@ use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
 use crate::error::{CliError, Exit, at};
 use crate::output::{Output, columns, fields};
 use crate::progress::Indicator;
-use crate::session::{CATALOGUE, Session};
+use crate::session::{CATALOGUE, Session, print_error};
 use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
 
 /// How long the cluster may take to restore a backup, plus a second for each MiB.
@@ -142,6 +142,8 @@ fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Opti
 }
 
 pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    // A restore of the whole cluster brings back accounts.
+    let session = &if arguments.db.is_none() { super::accounts::reauthenticate(session)? } else { session.clone() };
     let sent = match arguments.file.to_str().filter(|text| text.contains("://")) {
         None => send_archives(arguments, session),
         Some(_) if !arguments.log.is_empty() => Err(Exit::Usage.error("--log is for files: a URL has the whole log")),
@@ -167,5 +169,26 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     let fields = fields(&restored, columns![slot, cluster, restored_slot, restored_time, databases, media]);
     output.change(&body, &sentence, fields)?;
     output.flush()?;
+    report_credentials("revived", &restored.revived, "delete any that were revoked after the restored slot");
+    let advice = "an account whose name exists in this cluster is not restored, nor are tokens that depend on it";
+    report_credentials("skipped", &restored.skipped, advice);
     report_left_out(&restored.left_out)
+}
+
+fn report_credentials(verb: &str, credentials: &CredentialList, advice: &str) {
+    for account in &credentials.accounts {
+        print_error(&format!("{verb} account {} ({})", account.account, account.rights));
+    }
+    for token in &credentials.tokens {
+        let expires = token.expires.as_deref().unwrap_or("never");
+        print_error(&format!(
+            "{verb} token {} of {} (note {:?}, expires {expires})",
+            token.id.escape_debug(),
+            token.account,
+            token.note
+        ));
+    }
+    if *credentials != CredentialList::default() {
+        print_error(&format!("notice: {advice}"));
+    }
 }

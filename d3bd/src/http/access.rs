@@ -21,7 +21,7 @@ use super::parameters::{self, Parameters};
 use super::passwords::Passwords;
 use super::problem::bad_request;
 use super::proxies::{self, Proxies};
-use super::shape_token;
+use super::shape_token::{self, ShapeAccess};
 
 /// The cookie of a browser that is logged in.
 pub(crate) const COOKIE_NAME: &str = "d3b_session";
@@ -110,7 +110,7 @@ pub(crate) struct Caller {
     rights: Rights,
     sender: Sender,
     /// What a token for shapes grants; `None` for other callers.
-    grants: Option<Vec<ShapeGrant>>,
+    grants: Option<ShapeAccess>,
 }
 
 impl Caller {
@@ -157,9 +157,14 @@ impl Caller {
         Err(self.lacks(&format!("the role {role} for the database {db}")).with_db(db.as_str()))
     }
 
+    /// What the caller's shape token may read; `None` for other callers.
+    pub(crate) fn shape_access(&self) -> Option<&ShapeAccess> {
+        self.grants.as_ref()
+    }
+
     /// What the caller may see of a table of a database that it may read; `None` for everything.
     pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>, Problem> {
-        let Some(grants) = &self.grants else { return Ok(None) };
+        let Some(ShapeAccess { grants, .. }) = &self.grants else { return Ok(None) };
         let found = grants.iter().find(|grant| grant.db == *db && grant.table.eq_ignore_ascii_case(table));
         let refusal = || Problem::new(Code::Forbidden, format!("the token is not for the table {table} of {db}"));
         found.cloned().map(Some).ok_or_else(|| refusal().with_hint("d3bctl token create --shape makes one"))

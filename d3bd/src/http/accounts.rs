@@ -30,12 +30,7 @@ pub(crate) async fn list_accounts(call: &Call) -> Result<Response, Problem> {
     let known = call.handle().accounts().await?;
     let is_shown = |name: &AccountName| call.caller.is_admin() || call.caller.account() == Some(name);
     let shown = known.by_name.iter().filter(|(name, _)| is_shown(name));
-    let infos = shown.map(|(name, account)| AccountInfo {
-        account: name.to_string(),
-        rights: account.rights.clone(),
-        created: rfc3339(account.created_ms),
-    });
-    let mut accounts: Vec<AccountInfo> = infos.collect();
+    let mut accounts: Vec<AccountInfo> = shown.map(|(name, account)| AccountInfo::new(name, account)).collect();
     accounts.sort_by(|one, other| one.account.cmp(&other.account));
     Ok(json(StatusCode::OK, &AccountList { accounts }))
 }
@@ -84,15 +79,7 @@ pub(crate) async fn list_tokens(call: &Call) -> Result<Response, Problem> {
     let known = call.handle().accounts().await?;
     let mut shown: Vec<&Token> = known.tokens.values().filter(|token| may_manage(call, token)).collect();
     shown.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
-    let infos = shown.into_iter().map(|token| TokenInfo {
-        id: token.new.id.clone(),
-        account: token.new.account.to_string(),
-        note: token.new.note.clone(),
-        created: rfc3339(token.created_ms),
-        expires: token.new.expires_ms.map(rfc3339),
-        browser: token.new.is_session,
-    });
-    Ok(json(StatusCode::OK, &TokenList { tokens: infos.collect() }))
+    Ok(json(StatusCode::OK, &TokenList { tokens: shown.into_iter().map(TokenInfo::from).collect() }))
 }
 
 fn may_manage(call: &Call, token: &Token) -> bool {
@@ -111,7 +98,8 @@ pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
     let Some(account) = account.or_else(|| call.caller.account().cloned()) else {
         return Err(bad_request("name the account that the token acts for"));
     };
-    let expires_ms = days.map(|days| now_ms() + u64::from(days) * 86_400_000);
+    let author = call.caller.author();
+    let expires_ms = author.proof.cap_expiry(days.map(|days| now_ms() + u64::from(days) * 86_400_000));
     let (mut new, mut token) = new_token(account, note, expires_ms)?;
     if signing_key && !shapes.is_empty() {
         return Err(bad_request("a signing key is for all shapes that its account may read"));
@@ -121,9 +109,10 @@ pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
         shape::prepare(call, &new.account, &shapes).await?;
         token = shape_token::sign(&shape_token::make_key(&mut new)?, &new, shapes);
     }
-    let id = new.id.clone();
-    let slot = create_token(call, new, call.caller.author()).await?;
-    Ok(with_slot(json(StatusCode::CREATED, &CreatedToken { id, token }), slot))
+    let parent = author.proof.token_id().map(str::to_owned);
+    let created = CreatedToken { id: new.id.clone(), token, expires: expires_ms.map(rfc3339), parent };
+    let slot = create_token(call, new, author).await?;
+    Ok(with_slot(json(StatusCode::CREATED, &created), slot))
 }
 
 /// A token and its secret.

@@ -112,6 +112,8 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
         restored_time: d3b::time::rfc3339(restored.time_ms),
         databases: restored.databases as u64,
         media: restored.media as u64,
+        revived: restored.revived,
+        skipped: restored.skipped,
         left_out: restored.left_out,
     };
     Ok(of_write(json(StatusCode::OK, &body), &restored.write))

@@ -3,8 +3,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Rights, Role};
+use crate::access::{Account, Rights, Role, Token};
 use crate::shape::ShapeGrant;
+use crate::time::rfc3339;
 use crate::{AccountName, DatabaseName};
 
 /// The body of `POST /v1/accounts`.
@@ -26,7 +27,7 @@ pub struct NewAccount {
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AccountChanges {
-    /// The new password.
+    /// The new password. To change your own, authenticate with the old one (Basic), not with a token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
     /// The new role.
@@ -35,8 +36,7 @@ pub struct AccountChanges {
     /// The databases for which the account has its role from now on. Empty means all databases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub databases: Option<Vec<DatabaseName>>,
-    /// The ids of tokens that go on with a new password. It ends all others of the account, except for the one that sends the
-    /// request.
+    /// The IDs of tokens that stay valid. A new password revokes all other tokens of the account.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keep_tokens: Vec<String>,
 }
@@ -51,7 +51,7 @@ pub struct AccessChanged {
 }
 
 /// An account, without its password.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AccountInfo {
     /// Its name.
     pub account: String,
@@ -60,6 +60,13 @@ pub struct AccountInfo {
     pub rights: Rights,
     /// The log time of its creation (RFC 3339).
     pub created: String,
+}
+
+impl AccountInfo {
+    /// Describes an account.
+    pub fn new(name: &AccountName, account: &Account) -> AccountInfo {
+        AccountInfo { account: name.to_string(), rights: account.rights.clone(), created: rfc3339(account.created_ms) }
+    }
 }
 
 /// The answer of `GET /v1/accounts`.
@@ -79,7 +86,7 @@ pub struct TokenRequest {
     /// What it is for.
     #[serde(default)]
     pub note: String,
-    /// After how many days it expires; the default is never.
+    /// After how many days it expires; the default is never. A token never outlives the token that creates it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub days: Option<u32>,
     /// Makes a token that can only follow these shapes, at most one for each table. A web page may have it.
@@ -91,7 +98,7 @@ pub struct TokenRequest {
 }
 
 /// A token, without its secret.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenInfo {
     /// Names it in lists.
     pub id: String,
@@ -106,6 +113,32 @@ pub struct TokenInfo {
     pub expires: Option<String>,
     /// Whether it belongs to a login in a browser.
     pub browser: bool,
+    /// The ID of the token that created it. Deleting that token also deletes this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+}
+
+impl From<&Token> for TokenInfo {
+    fn from(token: &Token) -> TokenInfo {
+        TokenInfo {
+            id: token.new.id.clone(),
+            account: token.new.account.to_string(),
+            note: token.new.note.clone(),
+            created: rfc3339(token.created_ms),
+            expires: token.new.expires_ms.map(rfc3339),
+            browser: token.new.is_session,
+            parent: token.parent.clone(),
+        }
+    }
+}
+
+/// Accounts and tokens from a backup, without their secrets.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CredentialList {
+    /// The accounts, sorted by name.
+    pub accounts: Vec<AccountInfo>,
+    /// The tokens and signing keys, sorted by account and ID.
+    pub tokens: Vec<TokenInfo>,
 }
 
 /// The answer of `POST /v1/tokens`. The secret cannot be read later.
@@ -115,6 +148,12 @@ pub struct CreatedToken {
     pub id: String,
     /// The secret, for `Authorization: Bearer`; or the signing key.
     pub token: String,
+    /// When it expires (RFC 3339). That is earlier than requested if the creating token expires first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<String>,
+    /// The ID of the token that created it. Deleting that token also deletes this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
 }
 
 /// The answer of `GET /v1/tokens`.

@@ -150,13 +150,14 @@ async function accounts() {
     ["will", "writer"],
   ]) {
     await browser.click("New account");
-    await browser.fill({ Account: name, Password: PASSWORD });
+    await browser.fill({ Account: name, Password: PASSWORD, "Your password": PASSWORD });
     await browser.value(`document.querySelector("dialog select").value = ${JSON.stringify(role)}`);
     await browser.click("Create");
     await browser.see(`Created ${name}.`);
   }
   await browser.click("ann");
   await browser.click("New token");
+  await browser.fill({ "Your password": PASSWORD });
   await browser.click("Create");
   await browser.see("Nobody can read it later.");
   const token = await browser.value(`document.querySelector("dialog input").value`);

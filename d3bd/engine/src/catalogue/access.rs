@@ -2,15 +2,22 @@
 //!
 //! Each change names its author, and is checked here against the rights that the author has at the slot of the change.
 //! So a replica that is behind cannot let anybody in.
+//!
+//! No token outlives or outranks the token that created it, its parent:
+//!
+//! * Its expiry is capped at the parent's.
+//! * Every change that deletes tokens or changes rights also deletes the [`Accounts::orphaned_tokens`].
+//! * Passwords never expire, so an expiring token cannot set one, raise an account's rights, or restore accounts.
 
-use d3b::access::{NewToken, PasswordHash, Proof};
+use std::collections::{BTreeMap, BTreeSet};
+
+use d3b::access::{Account, Accounts, NewToken, PasswordHash, Proof, Token};
 use d3b::{
-    AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Operation, Rejection, Rights, Role,
+    AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Operation, Rejection, Rights, Role, Slot,
     StatementResult,
 };
-use d3b_sqlite::error::OperationError;
-use rusqlite::types::ToSqlOutput;
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use d3b_sqlite::error::{OperationError, sqlite_error};
+use rusqlite::{CachedStatement, Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 
 use crate::database::Database;
@@ -22,6 +29,7 @@ const ACCOUNTS_MAX: i64 = 10_000;
 const TOKENS_MAX: i64 = 100;
 /// How many logins in browsers an account may have. A further one ends the oldest.
 const SESSIONS_MAX: i64 = 20;
+const PASSWORD_HINT: &str = "authenticate with your password: HTTP Basic, or d3bctl --as NAME with D3B_PASSWORD";
 
 /// Applies a change to the accounts. The result counts the tokens that it has ended.
 pub(crate) fn change(
@@ -30,7 +38,7 @@ pub(crate) fn change(
     change: &AccessChange,
 ) -> Result<Vec<StatementResult>, OperationError> {
     check_author(catalogue, entry.author, change)?;
-    let now = entry.time_ms;
+    check_credential(catalogue, entry, change)?;
     let mut ended = 0;
     match change {
         AccessChange::CreateAccount { name, password, rights } => {
@@ -47,8 +55,13 @@ pub(crate) fn change(
             if count >= ACCOUNTS_MAX {
                 return refuse(Code::TooLarge, format!("a cluster has at most {ACCOUNTS_MAX} accounts"));
             }
-            let sql = "/*d3b*/INSERT INTO sqlite_d3b_accounts(name, password, rights, created_ms) VALUES(?, ?, ?, ?)";
-            catalogue.own(sql)?.execute(params![name.as_str(), password.0, encode(rights), now])?;
+            let account = Account {
+                password: password.clone(),
+                rights: rights.clone(),
+                created_ms: entry.time_ms,
+                slot: entry.slot,
+            };
+            insert_account(catalogue, name, &account)?;
         }
         AccessChange::ChangeAccount { name, password, kept, rights } => {
             existing(catalogue, name)?;
@@ -63,18 +76,15 @@ pub(crate) fn change(
                 let sql = "/*d3b*/UPDATE sqlite_d3b_accounts SET password = ? WHERE name = ?";
                 catalogue.own(sql)?.execute([&password.0, name.as_str()])?;
                 // Others may have known the old password, and made tokens with it.
-                let is_own = |id: &String| {
-                    let proof = entry.author.map(|author| &author.proof);
-                    matches!(proof, Some(Proof::Token { id: own, .. }) if own == id)
-                };
                 let ids: Vec<String> = catalogue
                     .own("/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ?")?
                     .query_map([name.as_str()], |row| row.get(0))?
                     .collect::<rusqlite::Result<_>>()?;
-                for id in ids.iter().filter(|id| !kept.contains(id) && !is_own(id)) {
-                    ended += catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ?")?.execute([id])?;
+                for id in ids.iter().filter(|id| !kept.contains(id)) {
+                    ended += delete_token(catalogue, id)?;
                 }
             }
+            ended += delete_orphans(catalogue, kept)?;
         }
         AccessChange::DeleteAccount { name } => {
             existing(catalogue, name)?;
@@ -82,45 +92,152 @@ pub(crate) fn change(
             ended =
                 catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE account = ?")?.execute([name.as_str()])?;
             // A later account with this name belongs to another person.
-            catalogue.own("/*d3b*/UPDATE tables SET owner = '' WHERE owner = ?")?.execute([name.as_str()])?;
+            disown(catalogue, name)?;
             catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_accounts WHERE name = ?")?.execute([name.as_str()])?;
+            ended += delete_orphans(catalogue, &[])?;
         }
-        AccessChange::CreateToken(token) => create_token(catalogue, token, now)?,
+        AccessChange::CreateToken(token) => create_token(catalogue, token, entry)?,
         AccessChange::DeleteToken { id, account } => {
             let sql = "/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ? AND account = ?";
             if catalogue.own(sql)?.execute([id, account.as_str()])? == 0 {
                 return refuse(Code::NotFound, format!("{account} has no token {id}"));
             }
-            ended = 1;
+            ended = 1 + delete_orphans(catalogue, &[])?;
         }
     }
     Ok(vec![StatementResult { rows_affected: ended as u64, ..StatementResult::default() }])
 }
 
-fn create_token(catalogue: &Database, token: &NewToken, now: u64) -> Result<(), OperationError> {
+fn create_token(catalogue: &Database, token: &NewToken, entry: Entry<'_>) -> Result<(), OperationError> {
     existing(catalogue, &token.account)?;
-    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE expires_ms <= ?")?.execute([now])?;
+    // Descendants expire no later than their parents, so this leaves no orphans.
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE expires_ms <= ?")?.execute([entry.time_ms])?;
     let sql = "/*d3b*/SELECT count(*) FROM sqlite_d3b_tokens WHERE account = ? AND is_session = ?";
     let count = count(catalogue, sql, params![token.account.as_str(), token.is_session])?;
     if token.is_session && count >= SESSIONS_MAX {
         let sql = "/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = (SELECT id FROM sqlite_d3b_tokens \
                    WHERE account = ? AND is_session ORDER BY created_ms, id LIMIT 1)";
         catalogue.own(sql)?.execute([token.account.as_str()])?;
+        delete_orphans(catalogue, &[])?;
     } else if !token.is_session && count >= TOKENS_MAX {
         let rejection = Rejection::new(Code::TooLarge, format!("an account has at most {TOKENS_MAX} tokens"));
         return Err(rejection.with_hint("delete those that are not used any more").into());
     }
-    let sql = "/*d3b*/INSERT INTO sqlite_d3b_tokens(id, account, secret, note, created_ms, expires_ms, is_session) \
-               VALUES(?, ?, ?, ?, ?, ?, ?)";
-    let NewToken { id, account, secret, note, expires_ms, is_session } = token;
-    let inserted =
-        catalogue.own(sql)?.execute(params![id, account.as_str(), secret.0, note, now, expires_ms, is_session]);
-    match inserted {
-        Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::ConstraintViolation) => {
-            refuse(Code::Exists, format!("there is a token {id} already"))
-        }
-        result => Ok(result.map(|_| ())?),
+    let creator = proof_of(entry);
+    let new = NewToken { expires_ms: creator.cap_expiry(token.expires_ms), ..token.clone() };
+    let parent = creator.token_id().map(str::to_owned);
+    if !insert_token(catalogue, &Token { new, created_ms: entry.time_ms, slot: entry.slot, parent })? {
+        return refuse(Code::Exists, format!("there is a token {} already", token.id));
     }
+    Ok(())
+}
+
+fn insert_account(catalogue: &Database, name: &AccountName, account: &Account) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/INSERT INTO sqlite_d3b_accounts(name, password, rights, created_ms, slot) VALUES(?, ?, ?, ?, ?)";
+    let Account { password, rights, created_ms, slot } = account;
+    catalogue.own(sql)?.execute(params![name.as_str(), password.0, encode(rights), created_ms, slot.0])?;
+    Ok(())
+}
+
+/// Returns false if the ID or the secret is taken.
+fn insert_token(catalogue: &Database, token: &Token) -> rusqlite::Result<bool> {
+    let sql = "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_tokens(id, account, secret, note, created_ms, expires_ms, \
+               is_session, slot, parent) VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?)";
+    let Token { new: NewToken { id, account, secret, note, expires_ms, is_session }, created_ms, slot, parent } = token;
+    let values = params![id, account.as_str(), secret.0, note, created_ms, expires_ms, is_session, slot.0, parent];
+    Ok(catalogue.own(sql)?.execute(values)? == 1)
+}
+
+fn delete_token(catalogue: &Database, id: &str) -> rusqlite::Result<usize> {
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ?")?.execute([id])
+}
+
+/// Deletes the [`Accounts::orphaned_tokens`] and returns their number. Refuses if the client has asked to keep one of them.
+fn delete_orphans(catalogue: &Database, kept: &[String]) -> Result<usize, OperationError> {
+    let accounts = load(|sql| catalogue.own(sql))?;
+    let orphans = accounts.orphaned_tokens();
+    if let Some(id) = kept.iter().find(|id| orphans.contains(id.as_str())) {
+        let detail = format!("cannot keep token {id}: this change revokes the token that created it");
+        return Err(Rejection::new(Code::Precondition, detail)
+            .with_hint("keep its parent too; d3bctl token list shows it")
+            .into());
+    }
+    for id in &orphans {
+        delete_token(catalogue, id)?;
+    }
+    Ok(orphans.len())
+}
+
+fn disown(catalogue: &Database, name: &AccountName) -> rusqlite::Result<usize> {
+    catalogue.own("/*d3b*/UPDATE tables SET owner = '' WHERE owner = ?")?.execute([name.as_str()])
+}
+
+/// Reads all accounts and tokens of a catalogue. [`Accounts::changed`] is left at zero.
+pub(crate) fn load<'c>(
+    prepare: impl Fn(&'static str) -> rusqlite::Result<CachedStatement<'c>>,
+) -> rusqlite::Result<Accounts> {
+    let account = |row: &Row<'_>| {
+        let account = Account {
+            password: PasswordHash(row.get(1)?),
+            rights: rights_at(row, 2)?,
+            created_ms: row.get(3)?,
+            slot: Slot(row.get(4)?),
+        };
+        Ok((name_of(row, 0)?, account))
+    };
+    let sql = "/*d3b*/SELECT name, password, rights, created_ms, slot FROM sqlite_d3b_accounts";
+    let by_name = prepare(sql)?.query_map([], account)?.collect::<rusqlite::Result<_>>()?;
+    let token = |row: &Row<'_>| {
+        let secret = Digest(row.get(2)?);
+        let new = NewToken {
+            id: row.get(0)?,
+            account: name_of(row, 1)?,
+            secret,
+            note: row.get(3)?,
+            expires_ms: row.get(5)?,
+            is_session: row.get(6)?,
+        };
+        Ok((secret, Token { new, created_ms: row.get(4)?, slot: Slot(row.get(7)?), parent: row.get(8)? }))
+    };
+    let sql = "/*d3b*/SELECT id, account, secret, note, created_ms, expires_ms, is_session, slot, parent \
+               FROM sqlite_d3b_tokens";
+    let tokens = prepare(sql)?.query_map([], token)?.collect::<rusqlite::Result<_>>()?;
+    Ok(Accounts { changed: Slot::ZERO, by_name, tokens })
+}
+
+fn proof_of(entry: Entry<'_>) -> &Proof {
+    entry.author.map_or(&Proof::None, |author| &author.proof)
+}
+
+/// Refuses a change with which a token would gain access beyond its own lifetime.
+fn check_credential(catalogue: &Database, entry: Entry<'_>, change: &AccessChange) -> Result<(), OperationError> {
+    match change {
+        AccessChange::CreateAccount { .. } => check_not_expiring(entry, "create an account"),
+        AccessChange::ChangeAccount { name, password: Some(_), .. }
+            if account_of(entry.author) == Some(name) && proof_of(entry).token_id().is_some() =>
+        {
+            let detail = format!("changing the password of {name} requires the old password, not a token");
+            Err(Rejection::new(Code::Forbidden, detail).with_hint(PASSWORD_HINT).into())
+        }
+        AccessChange::ChangeAccount { password: Some(_), .. } => check_not_expiring(entry, "set a password"),
+        AccessChange::ChangeAccount { name, rights: Some(rights), .. }
+            if !existing(catalogue, name)?.include_all_of(rights) =>
+        {
+            check_not_expiring(entry, "raise an account's rights")
+        }
+        AccessChange::ChangeAccount { .. }
+        | AccessChange::DeleteAccount { .. }
+        | AccessChange::CreateToken(_)
+        | AccessChange::DeleteToken { .. } => Ok(()),
+    }
+}
+
+fn check_not_expiring(entry: Entry<'_>, action: &str) -> Result<(), OperationError> {
+    if proof_of(entry).expires_ms().is_none() {
+        return Ok(());
+    }
+    let detail = format!("an expiring token cannot {action}: that access would outlive the token");
+    Err(Rejection::new(Code::Forbidden, detail).with_hint(PASSWORD_HINT).into())
 }
 
 /// Why an entry is refused.
@@ -296,38 +413,41 @@ pub(crate) fn describe(change: &AccessChange) -> String {
     format!("access {}", Digest::of(&encode(change)))
 }
 
-/// Copies the accounts and tokens of a backup's catalogue, except for names that exist here. Logins of browsers are left
-/// out.
-pub(crate) fn restore(from: &Connection, to: &Database) -> rusqlite::Result<()> {
-    let copies = [
-        (
-            "SELECT name, password, rights, created_ms FROM sqlite_d3b_accounts",
-            "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_accounts(name, password, rights, created_ms) VALUES(?, ?, ?, ?)",
-        ),
-        (
-            "SELECT id, account, secret, note, created_ms, expires_ms, is_session FROM sqlite_d3b_tokens \
-             WHERE NOT is_session",
-            "/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_tokens(id, account, secret, note, created_ms, expires_ms, \
-             is_session) VALUES(?, ?, ?, ?, ?, ?, ?)",
-        ),
-    ];
-    for (read, write) in copies {
-        let mut read = from.prepare(read)?;
-        let mut write = to.own(write)?;
-        let columns = read.column_count();
-        let mut rows = read.query([])?;
-        while let Some(row) = rows.next()? {
-            for column in 0..columns {
-                write.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;
-            }
-            write.raw_execute()?;
+/// Copies the accounts of a backup's catalogue, with their tokens. The backup's databases are in the catalogue already.
+///
+/// An account that exists here gains nothing from one with the same name in the backup, and lends it nothing: that account
+/// and its tokens are skipped. So are browser sessions, expired tokens, and descendants of skipped tokens.
+pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
+    let backup = load(|sql| from.prepare_cached(sql)).map_err(|error| match sqlite_error(&error) {
+        Some(cause) if cause.code != rusqlite::ErrorCode::Unknown => OperationError::Failed(error),
+        // A missing table or a malformed row.
+        _ => Rejection::new(Code::NotADatabase, "the backup's accounts or tokens are malformed").into(),
+    })?;
+    let existing = load(|sql| to.own(sql))?;
+    // Sorted, so that all replicas write the rows in the same order.
+    for name in existing.by_name.keys().collect::<BTreeSet<_>>() {
+        if !existing.agree_on(&backup, name.as_str()) {
+            disown(to, name)?;
         }
     }
-    Ok(())
+    let revived: BTreeMap<_, _> =
+        backup.by_name.iter().filter(|(name, _)| !existing.by_name.contains_key(name)).collect();
+    for (name, account) in &revived {
+        check_not_expiring(entry, "restore accounts")?;
+        insert_account(to, name, &Account { slot: entry.slot, ..(*account).clone() })?;
+    }
+    let tokens: BTreeMap<_, _> = backup.tokens.values().map(|token| (&token.new.id, token)).collect();
+    for token in tokens.into_values() {
+        let new = &token.new;
+        if revived.contains_key(&new.account) && !new.is_session && !new.proof().has_expired(entry.time_ms) {
+            insert_token(to, &Token { slot: entry.slot, ..token.clone() })?;
+        }
+    }
+    delete_orphans(to, &[]).map(drop)
 }
 
 /// Reads the name of an account.
-pub(crate) fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountName> {
+fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountName> {
     AccountName::new(row.get::<_, String>(column)?).map_err(|error| broken(column, error))
 }
 
@@ -336,7 +456,7 @@ pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
 }
 
 /// Reads the rights of an account.
-pub(crate) fn rights_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Rights> {
+fn rights_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Rights> {
     postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| broken(column, error))
 }
 

@@ -94,7 +94,8 @@ const TABLES: &str = "
         name TEXT PRIMARY KEY,
         password TEXT NOT NULL,
         rights BLOB NOT NULL,
-        created_ms INTEGER NOT NULL
+        created_ms INTEGER NOT NULL,
+        slot INTEGER NOT NULL
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_tokens(
         id TEXT PRIMARY KEY,
@@ -103,7 +104,9 @@ const TABLES: &str = "
         note TEXT NOT NULL,
         created_ms INTEGER NOT NULL,
         expires_ms INTEGER,
-        is_session INTEGER NOT NULL
+        is_session INTEGER NOT NULL,
+        slot INTEGER NOT NULL,
+        parent TEXT
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_revoked(
         id INTEGER PRIMARY KEY CHECK(id = 1),
@@ -334,7 +337,7 @@ pub(crate) fn restore(
         return Err(foreign("the backup has a file of a database that its catalogue does not know".to_owned()).into());
     }
     requests::restore(from, catalogue)?;
-    access::restore(from, catalogue)?;
+    access::restore(from, catalogue, entry)?;
     sinks::restore(from, catalogue, entry)?;
     Ok(made)
 }

@@ -149,9 +149,11 @@ fn a_refused_request_can_be_sent_again_with_other_credentials() {
 
 #[test]
 fn a_new_password_ends_all_tokens_but_those_that_are_kept() {
-    for (author, proof, kept, ended) in
-        [("root", password("root"), vec![], 1), ("ann", token("t"), vec![], 0), ("ann", password("ann"), vec!["t"], 0)]
-    {
+    for (author, proof, kept, ended) in [
+        ("root", password("root"), vec![], 1),
+        ("ann", password("ann"), vec![], 1),
+        ("ann", password("ann"), vec!["t"], 0),
+    ] {
         let mut lab = guarded();
         let kept = kept.into_iter().map(str::to_owned).collect();
         let change =

@@ -4,10 +4,12 @@ use std::io::{self, BufRead, Read, Write};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{Buf as _, Bytes};
+use d3b::access::Accounts;
 use d3b::api::LeftOut;
+use d3b::api::access::{AccountInfo, CredentialList};
 use d3b::api::backup::BackupStatus;
 use d3b::archive::{ArchivedMember, Header};
-use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Problem};
+use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Problem, Slot};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -20,7 +22,7 @@ use crate::replies::UnsentWrite;
 use crate::snapshot::exchange::{BackupSource, CopyPurpose};
 use d3b_bucket::repository::Repository;
 use d3b_driver::WriteRequest;
-use d3b_engine::reader::DatabasePage;
+use d3b_engine::reader::{DatabasePage, Demand};
 
 /// How many bytes of an archive are sent at once.
 const PIECE: usize = 256 << 10;
@@ -152,6 +154,10 @@ pub struct RestoreAnswer {
     /// The number of restored media files.
     pub media: usize,
     pub left_out: Vec<LeftOut>,
+    /// The backup's credentials that are valid again.
+    pub revived: CredentialList,
+    /// The backup's credentials that were not restored.
+    pub skipped: CredentialList,
 }
 
 /// Takes and restores backups.
@@ -340,7 +346,8 @@ impl BackupApi<'_> {
         let identity = Digest::of(&identity.map_err(|error| Problem::new(Code::Internal, error.to_string()))?);
         let name = wish.database.as_ref().map(|(_, name)| name.clone());
         let restored = blocking(move || backup::replay(&unpacked, &wish, &blobs)).await??;
-        let RestoredFiles { manifest, reference, time_ms, owner, left_out, kept } = restored;
+        let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, kept } = restored;
+        let is_whole_cluster = name.is_none();
         let change = match (name, manifest.databases.first()) {
             (None, _) => CatalogueChange::Restore { manifest: reference },
             (Some(_), Some(_)) if manifest.media.len() > MEDIA_MAX => {
@@ -351,6 +358,9 @@ impl BackupApi<'_> {
                 .with_hint("restore all databases into a new cluster"));
             }
             (Some(name), Some(only)) => {
+                // Another account with the old owner's name must not become the owner.
+                let is_same_owner = self.handle.accounts().await?.agree_on(&accounts, &owner);
+                let owner = if is_same_owner { owner } else { String::new() };
                 let (file_id, media) = (super::databases::file_id(&name), manifest.media.clone());
                 CatalogueChange::RestoreDatabase { name, owner, file_id, blob: only.file, media }
             }
@@ -367,10 +377,19 @@ impl BackupApi<'_> {
             let offers = futures_util::stream::iter(files.clone()).map(Ok);
             offers.try_for_each_concurrent(OFFERS_MAX, |file| self.hold(file, options.deadline)).await?;
         }
+        let deadline = options.deadline;
         let write = self.handle.write(Operation::Catalogue(change), options).await?;
         drop(kept);
         *self.handle.inner.staged.lock().expect("no panic while held") = StagedFiles::default();
+        let (revived, skipped) = if is_whole_cluster {
+            self.handle.wait(Demand::Accounts, write.slot, deadline).await?;
+            list_credentials(&accounts, &*self.handle.accounts().await?, write.slot)
+        } else {
+            Default::default()
+        };
         Ok(RestoreAnswer {
+            revived,
+            skipped,
             write,
             cluster: manifest.cluster,
             slot: manifest.slot.0,
@@ -398,6 +417,30 @@ impl BackupApi<'_> {
             Err(_) => Err(stopping()),
         }
     }
+}
+
+/// Splits a backup's credentials into those that the restore at `slot` has revived, and those that it has skipped.
+fn list_credentials(backup: &Accounts, current: &Accounts, slot: Slot) -> (CredentialList, CredentialList) {
+    let mut revived = CredentialList::default();
+    let mut skipped = CredentialList::default();
+    let mut accounts: Vec<_> = backup.by_name.iter().collect();
+    accounts.sort_by_key(|(name, _)| *name);
+    for (name, account) in accounts {
+        let is_revived = current.by_name.get(name).is_some_and(|account| account.slot == slot);
+        let list = if is_revived { &mut revived } else { &mut skipped };
+        list.accounts.push(AccountInfo::new(name, account));
+    }
+    let now_ms = d3b::time::now_ms();
+    let mut tokens: Vec<_> = backup.tokens.values().collect();
+    tokens.sort_by_key(|token| (&token.new.account, &token.new.id));
+    for token in tokens {
+        if current.tokens.get(&token.new.secret).is_some_and(|token| token.slot == slot) {
+            revived.tokens.push(token.into());
+        } else if !token.new.is_session && !token.new.proof().has_expired(now_ms) {
+            skipped.tokens.push(token.into());
+        }
+    }
+    (revived, skipped)
 }
 
 fn not_empty(databases: usize) -> Problem {

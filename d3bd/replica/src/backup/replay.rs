@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
+use d3b::access::Accounts;
 use d3b::api::LeftOut;
 use d3b::entry::ChosenEntry;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
@@ -33,6 +35,8 @@ pub(crate) struct RestoredFiles {
     pub(crate) time_ms: u64,
     /// The owner, if one database is restored.
     pub(crate) owner: String,
+    /// The backup's accounts and tokens at the slot.
+    pub(crate) accounts: Arc<Accounts>,
     /// Databases that cannot be restored.
     pub(crate) left_out: Vec<LeftOut>,
     /// Protects the manifest and every file from garbage collection.
@@ -224,6 +228,7 @@ impl Collecting<'_> {
         slot: Slot,
         time_ms: u64,
     ) -> Result<RestoredFiles, Problem> {
+        let accounts = engine.readers().accounts()?;
         let mut source = engine.begin_snapshot().map_err(unusable)?;
         // No connection may be open when a file is moved.
         drop(engine);
@@ -299,7 +304,7 @@ impl Collecting<'_> {
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
         let (reference, kept) = self.store.put(&manifest.encode()).map_err(io_problem)?;
         self.kept.push(kept);
-        Ok(RestoredFiles { manifest, reference, time_ms, owner: String::new(), left_out, kept: self.kept })
+        Ok(RestoredFiles { manifest, reference, time_ms, owner: String::new(), accounts, left_out, kept: self.kept })
     }
 
     fn keep(&mut self, file: BlobReference) -> BlobReference {

@@ -188,7 +188,9 @@ struct KeyProof {
 #[derive(Debug, Serialize, Deserialize)]
 enum HandshakeVerdict {
     Welcome,
-    Refused { reason: String },
+    Refused {
+        reason: String,
+    },
     /// The connection is accepted, but the connecting replica is no longer a member.
     WelcomeRemoved,
 }

@@ -151,8 +151,13 @@ fn the_end_of_an_older_connection_says_nothing_about_a_peer_that_has_a_newer_one
     let (one, two, peers) = listeners();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut first = side(1, one, &peers, runtime.handle());
-    let two_says =
-        Myself { replica: ReplicaId(2), version: VERSION, cluster: None, http: String::new(), key: ClusterKey::parse(b"the key of this test").unwrap() };
+    let two_says = Myself {
+        replica: ReplicaId(2),
+        version: VERSION,
+        cluster: None,
+        http: String::new(),
+        key: ClusterKey::parse(b"the key of this test").unwrap(),
+    };
     let connect = async || {
         let mut stream = TcpStream::connect(&peers[&ReplicaId(1)]).await.unwrap();
         let limit = Duration::from_secs(60);

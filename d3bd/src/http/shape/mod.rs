@@ -9,7 +9,7 @@ mod request;
 use std::sync::Arc;
 
 use d3b::shape::{Shape, ShapeGrant, ShapeOffset};
-use d3b::{AccountName, Code, DatabaseName, Problem, Role, Slot};
+use d3b::{AccountName, ClusterId, Code, DatabaseName, Problem, Role, Slot};
 use d3b_replica::{Level, ShapePage, ShapePlan};
 use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
@@ -75,6 +75,9 @@ async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, Problem
     if held.is_some_and(|held| !held.is_of(cluster)) {
         return Err(other());
     }
+    if !request.may_resume() {
+        return Err(Problem::new(Code::SlotCompacted, "this handle and offset were not issued for this token"));
+    }
     let level = match (request.slot(), offset) {
         (Some(slot), ShapeOffset::Copying { .. }) if shape.subset.is_none() => Level::AtLeast(slot),
         (Some(slot), _) if request.live.is_some() => Level::AtLeast(slot),
@@ -89,14 +92,15 @@ async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, Problem
     if held.is_some_and(|held| held.digest != plan.digest) {
         return Err(other());
     }
-    let handle = ShapeHandle::new(cluster, plan.digest, request);
     let mut response = match (request.live, offset, key) {
         (Some(frame), ShapeOffset::Following(slot), Some(key)) => {
-            ShapeFollower::new(call, key, plan, feed, *slot).answer(frame, request.cursor).await?
+            let handle = ShapeHandle::new(cluster, plan.digest, request, offset);
+            let mut response = ShapeFollower::new(call, key, plan, feed, *slot).answer(frame, request.cursor).await?;
+            set_header(&mut response, "electric-handle", &handle.to_string());
+            response
         }
-        _ => read(request, call, plan, &handle).await?,
+        _ => read(request, call, plan, cluster).await?,
     };
-    set_header(&mut response, "electric-handle", &handle.to_string());
     if let Some(kept) = response.headers().get("cache-control").and_then(|kept| kept.to_str().ok()) {
         // A shared cache must not answer for an account. A token in the URL is a part of its key.
         let is_public = call.caller.account().is_none() || call.parameters.text("token").is_some();
@@ -113,7 +117,7 @@ async fn read(
     request: &ShapeRequest,
     call: &Call,
     plan: Arc<ShapePlan>,
-    handle: &ShapeHandle,
+    cluster: ClusterId,
 ) -> Result<Response, Problem> {
     let is_subset = request.shape.subset.is_some();
     let offset = if is_subset { ShapeOffset::Start } else { request.offset.clone() };
@@ -148,6 +152,7 @@ async fn read(
         // The client goes on where it was, and skips the changes that these rows contain.
         next = if request.slot().is_some() { request.offset.clone() } else { next };
     }
+    let handle = ShapeHandle::new(cluster, plan.digest, request, &next);
 
     let tag = format!("W/\"{handle}:{}:{}\"", offset_text(&offset), offset_text(&next));
     let mut memory = call.result_memory();
@@ -157,6 +162,7 @@ async fn read(
         memory.grow(body.len())?;
         streams::whole("application/json", body, memory)
     };
+    set_header(&mut response, "electric-handle", &handle.to_string());
     set_header(&mut response, "electric-offset", &offset_text(&next));
     set_header(&mut response, "electric-schema", &schema(&plan));
     if is_subset {

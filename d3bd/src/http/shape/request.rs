@@ -14,6 +14,7 @@ use crate::http::call::Call;
 use crate::http::encode::shape::{MessageFrame, MessageValues};
 use crate::http::parameters::Parameters;
 use crate::http::problem::bad_request;
+use crate::http::shape_token::{HistoryBound, ShapeAccess};
 
 pub(super) struct ShapeRequest {
     pub db: DatabaseName,
@@ -28,6 +29,8 @@ pub(super) struct ShapeRequest {
     pub live: Option<MessageFrame>,
     /// What makes the URL of this long poll differ from that of the last one.
     pub cursor: u64,
+    /// `None` unless the client has a shape token.
+    access: Option<ShapeAccess>,
 }
 
 /// A subset as a client sends it.
@@ -78,7 +81,8 @@ impl ShapeRequest {
         let live = is_live.then_some(if as_events { MessageFrame::Event } else { MessageFrame::Element });
         let cursor = parameters.text("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
         let expired_handle = parameters.text("expired_handle");
-        let request = ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor };
+        let access = call.caller.shape_access().cloned();
+        let request = ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, access };
         if request.slot().is_some() && request.handle.is_none() {
             return Err(
                 bad_request("this offset needs a handle").with_hint("electric-handle of the last answer has it")
@@ -87,12 +91,22 @@ impl ShapeRequest {
         Ok(request)
     }
 
+    /// Whether the client may read the changes after its offset.
+    pub fn may_resume(&self) -> bool {
+        let (Some(access), Some(offset), Some(handle)) = (&self.access, self.slot(), &self.handle) else { return true };
+        handle.history.as_ref().is_some_and(|bound| access.allows(&handle.scope(&self.shape), bound, offset))
+    }
+
     /// The slot of the client's copy, if it has begun one.
     pub fn slot(&self) -> Option<Slot> {
-        match self.offset {
-            ShapeOffset::Start | ShapeOffset::Now => None,
-            ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => Some(slot),
-        }
+        slot_of(&self.offset)
+    }
+}
+
+fn slot_of(offset: &ShapeOffset) -> Option<Slot> {
+    match offset {
+        ShapeOffset::Start | ShapeOffset::Now => None,
+        ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => Some(*slot),
     }
 }
 
@@ -157,12 +171,19 @@ pub(super) struct ShapeHandle {
     pub digest: u64,
     /// How often the client has begun anew. It refuses the handle that it had before.
     generation: u32,
+    /// Only for shape tokens.
+    history: Option<HistoryBound>,
 }
 
 impl ShapeHandle {
-    pub fn new(cluster: ClusterId, digest: u64, request: &ShapeRequest) -> ShapeHandle {
+    /// `next` is the offset of the response. A request that resumes has passed [`ShapeRequest::may_resume`].
+    pub fn new(cluster: ClusterId, digest: u64, request: &ShapeRequest, next: &ShapeOffset) -> ShapeHandle {
         let generation = request.handle.as_ref().map_or(0, |handle| handle.generation);
-        let handle = ShapeHandle { cluster: beginning(cluster), digest, generation };
+        let mut handle = ShapeHandle { cluster: beginning(cluster), digest, generation, history: None };
+        handle.history = request.access.as_ref().and_then(|access| match request.slot() {
+            Some(_) => request.handle.as_ref()?.history.clone(),
+            None => Some(access.bound(&handle.scope(&request.shape), slot_of(next)?)),
+        });
         let is_expired = request.expired_handle.as_ref().is_some_and(|expired| *expired == handle.to_string());
         if is_expired { handle.successor() } else { handle }
     }
@@ -170,11 +191,24 @@ impl ShapeHandle {
     /// A handle of another server is of no cluster, so its client begins anew.
     fn parse(text: &str) -> ShapeHandle {
         let parse = || {
-            let [cluster, digest, generation] = text.split('-').collect::<Vec<_>>()[..] else { return None };
+            let parts: Vec<&str> = text.split('-').collect();
+            let [cluster, digest, generation, ref history @ ..] = parts[..] else { return None };
             let (digest, generation) = (u64::from_str_radix(digest, 16).ok()?, generation.parse().ok()?);
-            Some(ShapeHandle { cluster: cluster.to_owned(), digest, generation })
+            let history = match history {
+                [] => None,
+                [slot, mac] => {
+                    Some(HistoryBound { slot: Slot(slot.parse().ok()?), mac: u128::from_str_radix(mac, 16).ok()? })
+                }
+                _ => return None,
+            };
+            Some(ShapeHandle { cluster: cluster.to_owned(), digest, generation, history })
         };
         parse().unwrap_or_default()
+    }
+
+    /// What a [`HistoryBound`] is valid for. It spells out the grant, because the digest is not collision-resistant.
+    fn scope(&self, shape: &Shape) -> String {
+        format!("{} {:x} {}", self.cluster, self.digest, serde_json::json!(shape.grant))
     }
 
     pub fn is_of(&self, cluster: ClusterId) -> bool {
@@ -188,7 +222,8 @@ impl ShapeHandle {
 
 impl fmt::Display for ShapeHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:x}-{}", self.cluster, self.digest, self.generation)
+        write!(f, "{}-{:x}-{}", self.cluster, self.digest, self.generation)?;
+        self.history.iter().try_for_each(|bound| write!(f, "-{}-{:x}", bound.slot, bound.mac))
     }
 }
 
