@@ -255,6 +255,11 @@ impl Guard {
         self.shared.used_virtual.swap(false, Ordering::Relaxed)
     }
 
+    /// Like [`Guard::take_used_virtual`], but leaves the flag set.
+    pub fn has_used_virtual(&self) -> bool {
+        self.shared.used_virtual.load(Ordering::Relaxed)
+    }
+
     /// Whether a PRAGMA has changed the connection since the last call.
     pub fn take_switched(&self) -> bool {
         self.shared.switched.swap(false, Ordering::Relaxed)

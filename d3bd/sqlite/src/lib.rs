@@ -5,12 +5,14 @@
 //!   SQLite does. [`guard`] is the authorizer. [`rejection`] and [`error`] explain errors.
 //! * [`vfs`], [`random`] and [`functions`] replace what would differ between replicas: time, randomness, some SQL functions.
 //! * [`limits`], [`time_slice`] and [`room`] bound the memory, the work, the time and the disk that a statement uses.
+//! * [`commit_check`] tells whether COMMIT would succeed, without committing.
 //! * [`missing`] and [`indexes`] handle files that other programs and other builds of SQLite have made.
 //! * [`wal_index`] makes it cheaper to open a database again.
 //!
 //! `include/d3b_sqlite.h` is compiled into the bundled SQLite, and calls this crate.
 
 pub mod arguments;
+pub mod commit_check;
 pub mod connection;
 pub mod error;
 pub mod functions;

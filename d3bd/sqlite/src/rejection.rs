@@ -120,6 +120,6 @@ pub fn greatest_rowid() -> Rejection {
 /// The refusal of an operation that leaves a deferred foreign key violated.
 pub fn deferred_violation() -> Rejection {
     let rejection = Rejection::new(Code::Constraint, "FOREIGN KEY constraint failed")
-        .with_hint("a deferred foreign key is still violated at the end of the operation");
+        .with_hint("a deferred foreign key is violated, or the write also resolves an older orphan row; see PRAGMA foreign_key_check");
     Rejection { sqlite_code: Some(ffi::SQLITE_CONSTRAINT_FOREIGNKEY), ..rejection }
 }

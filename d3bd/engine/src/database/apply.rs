@@ -2,7 +2,7 @@
 //! the fingerprint.
 //!
 //! Operations of many requests share a transaction, and must not affect each other. So each operation has a savepoint
-//! of its own, and deferred foreign keys are checked before it is released. Some errors end the whole transaction in
+//! of its own, and a dry run of COMMIT must succeed before it is released. Some errors end the whole transaction in
 //! spite of the savepoint: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK)`, the step limit, a full `sqlite_sequence`. Then
 //! the caller executes the earlier operations again, and stores the rejection after them (see [`Execution::Ended`]).
 
@@ -14,11 +14,12 @@ use d3b::{
     Answer, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
     StatementResult, Transaction,
 };
-use d3b_sqlite::error::OperationError;
+use d3b_sqlite::error::{OperationError, sqlite_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, Limited, result_bytes_max};
 use d3b_sqlite::rejection::{check_written, deferred_violation, greatest_rowid, rejection};
 use d3b_sqlite::{random, vfs};
+use rusqlite::ErrorCode;
 
 use crate::catalogue;
 use crate::catalogue::{access, sinks};
@@ -54,6 +55,29 @@ pub(crate) struct Conclusion {
 
 /// Executes an SQL operation on its database, in the open transaction. `file` is the blob of a script.
 pub(crate) fn execute(
+    database: &mut Database,
+    entry: Entry<'_>,
+    file: Option<BufReader<File>>,
+) -> rusqlite::Result<Execution> {
+    let execution = execute_operation(database, entry, file)?;
+    if !database.guard.has_used_virtual() || matches!(execution, Execution::Ended(_)) {
+        return Ok(execution);
+    }
+    // FTS3 and FTS4 merge segments during COMMIT, which a dry run cannot predict. So an operation that used a virtual table
+    // commits before it is acknowledged, and a failure that follows from the data is its outcome.
+    let Err(error) = database.commit() else { return Ok(execution) };
+    let follows_from_data = sqlite_error(&error).is_some_and(|error| {
+        use ErrorCode as E;
+        matches!(error.code, E::ConstraintViolation | E::TypeMismatch | E::TooBig | E::Unknown | E::DatabaseCorrupt)
+    });
+    if follows_from_data && database.has_ended() {
+        rejection(error, &database.guard).map(Execution::Ended)
+    } else {
+        Err(error)
+    }
+}
+
+fn execute_operation(
     database: &mut Database,
     entry: Entry<'_>,
     file: Option<BufReader<File>>,
@@ -358,7 +382,7 @@ fn settle(database: &mut Database) -> Result<(), OperationError> {
         let error = rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM), None);
         return Err(rejection(error, &database.guard)?.into());
     }
-    if database.has_deferred_violations() {
+    if database.has_deferred_violations()? {
         return Err(deferred_violation().into());
     }
     Ok(())

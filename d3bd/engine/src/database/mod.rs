@@ -29,7 +29,7 @@ use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{Limited, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
 use d3b_sqlite::prepare::{Admission, OWN};
 use d3b_sqlite::text::{self, quoted_name};
-use d3b_sqlite::{connection, vfs, wal_index};
+use d3b_sqlite::{commit_check, connection, vfs, wal_index};
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
@@ -210,6 +210,7 @@ impl Database {
             guard.restrict(catalogue_restriction());
         }
         let state = read_state(&connection, id)?;
+        commit_check::register(&connection)?;
         let recorder = Recorder::attach(&connection);
         let mut database = Database {
             id,
@@ -285,6 +286,7 @@ impl Database {
             debug_assert_eq!(self.state, self.committed, "only a transaction changes the state");
             self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
             self.in_transaction = true;
+            self.run_own(commit_check::JOIN)?;
         }
         Ok(())
     }
@@ -343,6 +345,7 @@ impl Database {
         self.state = self.committed;
         self.keys_expire_at = None;
         self.recorder.discard();
+        self.guard.take_used_virtual();
         self.reload_schema()?;
         self.keeps_changes = self.finds_changes()?;
         Ok(())
@@ -387,16 +390,13 @@ impl Database {
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX).map(|_| ())
     }
 
-    /// Whether a deferred foreign key is violated.
-    pub fn has_deferred_violations(&self) -> bool {
-        let (mut current, mut highest) = (0, 0);
-        // SAFETY: the handle is that of an open connection, and both integers outlive the call.
-        let code = unsafe {
-            let handle = self.connection.handle();
-            ffi::sqlite3_db_status(handle, ffi::SQLITE_DBSTATUS_DEFERRED_FKS, &mut current, &mut highest, 0)
-        };
-        debug_assert_eq!(code, ffi::SQLITE_OK, "SQLite knows this status");
-        current != 0 && !planted::breaks(Planted::DeferredKeysUnchecked)
+    /// Whether a deferred foreign key would make COMMIT fail now. The transaction stays open.
+    ///
+    /// # Errors
+    /// COMMIT would fail for a reason that is local to this replica.
+    pub fn has_deferred_violations(&self) -> rusqlite::Result<bool> {
+        let violated = commit_check::violates_foreign_keys(|| self.run_own("/*d3b*/COMMIT"))?;
+        Ok(violated && !planted::breaks(Planted::DeferredKeysUnchecked))
     }
 
     /// Borrows at once what a user's statement needs.

@@ -50,7 +50,9 @@ pub(crate) fn replay(
         // The entry is not earlier than what the client saw, unless many clocks have been wrong. It must not store a later time.
         let time_ms = step.time_ms.min(entry.time_ms);
         let outcome = run(database, step, time_ms, entry.execution)?;
-        if digest(&outcome, step.shown) != step.answer && !planted::breaks(Planted::AnswersNotCompared) {
+        let differs = digest(&outcome, step.shown) != step.answer && !planted::breaks(Planted::AnswersNotCompared);
+        // The same error text may roll back the transaction here although it did not for the client.
+        if differs || database.has_ended() {
             let rejection = match outcome {
                 // The whole transaction does more than an operation may, although no statement does.
                 Err(rejection) if rejection.code == Code::TooLarge => rejection,
@@ -82,7 +84,9 @@ pub(crate) fn run(
     if text::is_savepoint(&step.statement.sql) {
         return run_savepoint(database, &step.statement.sql);
     }
-    database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_statement")?;
+    if let Err(error) = database.run_own("/*d3b*/SAVEPOINT sqlite_d3b_statement") {
+        return abort(database, error);
+    }
     let collected_before = database.recorder.changes().as_ref().map_or(0, Collector::count);
     take_undone();
     let mut budget = result_bytes_max();
@@ -109,8 +113,20 @@ pub(crate) fn run(
     {
         changes.return_to(collected_before);
     }
-    database.run_own("/*d3b*/RELEASE sqlite_d3b_statement")?;
-    Ok(outcome)
+    match database.run_own("/*d3b*/RELEASE sqlite_d3b_statement") {
+        Ok(()) => Ok(outcome),
+        Err(error) => abort(database, error),
+    }
+}
+
+/// Rolls back the transaction after a virtual table has failed to flush its buffer at a savepoint. That can follow from the
+/// data, and loses the buffered writes of earlier statements.
+fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOutcome> {
+    let rejection = rejection(error, &database.guard)?;
+    if !database.has_ended() {
+        database.run_own("/*d3b*/ROLLBACK")?;
+    }
+    Ok(Err(rejection))
 }
 
 /// Tells the collected rows about the savepoint that was set, released or returned to.

@@ -4,6 +4,7 @@ mod alter_column;
 mod catalogue;
 mod changes;
 mod check;
+mod commit;
 mod crash;
 mod damaged;
 mod determinism;

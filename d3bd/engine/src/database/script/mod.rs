@@ -194,10 +194,8 @@ impl ScriptRun {
         if self.nesting.is_open() {
             return Ok(());
         }
-        if database.has_deferred_violations() {
-            return Err(deferred_violation()
-                .with_hint("a deferred foreign key is violated at the end of the transaction")
-                .into());
+        if database.has_deferred_violations()? {
+            return Err(deferred_violation().into());
         }
         if std::mem::take(&mut self.defers) {
             database.defer_foreign_keys(false)?;

@@ -226,7 +226,8 @@ impl Branch {
     /// # Errors
     /// `constraint`: a deferred foreign key is violated.
     pub fn check_commit(&self) -> Result<(), Rejection> {
-        if self.database.has_deferred_violations() { Err(deferred_violation()) } else { Ok(()) }
+        let violated = self.database.has_deferred_violations().map_err(|error| failed(&error))?;
+        if violated { Err(deferred_violation()) } else { Ok(()) }
     }
 
     /// What a commit must propose.
