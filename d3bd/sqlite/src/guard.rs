@@ -109,6 +109,10 @@ struct HookState {
     used_virtual: AtomicBool,
     /// Whether a PRAGMA has changed the connection, since [`Guard::take_switched`].
     switched: AtomicBool,
+    /// Whether the last authorized action was an update of `sqlite_schema.rootpage`, which only SQLite itself can do.
+    moves_root: AtomicBool,
+    /// Whether `sqlite_schema.rootpage` was replaced by NULL in the last text.
+    masked_rootpage: AtomicBool,
 }
 
 /// Controls the authorizer and the step limit of one connection.
@@ -275,6 +279,34 @@ impl Guard {
         self.shared.calls_of_preparation.store(0, Ordering::Relaxed);
         *lock(&self.shared.denial) = None;
         lock(&self.shared.created).clear();
+        self.shared.masked_rootpage.store(false, Ordering::Relaxed);
+    }
+
+    /// Checks the names in a text that was just prepared.
+    ///
+    /// # Errors
+    /// The text reads a table or column that the current mode forbids.
+    pub fn check_prepared(&self, sql: &str) -> Result<(), Denial> {
+        let mode = self.shared.mode();
+        let deny = |detail: &str, hint: Option<&str>| Denial { detail: detail.into(), hint: hint.map(str::to_owned) };
+        if mode == Mode::Internal {
+            return Ok(());
+        }
+        // `SELECT *` gets NULL. A statement that names the column depends on its value, and NULL would mislead it.
+        let names_rootpage = self.shared.masked_rootpage.load(Ordering::Relaxed)
+            && d3b::sql::tokens(sql).any(|token| token.names("rootpage"));
+        if names_rootpage || mode != Mode::Read && text::may_join_on_rootpage(sql) {
+            return Err(deny(ROOTPAGE, Some("leave out this column, or read it outside of a batch or transaction")));
+        }
+        // The check is conservative: it treats every name as a table.
+        if text::joins_by_name(sql) {
+            for name in d3b::sql::tokens(sql).filter_map(|token| token.name()) {
+                if let Ruling::Deny(detail, hint) = read(mode, &name) {
+                    return Err(deny(detail, hint));
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -295,6 +327,7 @@ pub const HIDDEN: &str = "tables whose names begin with sqlite_d3b_ are d3b's ow
 pub const TEMPORARY: &str = "temporary tables, views, triggers and indexes cannot be replicated";
 const STATISTICS: &str = "the statistics tables are written by ANALYZE only";
 const PHYSICAL: &str = "this shows how one replica stores its data, which a write must not depend on";
+const ROOTPAGE: &str = "sqlite_schema.rootpage differs between replicas, so a write or transaction cannot use it";
 const BATCH: &str = "send the statements as one batch, or begin a transaction with POST /v1/db/DB/transactions";
 const ROUTES: &str = "commit it with POST /v1/db/DB/transactions/ID/commit, and roll it back with DELETE";
 
@@ -328,6 +361,9 @@ impl HookState {
             return Authorization::Allow;
         }
         self.note_virtual(&context.action);
+        if self.masks_rootpage(mode, &context.action) {
+            return Authorization::Ignore;
+        }
         let temporary = context.database_name == Some("temp") && !is_harmless_in_temp(&context.action);
         let ruling = if temporary { temporary_ruling() } else { self.rule(mode, context.action) };
         match ruling {
@@ -339,6 +375,19 @@ impl HookState {
                 Authorization::Deny
             }
         }
+    }
+
+    /// Whether an action reads `sqlite_schema.rootpage` in replicated SQL, and must get NULL instead. Page numbers differ
+    /// between replicas once one of them has rebuilt an index.
+    fn masks_rootpage(&self, mode: Mode, action: &AuthAction<'_>) -> bool {
+        let updates = matches!(action, AuthAction::Update { table_name: "sqlite_master", column_name: "rootpage" });
+        // With auto_vacuum, DROP moves a root page and runs `UPDATE sqlite_master SET rootpage = .. WHERE rootpage = ..`.
+        let is_own_read = self.moves_root.swap(updates, Ordering::Relaxed);
+        let masks = matches!(action, AuthAction::Read { table_name: "sqlite_master", column_name: "rootpage" })
+            && mode != Mode::Read
+            && !is_own_read;
+        self.masked_rootpage.fetch_or(masks, Ordering::Relaxed);
+        masks
     }
 
     /// Remembers that a virtual table is used.

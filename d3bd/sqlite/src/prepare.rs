@@ -9,7 +9,7 @@ use foldhash::HashSet;
 use rusqlite::{CachedStatement, Connection, Statement};
 
 use crate::error::OperationError;
-use crate::guard::{Guard, HIDDEN};
+use crate::guard::{Denial, Guard, HIDDEN};
 use crate::limits::Limited;
 use crate::rejection::rejection;
 use crate::text::{self, ColumnChange, Kind};
@@ -132,7 +132,10 @@ pub fn prepare_single<'c>(
         Ok(statement) if word.is_empty() && is_empty(&statement) => {
             Ok(Err(Rejection::new(Code::BadRequest, "the text holds no statement")))
         }
-        Ok(statement) => Ok(Ok(statement)),
+        Ok(statement) => Ok(match guard.check_prepared(sql) {
+            Ok(()) => Ok(statement),
+            Err(Denial { detail, hint }) => Err(Rejection { hint, ..Rejection::new(Code::StatementDenied, detail) }),
+        }),
         Err(rusqlite::Error::MultipleStatement) => {
             let rejection = Rejection::new(Code::BadRequest, "the text holds more than one statement");
             Ok(Err(rejection.with_hint("send several statements as a batch")))

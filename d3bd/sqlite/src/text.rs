@@ -117,6 +117,20 @@ pub fn mentions_hidden(sql: &str) -> bool {
     false
 }
 
+/// Whether a text may contain a USING or NATURAL join.
+pub fn joins_by_name(sql: &str) -> bool {
+    // Most texts contain neither word, and a search is faster than the tokenizer.
+    let contains = |word: &str| sql.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
+    (contains("USING") || contains("NATURAL")) && sql::tokens(sql).any(|token| token.is("USING") || token.is("NATURAL"))
+}
+
+/// Whether a USING or NATURAL join in a text may compare `sqlite_schema.rootpage`.
+pub fn may_join_on_rootpage(sql: &str) -> bool {
+    joins_by_name(sql)
+        && sql::tokens(sql).any(|token| token.names("sqlite_master") || token.names("sqlite_schema"))
+        && sql::tokens(sql).any(|token| token.is("NATURAL") || token.names("rootpage"))
+}
+
 /// The quoted text at the beginning of a text, with its quotes.
 fn quoted(text: &str) -> Option<&str> {
     let open = text.chars().next()?;

@@ -18,6 +18,7 @@ mod limits;
 mod operations;
 mod order;
 mod own_sql;
+mod physical;
 mod planted;
 mod pragmas;
 mod put_off;

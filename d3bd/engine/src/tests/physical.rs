@@ -1,0 +1,73 @@
+//! Replicated SQL cannot observe page numbers, which differ between replicas.
+
+use std::time::Duration;
+
+use d3b::{Counters, Shown};
+
+use super::*;
+use crate::reader::branch::StepStamp;
+
+#[test]
+fn a_commit_that_read_the_schema_succeeds_on_a_replica_with_other_page_numbers() {
+    let mut lab = shop();
+    let mut other = lab.replica(1);
+    // Shifts the page numbers of later tables on one replica, as a repair may.
+    other.engine = None;
+    let file = rusqlite::Connection::open(crate::database::path(&other.databases(), lab.id("shop"))).unwrap();
+    file.execute_batch("CREATE TABLE pad(x)").unwrap();
+    file.execute_batch("PRAGMA writable_schema = ON; DELETE FROM sqlite_schema WHERE name = 'pad'").unwrap();
+    drop(file);
+    other.restart();
+    lab.one(sql("shop", &["CREATE TABLE later(x)"]));
+
+    let mut branch = lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+    for text in ["SELECT * FROM sqlite_master", "INSERT INTO t(x) VALUES('paid')"] {
+        let stamp = StepStamp { time_ms: 1, seed: 2 };
+        branch.run(statement(text, vec![]), Shown::ALL, stamp, Duration::from_secs(60)).result.unwrap();
+    }
+    lab.one(sql("shop", &["INSERT INTO later VALUES(1)"]));
+    results(&lab.one(Operation::Transaction(branch.into_transaction())));
+    let mut other = other.with_log_of(&lab);
+    results(other.catch_up(10).last().unwrap());
+    assert_eq!(other.fingerprints(), lab.fingerprints());
+}
+
+#[test]
+fn no_replicated_statement_sees_a_page_number() {
+    play(
+        &mut shop(),
+        "SELECT rootpage > 1 FROM sqlite_master WHERE name = 't' => 1
+         SELECT 1 && SELECT * FROM sqlite_schema WHERE name = 't' => table|t|t|Null|CREATE TABLE t(id INTEGER PRIMARY KEY, x UNIQUE)
+         INSERT INTO t(x) SELECT rootpage FROM sqlite_master !> rootpage differs
+         SELECT 1 && SELECT name FROM main.sqlite_schema WHERE \"RootPage\" > 0 !> rootpage differs
+         CREATE TABLE copy(type text, name text, tbl_name text, rootpage int, sql text)
+         INSERT INTO copy SELECT * FROM sqlite_master
+         CREATE TABLE made AS SELECT * FROM sqlite_master
+         CREATE VIEW pages AS SELECT rootpage AS page FROM sqlite_master
+         INSERT INTO t(x) SELECT page FROM pages
+         CREATE TRIGGER note AFTER INSERT ON made BEGIN INSERT INTO t(x) SELECT rootpage FROM sqlite_master; END
+         INSERT INTO made DEFAULT VALUES
+         SELECT count(*) > 0, count(x), (SELECT count(rootpage) FROM copy), (SELECT count(rootpage) FROM made) FROM t => 1|0|0|0
+         INSERT INTO t(x) SELECT 1 AS sqlite_master FROM copy NATURAL JOIN made !> rootpage differs
+         INSERT INTO t(x) SELECT 1 AS dbstat FROM copy JOIN made USING(name) !> how one replica stores
+         SELECT 1 && SELECT count(*) > 0 FROM copy JOIN made USING(name) => 1",
+    );
+}
+
+#[test]
+fn the_views_of_an_upload_are_checked_by_name_too() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let schema = "CREATE TABLE t(x); CREATE VIEW v AS SELECT 1 AS sqlite_master FROM t NATURAL JOIN t AS u";
+    fs::write(file.path(), database_file(schema)).unwrap();
+    assert!(format!("{:?}", check_upload(file.path(), &soon()).unwrap_err()).contains("rootpage"));
+}
+
+/// With auto_vacuum, SQLite itself must read `rootpage` to move the last root page into the gap.
+#[test]
+fn drop_table_still_moves_root_pages() {
+    let mut lab = Lab::new();
+    let schema = "PRAGMA auto_vacuum = FULL; CREATE TABLE first(x); CREATE TABLE last(x); INSERT INTO last VALUES(5)";
+    let blob = lab.blob(&database_file(schema));
+    made(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
+    play(&mut lab, "PRAGMA auto_vacuum => 1\n DROP TABLE first\n PRAGMA integrity_check => ok\n SELECT x FROM last => 5");
+}
