@@ -5,6 +5,7 @@
 //!   SQLite does. [`guard`] is the authorizer. [`rejection`] and [`error`] explain errors.
 //! * [`vfs`], [`random`] and [`functions`] replace what would differ between replicas: time, randomness, some SQL functions.
 //! * [`limits`], [`time_slice`] and [`room`] bound the memory, the work, the time and the disk that a statement uses.
+//!   [`reservation`] bounds the rows that reads copy out of SQLite.
 //! * [`commit_check`] tells whether COMMIT would succeed, without committing.
 //! * [`missing`] and [`indexes`] handle files that other programs and other builds of SQLite have made.
 //! * [`wal_index`] makes it cheaper to open a database again.
@@ -23,6 +24,7 @@ pub mod missing;
 pub mod prepare;
 pub mod random;
 pub mod rejection;
+pub mod reservation;
 pub mod room;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -118,20 +118,48 @@ const UNOWNED: u64 = 0;
 /// Owns the allocations of all reads.
 const READS: u64 = 1;
 
-/// Bytes of large allocations that all reads hold.
-static READS_MEMORY: AtomicU64 = AtomicU64::new(0);
+/// How many [`ReadingClient`]s there are.
+const CLIENTS: usize = 1024;
 
-/// The same for each [`ReadingClient`].
-static CLIENTS_MEMORY: [AtomicU64; 1024] = [const { AtomicU64::new(0) }; 1024];
+/// Memory that concurrent reads share, in bytes.
+pub(crate) struct ReadPool {
+    total: AtomicU64,
+    clients: [AtomicU64; CLIENTS],
+}
 
-/// The client for whom a read runs, as an index of [`CLIENTS_MEMORY`]. Few clients have the same, and nobody can choose whose.
+impl ReadPool {
+    pub const fn new() -> ReadPool {
+        ReadPool { total: AtomicU64::new(0), clients: [const { AtomicU64::new(0) }; CLIENTS] }
+    }
+
+    /// Charges `size` bytes to a client. Returns false if that exceeds its fair share of `total_max`.
+    pub fn claim(&self, client: ReadingClient, size: u64, total_max: u64) -> bool {
+        let held = self.clients[client.0].fetch_add(size, Ordering::Relaxed);
+        let free = total_max.saturating_sub(self.total.fetch_add(size, Ordering::Relaxed));
+        let may_have = may_take(held, size, free);
+        if !may_have {
+            self.release(client, size);
+        }
+        may_have
+    }
+
+    pub fn release(&self, client: ReadingClient, size: u64) {
+        self.clients[client.0].fetch_sub(size, Ordering::Relaxed);
+        self.total.fetch_sub(size, Ordering::Relaxed);
+    }
+}
+
+/// The large allocations that SQLite makes for reads.
+static READS_MEMORY: ReadPool = ReadPool::new();
+
+/// The client for whom a read runs, as a hash bucket. Few clients have the same, and nobody can choose whose.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadingClient(usize);
 
 impl ReadingClient {
     pub fn of(client: &Client) -> ReadingClient {
         static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        ReadingClient(KEYS.hash_one(client) as usize % CLIENTS_MEMORY.len())
+        ReadingClient(KEYS.hash_one(client) as usize % CLIENTS)
     }
 }
 
@@ -416,22 +444,6 @@ pub fn pause_in_tests() {
     }
 }
 
-/// Counts a large allocation of a read. `false` if it must fail.
-fn claim_for_read(ReadingClient(client): ReadingClient, size: u64) -> bool {
-    let held = CLIENTS_MEMORY[client].fetch_add(size, Ordering::Relaxed);
-    let free = reads_bytes_max().saturating_sub(READS_MEMORY.fetch_add(size, Ordering::Relaxed));
-    let may_have = may_take(held, size, free);
-    if !may_have {
-        release_for_read(client, size);
-    }
-    may_have
-}
-
-fn release_for_read(client: usize, size: u64) {
-    CLIENTS_MEMORY[client].fetch_sub(size, Ordering::Relaxed);
-    READS_MEMORY.fetch_sub(size, Ordering::Relaxed);
-}
-
 /// Counts a large allocation and returns its header; `None` if it must fail.
 fn claim(size: u64) -> Option<AllocationHeader> {
     let mut usage = USAGE.get();
@@ -440,7 +452,7 @@ fn claim(size: u64) -> Option<AllocationHeader> {
     if usage.owner != UNOWNED && usage.memory > memory_bytes_max() {
         return None;
     }
-    if usage.owner == READS && !claim_for_read(usage.client, size) {
+    if usage.owner == READS && !READS_MEMORY.claim(usage.client, size, reads_bytes_max()) {
         FAILURE.set(Some(Failure::Reads));
         return None;
     }
@@ -451,7 +463,7 @@ fn claim(size: u64) -> Option<AllocationHeader> {
 /// Subtracts a large allocation that is freed.
 fn release([owner, client]: AllocationHeader, size: u64) {
     if owner == READS {
-        release_for_read(client as usize, size);
+        READS_MEMORY.release(ReadingClient(client as usize), size);
     }
     let mut usage = USAGE.get();
     if usage.owner == owner {

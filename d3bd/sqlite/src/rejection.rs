@@ -9,6 +9,16 @@ use crate::guard::Guard;
 use crate::limits::{self, Excess, Failure, READ_VALUE_BYTES_MAX, value_bytes_max};
 use crate::vfs;
 
+/// The longest error message, in bytes. SQLite's messages may quote a value of any size.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+
+fn truncated(message: &str) -> String {
+    if message.len() <= MESSAGE_BYTES_MAX {
+        return message.to_owned();
+    }
+    format!("{}...", String::from_utf8_lossy(&message.as_bytes()[..MESSAGE_BYTES_MAX]))
+}
+
 /// The refusal that an error of SQLite means.
 ///
 /// # Errors
@@ -18,9 +28,9 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         return Err(error);
     }
     let (cause, message, offset) = match &error {
-        rusqlite::Error::SqliteFailure(cause, message) => (*cause, message.clone(), None),
+        rusqlite::Error::SqliteFailure(cause, message) => (*cause, message.as_deref().map(truncated), None),
         rusqlite::Error::SqlInputError { error: cause, msg, offset, .. } => {
-            (*cause, Some(msg.clone()), u32::try_from(*offset).ok())
+            (*cause, Some(truncated(msg)), u32::try_from(*offset).ok())
         }
         _ => return Err(error),
     };

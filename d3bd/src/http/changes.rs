@@ -7,7 +7,7 @@ use d3b::api::SlotAnswer;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::sink::SinkSource;
 use d3b::{Code, DatabaseName, Problem, Role, Slot, Value};
-use d3b_replica::{ChangedEntry, Handle, Shares, WriteOptions};
+use d3b_replica::{ChangedEntry, ChangesPage, Handle, Shares, WriteOptions};
 use hyper::header::HeaderName;
 use hyper::{Method, StatusCode};
 use serde_json::json;
@@ -15,12 +15,17 @@ use warp::reply::Response;
 
 use super::access::{Caller, Permission};
 use super::call::{Call, json as json_response, request_digest, set_header, with_slot};
+use super::encode::size_bound;
 use super::follow::{self, Lines};
 use super::memory::{self, Memory};
 use super::problem::bad_request;
 
 /// How long this replica may take to read a page of changes.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Lines are encoded in pieces of about this many bytes. Each line repeats the column names, so the lines of one entry can be
+/// far larger than the entry.
+const PIECE_BYTES: usize = 1 << 20;
 
 const EVENTS: &str = "text/event-stream";
 
@@ -63,7 +68,7 @@ pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, Pr
     // If the changes are not there, the client gets an error status, because nothing was streamed yet.
     handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
     let memory = call.shared.result_memory.clone();
-    let feed = Feed { handle, memory, db, table, integers, next, to, as_events };
+    let feed = Feed { handle, memory, db, table, integers, next, to, as_events, unsent: None };
     let mut response = follow::response(call, Permission::Database(Role::Reader), feed)?;
     set_header(&mut response, "content-type", if as_events { EVENTS } else { "application/x-ndjson" });
     set_header(&mut response, "cache-control", "no-store");
@@ -84,24 +89,40 @@ struct Feed {
     to: Option<Slot>,
     /// Whether the lines are server-sent events.
     as_events: bool,
+    unsent: Option<Unsent>,
+}
+
+/// A page whose lines are partly sent.
+struct Unsent {
+    page: ChangesPage,
+    /// The index of the next line's entry.
+    entry: usize,
+    /// How many lines of that entry are sent.
+    line: usize,
 }
 
 impl Lines for Feed {
     async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, Problem> {
         let mut lines = Vec::new();
+        let mut memory = Memory::new(&self.memory, caller.client());
         while lines.is_empty() && self.next <= applied && !self.is_complete() {
-            let page =
-                self.handle.databases().changes(self.db.clone(), self.next, Instant::now() + READ_TIMEOUT).await?;
-            for entry in page.entries.iter().filter(|entry| self.to.is_none_or(|to| entry.slot <= to)) {
-                self.write_entry(&mut lines, entry);
-            }
-            // A deferred entry counts as applied, and may turn out to take long.
-            if std::mem::replace(&mut self.next, page.next) >= page.next {
-                break;
+            let mut unsent = match self.unsent.take() {
+                Some(unsent) => unsent,
+                None => {
+                    let deadline = Instant::now() + READ_TIMEOUT;
+                    let page = self.handle.databases().changes(self.db.clone(), self.next, deadline).await?;
+                    // A deferred entry counts as applied, and may turn out to take long.
+                    if page.next <= self.next {
+                        break;
+                    }
+                    Unsent { page, entry: 0, line: 0 }
+                }
+            };
+            match self.write_piece(&mut lines, &mut unsent, &mut memory)? {
+                Some(slot) => (self.next, self.unsent) = (slot, Some(unsent)),
+                None => self.next = unsent.page.next,
             }
         }
-        let mut memory = Memory::new(&self.memory, caller.client());
-        memory.grow(lines.len())?;
         Ok(memory::held(lines, memory))
     }
 
@@ -131,16 +152,31 @@ impl Lines for Feed {
 }
 
 impl Feed {
-    /// Writes a line for each changed row of an entry.
-    fn write_entry(&self, out: &mut Vec<u8>, entry: &ChangedEntry) {
-        let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });
-        for item in items(entry, self.table.as_deref()) {
-            if self.as_events {
-                out.extend_from_slice(format!("id: {}\ndata: ", entry.slot).as_bytes());
+    /// Writes about [`PIECE_BYTES`] of lines. Returns the slot of the next line, or `None` at the end of the page.
+    fn write_piece(&self, out: &mut Vec<u8>, unsent: &mut Unsent, memory: &mut Memory) -> Result<Option<Slot>, Problem> {
+        let is_wanted = |entry: &&ChangedEntry| self.to.is_none_or(|to| entry.slot <= to);
+        while let Some(entry) = unsent.page.entries.get(unsent.entry).filter(is_wanted) {
+            let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });
+            for item in items(entry, self.table.as_deref()).skip(unsent.line) {
+                if out.len() >= PIECE_BYTES {
+                    return Ok(Some(entry.slot));
+                }
+                if let FeedItem::Row(at) = item {
+                    let row = &entry.changes.rows[at];
+                    let values = row.old.iter().chain(&row.new).flatten();
+                    memory.grow(out.len() + values.map(|value| size_bound(&value.as_ref())).sum::<usize>())?;
+                }
+                if self.as_events {
+                    out.extend_from_slice(format!("id: {}\ndata: ", entry.slot).as_bytes());
+                }
+                encoder.write(out, item);
+                out.extend_from_slice(if self.as_events { b"\n\n" } else { b"\n" });
+                memory.grow(out.len())?;
+                unsent.line += 1;
             }
-            encoder.write(out, item);
-            out.extend_from_slice(if self.as_events { b"\n\n" } else { b"\n" });
+            (unsent.entry, unsent.line) = (unsent.entry + 1, 0);
         }
+        Ok(None)
     }
 }
 

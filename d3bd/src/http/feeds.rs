@@ -14,6 +14,7 @@ use d3b_replica::{Handle, Level, ReadOptions, ShapePage, ShapePlan, Share, Share
 use tokio::sync::watch;
 
 use super::encode::shape::{MessageFrame, MessageValues, write_messages};
+use super::memory::Memory;
 
 /// How many shapes may be followed on one replica.
 const FEEDS_MAX: u64 = 16_384;
@@ -218,7 +219,10 @@ impl FeedTask {
             let ShapeOffset::Following(last) = page.next else { unreachable!("changes follow changes") };
             let encode = |frame| {
                 let mut bytes = Vec::new();
-                let starts = write_messages(&mut bytes, plan, &page.changes, values, frame);
+                let mut growing = Memory::new(&memory, client.clone());
+                let starts = write_messages(&mut bytes, plan, &page.changes, values, frame, &mut growing)?;
+                // A feed keeps many small pages, so each is charged exactly.
+                drop(growing);
                 let share = memory.take(&client, bytes.capacity().div_ceil(1 << 10) as u64)?;
                 Ok::<_, Problem>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, share)), starts })
             };

@@ -1,5 +1,7 @@
 //! Memory for bodies and results, which clients share.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use d3b::{Client, Problem};
 use d3b_replica::{Share, Shares};
@@ -23,6 +25,15 @@ impl Memory {
     /// Starts with nothing.
     pub(crate) fn new(shares: &Shares, client: Client) -> Memory {
         Memory { shares: shares.clone(), client, held: None }
+    }
+
+    /// Waits for a separate allocation of `bytes` for the same client.
+    ///
+    /// # Errors
+    /// `overloaded` at the deadline.
+    pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory, Problem> {
+        let share = self.shares.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?;
+        Ok(Memory { shares: self.shares.clone(), client: self.client.clone(), held: Some(share) })
     }
 
     /// Takes memory for this many bytes in total.

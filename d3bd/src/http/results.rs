@@ -15,6 +15,7 @@ use warp::reply::Response;
 
 use super::call::{Call, respond, set_header, with_slot};
 use super::encode::{self, BufferSink, Form, RowCounts, StreamSink};
+use super::memory::Memory;
 use super::parameters::{RESULT_BYTES_MAX, ReadParameters};
 use super::streams;
 use d3b_replica::{Executed, Handle, ReadOptions, WriteAnswer, WriteOptions};
@@ -59,20 +60,20 @@ impl Run {
     }
 
     /// Begins a statement whose result is sent piece by piece.
-    pub(crate) async fn begin(self, handle: Handle) -> Result<StreamedResult, Problem> {
+    pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult, Problem> {
         // Waits for the consistency level with the usual timeout. The long timeout of a stream applies to its rows
         // only.
         let level = handle.wait_until_fresh(self.read.options(), Some(&self.db)).await?;
         let deadline = self.read.timeout.deadline_or(STREAM_TIMEOUT);
         let (form, options) = (self.form, ReadOptions { level, deadline, result_bytes_max: None });
-        let (sink, receiver) = StreamSink::new(form);
+        let (sink, receiver) = StreamSink::new(form, memory);
         let work: StatementWork = Box::pin(async move { self.execute(&handle, options, sink).await });
         Ok(StreamedResult { receiver, work, form })
     }
 
     async fn run_streamed(self, call: &Call) -> Result<Response, Problem> {
         let (form, request_id) = (self.form, call.request_id.clone());
-        let mut result = self.begin(call.handle().clone()).await?;
+        let mut result = self.begin(call.handle().clone(), call.result_memory()).await?;
         // If the statement ends before the first piece is full, the response is sent as a whole. It can then have the
         // slot in its headers, or an error status.
         let first = match result.next().await? {

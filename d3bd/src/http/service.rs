@@ -39,9 +39,6 @@ use d3b_replica::client::{self, ClientLink, ClientRequest};
 const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
 const RELEASE_LOOK: Duration = Duration::from_millis(25);
 
-/// How long a large answer waits until its client has received earlier ones.
-const PATIENCE: Duration = Duration::from_secs(10);
-
 /// The largest head of a request.
 pub(super) const HEADER_BYTES_MAX: u16 = u16::MAX;
 
@@ -234,7 +231,7 @@ impl Layer {
                 return Box::pin(self.relay_again(operation, &call)).await.unwrap_or(response);
             }
             match response.body().size_hint().exact() {
-                Some(bytes) if bytes > SMALL as u64 => Box::pin(self.count(response, bytes, &call.caller)).await,
+                Some(bytes) if bytes > SMALL as u64 => self.count(response, bytes, &call.caller),
                 Some(_) | None => response,
             }
         })
@@ -285,9 +282,10 @@ impl Layer {
     }
 
     /// Counts a large answer that was made as a whole, such as the rows of a write, until its client has received it.
-    async fn count(&self, response: Response, bytes: u64, caller: &Caller) -> Response {
+    /// It does not wait for memory, because a waiting response would hold its own uncharged.
+    fn count(&self, response: Response, bytes: u64, caller: &Caller) -> Response {
         let memory = &self.shared.result_memory;
-        match memory.wait(&caller.client(), bytes.div_ceil(1 << 10), Instant::now() + PATIENCE).await {
+        match memory.take(&caller.client(), bytes.div_ceil(1 << 10)) {
             Ok(share) => streams::holding(share, bytes, response),
             Err(refusal) => {
                 let detail = format!("the request was carried out, but its answer cannot be sent: {refusal}");

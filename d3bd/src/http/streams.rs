@@ -24,9 +24,10 @@ pub(crate) fn response(stream: impl Stream<Item = std::io::Result<Bytes>> + Send
 }
 
 /// A response whose body is complete, and is freed as soon as it was sent.
-pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, memory: Memory) -> Response {
+pub(crate) fn whole(content_type: &'static str, bytes: Vec<u8>, mut memory: Memory) -> Response {
     let length = bytes.len();
-    if length <= SMALL {
+    // The service charges a plain response itself, or replaces it with an error.
+    if length <= SMALL || memory.grow(length).is_err() {
         return respond(StatusCode::OK, content_type, bytes);
     }
     let mut response = self::response(futures_util::stream::once(std::future::ready(Ok(held(bytes, memory)))));

@@ -1,10 +1,22 @@
 //! Collects the rows that an operation changes, for programs that follow the changes of a database.
 
 use d3b::Value;
+use d3b_sqlite::error::OperationError;
+use d3b_sqlite::reservation::Reservation;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of changed rows that are kept for one entry. If it has changed more, none of them is kept.
-const ENTRY_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+/// The most bytes of values and names that are kept for one entry. If it has changed more, no row is kept.
+const ENTRY_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+
+/// The same limit with overhead included. It bounds the memory of the writer and of each reader.
+const ENTRY_MEMORY_MAX: usize = 4 * ENTRY_BYTES_MAX;
+
+/// The memory of a value or name without its bytes. Not `size_of`, because all replicas must keep the same changes.
+const VALUE_OVERHEAD: usize = 32;
+
+/// The memory of a changed row or table without its values or names.
+const ROW_OVERHEAD: usize = 128;
 
 /// What an entry has changed in a database.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -47,19 +59,46 @@ impl Changes {
         (postcard::to_extend(&rowids, bytes).expect("postcard can write integers"), counted)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<Changes> {
-        let (mut changes, rest) = postcard::take_from_bytes::<Changes>(bytes)?;
-        let rowids: Vec<[i64; 2]> = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
+    /// Decodes row by row, and charges `memory` on the way: an empty value is one byte here and 32 in memory.
+    ///
+    /// # Errors
+    /// `overloaded`, or the bytes are corrupt.
+    pub(crate) fn decode(mut bytes: &[u8], memory: &mut Reservation) -> Result<Changes, OperationError> {
+        memory.grow(bytes.len())?;
+        let mut changes = Changes::default();
+        for _ in 0..take::<usize>(&mut bytes)? {
+            let table: ChangedTable = take(&mut bytes)?;
+            memory.grow(ROW_OVERHEAD + table.columns.len() * VALUE_OVERHEAD)?;
+            changes.tables.push(table);
+        }
+        for _ in 0..take::<usize>(&mut bytes)? {
+            let row: ChangedRow = take(&mut bytes)?;
+            memory.grow(ROW_OVERHEAD + row.old.iter().chain(&row.new).flatten().count() * VALUE_OVERHEAD)?;
+            changes.rows.push(row);
+        }
+        (changes.schema, changes.left_out) = take(&mut bytes)?;
+        let rowids: Vec<[i64; 2]> = if bytes.is_empty() { Vec::new() } else { take(&mut bytes)? };
         changes.rows.iter_mut().zip(rowids).for_each(|(row, rowids)| row.rowids = Some(rowids));
         Ok(changes)
     }
+}
+
+/// Decodes a value from the start of `bytes`, and advances past it.
+fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> rusqlite::Result<T> {
+    let corrupt = |error| rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, Box::new(error));
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(corrupt)?;
+    *bytes = rest;
+    Ok(value)
 }
 
 /// The changes of an operation that is under way.
 #[derive(Debug, Default)]
 pub(crate) struct Collector {
     changes: Changes,
-    bytes: u64,
+    /// The bytes of all values and names so far, including those that were rolled back.
+    bytes: usize,
+    /// Their overhead, in bytes.
+    overhead: usize,
     /// The tables from here on have the columns of the current schema.
     current: usize,
     /// The savepoints of an interactive transaction, each with the number of changes before it.
@@ -67,30 +106,44 @@ pub(crate) struct Collector {
 }
 
 impl Collector {
-    /// Whether further rows need not be added.
-    pub fn is_full(&self) -> bool {
-        self.changes.left_out
+    /// Charges for one row or table with `count` values or names of `bytes` in total. Returns whether it may be kept. Past a
+    /// limit, drops everything.
+    fn charge(&mut self, count: usize, bytes: usize) -> bool {
+        self.bytes += bytes;
+        self.overhead += ROW_OVERHEAD + count * VALUE_OVERHEAD;
+        if self.bytes > ENTRY_BYTES_MAX || self.bytes + self.overhead > ENTRY_MEMORY_MAX {
+            self.changes = Changes { schema: self.changes.schema, left_out: true, ..Changes::default() };
+            self.current = 0;
+        }
+        !self.changes.left_out
     }
 
-    /// Adds a changed row, whose values take `bytes`.
-    pub fn add(&mut self, table: &str, old: Option<Vec<Value>>, new: Option<Vec<Value>>, rowids: [i64; 2], bytes: u64) {
-        self.bytes += bytes;
-        if self.bytes > ENTRY_BYTES_MAX {
-            self.changes.left_out = true;
-            self.changes.rows = Vec::new();
-        }
-        if self.is_full() {
+    /// Adds a changed row with `count` values of `bytes` in total. `copy` returns its old and new values, and is only called
+    /// once they are charged.
+    pub fn add(
+        &mut self,
+        table: &str,
+        rowids: [i64; 2],
+        count: usize,
+        bytes: usize,
+        copy: impl FnOnce() -> [Option<Vec<Value>>; 2],
+    ) {
+        if !self.charge(count, bytes) {
             return;
         }
-        let tables = &mut self.changes.tables;
-        let known = tables[self.current..].iter().position(|known| known.name == table);
+        let known = self.changes.tables[self.current..].iter().position(|known| known.name == table);
         let table = match known {
             Some(at) => self.current + at,
+            None if !self.charge(0, table.len()) => return,
             None => {
-                tables.push(ChangedTable { name: table.to_owned(), columns: Vec::new() });
-                tables.len() - 1
+                self.changes.tables.push(ChangedTable { name: table.to_owned(), columns: Vec::new() });
+                self.changes.tables.len() - 1
             }
         };
+        let [old, new] = copy();
+        // Invalid UTF-8 grows when it is converted. The next charge checks the excess.
+        let copied: usize = old.iter().chain(&new).flatten().map(|value| value.as_ref().size()).sum();
+        self.bytes += copied.saturating_sub(bytes);
         self.changes.rows.push(ChangedRow { table, old, new, rowids: Some(rowids) });
     }
 
@@ -100,10 +153,13 @@ impl Collector {
         tables.map(|table| table.name.clone()).collect()
     }
 
-    pub fn set_columns(&mut self, table: &str, columns: Vec<Option<String>>) {
+    pub fn set_columns(&mut self, table: &str, columns: &[Option<String>]) {
+        if !self.charge(columns.len(), columns.iter().flatten().map(String::len).sum()) {
+            return;
+        }
         let tables = &mut self.changes.tables[self.current..];
         if let Some(table) = tables.iter_mut().find(|known| known.name == table) {
-            table.columns = columns;
+            table.columns = columns.to_vec();
         }
     }
 

@@ -68,7 +68,7 @@ pub(crate) fn note_columns(database: &mut Database) -> rusqlite::Result<()> {
             database.changed_columns.insert(table.clone(), columns);
         }
         if let Some(changes) = &mut *database.recorder.changes() {
-            changes.set_columns(&table, database.changed_columns[&table].clone());
+            changes.set_columns(&table, &database.changed_columns[&table]);
         }
     }
     Ok(())

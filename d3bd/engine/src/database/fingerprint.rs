@@ -288,10 +288,10 @@ unsafe extern "C" fn preupdate(
         if !limits::write(RowChange { old, new, indexes, is_scattered }) {
             ffi::sqlite3_interrupt(db);
         }
-        if let Some(changes) = effects.changes.borrow_mut().as_mut().filter(|changes| !changes.is_full()) {
-            let before = (operation != ffi::SQLITE_INSERT).then(|| values(db, count, sqlite3_preupdate_old));
-            let after = (operation != ffi::SQLITE_DELETE).then(|| values(db, count, sqlite3_preupdate_new));
-            changes.add(&table.to_string_lossy(), before, after, [old_rowid, new_rowid], old + new);
+        if let Some(changes) = effects.changes.borrow_mut().as_mut() {
+            let copy = || rows.map(|(absent, get)| (operation != absent).then(|| values(db, count, get)));
+            let value_count = count as usize * if operation == ffi::SQLITE_UPDATE { 2 } else { 1 };
+            changes.add(&table.to_string_lossy(), [old_rowid, new_rowid], value_count, (old + new) as usize, copy);
         }
     }
 }

@@ -129,8 +129,13 @@ fn encode(stored: &StoredAnswer) -> Vec<u8> {
 }
 
 fn encode_answer(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
-    let full = encode(&StoredAnswer::Outcome(db.clone(), outcome.clone()));
-    if full.len() <= ANSWER_BYTES_MAX { full } else { encode(&StoredAnswer::Omitted { db, bytes: full.len() as u64 }) }
+    // Measured first, so that a large outcome is never copied. The version and the variant take one byte each.
+    let size = postcard::serialize_with_flavor(&(&db, outcome), postcard::ser_flavors::Size::default());
+    let bytes = 2 + size.expect("an outcome is made of what postcard can write");
+    if bytes > ANSWER_BYTES_MAX {
+        return encode(&StoredAnswer::Omitted { db, bytes: bytes as u64 });
+    }
+    encode(&StoredAnswer::Outcome(db, outcome.clone()))
 }
 
 /// Converts `sqlite_d3b_requests.slot` to a slot of this log or of an earlier one, see [`EARLIER_LOG`].

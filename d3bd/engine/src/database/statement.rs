@@ -25,6 +25,11 @@ const RANDOM_DIGITS_MIN: usize = 5;
 /// many empty texts is bounded too.
 pub(crate) const VALUE_OVERHEAD: u64 = 64;
 
+/// What each value of a column costs beside its bytes. Some response formats repeat the column name in every row.
+pub(crate) fn value_overhead(column: &str) -> u64 {
+    VALUE_OVERHEAD.max(column.len() as u64)
+}
+
 /// Runs a statement, and checks its expectation. `budget` is how many bytes the operation's result may still take.
 pub(crate) fn run(
     database: &mut Database,
@@ -125,9 +130,9 @@ fn step(
             Ok(None) => break,
             Ok(Some(row)) => {
                 let mut values = Vec::with_capacity(width);
-                for column in 0..width {
+                for (column, name) in result.columns.iter().enumerate() {
                     let value = row.get_ref(column)?;
-                    *budget = budget.checked_sub(VALUE_OVERHEAD + size(value)).ok_or_else(too_large)?;
+                    *budget = budget.checked_sub(value_overhead(name) + size(value)).ok_or_else(too_large)?;
                     values.push(owned(value));
                 }
                 result.rows.push(values);
@@ -141,9 +146,14 @@ fn step(
     Ok(result)
 }
 
-fn size(value: ValueRef<'_>) -> u64 {
+/// The bytes of a value once it is copied.
+pub(crate) fn size(value: ValueRef<'_>) -> u64 {
     match value {
         ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 0,
+        ValueRef::Text(bytes) if str::from_utf8(bytes).is_err() => {
+            let replacement = |invalid: &[u8]| if invalid.is_empty() { 0 } else { char::REPLACEMENT_CHARACTER.len_utf8() };
+            bytes.utf8_chunks().map(|chunk| (chunk.valid().len() + replacement(chunk.invalid())) as u64).sum()
+        }
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len() as u64,
     }
 }

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use d3b::Client;
 use d3b_sqlite::limits::ReadingClient;
+use d3b_sqlite::reservation::Reservation;
 use rusqlite::InterruptHandle;
 
 /// The deadline of a read, by which it can also be cancelled, and whose memory it uses. Clones belong to the same read.
@@ -43,6 +44,11 @@ impl CancelToken {
 
     pub(super) fn client(&self) -> ReadingClient {
         self.client
+    }
+
+    /// An empty reservation that is charged to the read's client.
+    pub(crate) fn reservation(&self) -> Reservation {
+        Reservation::new(self.client)
     }
 
     #[must_use]

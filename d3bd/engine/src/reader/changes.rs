@@ -2,20 +2,22 @@
 
 use d3b::{Code, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
+use d3b_sqlite::reservation::Reservation;
 use rusqlite::Row;
 
 use super::connection::ReadConnection;
-use super::{Readers, deadline};
-use crate::catalogue::access::broken;
+use super::{CancelToken, Readers};
 use crate::database::changed_rows::Changes;
 
 /// A part of the changes that a database keeps.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Default)]
 pub struct ChangesPage {
     /// In the order of slots.
     pub entries: Vec<ChangedEntry>,
     /// The next page begins at this slot.
     pub next: Slot,
+    /// The memory of `entries`.
+    pub memory: Reservation,
 }
 
 /// What one entry has changed.
@@ -30,18 +32,18 @@ pub struct ChangedEntry {
 }
 
 impl Readers {
-    /// The changes of a database from a slot on. A page ends after about `bytes_max` bytes.
+    /// The changes of a database from a slot on. A page ends once it takes about `bytes_max` bytes of memory.
     ///
     /// # Errors
     /// `db-not-found`; `precondition` if the database does not keep its changes; `slot-compacted` if it does not keep those
-    /// at this slot any more.
-    pub fn changes(&self, db: &DatabaseName, from: Slot, bytes_max: usize) -> Result<ChangesPage, Rejection> {
+    /// at this slot any more; `overloaded` if the client's reads hold too much memory.
+    pub fn changes(&self, db: &DatabaseName, from: Slot, bytes_max: usize, token: &CancelToken) -> Result<ChangesPage, Rejection> {
         let (applied, id) = (self.progress().committed(db), self.existing(db)?);
-        self.on_database(id, deadline(), |connection| {
+        self.on_database(id, token.deadline(), |connection| {
             connection.snapshot(|connection| {
                 let applied = connection.state()?.0.max(applied);
                 check(connection, db, from, applied)?;
-                Ok(read(connection, from, applied, bytes_max)?)
+                read(connection, from, applied, bytes_max, token.reservation())
             })
         })
     }
@@ -73,18 +75,17 @@ pub(super) fn read(
     from: Slot,
     applied: Slot,
     bytes_max: usize,
-) -> rusqlite::Result<ChangesPage> {
+    memory: Reservation,
+) -> Result<ChangesPage, OperationError> {
     let sql = "/*d3b*/SELECT slot, time_ms, account, changes FROM sqlite_d3b_changes WHERE slot >= ? ORDER BY slot";
     let mut statement = connection.own(sql)?;
     let mut rows = statement.query([from.0])?;
-    let mut page = ChangesPage { entries: Vec::new(), next: from.max(applied.next()) };
-    let mut bytes = 0;
+    let mut page = ChangesPage { entries: Vec::new(), next: from.max(applied.next()), memory };
     while let Some(row) = rows.next()? {
-        bytes += row.get_ref(3)?.as_blob()?.len();
-        let entry = entry(row)?;
+        let entry = entry(row, &mut page.memory)?;
         let next = entry.slot.next();
         page.entries.push(entry);
-        if bytes >= bytes_max {
+        if page.memory.bytes() >= bytes_max {
             page.next = next;
             break;
         }
@@ -92,7 +93,7 @@ pub(super) fn read(
     Ok(page)
 }
 
-fn entry(row: &Row<'_>) -> rusqlite::Result<ChangedEntry> {
-    let changes = Changes::decode(row.get_ref(3)?.as_blob()?).map_err(|error| broken(3, error))?;
+fn entry(row: &Row<'_>, memory: &mut Reservation) -> Result<ChangedEntry, OperationError> {
+    let changes = Changes::decode(row.get_ref(3)?.as_blob().map_err(rusqlite::Error::from)?, memory)?;
     Ok(ChangedEntry { slot: Slot(row.get(0)?), time_ms: row.get(1)?, account: row.get(2)?, changes })
 }

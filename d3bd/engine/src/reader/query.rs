@@ -6,6 +6,7 @@ use d3b_sqlite::error::{OperationError, sqlite_error};
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::Prepared;
 use d3b_sqlite::rejection::rejection;
+use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::{arguments, limits, missing, text};
 use rusqlite::{ErrorCode, StatementStatus};
 
@@ -13,7 +14,7 @@ use super::cache::Kind;
 use super::connection::ReadConnection;
 use super::pool::timed_out;
 use super::quick::{ProgramKind, ResultColumns, analyse};
-use crate::database::statement::VALUE_OVERHEAD;
+use crate::database::statement::{VALUE_OVERHEAD, value_overhead};
 
 /// How often a quick read runs, if a write commits each time before its slot is known.
 const QUICK_TRIES: usize = 3;
@@ -73,13 +74,13 @@ pub(super) fn batch(
     connection: &mut ReadConnection,
     statements: &[Statement],
     applied: Slot,
+    memory: Reservation,
 ) -> Result<(Vec<StatementResult>, Slot), OperationError> {
     connection.snapshot(|connection| {
         let slot = connection.state()?.0;
-        let mut sink = BatchSink::default();
+        let mut sink = BatchSink { results: Vec::new(), memory, refusal: None };
         for (index, statement) in (0..).zip(statements) {
-            run(connection, statement, None, &mut sink).map_err(|error| match error {
-                _ if sink.bytes > limits::result_bytes_max() => too_large(limits::result_bytes_max()),
+            run(connection, statement, None, &mut sink).map_err(|error| match sink.refusal.take().unwrap_or(error) {
                 OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
                 failed @ OperationError::Failed(_) => failed,
             })?;
@@ -89,23 +90,27 @@ pub(super) fn batch(
 }
 
 /// Collects one result for each statement.
-#[derive(Default)]
 struct BatchSink {
     results: Vec<StatementResult>,
-    /// About how much memory they take.
-    bytes: u64,
+    memory: Reservation,
+    /// Why the sink has closed.
+    refusal: Option<OperationError>,
 }
 
 impl BatchSink {
-    fn add(&mut self, sizes: impl Iterator<Item = usize>) -> Result<(), SinkClosed> {
-        self.bytes += sizes.map(|size| size as u64 + VALUE_OVERHEAD).sum::<u64>();
-        if self.bytes > limits::result_bytes_max() { Err(SinkClosed) } else { Ok(()) }
+    fn add(&mut self, bytes: u64) -> Result<(), SinkClosed> {
+        self.refusal = if self.memory.bytes() as u64 + bytes > limits::result_bytes_max() {
+            Some(too_large(limits::result_bytes_max()))
+        } else {
+            self.memory.grow(bytes as usize).err().map(OperationError::from)
+        };
+        if self.refusal.is_some() { Err(SinkClosed) } else { Ok(()) }
     }
 }
 
 impl RowSink for BatchSink {
     fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
-        self.add(names.iter().chain(types).map(String::len))?;
+        self.add(names.iter().chain(types).map(|name| VALUE_OVERHEAD + name.len() as u64).sum())?;
         self.results.push(StatementResult {
             columns: names.to_vec(),
             types: types.to_vec(),
@@ -115,7 +120,8 @@ impl RowSink for BatchSink {
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
-        self.add(values.iter().map(ValueRef::size))?;
+        let names = &self.results.last().ok_or(SinkClosed)?.columns;
+        self.add(names.iter().zip(values).map(|(name, value)| value_overhead(name) + value.size() as u64).sum())?;
         self.results.last_mut().ok_or(SinkClosed)?.rows.push(values.iter().map(ValueRef::to_owned).collect());
         Ok(())
     }

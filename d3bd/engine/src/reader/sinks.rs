@@ -3,6 +3,7 @@
 use d3b::sink::{SinkBacklog, SinkSource, StoredSink};
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
+use d3b_sqlite::reservation::Reservation;
 use rusqlite::{OptionalExtension, Row};
 
 use super::changes::{ChangesPage, check, read};
@@ -13,7 +14,7 @@ use crate::catalogue::sinks::{FIND_TABLE, decode};
 use crate::catalogue::{id_of, not_found};
 
 /// The next changes for a sink.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug)]
 pub struct SinkPage {
     /// If the database does not keep all changes that the sink has yet to send: the slot after which it does.
     pub gap: Option<Slot>,
@@ -54,7 +55,7 @@ impl SinkReader<'_> {
     ) -> Result<SinkPage, Rejection> {
         let committed = self.0.progress().committed(source.0);
         self.on_kept_changes(source, from, |connection, first| {
-            let page = read(connection, first, connection.state()?.0.max(committed), bytes_max)?;
+            let page = read(connection, first, connection.state()?.0.max(committed), bytes_max, Reservation::default())?;
             Ok(SinkPage { gap: (first > from).then(|| first.previous()), page })
         })
     }

@@ -281,5 +281,7 @@ impl Job {
 /// About how much memory an answer takes.
 fn answer_bytes(applied: &Applied) -> usize {
     let Some(Ok(Answer::Results(results))) = &applied.outcome else { return 0 };
-    results.iter().flat_map(|result| &result.rows).flatten().map(|value| 32 + value.as_ref().size()).sum()
+    let names = results.iter().flat_map(|result| result.columns.iter().chain(&result.types)).map(String::len);
+    let values = results.iter().flat_map(|result| &result.rows).flatten().map(|value| value.as_ref().size());
+    names.chain(values).map(|bytes| 32 + bytes).sum()
 }

@@ -15,7 +15,7 @@ fn keep(lab: &mut Lab, keep: bool) -> Applied {
 }
 
 fn page(lab: &mut Lab, from: Slot) -> Result<crate::reader::ChangesPage, Rejection> {
-    lab.engine().readers().changes(&name("shop"), from, usize::MAX)
+    lab.engine().readers().changes(&name("shop"), from, usize::MAX, &soon())
 }
 
 /// What the last entry has changed, as text: `t: - [1] + [2]`.
@@ -203,7 +203,7 @@ struct Mirror {
 impl Mirror {
     /// Applies the changes since the last call. Returns how many there were; `None` if the tables had to be read again.
     fn follow(&mut self, lab: &mut Lab, db: &str) -> Option<usize> {
-        let page = lab.engine().readers().changes(&name(db), self.next, usize::MAX);
+        let page = lab.engine().readers().changes(&name(db), self.next, usize::MAX, &soon());
         let rows = |entry: &crate::reader::ChangedEntry| entry.changes.rows.clone();
         let mut followed = None;
         if let Ok(page) = &page

@@ -15,6 +15,7 @@ mod guard;
 mod hostile;
 mod keys;
 mod limits;
+mod memory;
 mod operations;
 mod order;
 mod own_sql;

@@ -180,8 +180,8 @@ impl DatabaseApi<'_> {
     pub async fn changes(self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, Problem> {
         let options = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
         self.handle
-            .on_database(db, options, move |readers, db, _| {
-                readers.changes(db, from, PAGE_BYTES).map_err(|rejection| about(db, rejection))
+            .on_database(db, options, move |readers, db, token| {
+                readers.changes(db, from, PAGE_BYTES, token).map_err(|rejection| about(db, rejection))
             })
             .await
     }

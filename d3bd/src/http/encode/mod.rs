@@ -17,6 +17,7 @@ use d3b::{Answer, Problem, Shown, Slot, Value, ValueRef};
 
 use self::dialect::Dialect;
 use self::hrana_protobuf::write_entry;
+use super::memory::SMALL;
 use super::protobuf::{write_message, write_number};
 pub(crate) use sink::{BufferSink, StreamSink};
 
@@ -238,6 +239,19 @@ impl Encoder {
             Form::HranaEntries { step, dialect, .. } => Some(hrana_error::step_error(step, problem, dialect)),
             Form::Json(..) | Form::Csv | Form::Legacy | Form::Plain | Form::Hrana { .. } => None,
         }
+    }
+}
+
+/// About how many bytes a value takes at most when it is encoded. A large value is charged with this before it is written.
+pub(crate) fn size_bound(value: &ValueRef<'_>) -> usize {
+    match value {
+        // JSON escapes a byte with up to six.
+        ValueRef::Text(text) if text.len() > SMALL => {
+            text.len() + 5 * text.bytes().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count()
+        }
+        // Some formats use hexadecimal digits.
+        ValueRef::Blob(bytes) => 2 * bytes.len(),
+        other => other.size(),
     }
 }
 

@@ -7,9 +7,12 @@
 use std::fmt::Write as _;
 
 use d3b::json::{write, write_string};
-use d3b::{Slot, Value};
+use d3b::{Problem, Slot, Value};
 use d3b_replica::{ShapeChange, ShapeColumn, ShapePlan, ShapeRow};
 use serde_json::json;
+
+use super::size_bound;
+use crate::http::memory::Memory;
 
 /// A JavaScript number holds integers up to this size exactly. Larger ones are sent as texts.
 const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
@@ -35,17 +38,23 @@ pub(crate) enum MessageValues {
 }
 
 /// Appends a message for each change. Returns for each slot where its messages begin.
+///
+/// # Errors
+/// `overloaded` if `memory` cannot grow with `out`.
 pub(crate) fn write_messages(
     out: &mut Vec<u8>,
     plan: &ShapePlan,
     changes: &[ShapeChange],
     values: MessageValues,
     frame: MessageFrame,
-) -> Vec<(Slot, usize)> {
+    memory: &mut Memory,
+) -> Result<Vec<(Slot, usize)>, Problem> {
     let (before, after) = if frame == MessageFrame::Event { ("data: ", "\n\n") } else { ("", ",") };
     let of_slot = |changes: &[ShapeChange]| {
         let start = (changes[0].slot, out.len());
         for (position, change) in changes.iter().enumerate() {
+            let row_values = change.old.iter().chain(&change.new).flat_map(|row| &row.values);
+            memory.grow(out.len() + row_values.map(|value| size_bound(&value.as_ref())).sum::<usize>())?;
             out.extend_from_slice(before.as_bytes());
             write_message(out, plan, change, values);
             if values != MessageValues::Copy {
@@ -56,7 +65,7 @@ pub(crate) fn write_messages(
             out.extend_from_slice(b"}}");
             out.extend_from_slice(after.as_bytes());
         }
-        start
+        memory.grow(out.len()).map(|()| start)
     };
     changes.chunk_by(|one, next| one.slot == next.slot).map(of_slot).collect()
 }

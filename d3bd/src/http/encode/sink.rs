@@ -1,17 +1,19 @@
 //! Receives SQLite's rows: into memory with a bound, or piece by piece to a client that reads along.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::{Problem, RowSink, SinkClosed, ValueRef};
 use tokio::sync::mpsc;
 
-use super::super::memory::Memory;
-use super::{Encoder, Form, RowCounts, USUAL_BYTES};
+use super::super::memory::{Memory, held};
+use super::{Encoder, Form, RowCounts, USUAL_BYTES, size_bound};
 
 /// How many bytes are collected before they are sent.
 const PIECE: usize = 64 << 10;
+/// A streamed row of more bytes is charged to its client until it is sent.
+const LARGE_ROW: usize = 4 * PIECE;
 /// How many pieces may wait for the client.
 const PIECES_MAX: usize = 4;
 /// How long a client may leave all its pieces waiting before the read is ended.
@@ -85,11 +87,13 @@ impl RowSink for BufferSink {
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+        let refused = |refusal| self.overflow.close(SinkFailure::Refused(refusal));
+        self.memory.grow(self.out.len() + values.iter().map(size_bound).sum::<usize>()).map_err(refused)?;
         self.encoder.row(&mut self.out, values);
         if self.out.len() > self.bytes_max {
             return Err(self.overflow.close(SinkFailure::TooLarge));
         }
-        self.memory.grow(self.out.len()).map_err(|refusal| self.overflow.close(SinkFailure::Refused(refusal)))
+        self.memory.grow(self.out.len()).map_err(refused)
     }
 
     fn restart(&mut self) -> bool {
@@ -106,18 +110,20 @@ pub(crate) struct StreamSink {
     out: Vec<u8>,
     pieces: mpsc::Sender<Bytes>,
     runtime: tokio::runtime::Handle,
+    memory: Memory,
 }
 
 impl StreamSink {
     /// A sink, and the receiver of its pieces. Must be called within the runtime.
-    pub(crate) fn new(form: Form) -> (StreamSink, mpsc::Receiver<Bytes>) {
+    pub(crate) fn new(form: Form, memory: Memory) -> (StreamSink, mpsc::Receiver<Bytes>) {
         let (pieces, receiver) = mpsc::channel(PIECES_MAX);
         let runtime = tokio::runtime::Handle::current();
-        (StreamSink { encoder: Encoder::new(form), out: Vec::new(), pieces, runtime }, receiver)
+        (StreamSink { encoder: Encoder::new(form), out: Vec::new(), pieces, runtime, memory }, receiver)
     }
 
-    fn flush(&mut self) -> Result<(), SinkClosed> {
-        let piece = Bytes::from(std::mem::replace(&mut self.out, Vec::with_capacity(PIECE + PIECE / 4)));
+    fn flush(&mut self, memory: Option<Memory>) -> Result<(), SinkClosed> {
+        let out = std::mem::replace(&mut self.out, Vec::with_capacity(PIECE + PIECE / 4));
+        let piece = if let Some(memory) = memory { held(out, memory) } else { Bytes::from(out) };
         // This blocks the thread that runs the read, so a client that does not read must not hold it for long.
         self.runtime.block_on(self.pieces.send_timeout(piece, STALL_MAX)).map_err(|_| SinkClosed)
     }
@@ -136,7 +142,10 @@ impl RowSink for StreamSink {
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+        let bytes = values.iter().map(size_bound).sum();
+        let wait = || self.runtime.block_on(self.memory.wait_for_more(bytes, Instant::now() + STALL_MAX));
+        let memory = (bytes > LARGE_ROW).then(wait).transpose().map_err(|_| SinkClosed)?;
         self.encoder.row(&mut self.out, values);
-        if self.out.len() >= PIECE { self.flush() } else { Ok(()) }
+        if self.out.len() >= PIECE { self.flush(memory) } else { Ok(()) }
     }
 }

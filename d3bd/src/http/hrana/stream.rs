@@ -196,7 +196,7 @@ impl Stream {
         let options = self.write_options();
         let run =
             Run { db: self.db.clone(), statement, read: self.read(), write: Some(Box::new(move || options)), form };
-        run.begin(self.handle().clone()).await
+        run.begin(self.handle().clone(), Memory::new(&self.shared.result_memory, self.client.clone())).await
     }
 
     /// Runs a statement, and encodes its result.

@@ -131,18 +131,17 @@ impl ShapeFollower {
     /// Reads changes for this client alone. When it has all, it joins the feed.
     async fn read(&mut self, frame: MessageFrame) -> Result<Vec<Bytes>, Problem> {
         let values = self.key.values;
+        let client = self.admitted.caller().await?.client();
+        let mut memory = Memory::new(&self.shared.result_memory, client.clone());
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let mut bytes = Vec::new();
-            write_messages(&mut bytes, plan, &page.changes, values, frame);
-            (bytes, page.next, page.newest)
+            write_messages(&mut bytes, plan, &page.changes, values, frame, &mut memory)?;
+            Ok::<_, Problem>((bytes, memory, page.next, page.newest))
         };
         let (db, plan, offset) = (self.key.db.clone(), Arc::clone(&self.plan), ShapeOffset::Following(self.slot));
-        let Shared { handle, shapes, result_memory, .. } = &*self.shared;
+        let Shared { handle, shapes, .. } = &*self.shared;
         let read = handle.databases().read_shape(db, plan, offset, options(Level::AtLeast(self.slot)), encode);
-        let (bytes, ShapeOffset::Following(slot), newest) = read.await? else { unreachable!("changes follow changes") };
-        let client = self.admitted.caller().await?.client();
-        let mut memory = Memory::new(result_memory, client.clone());
-        memory.grow(bytes.len())?;
+        let (bytes, memory, ShapeOffset::Following(slot), newest) = read.await?? else { unreachable!("changes follow changes") };
         self.feed = (slot >= newest).then(|| shapes.join(handle, client, &self.key, &self.plan, slot)).transpose()?;
         self.slot = slot;
         Ok(if bytes.is_empty() { Vec::new() } else { vec![held(bytes, memory)] })

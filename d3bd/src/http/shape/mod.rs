@@ -123,16 +123,17 @@ async fn read(
     let offset = if is_subset { ShapeOffset::Start } else { request.offset.clone() };
     let is_copy = matches!(offset, ShapeOffset::Start | ShapeOffset::Copying { .. });
     let values = if is_copy { MessageValues::Copy } else { request.values };
-    let encode = move |plan: &ShapePlan, page: ShapePage| {
-        let mut body = if is_subset { b"{\"data\":[".to_vec() } else { b"[".to_vec() };
-        write_messages(&mut body, plan, &page.changes, values, MessageFrame::Element);
-        (body, page.next, page.newest)
-    };
     let read = || {
+        let mut memory = call.result_memory();
+        let encode = move |plan: &ShapePlan, page: ShapePage| {
+            let mut body = if is_subset { b"{\"data\":[".to_vec() } else { b"[".to_vec() };
+            write_messages(&mut body, plan, &page.changes, values, MessageFrame::Element, &mut memory)?;
+            Ok::<_, Problem>((body, memory, page.next, page.newest))
+        };
         let options = options(Level::AtLeast(Slot::ZERO));
         call.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
-    let (mut body, mut next, newest) = read_keeping(call, &request.db, request.slot().is_none(), read).await?;
+    let (mut body, mut memory, mut next, newest) = read_keeping(call, &request.db, request.slot().is_none(), read).await??;
 
     let is_up_to_date = !is_copy && next == ShapeOffset::Following(newest);
     match &next {
@@ -155,7 +156,6 @@ async fn read(
     let handle = ShapeHandle::new(cluster, plan.digest, request, &next);
 
     let tag = format!("W/\"{handle}:{}:{}\"", offset_text(&offset), offset_text(&next));
-    let mut memory = call.result_memory();
     let mut response = if !is_subset && call.header(&IF_NONE_MATCH)?.is_some_and(|tags| tags.contains(&tag)) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {

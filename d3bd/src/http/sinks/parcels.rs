@@ -169,7 +169,7 @@ mod tests {
 
     fn page(gap: Option<u64>, entries: &[ChangedEntry], from: LinePosition) -> SinkPage {
         let entries = entries.iter().filter(|entry| entry.slot >= from.slot).cloned().collect();
-        SinkPage { gap: gap.map(Slot), page: ChangesPage { entries, next: Slot(99) } }
+        SinkPage { gap: gap.map(Slot), page: ChangesPage { entries, next: Slot(99), ..ChangesPage::default() } }
     }
 
     fn lines(parcel: &Parcel) -> Vec<serde_json::Value> {

@@ -16,6 +16,7 @@ use d3b::shape::{Shape, ShapeOffset};
 use d3b::{Code, DatabaseName, Rejection, Slot, Value};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
+use d3b_sqlite::reservation::Reservation;
 
 use super::connection::ReadConnection;
 use super::{CancelToken, Readers, changes};
@@ -27,17 +28,20 @@ pub use plan::{ShapeColumn, ShapePlan, ShapeRow};
 
 /// A part of a copy only ends at a row whose key has at most this many bytes, because the key goes into a URL.
 const CURSOR_BYTES_MAX: usize = 1 << 10;
-/// The most bytes of rows in a page that cannot end earlier.
-const PAGE_BYTES_MAX: usize = 64 << 20;
+/// The most memory for the rows of a page that cannot end earlier, in bytes. The largest entry of the change feed fits, unless
+/// long column names or generated columns inflate it.
+const PAGE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
 /// A part of a copy, or some changes.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug)]
 pub struct ShapePage {
     pub changes: Vec<ShapeChange>,
     /// Where the client goes on.
     pub next: ShapeOffset,
     /// The last slot that the database has applied.
     pub newest: Slot,
+    /// The memory of `changes`.
+    pub memory: Reservation,
 }
 
 /// A row of a copy, which has only `new`, or the change of a row. If there are `old` and `new`, they differ and have the same key.
@@ -62,7 +66,7 @@ impl ShapeReader<'_> {
     /// # Errors
     /// `db-not-found`; `not-found` for the table; `bad-request`, `sql-error` or `forbidden` for columns and filters.
     pub fn plan(self, shape: &Shape) -> Result<ShapePlan, Rejection> {
-        self.in_snapshot(|connection| ShapePlan::new(connection, shape))
+        self.in_snapshot(|connection| ShapePlan::new(connection, shape, self.token.reservation()))
     }
 
     /// Reads what follows an offset. The caller has waited for the slot of the offset. A page ends after about `bytes_max` bytes,
@@ -70,7 +74,7 @@ impl ShapeReader<'_> {
     ///
     /// # Errors
     /// `slot-compacted` if the client must begin anew; `precondition` if the database does not keep its changes; `sql-error` if
-    /// the filter fails for a row.
+    /// the filter fails for a row; `overloaded` if the client's reads hold too much memory.
     pub fn read(self, plan: &ShapePlan, offset: &ShapeOffset, bytes_max: usize) -> Result<ShapePage, Rejection> {
         let ShapeReader { db, token, .. } = self;
         self.in_snapshot(|connection| {
@@ -89,7 +93,10 @@ impl ShapeReader<'_> {
             let mut reading = ShapeReading { connection, plan, since, newest, bytes_max, token };
             match offset {
                 ShapeOffset::Start => reading.copy(&[]),
-                ShapeOffset::Now => Ok(ShapePage { changes: Vec::new(), next: ShapeOffset::Following(newest), newest }),
+                ShapeOffset::Now => {
+ let next = ShapeOffset::Following(newest);
+ Ok(ShapePage { changes: Vec::new(), next, newest, memory: token.reservation() })
+}
                 ShapeOffset::Copying { after, .. } if plan.is_cursor(after) => reading.copy(after),
                 ShapeOffset::Copying { .. } => Err(begin_anew("the offset does not fit the table")),
                 ShapeOffset::Following(_) => reading.follow(),
@@ -140,27 +147,38 @@ impl ShapeReading<'_> {
         let plan = self.plan;
         // The twin gets the rows that were changed since, as they were before. Their present forms are left out.
         let (mut changed, mut scratch) = (HashSet::new(), None);
+        let mut changed_memory = self.token.reservation();
         let mut slot = if planted::breaks(Planted::PartsOfCopyAsOfNow) { self.newest } else { self.since };
         while slot < self.newest {
             slot = self.changed_rows(slot, &mut scratch, |scratch, _, old, new| {
-                if let Some(old) = old.filter(|old| changed.insert(plan.cursor_text(old))) {
-                    scratch.insert(plan, old)?;
+                for (row, is_old) in [(old, true), (new, false)] {
+                    let Some(row) = row else { continue };
+                    let cursor = plan.cursor_text(&row);
+                    if changed.contains(&cursor) {
+                        continue;
+                    }
+                    changed_memory.grow(size_of::<String>() + cursor.len() + if is_old { size(row.values) } else { 0 })?;
+                    if changed_memory.bytes() > PAGE_BYTES_MAX {
+                        return Err(begin_anew("too many rows have changed since the copy began"));
+                    }
+                    changed.insert(cursor);
+                    if is_old {
+                        scratch.insert(plan, row)?;
+                    }
                 }
-                changed.extend(new.map(|new| plan.cursor_text(&new)));
                 Ok(())
             })?;
         }
 
-        let (mut rows, mut bytes, mut last) = (Vec::new(), 0, None);
+        let (mut rows, mut memory, mut last) = (Vec::new(), self.token.reservation(), None);
         let (connection, guard, ..) = self.connection.parts();
         guard.set(Mode::Read);
-        plan.select(connection, guard, (after, &[]), |SelectedRow { cursor, row }| {
-            bytes += size(&row.values) + row.key.len();
+        plan.select(connection, guard, (after, &[]), &mut memory, |SelectedRow { cursor, row }, bytes| {
             if changed.is_empty() || !changed.contains(&plan::literals(&cursor)) {
                 rows.push(row);
             }
             if bytes > PAGE_BYTES_MAX {
-                let detail = format!("the rows have more than {} MiB", PAGE_BYTES_MAX >> 20);
+                let detail = format!("the rows need more than {} MiB of memory", PAGE_BYTES_MAX >> 20);
                 return Err(Rejection::new(Code::TooLarge, detail).with_hint("ask for fewer rows or columns").into());
             }
             let may_end = bytes >= self.bytes_max && !plan.is_subset() && size(&cursor) <= CURSOR_BYTES_MAX;
@@ -168,21 +186,25 @@ impl ShapeReading<'_> {
             Ok(!may_end)
         })?;
         if let Some(scratch) = scratch {
-            rows.extend(scratch.select(plan, (after, last.as_deref().unwrap_or_default()))?);
+            rows.extend(scratch.select(plan, (after, last.as_deref().unwrap_or_default()), &mut memory)?);
             scratch.give_back(self.connection)?;
         }
 
         let slot = self.since;
         let changes = rows.into_iter().map(|row| ShapeChange { slot, old: None, new: Some(row) }).collect();
         let next = last.map_or(ShapeOffset::Following(slot), |after| ShapeOffset::Copying { slot, after });
-        Ok(ShapePage { changes, next, newest: self.newest })
+        Ok(ShapePage { changes, next, newest: self.newest, memory })
     }
 
     /// The next changes. A row that enters or leaves the filter, or gets another key, is inserted or deleted.
     fn follow(&mut self) -> Result<ShapePage, OperationError> {
         let (plan, mut changes, mut scratch) = (self.plan, Vec::new(), None);
+        let mut memory = self.token.reservation();
         let last = self.changed_rows(self.since, &mut scratch, |scratch, slot, old, new| {
-            let [old, new] = [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(plan, row)));
+            let [old, new] = [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(plan, row, &mut memory)));
+            if memory.bytes() > PAGE_BYTES_MAX {
+                return Err(begin_anew("the changed rows are too large for one response"));
+            }
             match (old?, new?) {
                 (old, new) if old == new => {}
                 (Some(old), Some(new)) if old.key != new.key => {
@@ -194,7 +216,7 @@ impl ShapeReading<'_> {
             Ok(())
         })?;
         scratch.map_or(Ok(()), |scratch| scratch.give_back(self.connection))?;
-        Ok(ShapePage { changes, next: ShapeOffset::Following(last), newest: self.newest })
+        Ok(ShapePage { changes, next: ShapeOffset::Following(last), newest: self.newest, memory })
     }
 
     /// Passes on the table's rows in a page of the change feed that begins after a slot. Returns the last slot of the page.
@@ -204,7 +226,7 @@ impl ShapeReading<'_> {
         scratch: &mut Option<Scratch>,
         mut take: impl FnMut(&Scratch, Slot, Option<StoredRow<'_>>, Option<StoredRow<'_>>) -> Result<(), OperationError>,
     ) -> Result<Slot, OperationError> {
-        let page = changes::read(self.connection, after.next(), self.newest, self.bytes_max)?;
+        let page = changes::read(self.connection, after.next(), self.newest, self.bytes_max, self.token.reservation())?;
         if page.entries.iter().any(|entry| entry.changes.schema) {
             return Err(begin_anew("the schema has changed"));
         }

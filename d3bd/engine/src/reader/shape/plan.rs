@@ -8,6 +8,7 @@ use d3b::{Code, DatabaseId, Rejection, Slot, Value};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::prepare::prepare_single;
+use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::text::{self, quoted_name};
 use d3b_sqlite::{arguments, connection, missing, vfs};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -15,8 +16,12 @@ use rusqlite::{Connection, OptionalExtension as _};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::expression;
+use crate::database::statement;
 use crate::reader::connection::ReadConnection;
 use crate::reader::query;
+
+/// The memory of a row without its values, in bytes.
+const ROW_OVERHEAD: usize = 192;
 
 /// A shape that fits a table as it was defined when the plan was made.
 #[derive(Debug)]
@@ -43,6 +48,10 @@ pub struct ShapePlan {
     pub(super) inserted: Vec<ValueSource>,
     /// Empties the twin.
     pub(super) delete: String,
+    /// What a row costs beside the bytes of its values. Every message repeats the column names, so long ones count too.
+    row_overhead: usize,
+    /// The memory of the plan itself, which lives as long as a client follows the shape.
+    _memory: Reservation,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,9 +124,11 @@ impl TableIdentity {
 }
 
 impl ShapePlan {
-    pub(super) fn new(reader: &mut ReadConnection, shape: &Shape) -> Result<ShapePlan, OperationError> {
+    pub(super) fn new(reader: &mut ReadConnection, shape: &Shape, mut memory: Reservation) -> Result<ShapePlan, OperationError> {
         let (table, has_rowids) = find_table(reader, &shape.table)?;
         let identity = TableIdentity::read(reader, &table)?.ok_or_else(|| no_table(&table))?;
+        // The definition, the columns, `select` and `insert` each hold the column names.
+        memory.grow(4 * identity.definition.len())?;
         let mut all = columns_of(reader, &table)?;
         let cursor = if has_rowids { vec![rowid_of(&all)?] } else { primary_key_of(reader, &table)? };
         let name = quoted_name(&table);
@@ -163,6 +174,8 @@ impl ShapePlan {
         let (select, delete) =
             (format!("SELECT {selected} FROM {name} WHERE {condition}"), format!("DELETE FROM {name}"));
         reader.prepare(&select, Mode::Read, |_| ())?.map_err(without_offset)?;
+        memory.grow(condition.len() + columns.len() * size_of::<ShapeColumn>())?;
+        let row_overhead = ROW_OVERHEAD + columns.iter().map(|it| it.name.len().max(size_of::<Value>())).sum::<usize>();
         Ok(ShapePlan {
             table,
             columns,
@@ -176,6 +189,8 @@ impl ShapePlan {
             insert,
             inserted,
             delete,
+            row_overhead,
+            _memory: memory,
         })
     }
 
@@ -187,13 +202,15 @@ impl ShapePlan {
         values.len() == self.cursor.len()
     }
 
-    /// Passes on the rows of the shape that a connection has, in order, for as long as `take` returns true.
+    /// Passes on the rows of the shape that a connection has, in order, for as long as `take` returns true. Each row is charged
+    /// to `memory` before it is copied, and `take` also gets the total so far.
     pub(super) fn select(
         &self,
         connection: &Connection,
         guard: &Guard,
         (after, last): CursorRange<'_>,
-        mut take: impl FnMut(SelectedRow) -> Result<bool, OperationError>,
+        memory: &mut Reservation,
+        mut take: impl FnMut(SelectedRow, usize) -> Result<bool, OperationError>,
     ) -> Result<(), OperationError> {
         let mut sql = self.select.clone();
         for (_, relation) in [(after, ">"), (last, "<=")].into_iter().filter(|(bound, _)| !bound.is_empty()) {
@@ -211,9 +228,14 @@ impl ShapePlan {
         let mut rows = statement.raw_query();
         while let Some(row) = rows.next().map_err(failed)? {
             let value = |column| row.get_ref(column).map(|value| query::value(value).to_owned());
-            let mut cursor = (0..row.as_ref().column_count()).map(value).collect::<Result<Vec<_>, _>>()?;
+            let width = row.as_ref().column_count();
+            let bytes = (0..width).map(|column| row.get_ref(column).map(statement::size)).sum::<Result<u64, _>>()?;
+            memory.grow(self.row_overhead + bytes as usize)?;
+            let mut cursor = (0..width).map(value).collect::<Result<Vec<_>, _>>()?;
             let values = cursor.split_off(self.cursor.len());
-            if !take(SelectedRow { row: self.row(&cursor, values), cursor })? {
+            let row = self.row(&cursor, values);
+            memory.grow(row.key.len())?;
+            if !take(SelectedRow { row, cursor }, memory.bytes())? {
                 break;
             }
         }
@@ -226,10 +248,16 @@ impl ShapePlan {
     }
 
     /// What the shape has of a row, if no SQL is needed to tell that.
-    pub(super) fn without_sql(&self, row: StoredRow<'_>) -> Option<ShapeRow> {
+    pub(super) fn without_sql(&self, row: StoredRow<'_>, memory: &mut Reservation) -> Result<Option<ShapeRow>, Rejection> {
+        if !self.is_plain {
+            return Ok(None);
+        }
         let rowid = Value::Integer(row.rowid);
-        let values = self.columns.iter().map(|column| column.as_read(row.value(column.source, &rowid)));
-        self.is_plain.then(|| self.row(std::slice::from_ref(&rowid), values.collect()))
+        let stored = || self.columns.iter().map(|column| (column, row.value(column.source, &rowid)));
+        memory.grow(self.row_overhead + stored().map(|(_, value)| value.as_ref().size()).sum::<usize>())?;
+        let row = self.row(std::slice::from_ref(&rowid), stored().map(|(column, value)| column.as_read(value)).collect());
+        memory.grow(row.key.len())?;
+        Ok(Some(row))
     }
 
     /// The [`literals`] of a row's cursor.

@@ -3,6 +3,7 @@
 use d3b::Value;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Guard;
+use d3b_sqlite::reservation::Reservation;
 use d3b_sqlite::{arguments, connection};
 use rusqlite::Connection;
 
@@ -57,9 +58,9 @@ impl Scratch {
     }
 
     /// The rows of the twin that belong to the shape.
-    pub fn select(&self, plan: &ShapePlan, range: CursorRange<'_>) -> Result<Vec<ShapeRow>, OperationError> {
+    pub fn select(&self, plan: &ShapePlan, range: CursorRange<'_>, memory: &mut Reservation) -> Result<Vec<ShapeRow>, OperationError> {
         let mut rows = Vec::new();
-        plan.select(&self.connection, &self.guard, range, |selected| {
+        plan.select(&self.connection, &self.guard, range, memory, |selected, _| {
             rows.push(selected.row);
             Ok(true)
         })?;
@@ -67,12 +68,12 @@ impl Scratch {
     }
 
     /// What the shape has of a row. The twin must be empty, and stays so.
-    pub fn evaluate(&self, plan: &ShapePlan, row: StoredRow<'_>) -> Result<Option<ShapeRow>, OperationError> {
-        if let Some(row) = plan.without_sql(row) {
+    pub fn evaluate(&self, plan: &ShapePlan, row: StoredRow<'_>, memory: &mut Reservation) -> Result<Option<ShapeRow>, OperationError> {
+        if let Some(row) = plan.without_sql(row, memory)? {
             return Ok(Some(row));
         }
         self.insert(plan, row)?;
-        let selected = self.select(plan, (&[], &[]))?.pop();
+        let selected = self.select(plan, (&[], &[]), memory)?.pop();
         self.run(&plan.delete)?;
         Ok(selected)
     }
