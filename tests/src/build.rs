@@ -10,10 +10,18 @@ pub struct Programs {
     pub d3bctl: PathBuf,
 }
 
+static PROGRAMS: OnceLock<Programs> = OnceLock::new();
+
 /// Builds them with the profile and the target directory of the running test.
 pub fn programs() -> &'static Programs {
-    static PROGRAMS: OnceLock<Programs> = OnceLock::new();
     PROGRAMS.get_or_init(build)
+}
+
+/// Uses the programs in a directory instead of building them. Call it before the first cluster starts.
+pub fn use_programs_in(directory: &Path) {
+    let directory = directory.canonicalize().unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
+    let programs = Programs { d3bd: directory.join("d3bd"), d3bctl: directory.join("d3bctl") };
+    PROGRAMS.set(programs).expect("no cluster has started yet");
 }
 
 fn build() -> Programs {

@@ -167,7 +167,7 @@ impl Http {
 #[derive(Debug, Clone)]
 pub struct TestResponse {
     /// The request, for error messages.
-    what: String,
+    pub what: String,
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
