@@ -169,3 +169,21 @@ fn clients_of_the_original_service_keep_their_users() {
     replica.post("/v1/accounts", &account).expect(201);
     raw(insert, json!(["bob", "", "", ""])).expect_problem(Code::Unauthorized);
 }
+
+/// Each line repeats the column name, so this small entry is sent in several pieces.
+#[test]
+fn an_entry_that_is_sent_in_pieces_is_complete() {
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let replica = cluster.replica(1);
+    cluster.create_with("shop", &format!("t(n INTEGER PRIMARY KEY, {})", "c".repeat(10_000)));
+    let from = replica.put("/v1/db/shop/changes", b"").expect(200).slot() + 1;
+    let fill =
+        "WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s LIMIT 250) INSERT INTO t(n) SELECT n FROM s";
+    replica.run("shop", fill);
+    let to = replica.try_sql("shop", "INSERT INTO t(n) VALUES(251)", json!([])).expect(200).slot();
+    let text = replica.get(&format!("/v1/db/shop/changes?from={from}&to={to}")).expect(200).text();
+    let mut lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    assert_eq!(lines.pop().expect("a last line")["end"], true);
+    let rows: Vec<Value> = lines.iter().map(|line| line["new"]["n"].clone()).collect();
+    assert_eq!(json!(rows), json!((1..=251).collect::<Vec<_>>()));
+}

@@ -120,7 +120,8 @@ pub fn mentions_hidden(sql: &str) -> bool {
 /// Whether a text may contain a USING or NATURAL join.
 pub fn joins_by_name(sql: &str) -> bool {
     // Most texts contain neither word, and a search is faster than the tokenizer.
-    let contains = |word: &str| sql.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
+    let contains =
+        |word: &str| sql.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
     (contains("USING") || contains("NATURAL")) && sql::tokens(sql).any(|token| token.is("USING") || token.is("NATURAL"))
 }
 

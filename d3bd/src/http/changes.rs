@@ -153,7 +153,12 @@ impl Lines for Feed {
 
 impl Feed {
     /// Writes about [`PIECE_BYTES`] of lines. Returns the slot of the next line, or `None` at the end of the page.
-    fn write_piece(&self, out: &mut Vec<u8>, unsent: &mut Unsent, memory: &mut Memory) -> Result<Option<Slot>, Problem> {
+    fn write_piece(
+        &self,
+        out: &mut Vec<u8>,
+        unsent: &mut Unsent,
+        memory: &mut Memory,
+    ) -> Result<Option<Slot>, Problem> {
         let is_wanted = |entry: &&ChangedEntry| self.to.is_none_or(|to| entry.slot <= to);
         while let Some(entry) = unsent.page.entries.get(unsent.entry).filter(is_wanted) {
             let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });

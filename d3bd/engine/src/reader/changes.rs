@@ -37,7 +37,13 @@ impl Readers {
     /// # Errors
     /// `db-not-found`; `precondition` if the database does not keep its changes; `slot-compacted` if it does not keep those
     /// at this slot any more; `overloaded` if the client's reads hold too much memory.
-    pub fn changes(&self, db: &DatabaseName, from: Slot, bytes_max: usize, token: &CancelToken) -> Result<ChangesPage, Rejection> {
+    pub fn changes(
+        &self,
+        db: &DatabaseName,
+        from: Slot,
+        bytes_max: usize,
+        token: &CancelToken,
+    ) -> Result<ChangesPage, Rejection> {
         let (applied, id) = (self.progress().committed(db), self.existing(db)?);
         self.on_database(id, token.deadline(), |connection| {
             connection.snapshot(|connection| {

@@ -338,7 +338,8 @@ impl Readers {
     ) -> Result<(Vec<StatementResult>, Slot), Rejection> {
         let (applied, id) = (self.progress().committed(db), self.existing(db)?);
         self.on_database(id, token.deadline(), |connection| {
-            connection.run_cancellable(token, |connection| query::batch(connection, statements, applied, token.reservation()))
+            connection
+                .run_cancellable(token, |connection| query::batch(connection, statements, applied, token.reservation()))
         })
     }
 

@@ -80,9 +80,11 @@ pub(super) fn batch(
         let slot = connection.state()?.0;
         let mut sink = BatchSink { results: Vec::new(), memory, refusal: None };
         for (index, statement) in (0..).zip(statements) {
-            run(connection, statement, None, &mut sink).map_err(|error| match sink.refusal.take().unwrap_or(error) {
-                OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
-                failed @ OperationError::Failed(_) => failed,
+            run(connection, statement, None, &mut sink).map_err(|error| {
+                match sink.refusal.take().unwrap_or(error) {
+                    OperationError::Rejected(rejection) => Rejection { statement: Some(index), ..rejection }.into(),
+                    failed @ OperationError::Failed(_) => failed,
+                }
             })?;
         }
         Ok((sink.results, slot.max(applied)))

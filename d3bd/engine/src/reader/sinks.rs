@@ -55,7 +55,8 @@ impl SinkReader<'_> {
     ) -> Result<SinkPage, Rejection> {
         let committed = self.0.progress().committed(source.0);
         self.on_kept_changes(source, from, |connection, first| {
-            let page = read(connection, first, connection.state()?.0.max(committed), bytes_max, Reservation::default())?;
+            let page =
+                read(connection, first, connection.state()?.0.max(committed), bytes_max, Reservation::default())?;
             Ok(SinkPage { gap: (first > from).then(|| first.previous()), page })
         })
     }

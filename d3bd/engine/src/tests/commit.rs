@@ -121,7 +121,8 @@ fn a_full_text_merge_that_fails_during_commit_rejects_its_entry() {
     );
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) \
                 INSERT INTO f SELECT hex(randomblob(100)) FROM n";
-    for text in [fill, fill, "INSERT INTO f(f) VALUES('merge=1000,2')", fill, "INSERT INTO f(f) VALUES('automerge=2')"] {
+    for text in [fill, fill, "INSERT INTO f(f) VALUES('merge=1000,2')", fill, "INSERT INTO f(f) VALUES('automerge=2')"]
+    {
         results(&lab.one(sql("shop", &[text])));
     }
     // The next merge deletes these blocks.

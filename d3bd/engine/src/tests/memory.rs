@@ -95,7 +95,8 @@ fn the_rows_of_concurrent_reads_are_charged_to_their_client() {
     let subset = Shape { subset: Some(Subset::default()), ..whole_table() };
     // Must not share its counter with the client of all other tests.
     let mut tokens = (0..=u8::MAX).map(|last| soon().of_client(&Client::Address([10, 0, 0, last].into())));
-    let token = tokens.find(|token| format!("{:?}", token.reservation()) != format!("{:?}", soon().reservation())).unwrap();
+    let token =
+        tokens.find(|token| format!("{:?}", token.reservation()) != format!("{:?}", soon().reservation())).unwrap();
     // Only a counter. It leaves the client 16 MiB, and each page takes about 200 KiB.
     let mut earlier_reads = token.reservation();
     earlier_reads.grow(240 << 20).unwrap();

@@ -69,5 +69,8 @@ fn drop_table_still_moves_root_pages() {
     let schema = "PRAGMA auto_vacuum = FULL; CREATE TABLE first(x); CREATE TABLE last(x); INSERT INTO last VALUES(5)";
     let blob = lab.blob(&database_file(schema));
     made(&lab.one(upload("shop", Some(blob), InsertMode::CreateOnly)));
-    play(&mut lab, "PRAGMA auto_vacuum => 1\n DROP TABLE first\n PRAGMA integrity_check => ok\n SELECT x FROM last => 5");
+    play(
+        &mut lab,
+        "PRAGMA auto_vacuum => 1\n DROP TABLE first\n PRAGMA integrity_check => ok\n SELECT x FROM last => 5",
+    );
 }

@@ -141,7 +141,9 @@ impl ShapeFollower {
         let (db, plan, offset) = (self.key.db.clone(), Arc::clone(&self.plan), ShapeOffset::Following(self.slot));
         let Shared { handle, shapes, .. } = &*self.shared;
         let read = handle.databases().read_shape(db, plan, offset, options(Level::AtLeast(self.slot)), encode);
-        let (bytes, memory, ShapeOffset::Following(slot), newest) = read.await?? else { unreachable!("changes follow changes") };
+        let (bytes, memory, ShapeOffset::Following(slot), newest) = read.await?? else {
+            unreachable!("changes follow changes")
+        };
         self.feed = (slot >= newest).then(|| shapes.join(handle, client, &self.key, &self.plan, slot)).transpose()?;
         self.slot = slot;
         Ok(if bytes.is_empty() { Vec::new() } else { vec![held(bytes, memory)] })

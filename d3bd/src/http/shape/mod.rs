@@ -133,7 +133,8 @@ async fn read(
         let options = options(Level::AtLeast(Slot::ZERO));
         call.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
-    let (mut body, mut memory, mut next, newest) = read_keeping(call, &request.db, request.slot().is_none(), read).await??;
+    let (mut body, mut memory, mut next, newest) =
+        read_keeping(call, &request.db, request.slot().is_none(), read).await??;
 
     let is_up_to_date = !is_copy && next == ShapeOffset::Following(newest);
     match &next {

@@ -94,9 +94,9 @@ impl ShapeReader<'_> {
             match offset {
                 ShapeOffset::Start => reading.copy(&[]),
                 ShapeOffset::Now => {
- let next = ShapeOffset::Following(newest);
- Ok(ShapePage { changes: Vec::new(), next, newest, memory: token.reservation() })
-}
+                    let next = ShapeOffset::Following(newest);
+                    Ok(ShapePage { changes: Vec::new(), next, newest, memory: token.reservation() })
+                }
                 ShapeOffset::Copying { after, .. } if plan.is_cursor(after) => reading.copy(after),
                 ShapeOffset::Copying { .. } => Err(begin_anew("the offset does not fit the table")),
                 ShapeOffset::Following(_) => reading.follow(),
@@ -157,7 +157,8 @@ impl ShapeReading<'_> {
                     if changed.contains(&cursor) {
                         continue;
                     }
-                    changed_memory.grow(size_of::<String>() + cursor.len() + if is_old { size(row.values) } else { 0 })?;
+                    changed_memory
+                        .grow(size_of::<String>() + cursor.len() + if is_old { size(row.values) } else { 0 })?;
                     if changed_memory.bytes() > PAGE_BYTES_MAX {
                         return Err(begin_anew("too many rows have changed since the copy began"));
                     }

@@ -124,7 +124,11 @@ impl TableIdentity {
 }
 
 impl ShapePlan {
-    pub(super) fn new(reader: &mut ReadConnection, shape: &Shape, mut memory: Reservation) -> Result<ShapePlan, OperationError> {
+    pub(super) fn new(
+        reader: &mut ReadConnection,
+        shape: &Shape,
+        mut memory: Reservation,
+    ) -> Result<ShapePlan, OperationError> {
         let (table, has_rowids) = find_table(reader, &shape.table)?;
         let identity = TableIdentity::read(reader, &table)?.ok_or_else(|| no_table(&table))?;
         // The definition, the columns, `select` and `insert` each hold the column names.
@@ -248,14 +252,19 @@ impl ShapePlan {
     }
 
     /// What the shape has of a row, if no SQL is needed to tell that.
-    pub(super) fn without_sql(&self, row: StoredRow<'_>, memory: &mut Reservation) -> Result<Option<ShapeRow>, Rejection> {
+    pub(super) fn without_sql(
+        &self,
+        row: StoredRow<'_>,
+        memory: &mut Reservation,
+    ) -> Result<Option<ShapeRow>, Rejection> {
         if !self.is_plain {
             return Ok(None);
         }
         let rowid = Value::Integer(row.rowid);
         let stored = || self.columns.iter().map(|column| (column, row.value(column.source, &rowid)));
         memory.grow(self.row_overhead + stored().map(|(_, value)| value.as_ref().size()).sum::<usize>())?;
-        let row = self.row(std::slice::from_ref(&rowid), stored().map(|(column, value)| column.as_read(value)).collect());
+        let row =
+            self.row(std::slice::from_ref(&rowid), stored().map(|(column, value)| column.as_read(value)).collect());
         memory.grow(row.key.len())?;
         Ok(Some(row))
     }

@@ -58,7 +58,12 @@ impl Scratch {
     }
 
     /// The rows of the twin that belong to the shape.
-    pub fn select(&self, plan: &ShapePlan, range: CursorRange<'_>, memory: &mut Reservation) -> Result<Vec<ShapeRow>, OperationError> {
+    pub fn select(
+        &self,
+        plan: &ShapePlan,
+        range: CursorRange<'_>,
+        memory: &mut Reservation,
+    ) -> Result<Vec<ShapeRow>, OperationError> {
         let mut rows = Vec::new();
         plan.select(&self.connection, &self.guard, range, memory, |selected, _| {
             rows.push(selected.row);
@@ -68,7 +73,12 @@ impl Scratch {
     }
 
     /// What the shape has of a row. The twin must be empty, and stays so.
-    pub fn evaluate(&self, plan: &ShapePlan, row: StoredRow<'_>, memory: &mut Reservation) -> Result<Option<ShapeRow>, OperationError> {
+    pub fn evaluate(
+        &self,
+        plan: &ShapePlan,
+        row: StoredRow<'_>,
+        memory: &mut Reservation,
+    ) -> Result<Option<ShapeRow>, OperationError> {
         if let Some(row) = plan.without_sql(row, memory)? {
             return Ok(Some(row));
         }
