@@ -90,6 +90,7 @@ pub(crate) fn run(
                 changes.schema_changed();
             }
             check_created(database, &statement.sql)?;
+            check_full_text(database)?;
         }
     }
     if vector_index::take_changed() || kind == Kind::Other && vector_index::is_mentioned(&statement.sql) {
@@ -173,6 +174,16 @@ fn owned(value: ValueRef<'_>) -> Value {
 fn check_vectors(database: &Database) -> Result<(), OperationError> {
     let Err(error) = vector_index::check(&database.connection) else { return Ok(()) };
     Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
+}
+
+/// Rejects a schema that changes or depends on a full-text index table.
+pub(super) fn check_full_text(database: &mut Database) -> Result<(), OperationError> {
+    if !database.has_virtual_tables()? {
+        return Ok(());
+    }
+    database.guard.set(Mode::Internal);
+    let Some(problem) = d3b_sqlite::full_text::find_tampering(&database.connection)? else { return Ok(()) };
+    Err(Rejection::new(Code::StatementDenied, problem).with_hint("leave this table to its module").into())
 }
 
 /// Refuses a trigger that is in the temporary schema only because of its name, which the authorizer does not see.

@@ -55,7 +55,7 @@ pub(crate) fn replay(
         if differs || database.has_ended() {
             let rejection = match outcome {
                 // The whole transaction does more than an operation may, although no statement does.
-                Err(rejection) if rejection.code == Code::TooLarge => rejection,
+                Err(rejection) if matches!(rejection.code, Code::TooLarge | Code::DiskFull) => rejection,
                 Ok(_) | Err(_) => conflict("what this statement answered has changed since"),
             };
             return Err(Rejection { statement: u32::try_from(index).ok(), ..rejection }.into());

@@ -70,7 +70,7 @@ fn deferred_foreign_keys_have_the_outcome_of_plain_sqlite() {
         // The same for the counter of `defer_foreign_keys`.
         (&[DEFER, "INSERT INTO item VALUES(7)", "INSERT INTO owner VALUES(7)"], false),
         // One counter ends at +1 and the other at -1. SQLite only checks their sum.
-        (&[DEFER, "INSERT INTO child VALUES(8)", "INSERT INTO owner VALUES(7)"], true),
+        (&[DEFER, "INSERT INTO item VALUES(8)", "INSERT INTO parent VALUES(7)"], true),
         // Without an orphan: '007' counts as the parent of 7.
         (&["INSERT INTO coded VALUES(8)", "INSERT INTO code VALUES('007'), ('8')"], false),
         (&["INSERT INTO child VALUES(8)"], false),
@@ -114,18 +114,66 @@ fn a_replayed_statement_that_rolls_back_is_a_conflict() {
     assert_eq!(lab.rows("shop", "SELECT * FROM later").len(), 0);
 }
 
+/// A script that loads a contentless full-text table `f` as a dump does, with these shadow tables.
+fn dump(module: &str, shadows: &str) -> String {
+    format!(
+        "BEGIN; CREATE TABLE t(x); {shadows}
+         INSERT INTO sqlite_schema VALUES('table', 'f', 'f', 0, 'CREATE VIRTUAL TABLE f USING {module}(x, content=\"\")');
+         COMMIT;"
+    )
+}
+
+const FTS5_SHADOWS: &str = "
+    CREATE TABLE f_data(id INTEGER PRIMARY KEY, block BLOB); INSERT INTO f_data VALUES(1, x''), (10, x'00000000000000');
+    CREATE TABLE f_idx(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID;
+    CREATE TABLE f_docsize(id INTEGER PRIMARY KEY, sz BLOB);
+    CREATE TABLE f_config(k PRIMARY KEY, v) WITHOUT ROWID; INSERT INTO f_config VALUES('version', 4);";
+
 #[test]
 fn a_full_text_merge_that_fails_during_commit_rejects_its_entry() {
-    let mut lab = lab_with(
-        "CREATE TABLE t(x); CREATE VIRTUAL TABLE f USING fts4(x); CREATE TABLE pin(block REFERENCES f_segments);",
-    );
+    // Automatic merging is on, and the blocks of two segments are missing.
+    let mut lab = lab_with(&dump(
+        "fts4",
+        "CREATE TABLE f_segments(blockid INTEGER PRIMARY KEY, block BLOB); INSERT INTO f_segments VALUES(9, x'');
+         CREATE TABLE f_segdir(level INTEGER, idx INTEGER, start_block INTEGER, leaves_end_block INTEGER,
+             end_block INTEGER, root BLOB, PRIMARY KEY(level, idx));
+         INSERT INTO f_segdir VALUES(2, 0, 1, 2, 2, x'0101'), (2, 1, 3, 4, 4, x'0103');
+         CREATE TABLE f_docsize(docid INTEGER PRIMARY KEY, size BLOB);
+         CREATE TABLE f_stat(id INTEGER PRIMARY KEY, value BLOB); INSERT INTO f_stat VALUES(2, 2);",
+    ));
+    results(&lab.one(sql("shop", &["INSERT INTO f(docid, x) VALUES(0, 'too small to start a merge')"])));
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) \
-                INSERT INTO f SELECT hex(randomblob(100)) FROM n";
-    for text in [fill, fill, "INSERT INTO f(f) VALUES('merge=1000,2')", fill, "INSERT INTO f(f) VALUES('automerge=2')"]
-    {
-        results(&lab.one(sql("shop", &[text])));
-    }
-    // The next merge deletes these blocks.
-    results(&lab.one(sql("shop", &["INSERT INTO pin SELECT blockid FROM f_segments"])));
-    check_code(&apply_between_others(&mut lab, sql("shop", &[fill])), Code::Constraint);
+                INSERT INTO f(docid, x) SELECT i, hex(randomblob(100)) FROM n";
+    let applied = apply_between_others(&mut lab, sql("shop", &[fill]));
+    assert_eq!((refused(&applied).code, refused(&applied).statement), (Code::SqlError, None));
+}
+
+#[test]
+fn a_full_text_flush_that_fails_during_replay_is_a_conflict() {
+    // The second segment collides with a stale row.
+    let mut lab = lab_with(&dump("fts5", &format!("{FTS5_SHADOWS} INSERT INTO f_idx VALUES(2, x'', 2);")));
+    let branch = branch(&mut lab, &["INSERT INTO f(rowid, x) VALUES(2, 'two')", "SELECT 1"]);
+    results(&lab.one(sql("shop", &["INSERT INTO f(rowid, x) VALUES(1, 'one')"])));
+    check_code(&apply_between_others(&mut lab, Operation::Transaction(branch.into_transaction())), Code::Conflict);
+}
+
+#[test]
+fn nothing_may_depend_on_a_full_text_index_table() {
+    let mut lab = shop();
+    play(
+        &mut lab,
+        "CREATE VIRTUAL TABLE g USING fts4(x)
+         CREATE TABLE pin(id REFERENCES G_stat) !> cannot reference
+         CREATE TABLE early(id REFERENCES h_stat)
+         CREATE VIRTUAL TABLE h USING fts4(x) !> cannot reference
+         CREATE TABLE note(document REFERENCES g_content)",
+    );
+    let changed = dump("fts5", &FTS5_SHADOWS.replace("block BLOB", "block"));
+    let applied = lab_with("CREATE TABLE u(x);").one(script(&changed));
+    assert!(refused(&applied).detail.contains("custom definition"), "{applied:?}");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let schema = "CREATE VIRTUAL TABLE g USING fts4(x); CREATE TABLE pin(id REFERENCES g_stat)";
+    fs::write(file.path(), database_file(schema)).unwrap();
+    assert!(format!("{:?}", check_upload(file.path(), &soon()).unwrap_err()).contains("cannot reference"));
 }

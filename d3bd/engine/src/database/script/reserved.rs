@@ -178,7 +178,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
             .into());
         }
     }
-    Ok(())
+    statement::check_full_text(database)
 }
 
 /// Runs statements of d3b while the schema is writable.
