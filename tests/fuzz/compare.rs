@@ -18,7 +18,7 @@ use crate::{FuzzFindings, TIMEOUT};
 /// How many requests each database gets.
 const REQUESTS: u64 = 400;
 
-/// A database is dropped early after this many consecutive rejections for lack of disk space.
+/// A database is dropped early after this many consecutive `disk-full` rejections.
 const DISK_FULL_MAX: u32 = 10;
 
 /// The timeout of one attempt, as the replica gets it.
@@ -42,7 +42,7 @@ struct ShapeCopy {
     rows: BTreeMap<String, Value>,
 }
 
-/// The tables as the change feed tells them.
+/// The tables as the change feed reports them.
 struct FeedCopy {
     next: u64,
     rows: BTreeMap<&'static str, Vec<Value>>,
@@ -58,7 +58,7 @@ struct Episode<'a> {
     oracle: Oracle,
     /// How many idempotency keys were used.
     keys: u64,
-    /// Consecutive rejections for lack of disk space.
+    /// Consecutive `disk-full` rejections.
     disk_full: u32,
 }
 

@@ -1,7 +1,7 @@
-//! A dry run of COMMIT, which tells whether the open transaction could commit and leaves it open.
+//! A dry run of COMMIT, which reports whether the open transaction could commit and leaves it open.
 //!
 //! No API reports this. COMMIT fails unless SQLite's two deferred foreign key counters add up to zero, but
-//! `SQLITE_DBSTATUS_DEFERRED_FKS` only tells whether one of them is positive. A counter goes negative when a new parent row
+//! `SQLITE_DBSTATUS_DEFERRED_FKS` only reports whether one of them is positive. A counter goes negative when a new parent row
 //! also resolves an older orphan.
 //!
 //! So the dry run is a real COMMIT. After its checks, and before it writes anything, SQLite calls `xSync` on the virtual

@@ -6,7 +6,7 @@
 //! * [`vfs`], [`random`] and [`functions`] replace what would differ between replicas: time, randomness, some SQL functions.
 //! * [`limits`], [`time_slice`] and [`room`] bound the memory, the work, the time and the disk that a statement uses.
 //!   [`reservation`] bounds the rows that reads copy out of SQLite.
-//! * [`commit_check`] tells whether COMMIT would succeed, without committing. [`full_text`] protects full-text index tables.
+//! * [`commit_check`] checks whether COMMIT would succeed, without committing. [`full_text`] protects full-text index tables.
 //! * [`missing`] and [`indexes`] handle files that other programs and other builds of SQLite have made.
 //! * [`wal_index`] makes it cheaper to open a database again.
 //!

@@ -25,7 +25,7 @@ const RANDOM_DIGITS_MIN: usize = 5;
 /// many empty texts is bounded too.
 pub(crate) const VALUE_OVERHEAD: u64 = 64;
 
-/// What each value of a column costs beside its bytes. Some response formats repeat the column name in every row.
+/// What each value of a column costs in addition to its bytes. Some response formats repeat the column name in every row.
 pub(crate) fn value_overhead(column: &str) -> u64 {
     VALUE_OVERHEAD.max(column.len() as u64)
 }

@@ -160,7 +160,7 @@ impl ShapeReading<'_> {
                     changed_memory
                         .grow(size_of::<String>() + cursor.len() + if is_old { size(row.values) } else { 0 })?;
                     if changed_memory.bytes() > PAGE_BYTES_MAX {
-                        return Err(begin_anew("too many rows have changed since the copy began"));
+                        return Err(begin_anew("too many rows have changed since the copy started"));
                     }
                     changed.insert(cursor);
                     if is_old {

@@ -48,7 +48,7 @@ pub struct ShapePlan {
     pub(super) inserted: Vec<ValueSource>,
     /// Empties the twin.
     pub(super) delete: String,
-    /// What a row costs beside the bytes of its values. Every message repeats the column names, so long ones count too.
+    /// The cost of a row without its values. Every message repeats the column names, so long ones count too.
     row_overhead: usize,
     /// The memory of the plan itself, which lives as long as a client follows the shape.
     _memory: Reservation,
