@@ -39,6 +39,7 @@ mod operations;
 #[cfg(debug_assertions)]
 mod poison;
 mod readers;
+mod regression;
 mod releases;
 mod repair;
 mod schema;

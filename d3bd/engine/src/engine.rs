@@ -23,7 +23,7 @@ use rusqlite::ffi;
 use crate::catalogue::{self, install};
 use crate::database::files::{self, Checkpoint};
 use crate::database::fingerprint::Fingerprint;
-use crate::database::{self, Database, media};
+use crate::database::{self, Database, media, watermarks};
 use crate::entry::ApplyResult;
 use crate::error::{DatabaseError, Fatal, database_failed, file_failed, install_failed, sqlite_failed};
 use crate::planted::{self, Planted};
@@ -31,6 +31,7 @@ use crate::reader::Readers;
 use crate::reader::snapshot::SnapshotSource;
 use crate::schedule::job::{ANSWER_BYTES_MAX, Job};
 use crate::schedule::record::{DatabaseRecord, RecordState};
+use crate::schedule::replay::{self, Replay};
 use crate::schedule::router::Router;
 use crate::schedule::{EngineLoad, Scheduler};
 use crate::{Blobs, Options};
@@ -79,6 +80,11 @@ impl Engine {
     pub fn open(directory: &Path, options: Options) -> Result<Engine, Fatal> {
         let (id, io, sqlite) = (DatabaseId::catalogue(), file_failed(Slot::ZERO, directory), failed(Slot::ZERO));
         std::fs::create_dir_all(directory).and_then(|()| install::clean(directory)).map_err(io)?;
+        replay::recover(directory).map_err(io)?;
+        if watermarks::is_catalogue_wal_outdated(&database::path(directory, id)) {
+            tracing::warn!("discarding the catalogue's WAL: it is truncated, and the main file is newer");
+            files::remove_wal(&database::path(directory, id)).map_err(io)?;
+        }
         install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
         let catalogue = Database::open(&database::path(directory, id), id)
             .map_err(|error| database_failed(error, Slot::ZERO, id))?;
@@ -269,7 +275,7 @@ impl Engine {
     /// # Errors
     /// The directory cannot be listed.
     pub fn newest_slot(&self) -> Result<Slot, Fatal> {
-        let newest = files::newest_slot(&self.directory).map_err(file_failed(self.queued, &self.directory))?;
+        let newest = files::newest_slot(&self.directory, self.readers.watermarks()).map_err(file_failed(self.queued, &self.directory))?;
         Ok(newest.max(self.router.catalogue.state.slot).max(self.queued))
     }
 
@@ -284,9 +290,8 @@ impl Engine {
         if let Some(database) = self.scheduler.record(id).and_then(|record| record.backlog.database.as_ref()) {
             return Ok(entry.slot <= database.state.slot);
         }
-        let opened = connection::open_reader(&database::path(&self.directory, id));
-        match opened.map_err(DatabaseError::from).and_then(|(connection, _)| database::read_state(&connection, id)) {
-            Ok(state) => Ok(entry.slot <= state.slot),
+        match self.readers.watermarks().open_reader(id) {
+            Ok((_, _, state)) => Ok(entry.slot <= state.slot),
             Err(DatabaseError::Failed(error)) if !self.damaged().contains_key(&id) => {
                 Err(sqlite_failed(error, entry.slot, id))
             }
@@ -322,6 +327,7 @@ impl Engine {
         });
         let is_open = |record: &DatabaseRecord| record.is_running() || record.open_since().is_some();
         let served = self.dirty.keys().filter(|id| !self.scheduler.fenced.contains_key(id));
+        self.readers.watermarks().begin_sync(served.clone().copied());
         let databases = served.map(|id| (*id, self.scheduler.record(*id).is_some_and(is_open))).collect();
         self.checkpoints += 1;
         Checkpoint { number: self.checkpoints - 1, slot, directory: self.directory.clone(), databases, synced: None }
@@ -335,6 +341,7 @@ impl Engine {
     pub fn end_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<Slot, Fatal> {
         checkpoint.run();
         checkpoint.synced.transpose()?;
+        self.readers.watermarks().end_sync();
         self.dirty.retain(|_, number| *number > checkpoint.number);
         if self.store_mark(checkpoint.slot)? {
             self.remove_dropped()?;
@@ -367,10 +374,12 @@ impl Engine {
         }
         let store = || {
             catalogue::set_mark(catalogue, slot, serials, revoked)?;
-            catalogue::set_fenced(catalogue, slot, &self.scheduler.fenced)
+            self.readers.watermarks().store(catalogue)?;
+            catalogue::set_fenced(catalogue, self.durable, &self.scheduler.fenced)
         };
         catalogue.write_locally(store).map_err(failed(slot))?;
         files::sync_log(&database::path(&self.directory, catalogue.id)).map_err(file_failed(slot, &self.directory))?;
+        self.readers.watermarks().stored();
         self.durable = slot;
         // On a full disk everything is still safe in the write-ahead log.
         catalogue.checkpoint().or_else(|error| if is_full(&error) { Ok(()) } else { Err(failed(slot)(error)) })?;
@@ -396,6 +405,7 @@ impl Engine {
             let path = database::path(&self.directory, *id);
             install::remove(&path).map_err(file_failed(slot, &path))?;
             self.readers.forget(*id);
+            self.readers.watermarks().forget(*id);
         }
         files::sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
         // The catalogue forgets the databases last, because only its history finds their files after a crash.
@@ -439,6 +449,33 @@ impl Engine {
         self.store_mark(self.durable).map(|_| ())
     }
 
+    /// Fences the databases whose files a reader has found to have lost committed entries. Returns all databases that are fenced for
+    /// that reason.
+    ///
+    /// # Errors
+    /// Those of [`Engine::set_damaged`].
+    pub fn fence_regressed(&mut self) -> Result<Vec<DatabaseId>, Fatal> {
+        for id in self.readers.watermarks().take_regressed() {
+            // The database may have been repaired since the report.
+            if !self.damaged().contains_key(&id)
+                && let Err(DatabaseError::Damaged(problem)) = self.readers.watermarks().open_reader(id)
+            {
+                self.set_damaged(id, problem)?;
+            }
+        }
+        Ok(self.damaged().iter().filter(|(_, problem)| watermarks::is_regression(problem)).map(|(id, _)| *id).collect())
+    }
+
+    /// Like [`Engine::begin_repair`], for a database from [`Engine::fence_regressed`] whose copy is made from this replica's log.
+    ///
+    /// # Errors
+    /// The catalogue cannot be read.
+    pub fn begin_replay(&mut self, id: DatabaseId) -> Result<Option<Replay>, Fatal> {
+        let replay = Replay::new(id, self.queued, self.durable, &self.router, &self.scheduler);
+        let Some(replay) = replay.map_err(failed(self.queued))? else { return Ok(None) };
+        Ok(self.begin_repair(id)?.map(|_| replay))
+    }
+
     /// Begins the repair of a database that is not served: from now on its entries wait. Returns the slot up to which the copy of
     /// another replica must contain every entry ([`Readers::copy_database`]). Returns `None` if the database is served, was dropped,
     /// or is still in use.
@@ -477,16 +514,16 @@ impl Engine {
         let read = |copy| database::read_state(&connection::open_immutable(copy)?, id);
         let warn = |problem: &_| tracing::warn!(database = %id, ?problem, "the copy of a database cannot be used");
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
-        if let (Some(copy), Some(_)) = (copy, state) {
+        if let (Some(copy), Some(state)) = (copy, state) {
             let path = database::path(&self.directory, id);
             install::remove(&path)
                 .and_then(|()| std::fs::rename(copy, &path))
                 .and_then(|()| files::sync_directory(&self.directory))
                 .map_err(file_failed(self.queued, &path))?;
+            self.readers.watermarks().reset(id, state);
             self.scheduler.fenced.remove(&id);
             self.store_mark(self.durable)?;
             self.readers.forget(id);
-            tracing::info!(database = %id, %after, "a database was repaired with the copy of another replica");
         }
         self.scheduler.end_repair(id);
         Ok(state.map(|state| (state.slot, state.fingerprint)))
@@ -532,8 +569,8 @@ impl Engine {
             }
             for id in ids {
                 let path = database::path(&self.directory, id);
-                let read = connection::open_reader(&path).and_then(|(connection, _)| media::visit(&connection, visit));
-                match read.map_err(DatabaseError::from) {
+                let opened = self.readers.watermarks().open_reader(id);
+                match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, visit)?)) {
                     Err(DatabaseError::Failed(error)) if path.exists() => {
                         return Err(sqlite_failed(error, self.queued, id));
                     }

@@ -43,6 +43,7 @@ pub use reader::snapshot::{SnapshotError, SnapshotSource};
 pub use reader::{Readers, branch, release, scrub, snapshot};
 pub use schedule::EngineLoad;
 pub use schedule::job::Job;
+pub use schedule::replay::{Replay, ReplayError};
 
 /// The newest version of the SQL semantics that this build has. Leaders write it into entries.
 ///

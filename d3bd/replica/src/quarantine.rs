@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use d3b::Slot;
+
 use crate::disk::{if_exists, remove_file};
 
 /// The file in the data directory.
@@ -19,6 +21,14 @@ fn place(data_dir: &Path) -> PathBuf {
 pub(crate) fn read(data_dir: &Path) -> io::Result<Option<String>> {
     let bytes = if_exists(std::fs::read(place(data_dir)))?;
     Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))
+}
+
+/// The reason to quarantine a replica whose catalogue has the durable mark `durable` while its log begins at `base`. The log is never
+/// compacted past the mark, so a gap means that the catalogue went back and cannot be replayed.
+pub(crate) fn catalogue_regression(durable: Slot, base: Slot) -> Option<String> {
+    (durable.next() < base).then(|| {
+        format!("its catalogue has lost committed entries: it is at slot {durable}, but the log begins at slot {base}")
+    })
 }
 
 /// Quarantines the replica, durably.

@@ -140,6 +140,7 @@ impl Repairer {
             let _ = blocking(move || std::fs::remove_file(copy)).await;
         }
         let (slot, Fingerprint(chain)) = repaired.ok_or_else(|| other("the copy came too late".to_owned()))?;
+        tracing::info!(%database, %after, "a database was repaired with the copy of another replica");
         Ok((slot, chain))
     }
 

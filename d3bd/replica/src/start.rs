@@ -274,7 +274,8 @@ impl OpenReplica {
             start_lifetime: START_LIFETIME,
             repair: Repair {
                 quarantined: quarantine::read(&settings.data_dir)
-                    .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?,
+                    .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?
+                    .or_else(|| quarantine::catalogue_regression(engine.resume_after(), base)),
                 auto: settings.repair_auto,
             },
             stall,

@@ -3,6 +3,7 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use d3b::{Answer, BlobReference, CatalogueChange, DatabaseId, DatabaseName, Operation, Rejection};
 use d3b_sqlite::error::OperationError;
@@ -13,6 +14,7 @@ use super::restore::{Gathered, LocalBackup};
 use super::revoked::Revoked;
 use crate::Blobs;
 use crate::database::apply::{self, Conclusion, Execution};
+use crate::database::watermarks::Watermarks;
 use crate::database::{self, Database, requests};
 use crate::entry::Entry;
 use crate::error::{ApplyError, DatabaseError, InstallError};
@@ -20,6 +22,7 @@ use crate::error::{ApplyError, DatabaseError, InstallError};
 /// What a job of the catalogue must know of the engine, and what it tells the engine.
 pub(crate) struct CatalogueWork {
     directory: PathBuf,
+    watermarks: Arc<Watermarks>,
     pub revoked: Revoked,
     /// Whether an earlier job has met [`Obstacle::Database`], and the engine has removed it.
     is_planned: bool,
@@ -39,9 +42,9 @@ pub(crate) enum Obstacle {
 }
 
 impl CatalogueWork {
-    pub fn new(directory: &Path, revoked: Revoked, is_planned: bool, damage: Option<String>) -> CatalogueWork {
+    pub fn new(directory: &Path, watermarks: Arc<Watermarks>, revoked: Revoked, is_planned: bool, damage: Option<String>) -> CatalogueWork {
         let directory = directory.to_owned();
-        CatalogueWork { directory, revoked, is_planned, damage, obstacle: None, damaged: Vec::new() }
+        CatalogueWork { directory, watermarks, revoked, is_planned, damage, obstacle: None, damaged: Vec::new() }
     }
 
     /// Executes an entry in the open transaction.
@@ -189,9 +192,13 @@ impl CatalogueWork {
         let (directory, dropped) = (&*self.directory, Some((catalogue, &changed.name)));
         let plan = Plan { directory, id: changed.id, created: entry.slot, image, replaces: None, dropped };
         let Some(id) = changed.replaced else { return plan.install().map_err(ApplyError::Install) };
+        if changed.made && database::path(directory, changed.id).exists() && !database::path(directory, id).exists() {
+            // Only the catalogue has lost this entry: the new file is complete, and the old one was deleted afterwards.
+            return Ok(());
+        }
         let opened = match self.damage.take() {
             Some(problem) => Err(DatabaseError::Damaged(problem)),
-            None => Database::open(&database::path(directory, id), id),
+            None => self.watermarks.open_writer(id),
         };
         let done = opened.map_err(ApplyError::from).and_then(|replaced| {
             let done = if changed.made {

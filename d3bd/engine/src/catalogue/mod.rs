@@ -39,7 +39,9 @@ use crate::entry::Entry;
 ///   with `sqlite_`.
 /// * `sqlite_d3b_mark`: everything up to `slot` is durable in every database.
 /// * `sqlite_d3b_serials`: what [`crate::catalogue::serials`] knew when the mark was written, in one row.
-/// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are damaged.
+/// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are damaged. `slot` is the durable mark
+///   at the time they were fenced.
+/// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::watermarks`].
 /// * `sqlite_d3b_dropped_requests`: rows of `sqlite_d3b_requests` of dropped databases, with the names of the databases.
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`].
 /// * `sqlite_d3b_revoked`: see [`crate::catalogue::revoked`], in one row.
@@ -78,6 +80,11 @@ const TABLES: &str = "
         id TEXT PRIMARY KEY,
         slot INTEGER NOT NULL,
         detail TEXT NOT NULL
+    ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_watermarks(
+        id TEXT PRIMARY KEY,
+        slot INTEGER NOT NULL,
+        fingerprint BLOB NOT NULL
     ) WITHOUT ROWID;
     CREATE TABLE sqlite_d3b_dropped_requests(
         name TEXT NOT NULL,
@@ -489,10 +496,18 @@ pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, 
         .collect()
 }
 
-/// Stores which databases this replica does not serve, in the open transaction.
+/// The durable mark at the time a database was fenced, if the fence is stored. Its later entries were not applied.
+pub(crate) fn fenced_at(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<Option<Slot>> {
+    let sql = "/*d3b*/SELECT slot FROM sqlite_d3b_fenced WHERE id = ?";
+    catalogue.own(sql)?.query_row([id.to_string()], |row| row.get(0).map(Slot)).optional()
+}
+
+/// Stores which databases this replica does not serve, in the open transaction. `slot` is the durable mark before the transaction.
 pub(crate) fn set_fenced(catalogue: &Database, slot: Slot, all: &BTreeMap<DatabaseId, String>) -> rusqlite::Result<()> {
-    catalogue.run_own("/*d3b*/DELETE FROM sqlite_d3b_fenced")?;
-    let mut insert = catalogue.own("/*d3b*/INSERT INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?;
+    for (id, _) in fenced(catalogue)?.iter().filter(|(id, problem)| all.get(id) != Some(problem)) {
+        catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()])?;
+    }
+    let mut insert = catalogue.own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?;
     all.iter().try_for_each(|(id, detail)| insert.execute(params![id.to_string(), slot.0, detail]).map(|_| ()))
 }
 
@@ -500,6 +515,13 @@ pub(crate) fn set_fenced(catalogue: &Database, slot: Slot, all: &BTreeMap<Databa
 pub(crate) fn exists(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<bool> {
     let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
     catalogue.own(sql)?.exists([id.to_string()])
+}
+
+/// The name of a database that was neither dropped nor replaced.
+pub(crate) fn live_name(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<Option<DatabaseName>> {
+    let sql = "/*d3b*/SELECT name FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
+    let name = catalogue.own(sql)?.query_row([id.to_string()], |row| row.get::<_, String>(0)).optional()?;
+    Ok(name.and_then(|name| DatabaseName::new(name).ok()))
 }
 
 /// Up to `limit` databases that were dropped or replaced up to a slot, and whose files may still exist.
@@ -533,6 +555,7 @@ pub(crate) fn leave_out(copy: &Connection, id: DatabaseId) -> rusqlite::Result<(
 /// Removes a dropped database whose files are deleted, in the open transaction.
 pub(crate) fn forget(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_history WHERE id = ?")?.execute([id.to_string()])?;
+    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_watermarks WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()]).map(|_| ())
 }
 

@@ -15,12 +15,15 @@ use crate::catalogue::access::{self, Refusal};
 use crate::database::Database;
 use crate::entry::Entry;
 
+/// How many refusals up to the durable mark are remembered, for the replay of a single database.
+const REFUSALS_KEPT: usize = 1024;
+
 /// What the engine knows of changes to the accounts.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Revoked {
     /// The last slot that has changed the accounts.
     pub changed: Slot,
-    /// The entries after the durable mark that were refused.
+    /// The entries that were refused: all after the durable mark, and the last ones before it.
     pub refused: BTreeMap<Slot, Refusal>,
 }
 
@@ -46,9 +49,22 @@ impl Revoked {
         Ok(refusal)
     }
 
-    /// Forgets the entries up to the new durable mark.
+    /// What [`Revoked::judge`] decided for an earlier entry.
+    pub fn recall(&self, entry: Entry<'_>) -> Option<Refusal> {
+        let has_expired = entry.author.is_some_and(|author| author.proof.has_expired(entry.time_ms));
+        if has_expired { Some(Refusal::Unknown) } else { self.refused.get(&entry.slot).copied() }
+    }
+
+    /// Whether [`Revoked::recall`] is right for all entries after a slot.
+    pub fn knows_after(&self, slot: Slot) -> bool {
+        self.refused.len() < REFUSALS_KEPT || self.refused.keys().next().is_some_and(|oldest| *oldest <= slot)
+    }
+
+    /// Forgets all but the last [`REFUSALS_KEPT`] refusals up to the new durable mark.
     pub fn forget(&mut self, mark: Slot) {
-        self.refused = self.refused.split_off(&mark.next());
+        if let Some((&oldest, _)) = self.refused.range(..=mark).nth_back(REFUSALS_KEPT - 1) {
+            self.refused = self.refused.split_off(&oldest);
+        }
     }
 
     /// Forgets the entries after a slot, because the log will have others there.

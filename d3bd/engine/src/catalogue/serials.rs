@@ -22,6 +22,9 @@ const PROCESSES_MAX: usize = 64;
 /// process that sends thousands of writes at once and loses most of them.
 const RANGES_MAX: usize = 32 * 1024;
 
+/// How many repetitions up to the durable mark are remembered, for the replay of a single database.
+const REPETITIONS_KEPT: usize = 1024;
+
 /// The serials that an engine has taken in.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Serials {
@@ -29,7 +32,7 @@ pub(crate) struct Serials {
     last: Slot,
     /// What was executed, by replica and incarnation.
     processes: BTreeMap<(ReplicaId, u64), ExecutedSerials>,
-    /// The slots after the durable mark that were repetitions. There are few.
+    /// The slots that were repetitions: all after the durable mark, and the last ones before it. There are few.
     repetitions: BTreeSet<Slot>,
 }
 
@@ -89,9 +92,21 @@ impl Serials {
         self.repetitions.split_off(&last.next());
     }
 
-    /// Forgets which entries up to the new durable mark were repetitions.
+    /// Forgets all but the last [`REPETITIONS_KEPT`] repetitions up to the new durable mark.
     pub fn forget_repetitions(&mut self, mark: Slot) {
-        self.repetitions = self.repetitions.split_off(&mark.next());
+        if let Some(&oldest) = self.repetitions.range(..=mark).nth_back(REPETITIONS_KEPT - 1) {
+            self.repetitions = self.repetitions.split_off(&oldest);
+        }
+    }
+
+    /// Whether an entry that was taken in earlier was a repetition.
+    pub fn was_repetition(&self, slot: Slot) -> bool {
+        self.repetitions.contains(&slot)
+    }
+
+    /// Whether [`Serials::was_repetition`] is right for all entries after a slot.
+    pub fn knows_after(&self, slot: Slot) -> bool {
+        self.repetitions.len() < REPETITIONS_KEPT || self.repetitions.first().is_some_and(|oldest| *oldest <= slot)
     }
 }
 
@@ -181,7 +196,18 @@ mod tests {
             let mut stored = Serials::decode(&serials.encode()).unwrap();
             assert_eq!(take_in(&mut stored, mark), verdicts[mark..], "after slot {mark}");
         }
-        assert!(serials.repetitions.is_empty());
+    }
+
+    #[test]
+    fn old_repetitions_are_bounded() {
+        let mut serials = Serials::default();
+        let last = Slot(REPETITIONS_KEPT as u64 + 10);
+        for slot in 1..=last.0 {
+            serials.is_repetition(Slot(slot), origin(1), Serial { number: 1, oldest: 1 });
+        }
+        serials.forget_repetitions(last);
+        assert_eq!(serials.repetitions.len(), REPETITIONS_KEPT);
+        assert!(serials.knows_after(Slot(11)) && !serials.knows_after(Slot(9)));
     }
 
     #[test]

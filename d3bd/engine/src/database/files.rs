@@ -12,7 +12,8 @@ use d3b_sqlite::vfs;
 use d3b_sqlite::wal_index::log_path;
 use rusqlite::ErrorCode;
 
-use crate::database::{self, Database};
+use crate::database;
+use crate::database::watermarks::Watermarks;
 use crate::error::{Fatal, file_failed, sqlite_failed};
 
 /// The slow part of a checkpoint, between [`Engine::begin_checkpoint`](crate::Engine::begin_checkpoint) and its end.
@@ -72,6 +73,12 @@ pub(crate) fn without_file(directory: &Path, mut databases: Vec<DatabaseId>) -> 
     Ok(databases)
 }
 
+/// Deletes the WAL of a database that is not open.
+pub(crate) fn remove_wal(path: &Path) -> io::Result<()> {
+    std::fs::remove_file(log_path(path))?;
+    path.parent().map_or(Ok(()), sync_directory)
+}
+
 /// How many databases [`newest_slot`] reads at most. A process that was killed may have left any number of them with a log.
 const NEWEST_READ_MAX: usize = 64;
 
@@ -80,7 +87,7 @@ const NEWEST_READ_MAX: usize = 64;
 ///
 /// # Errors
 /// The directory cannot be listed.
-pub(crate) fn newest_slot(directory: &Path) -> io::Result<Slot> {
+pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Result<Slot> {
     let mut written = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
@@ -96,8 +103,8 @@ pub(crate) fn newest_slot(directory: &Path) -> io::Result<Slot> {
     }
     written.sort_unstable_by(|one, other| other.cmp(one));
     let slots = written.iter().take(NEWEST_READ_MAX).filter_map(|(_, id)| {
-        let database = Database::open(&database::path(directory, *id), *id).ok()?;
-        Some(database.state.slot)
+        let (_, _, state) = watermarks.open_reader(*id).ok()?;
+        Some(state.slot)
     });
     Ok(slots.max().unwrap_or(Slot::ZERO))
 }

@@ -17,6 +17,7 @@ pub(crate) mod script;
 pub(crate) mod statement;
 pub(crate) mod transaction;
 pub(crate) mod vacuum;
+pub(crate) mod watermarks;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -35,6 +36,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
+use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 use crate::planted::{self, Planted};
 
@@ -107,6 +109,8 @@ pub(crate) struct Database {
     pub state: State,
     /// What `sqlite_d3b_state` says on disk.
     committed: State,
+    /// Told about every commit; `None` for a private copy.
+    watermarks: Option<Arc<Watermarks>>,
     /// Whether a transaction has begun that was neither committed nor rolled back by this struct.
     in_transaction: bool,
     admission: Admission,
@@ -219,6 +223,7 @@ impl Database {
             recorder,
             state,
             committed: state,
+            watermarks: None,
             in_transaction: false,
             admission: Admission::default(),
             touched_schema: false,
@@ -319,6 +324,9 @@ impl Database {
         }
         self.in_transaction = false;
         self.committed = self.state;
+        if let Some(watermarks) = &self.watermarks {
+            watermarks.raise(self.id, self.state);
+        }
         if std::mem::take(&mut self.has_long_tail) { self.trim_log() } else { Ok(()) }
     }
 

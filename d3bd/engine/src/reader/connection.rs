@@ -1,20 +1,21 @@
 //! A read-only connection, which one read uses at a time.
 
 use std::collections::HashMap;
-use std::path::Path;
 
 use d3b::{DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::limits::{self, Limited};
 use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
-use d3b_sqlite::{connection, missing};
+use d3b_sqlite::missing;
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement, ffi};
 
 use super::cancel_token::CancelToken;
 use super::quick::{QuickStatements, VALUE_BYTES_MAX};
 use crate::database::fingerprint::Fingerprint;
+use crate::database::watermarks::Watermarks;
+use crate::error::DatabaseError;
 
 /// How many prepared statements a connection caches.
 const STATEMENTS_MAX: usize = 64;
@@ -40,8 +41,8 @@ pub(super) struct ReadConnection {
 }
 
 impl ReadConnection {
-    pub fn open(path: &Path, id: DatabaseId) -> rusqlite::Result<ReadConnection> {
-        let (connection, guard) = connection::open_reader(path)?;
+    pub fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<ReadConnection, DatabaseError> {
+        let (connection, guard, _) = watermarks.open_reader(id)?;
         missing::add_collations(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         let (admission, quick, twins) = Default::default();

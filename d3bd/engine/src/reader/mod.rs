@@ -51,6 +51,7 @@ use crate::catalogue::not_found;
 use crate::database;
 use crate::database::complaint::Complaints;
 use crate::database::files::{self, fenced_rejection};
+use crate::database::watermarks::Watermarks;
 use cache::Cache;
 use connection::ReadConnection;
 use outcomes::LastOutcomes;
@@ -156,6 +157,10 @@ impl Readers {
 impl Readers {
     pub(crate) fn directory(&self) -> &Path {
         self.shared.pool.directory()
+    }
+
+    pub(crate) fn watermarks(&self) -> &Arc<Watermarks> {
+        &self.shared.pool.watermarks
     }
 
     #[must_use]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Rejection};
@@ -13,6 +13,8 @@ use rusqlite::ErrorCode;
 use super::connection::ReadConnection;
 use crate::database;
 use crate::database::files::fenced_rejection;
+use crate::database::watermarks::Watermarks;
+use crate::error::DatabaseError;
 
 /// How long an idle connection stays open.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -22,6 +24,7 @@ const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Pool {
     directory: PathBuf,
+    pub watermarks: Arc<Watermarks>,
     /// How many connections may be open, idle ones included. Each has three files open.
     connections_max: usize,
     state: Mutex<PoolState>,
@@ -53,6 +56,7 @@ impl Pool {
     pub fn new(directory: &Path, connections_max: usize) -> Pool {
         Pool {
             directory: directory.to_owned(),
+            watermarks: Arc::new(Watermarks::new(directory)),
             connections_max: connections_max.max(1),
             state: Mutex::new(PoolState {
                 idle: HashMap::default(),
@@ -142,7 +146,10 @@ impl Pool {
         if !path.exists() {
             return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped just now"));
         }
-        lease.connection = Some(ReadConnection::open(&path, id).map_err(|error| failed(&error))?);
+        lease.connection = Some(ReadConnection::open(&self.watermarks, id).map_err(|error| match error {
+            DatabaseError::Damaged(problem) => fenced_rejection(&problem),
+            DatabaseError::Failed(error) => failed(&error),
+        })?);
         Ok(lease)
     }
 

@@ -22,6 +22,8 @@ use crate::catalogue::check::rowid_name;
 use crate::database;
 use crate::database::complaint::{self, Cause};
 use crate::database::fingerprint::{Fingerprint, fold_bytes};
+use crate::database::watermarks::is_regression;
+use crate::error::DatabaseError;
 use crate::reader::Readers;
 
 /// After how many steps of SQLite's virtual machine the scrubber asks its [`ScrubPace`] whether to go on.
@@ -76,6 +78,12 @@ impl Readers {
         }
         // Replicas can only compare the same slot. If the database is busy, its older state is still checked.
         self.wait_committed(id, self.progress().reported());
+        if let Err(DatabaseError::Damaged(problem)) = self.watermarks().open_reader(id)
+            && is_regression(&problem)
+        {
+            // The engine fences it without a verdict of the driver.
+            return Scrubbed::Unread(problem);
+        }
         let (reached, complained) = (Cell::new(Slot::ZERO), Cell::new(None));
         let read = || -> rusqlite::Result<Scrubbed> {
             let (mut connection, guard) = connection::open_reader(&path)?;

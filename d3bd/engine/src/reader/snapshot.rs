@@ -96,6 +96,21 @@ impl Listed {
         SnapshotError::Damaged { database: self.id, name: self.name.clone(), problem }
     }
 
+    fn failed(&self, error: DatabaseError) -> SnapshotError {
+        match error {
+            DatabaseError::Damaged(problem) => self.damaged(problem),
+            DatabaseError::Failed(source) => SnapshotError::Sqlite { database: self.id, source },
+        }
+    }
+
+    fn not_copied(&self, error: CopyError, to: &Path) -> SnapshotError {
+        match error {
+            CopyError::Database(error) => self.failed(error),
+            CopyError::Io(source) => SnapshotError::Io { path: to.to_owned(), source },
+            CopyError::Abandoned(cause) => SnapshotError::Abandoned(cause),
+        }
+    }
+
     #[must_use]
     pub fn id(&self) -> DatabaseId {
         self.id
@@ -211,10 +226,7 @@ impl SnapshotSource {
         finish: impl FnOnce(&Connection) -> rusqlite::Result<()>,
     ) -> Result<Copied, SnapshotError> {
         let id = listed.id;
-        let failed = |error: DatabaseError| match error {
-            DatabaseError::Damaged(problem) => listed.damaged(problem),
-            DatabaseError::Failed(source) => SnapshotError::Sqlite { database: id, source },
-        };
+        let failed = |error| listed.failed(error);
         let from = database::path(&self.directory, id);
         if !from.exists() {
             return Err(listed.damaged("its file is missing".to_owned()));
@@ -223,18 +235,14 @@ impl SnapshotSource {
         guard.set(Mode::Internal);
         // In a transaction the source does not change, so SQLite never has to restart the copy.
         source.execute_batch("BEGIN").map_err(|error| failed(error.into()))?;
-        let state = database::read_state(&source, id).map_err(failed)?;
+        let state = self.readers.watermarks().check(id, &source).map_err(failed)?;
         let State { slot, fingerprint, .. } = state;
         let copied = Copied { id, name: listed.name.clone(), slot, fingerprint, written: false, damage: None };
         if known(slot) {
             return Ok(copied);
         }
         let copy = FileCopy { source: &source, to, pace, accepts_damaged: self.accepts_damaged };
-        let damage = copy.write(finish).map_err(|error| match error {
-            CopyError::Database(error) => failed(error),
-            CopyError::Io(source) => SnapshotError::Io { path: to.to_owned(), source },
-            CopyError::Abandoned(cause) => SnapshotError::Abandoned(cause),
-        })?;
+        let damage = copy.write(finish).map_err(|error| listed.not_copied(error, to))?;
         Ok(Copied { written: true, damage, ..copied })
     }
 }
@@ -249,6 +257,18 @@ impl Readers {
         let source = SnapshotSource::new(self.directory(), after, Vec::new(), self.clone(), Arc::default());
         source.copy(&Listed { id, name }, to, |_| false, pace).map(|_| ())
     }
+}
+
+/// Copies the database that `source` sees in its open transaction to a new file, and checks the structure of the copy.
+pub(crate) fn copy_connection(
+    source: &Connection,
+    id: DatabaseId,
+    name: &DatabaseName,
+    to: &Path,
+    pace: Pace<'_>,
+) -> Result<(), SnapshotError> {
+    let written = FileCopy { source, to, pace, accepts_damaged: false }.write(|_| Ok(()));
+    written.map(|_| ()).map_err(|error| Listed { id, name: name.clone() }.not_copied(error, to))
 }
 
 enum CopyError {

@@ -15,6 +15,7 @@ use crate::database::apply::{self, Execution};
 use crate::database::{self, Database, requests, script, vacuum};
 use crate::error::{ApplyError, DatabaseError};
 use crate::planted::{self, Planted};
+use crate::reader::Readers;
 
 /// The most results of one job. Then other databases have their turn.
 const RESULTS_MAX: usize = 1024;
@@ -27,6 +28,7 @@ pub(crate) const ANSWER_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 <
 pub struct Job {
     pub(crate) id: DatabaseId,
     directory: Arc<Path>,
+    readers: Readers,
     pub(super) backlog: Backlog,
     ending: Ending,
     is_slow: Arc<AtomicBool>,
@@ -69,6 +71,7 @@ impl Job {
     pub(super) fn new(
         id: DatabaseId,
         directory: Arc<Path>,
+        readers: Readers,
         backlog: Backlog,
         ending: Ending,
         is_slow: Arc<AtomicBool>,
@@ -77,6 +80,7 @@ impl Job {
         Job {
             id,
             directory,
+            readers,
             backlog,
             ending,
             is_slow,
@@ -166,7 +170,7 @@ impl Job {
         let database = match self.backlog.database.take() {
             Some(database) => database,
             None => {
-                let database = Database::open(&self.path(), self.id)?;
+                let database = self.readers.watermarks().open_writer(self.id)?;
                 database.guard.set_slice(&self.slice);
                 Box::new(database)
             }

@@ -13,6 +13,7 @@
 
 pub(crate) mod job;
 pub(crate) mod record;
+pub(crate) mod replay;
 pub(crate) mod router;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -270,7 +271,7 @@ impl Scheduler {
         self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
         let (is_slow, slice) = (Arc::clone(&record.is_slow), Arc::clone(&record.slice));
         let backlog = self.change(id, DatabaseRecord::lend);
-        Job::new(id, Arc::clone(&self.directory), backlog, ending, is_slow, slice)
+        Job::new(id, Arc::clone(&self.directory), self.readers.clone(), backlog, ending, is_slow, slice)
     }
 
     /// Makes the jobs that are out end soon and roll back.

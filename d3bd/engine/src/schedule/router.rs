@@ -5,6 +5,8 @@
 //! database waits until that one has committed its entries. No other database is waited for. Only an entry that may concern any
 //! database, such as a change of the accounts, holds up all later ones until the catalogue has come to it.
 
+use std::sync::Arc;
+
 use d3b::entry::{Applied, ChosenEntry};
 use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot, command};
 use foldhash::HashMap;
@@ -101,7 +103,8 @@ impl Router {
             // No entry for this name is resolved until the job has ended.
             self.names.remove(self.planned.as_ref().map_or(&subject, |planned| &planned.name));
             let damage = self.planned.as_ref().and_then(|planned| scheduler.fenced.get(&planned.replaced?)).cloned();
-            let work = CatalogueWork::new(&scheduler.directory, self.revoked.clone(), self.planned.is_some(), damage);
+            let watermarks = Arc::clone(scheduler.readers.watermarks());
+            let work = CatalogueWork::new(&scheduler.directory, watermarks, self.revoked.clone(), self.planned.is_some(), damage);
             let mut job = scheduler.start(id, Ending::Commit);
             job.catalogue = Some(Box::new(work));
             return Ok(Some(job));

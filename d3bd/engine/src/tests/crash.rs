@@ -44,7 +44,7 @@ pub(super) fn content(lab: &Lab) -> Vec<String> {
             .unwrap()
             .map(Result::unwrap)
             .collect();
-        tables.retain(|table| table != "sqlite_d3b_mark" && table != "sqlite_d3b_history");
+        tables.retain(|table| !["sqlite_d3b_mark", "sqlite_d3b_history", "sqlite_d3b_watermarks"].contains(&&**table));
         tables.push("sqlite_schema".to_owned());
         for table in tables {
             all.extend(rows_of(&connection, &table).into_iter().map(|row| format!("{file} {table} {row}")));

@@ -39,6 +39,7 @@ mod transactions;
 mod vacuum;
 mod vectors;
 mod voided;
+mod watermarks;
 
 use std::collections::HashMap;
 use std::fs;

@@ -5,6 +5,7 @@ mod checkpoints;
 pub(crate) mod marks;
 pub(crate) mod missing_files;
 mod pool;
+mod replay;
 mod sweep;
 pub(crate) mod watchdog;
 
@@ -40,6 +41,7 @@ use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
 use d3b_driver::{ApplyReport, DriverStatus, Event, Process, Retention};
 use marks::Marks;
 use missing_files::MissingFiles;
+use replay::Replays;
 use sweep::Sweeps;
 
 /// How many bytes of entries are read from the log at once.
@@ -186,6 +188,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         missing_files: MissingFiles::new(),
         closed: now,
         sweeps: Sweeps::new(),
+        replays: Replays::default(),
     };
     let run = move || pool::run(applier, inbox).into_iter().for_each(Applier::finish);
     Ok((work, std::thread::Builder::new().name("d3bd-apply-pool".to_owned()).spawn(run)?))
@@ -217,6 +220,7 @@ struct Applier {
     /// When unused databases were last closed.
     closed: Instant,
     sweeps: Sweeps,
+    replays: Replays,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -463,6 +467,7 @@ impl Applier {
         while let Ok((database, problem)) = self.parts.damages.try_recv() {
             self.parts.engine.set_damaged(database, problem)?;
         }
+        self.replays.poll(&mut self.parts, &self.waker)?;
         while self.checkpoints.takes_requests()
             && let Ok(request) = self.parts.requests.try_recv()
         {

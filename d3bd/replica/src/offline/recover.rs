@@ -29,6 +29,9 @@ pub enum RecoverError {
         /// The last slot of the log.
         last: Slot,
     },
+    /// The catalogue needs entries that the log no longer has.
+    #[error("this replica cannot be used: {0} (hint: use another survivor, or restore a backup)")]
+    Regressed(String),
     /// There is no terminal to ask the operator.
     #[error(
         "this gives up the data that only the lost replicas have, and no terminal can confirm that (hint: --yes does)"
@@ -62,6 +65,9 @@ pub fn recover(data_dir: &Path, mut asking: Asking<'_>) -> Result<(), RecoverErr
     let mut survivor = Survivor::open(data_dir)?;
     let mut engine = Engine::open(&data_dir.join("databases"), d3b_engine::Options::default())?;
     let applied = engine.resume_after();
+    if let Some(reason) = quarantine::catalogue_regression(applied, survivor.base) {
+        return Err(RecoverError::Regressed(reason));
+    }
     let newest = engine.newest_slot()?;
     // The new cluster will choose other entries for the slots that the log does not have. A database that is already
     // beyond them would skip these entries.

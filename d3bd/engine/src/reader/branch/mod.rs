@@ -7,7 +7,6 @@
 mod pages;
 mod vfs;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +24,8 @@ use d3b_sqlite::{connection, text};
 use crate::Readers;
 use crate::database::files::fenced_rejection;
 use crate::database::transaction;
-use crate::database::{self, Database};
+use crate::database::Database;
+use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 use crate::reader::{Inspection, failed, timed_out};
 use pages::Pages;
@@ -94,8 +94,7 @@ impl Readers {
         execution: u32,
     ) -> Result<Branch, Rejection> {
         let id = self.check_branches(db)?;
-        let path = database::path(self.directory(), id);
-        let open = open(&path, id, foreign_keys).and_then(|mut database| {
+        let open = open(self.watermarks(), id, foreign_keys).and_then(|mut database| {
             database.set_counters(counters)?;
             Ok(database)
         });
@@ -111,8 +110,8 @@ impl Readers {
     }
 }
 
-fn open(path: &Path, id: DatabaseId, foreign_keys: bool) -> Result<Database, DatabaseError> {
-    let (snapshot, _guard) = connection::open_reader(path)?;
+fn open(watermarks: &Watermarks, id: DatabaseId, foreign_keys: bool) -> Result<Database, DatabaseError> {
+    let (snapshot, _guard, _) = watermarks.open_reader(id)?;
     // The snapshot is taken by the first read.
     snapshot.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
     let pages = Pages::new(snapshot)?;

@@ -1,0 +1,258 @@
+//! Detects database files that have lost committed entries.
+//!
+//! SQLite's recovery silently drops everything after a corrupt WAL frame, and a deleted WAL or an old copy of the file looks
+//! like any other database. So each database has a watermark: the last state that this replica is known to have committed. Every
+//! new connection is checked against it. A file that opens below its watermark has *regressed*: it serves nothing until it is
+//! replayed from the log or repaired from a peer.
+//!
+//! A commit raises the watermark in memory. A checkpoint stores the watermarks of the databases that it has synced in the
+//! catalogue, in the same transaction as the durable mark. They are loaded on first use, so idle databases cost nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use d3b::{DatabaseId, Slot};
+use d3b_sqlite::connection;
+use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::wal_index::log_path;
+use foldhash::HashMap;
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::database::fingerprint::Fingerprint;
+use crate::database::{self, Database, State};
+use crate::error::DatabaseError;
+
+/// Maximum number of stored watermarks that are cached.
+const CACHED_MAX: usize = 32 * 1024;
+
+/// Prefix of the reason for which a regressed database is fenced. The reason is stored, so it identifies such a database after a
+/// restart too.
+const REGRESSED: &str = "its file has lost committed entries";
+
+/// Whether a database was fenced because its file has regressed.
+pub(crate) fn is_regression(problem: &str) -> bool {
+    problem.starts_with(REGRESSED)
+}
+
+/// A committed state of a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Watermark {
+    pub slot: Slot,
+    pub fingerprint: Fingerprint,
+}
+
+impl From<State> for Watermark {
+    fn from(state: State) -> Watermark {
+        Watermark { slot: state.slot, fingerprint: state.fingerprint }
+    }
+}
+
+/// The watermarks of all databases in a directory, shared by the writer and the readers.
+pub(crate) struct Watermarks {
+    directory: PathBuf,
+    /// Loads stored watermarks. It is not from the read pool, whose connections are checked while they hold a permit.
+    catalogue: Mutex<Option<(Connection, Guard)>>,
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// Watermarks that the catalogue does not have yet. They take precedence over `cached`.
+    unsaved: HashMap<DatabaseId, Watermark>,
+    /// Watermarks that can be loaded again; `None` for a database without one.
+    cached: HashMap<DatabaseId, Option<Watermark>>,
+    /// The states that the running checkpoint makes durable.
+    syncing: BTreeMap<DatabaseId, Watermark>,
+    /// Durable states, to be stored with the next durable mark.
+    synced: BTreeMap<DatabaseId, Watermark>,
+    /// Databases that failed a check since the engine last asked.
+    regressed: BTreeSet<DatabaseId>,
+}
+
+impl Watermarks {
+    pub fn new(directory: &Path) -> Watermarks {
+        Watermarks { directory: directory.to_owned(), catalogue: Mutex::default(), table: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens a database for writing. Its commits raise the watermark.
+    pub fn open_writer(self: &Arc<Self>, id: DatabaseId) -> Result<Database, DatabaseError> {
+        let watermark = self.get(id)?;
+        let mut database = Database::open(&database::path(&self.directory, id), id)?;
+        if let Err(error) = self.compare(id, watermark, database.state) {
+            // A checkpoint of the truncated WAL could overwrite newer pages.
+            database.close_quickly();
+            return Err(error);
+        }
+        self.raise(id, database.state);
+        database.watermarks = Some(Arc::clone(self));
+        Ok(database)
+    }
+
+    /// Opens a read-only connection. Returns it with the state of the database.
+    pub fn open_reader(&self, id: DatabaseId) -> Result<(Connection, Guard, State), DatabaseError> {
+        let (connection, guard) = connection::open_reader(&database::path(&self.directory, id))?;
+        guard.set(Mode::Internal);
+        let state = self.check(id, &connection)?;
+        Ok((connection, guard, state))
+    }
+
+    /// Reads the state of a database on a connection that has no snapshot yet, and checks that it has not regressed.
+    pub fn check(&self, id: DatabaseId, connection: &Connection) -> Result<State, DatabaseError> {
+        // In this order, a concurrent commit cannot look like a regression.
+        let watermark = self.get(id)?;
+        let state = database::read_state(connection, id)?;
+        self.compare(id, watermark, state).map(|()| state)
+    }
+
+    fn compare(&self, id: DatabaseId, watermark: Option<Watermark>, state: State) -> Result<(), DatabaseError> {
+        let Some(Watermark { slot, .. }) = watermark.filter(|watermark| state.slot < watermark.slot) else {
+            return Ok(());
+        };
+        self.lock().regressed.insert(id);
+        Err(DatabaseError::Damaged(format!(
+            "{REGRESSED}: it opens at slot {}, but had reached slot {slot} (a corrupt or deleted WAL, or an old copy)",
+            state.slot
+        )))
+    }
+
+    /// The watermark of a database; `None` if nothing is known about it.
+    pub fn get(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
+        let known = |table: &Table| table.unsaved.get(&id).copied().map(Some).or(table.cached.get(&id).copied());
+        if let Some(known) = known(&self.lock()) {
+            return Ok(known);
+        }
+        // WAL frames after the stored watermark may already have been checkpointed into the main file.
+        let checkpointed = main_file_state(&database::path(&self.directory, id), id).map(Watermark::from);
+        let loaded = checkpointed.into_iter().chain(self.load(id)?).max_by_key(|watermark| watermark.slot);
+        let mut table = self.lock();
+        Ok(known(&table).unwrap_or_else(|| {
+            table.cache(id, loaded);
+            loaded
+        }))
+    }
+
+    fn load(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
+        let mut catalogue = self.catalogue.lock().unwrap_or_else(PoisonError::into_inner);
+        let (connection, guard) = match catalogue.take() {
+            Some(open) => open,
+            None => {
+                let path = database::path(&self.directory, DatabaseId::catalogue());
+                // The scratch directory of a replay has no catalogue.
+                if !path.exists() {
+                    return Ok(None);
+                }
+                connection::open_reader(&path)?
+            }
+        };
+        guard.set(Mode::Internal);
+        let stored = connection
+            .prepare_cached("/*d3b*/SELECT slot, fingerprint FROM sqlite_d3b_watermarks WHERE id = ?")?
+            .query_row([id.to_string()], |row| Ok(Watermark { slot: Slot(row.get(0)?), fingerprint: row.get(1)? }))
+            .optional()?;
+        *catalogue = Some((connection, guard));
+        Ok(stored)
+    }
+
+    /// Records a commit.
+    pub fn raise(&self, id: DatabaseId, state: State) {
+        self.lock().unsaved.insert(id, state.into());
+    }
+
+    /// Records that a durable copy has replaced the file. The copy may be at an earlier slot, if the engine has yet to queue the
+    /// entries in between.
+    pub fn reset(&self, id: DatabaseId, state: State) {
+        let mut table = self.lock();
+        table.syncing.remove(&id);
+        table.unsaved.insert(id, state.into());
+        table.synced.insert(id, state.into());
+    }
+
+    /// Forgets a dropped database.
+    pub fn forget(&self, id: DatabaseId) {
+        let mut table = self.lock();
+        table.unsaved.remove(&id);
+        table.cached.remove(&id);
+        table.syncing.remove(&id);
+        table.synced.remove(&id);
+    }
+
+    /// The databases that failed a check since the last call.
+    pub fn take_regressed(&self) -> BTreeSet<DatabaseId> {
+        std::mem::take(&mut self.lock().regressed)
+    }
+
+    /// A checkpoint is about to sync these databases.
+    pub fn begin_sync(&self, databases: impl Iterator<Item = DatabaseId>) {
+        let mut table = self.lock();
+        table.syncing = databases.filter_map(|id| Some((id, *table.unsaved.get(&id)?))).collect();
+    }
+
+    /// The checkpoint has synced them.
+    pub fn end_sync(&self) {
+        let Table { syncing, synced, .. } = &mut *self.lock();
+        synced.append(syncing);
+    }
+
+    /// Stores the durable watermarks in the catalogue's open transaction. Call [`Watermarks::stored`] after the commit.
+    pub fn store(&self, catalogue: &Database) -> rusqlite::Result<()> {
+        let synced = self.lock().synced.clone();
+        let mut insert =
+            catalogue.own("/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_watermarks(id, slot, fingerprint) VALUES(?, ?, ?)")?;
+        for (id, watermark) in synced {
+            insert.execute(params![id.to_string(), watermark.slot.0, watermark.fingerprint])?;
+        }
+        Ok(())
+    }
+
+    pub fn stored(&self) {
+        let mut table = self.lock();
+        for (id, watermark) in std::mem::take(&mut table.synced) {
+            if table.unsaved.get(&id) == Some(&watermark) {
+                table.unsaved.remove(&id);
+                table.cache(id, Some(watermark));
+            }
+        }
+    }
+}
+
+impl Table {
+    fn cache(&mut self, id: DatabaseId, watermark: Option<Watermark>) {
+        if self.cached.len() >= CACHED_MAX {
+            self.cached.clear();
+        }
+        self.cached.insert(id, watermark);
+    }
+}
+
+fn has_wal(path: &Path) -> bool {
+    log_path(path).metadata().is_ok_and(|wal| wal.len() > 0)
+}
+
+/// The state in the main file of a database that has a WAL, ignoring the WAL. `None` if it cannot be read, which is normal after a
+/// partial checkpoint.
+pub(crate) fn main_file_state(path: &Path, id: DatabaseId) -> Option<State> {
+    let connection = has_wal(path).then(|| connection::open_immutable(path))?.ok()?;
+    database::read_state(&connection, id).ok()
+}
+
+/// Whether the catalogue's WAL recovers to an older state than its main file has. Every checkpoint copies the whole WAL into the main
+/// file, so the surviving frames of a truncated WAL would mix old pages with new ones. The catalogue must not be open.
+pub(crate) fn is_catalogue_wal_outdated(path: &Path) -> bool {
+    let position = |connection: Connection| {
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        let sql = "SELECT state.slot, mark.slot FROM sqlite_d3b_state AS state, sqlite_d3b_mark AS mark";
+        connection.query_row(sql, [], |row| Ok((row.get::<_, u64>(0)?, row.get::<_, u64>(1)?)))
+    };
+    let compare = || -> rusqlite::Result<bool> {
+        let main_file = position(connection::open_immutable(path)?)?;
+        let (connection, _guard) = connection::open_reader(path)?;
+        Ok(position(connection)? < main_file)
+    };
+    has_wal(path) && compare().unwrap_or(false)
+}

@@ -1,0 +1,259 @@
+//! Rebuilds a [regressed](crate::database::watermarks) database from this replica's log.
+//!
+//! A replay is a repair whose copy is made locally: it copies what is left of the database into a scratch directory, applies the
+//! database's entries to that copy with a private scheduler, and hands the result to
+//! [`Engine::end_repair`](crate::Engine::end_repair). The original is untouched until then.
+//!
+//! The log may begin after the slot of the file. The fingerprint covers every entry, so reaching the watermark's fingerprint proves
+//! that none was missing up to there.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use d3b::entry::ChosenEntry;
+use d3b::{DatabaseId, DatabaseName, Slot, command};
+use d3b_sqlite::connection;
+use d3b_sqlite::guard::Mode;
+
+use super::Scheduler;
+use super::record::QueuedEntry;
+use super::router::Router;
+use crate::catalogue::revoked::Revoked;
+use crate::catalogue::serials::Serials;
+use crate::catalogue::{self, install};
+use crate::database::files::sync_directory;
+use crate::database::watermarks::{Watermark, main_file_state};
+use crate::database::{self, State};
+use crate::error::{DatabaseError, Fatal};
+use crate::reader::Readers;
+use crate::reader::snapshot::{self, Pace, SnapshotError};
+use crate::{Blobs, Options};
+
+/// Prefix of the scratch directories, which are inside the database directory.
+const SCRATCH: &str = "replay-";
+
+/// Extension of a finished copy in its scratch directory.
+const FINISHED: &str = "finished";
+
+/// Makes scratch directories unique. The replay of a replica that restarts in the same process may still be running.
+static REPLAYS: AtomicU64 = AtomicU64::new(0);
+
+/// Why a database could not be replayed. It stays out of service.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplayError {
+    #[error("the log no longer has the entries after slot {0}")]
+    Compacted(Slot),
+    #[error("the replay does not reproduce the fingerprint recorded at slot {0}")]
+    Mismatch(Slot),
+    #[error("slot {0} cannot be applied: its script is gone, the disk is full, or the copy is corrupt")]
+    Incomplete(Slot),
+    #[error("the database is corrupt: {0}")]
+    Corrupt(String),
+    #[error(transparent)]
+    Copy(#[from] SnapshotError),
+    #[error(transparent)]
+    Apply(#[from] Fatal),
+    #[error(transparent)]
+    Sqlite(#[from] rusqlite::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<DatabaseError> for ReplayError {
+    fn from(error: DatabaseError) -> ReplayError {
+        match error {
+            DatabaseError::Damaged(problem) => ReplayError::Corrupt(problem),
+            DatabaseError::Failed(error) => ReplayError::Sqlite(error),
+        }
+    }
+}
+
+/// The replay of one database, see [`Engine::begin_replay`](crate::Engine::begin_replay). Call [`Replay::start`], then
+/// [`Replay::apply`] with every entry up to [`Replay::last`], then [`Replay::finish`]. All of them block, and need a stack of
+/// [`STACK_BYTES`](crate::STACK_BYTES). Dropping it deletes the scratch directory.
+pub struct Replay {
+    id: DatabaseId,
+    name: DatabaseName,
+    original: PathBuf,
+    scratch: PathBuf,
+    last: Slot,
+    watermark: Watermark,
+    /// Entries after this slot may concern the database although the watermark does not cover them.
+    unverified_after: Slot,
+    is_verified: bool,
+    serials: Serials,
+    revoked: Revoked,
+    /// `None` when the copy is finished.
+    scheduler: Option<Scheduler>,
+}
+
+impl std::fmt::Debug for Replay {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Replay").field("database", &self.id).field("last", &self.last).finish_non_exhaustive()
+    }
+}
+
+impl Replay {
+    /// Plans a replay up to `last`, the last entry that the router has seen. Returns `None` if that is not possible now.
+    pub(crate) fn new(
+        id: DatabaseId,
+        last: Slot,
+        durable: Slot,
+        router: &Router,
+        scheduler: &Scheduler,
+    ) -> rusqlite::Result<Option<Replay>> {
+        // An entry that waits in the catalogue's queue may yet give the name to another database.
+        if scheduler.record(DatabaseId::catalogue()).is_some_and(|record| record.first().is_some()) {
+            return Ok(None);
+        }
+        let name = catalogue::live_name(&router.catalogue, id)?;
+        let (Some(name), Some(watermark)) = (name, scheduler.readers.watermarks().get(id)?) else { return Ok(None) };
+        let fenced_at = catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(durable);
+        let scratch = scheduler.directory.join(format!("{SCRATCH}{}", REPLAYS.fetch_add(1, Ordering::Relaxed)));
+        let options = Options { open_entries_max: 0, defers_on: None, ..scheduler.options };
+        Ok(Some(Replay {
+            id,
+            name,
+            original: database::path(&scheduler.directory, id),
+            last,
+            watermark,
+            unverified_after: watermark.slot.max(fenced_at),
+            is_verified: false,
+            serials: router.serials.clone(),
+            revoked: router.revoked.clone(),
+            scheduler: Some(Scheduler::new(&scratch, options, Readers::new(&scratch, 1))),
+            scratch,
+        }))
+    }
+
+    /// The last slot to replay, and the `after` of [`Engine::end_repair`](crate::Engine::end_repair).
+    #[must_use]
+    pub fn last(&self) -> Slot {
+        self.last
+    }
+
+    /// Copies what is left of the database. `log_base` is the first slot in the log. Returns the first slot to apply.
+    ///
+    /// # Errors
+    /// Needed entries are no longer in the log, or the file cannot be copied.
+    pub fn start(&mut self, log_base: Slot, pace: Pace<'_>) -> Result<Slot, ReplayError> {
+        let after = self.unverified_after;
+        if log_base > after.next() || !self.serials.knows_after(after) || !self.revoked.knows_after(after) {
+            return Err(ReplayError::Compacted(after));
+        }
+        let (mut source, guard) = connection::open_reader(&self.original)?;
+        guard.set(Mode::Internal);
+        let recovered = database::read_state(&source, self.id)?;
+        if main_file_state(&self.original, self.id).is_some_and(|main_file| main_file.slot > recovered.slot) {
+            // The WAL was checkpointed before it was truncated. Its surviving frames would mix old pages with new ones.
+            source = connection::open_immutable(&self.original)?;
+        }
+        source.execute_batch("BEGIN")?;
+        let state @ State { slot, .. } = database::read_state(&source, self.id)?;
+        self.is_verified = slot > self.watermark.slot || Watermark::from(state) == self.watermark;
+        if !self.is_verified && log_base > self.watermark.slot {
+            return Err(ReplayError::Compacted(slot));
+        }
+        fs::create_dir(&self.scratch)?;
+        snapshot::copy_connection(&source, self.id, &self.name, &database::path(&self.scratch, self.id), pace)?;
+        Ok(slot.next().max(log_base))
+    }
+
+    /// Applies those of the next entries of the log that concern the database.
+    ///
+    /// # Errors
+    /// An entry cannot be applied.
+    ///
+    /// # Panics
+    /// The replay is finished.
+    pub fn apply<'a>(
+        &mut self,
+        entries: impl IntoIterator<Item = ChosenEntry<'a>>,
+        blobs: &dyn Blobs,
+    ) -> Result<(), ReplayError> {
+        let scheduler = self.scheduler.as_mut().expect("the replay is not finished");
+        let mut last = None;
+        for chosen in entries {
+            let Some(Ok(command)) = chosen.command.map(command::decode) else { continue };
+            if command.keyed.operation.database() != self.name || self.serials.was_repetition(chosen.slot) {
+                continue;
+            }
+            let mut entry = QueuedEntry::new(&chosen, command);
+            entry.database = Some(self.id);
+            entry.refusal = self.revoked.recall(entry.entry());
+            scheduler.push(self.id, entry);
+            last = Some(chosen.slot);
+        }
+        let Some(last) = last else { return Ok(()) };
+        while let Some(mut job) = scheduler.next_job() {
+            job.run(blobs);
+            scheduler.end(job)?;
+            let results = scheduler.publish(last);
+            let at_watermark = results.iter().find(|applied| applied.slot == self.watermark.slot);
+            self.is_verified |= at_watermark.is_some_and(|it| it.fingerprint == Some(self.watermark.fingerprint.0));
+        }
+        if let Some(problem) = scheduler.fenced.get(&self.id) {
+            return Err(ReplayError::Corrupt(problem.clone()));
+        }
+        let committed = scheduler.committed(last, |_, _| true);
+        if committed < last { Err(ReplayError::Incomplete(committed.next())) } else { Ok(()) }
+    }
+
+    /// Makes the copy durable, and returns its path. The path is valid until the replay is dropped.
+    ///
+    /// # Errors
+    /// The replay has not reproduced the watermark, or the copy cannot be written.
+    pub fn finish(&mut self) -> Result<PathBuf, ReplayError> {
+        if !self.is_verified {
+            return Err(ReplayError::Mismatch(self.watermark.slot));
+        }
+        self.scheduler = None;
+        let copy = database::path(&self.scratch, self.id);
+        let (connection, guard) = connection::open_writer(&copy)?;
+        guard.set(Mode::Internal);
+        if connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
+            return Err(io::Error::other("the WAL of the copy is still in use").into());
+        }
+        connection.close().map_err(|(_, error)| error)?;
+        File::open(&copy)?.sync_all()?;
+        let finished = copy.with_extension(FINISHED);
+        fs::rename(&copy, &finished)?;
+        self.scratch.ancestors().take(2).try_for_each(sync_directory)?;
+        Ok(finished)
+    }
+}
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        self.scheduler = None;
+        // Without the original, the copy is all there is, and the next start moves it into place. That start also removes
+        // whatever cannot be removed now.
+        if self.original.exists() || !database::path(&self.scratch, self.id).with_extension(FINISHED).exists() {
+            let _ = fs::remove_dir_all(&self.scratch);
+        }
+    }
+}
+
+/// Removes the scratch directories of earlier processes. If one crashed between removing the original and moving the finished copy into
+/// place, completes that first.
+pub(crate) fn recover(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let scratch = entry?;
+        if !scratch.file_name().to_string_lossy().starts_with(SCRATCH) {
+            continue;
+        }
+        for file in fs::read_dir(scratch.path())? {
+            let file = file?;
+            let original = directory.join(file.file_name()).with_extension("sqlite3");
+            if file.path().extension().is_some_and(|extension| extension == FINISHED) && !original.exists() {
+                install::remove(&original)?;
+                fs::rename(file.path(), &original)?;
+                sync_directory(directory)?;
+            }
+        }
+        fs::remove_dir_all(scratch.path())?;
+    }
+    Ok(())
+}

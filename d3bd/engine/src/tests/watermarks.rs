@@ -1,0 +1,212 @@
+//! Database files that lose committed entries: a truncated or deleted WAL, or an old copy of the file.
+
+use d3b::Counters;
+use d3b_sqlite::wal_index::log_path;
+
+use super::*;
+use crate::scrub::{ScrubPace, Scrubbed};
+use crate::{ReplayError, SnapshotError};
+
+const ROWS: i64 = 20;
+const INSERT: &[&str] = &["INSERT INTO t VALUES(random())"];
+
+/// The database `shop` with [`ROWS`] rows, one commit each, all in its WAL and covered by a checkpoint.
+fn filled() -> (Lab, DatabaseId, PathBuf) {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    let id = lab.id("shop");
+    let path = crate::database::path(&lab.databases(), id);
+    // An open database keeps a short WAL.
+    (0..ROWS).for_each(|_| drop(lab.one(sql("shop", INSERT))));
+    lab.engine().checkpoint().unwrap();
+    (lab, id, path)
+}
+
+/// Restarts as after `kill -9`. `damage` changes the copy of a file in between.
+fn crash(lab: &mut Lab, path: &Path, damage: impl FnOnce(&Path)) {
+    let copy = TempDir::new().unwrap();
+    copy_directory(&lab.databases(), copy.path());
+    damage(&copy.path().join(path.file_name().unwrap()));
+    lab.restart_from(copy.path());
+}
+
+/// Flips a bit in the middle of the WAL.
+fn truncate_wal(path: &Path) {
+    let mut wal = fs::read(log_path(path)).unwrap();
+    let middle = wal.len() / 2;
+    wal[middle] ^= 1;
+    fs::write(log_path(path), wal).unwrap();
+}
+
+fn delete_wal(path: &Path) {
+    fs::remove_file(log_path(path)).unwrap();
+}
+
+/// Replays a database from a log that begins at `base`.
+pub(super) fn replay(lab: &mut Lab, id: DatabaseId, base: u64) -> Result<(), ReplayError> {
+    assert_eq!(lab.engine().fence_regressed().unwrap(), [id]);
+    let mut replay = lab.engine().begin_replay(id).unwrap().unwrap();
+    let copy = replay.start(Slot(base), &mut |_| Ok(())).and_then(|first| {
+        replay.apply(lab.log.iter().filter(|entry| entry.slot >= first).map(Entry::borrow), &lab.files)?;
+        replay.finish()
+    });
+    let repaired = lab.engine().end_repair(id, replay.last(), copy.as_deref().ok()).unwrap();
+    assert_eq!(repaired.is_some(), copy.is_ok());
+    copy.map(|_| ())
+}
+
+/// Deletes the WAL of `shop` after a checkpoint, and replays the database.
+pub(super) fn lose_wal_and_replay(lab: &mut Lab) {
+    let id = lab.id("shop");
+    lab.engine().checkpoint().unwrap();
+    let (path, before) = (crate::database::path(&lab.databases(), id), lab.fingerprints());
+    crash(lab, &path, delete_wal);
+    check_unreadable(lab);
+    replay(lab, id, 1).unwrap();
+    assert_eq!(lab.fingerprints(), before);
+}
+
+#[track_caller]
+fn check_unreadable(lab: &mut Lab) {
+    let read = lab.engine().readers().batch(&name("shop"), &[statement("SELECT count(*) FROM t", vec![])], &soon());
+    assert_eq!(read.unwrap_err().code, Code::DatabaseFenced);
+}
+
+#[track_caller]
+fn check_healed(lab: &mut Lab, rows: i64) {
+    assert!(lab.engine().damaged().is_empty());
+    assert_eq!(count(lab), Value::Integer(rows));
+    assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+}
+
+#[test]
+fn a_regressed_file_serves_nothing() {
+    struct Unpaced;
+    impl ScrubPace for Unpaced {
+        fn read(&self, _: u64) -> bool {
+            true
+        }
+    }
+    for damage in [truncate_wal, delete_wal] {
+        let (mut lab, id, path) = filled();
+        crash(&mut lab, &path, damage);
+        let (readers, db, to) = (lab.engine().readers(), name("shop"), lab.directory.path().join("copy"));
+        check_unreadable(&mut lab);
+        assert_eq!(readers.export(&db, &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
+        let branch = readers.branch(&db, true, Counters::default(), EXECUTION);
+        assert_eq!(branch.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
+        let copied = readers.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
+        assert!(matches!(copied, Err(SnapshotError::Damaged { .. })), "{copied:?}");
+        assert!(matches!(readers.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Unread(_)));
+        assert_eq!(readers.chains(Some(vec![id])), Some(vec![(id, d3b::entry::ChainRead::Unserved)]));
+        check_code(&lab.one(sql("shop", INSERT)), Code::DatabaseFenced);
+        readers.serve_remains(id);
+        check_unreadable(&mut lab);
+        results(&lab.one(sql("other", INSERT)));
+    }
+}
+
+#[test]
+fn replay_includes_the_entries_that_arrived_while_fenced() {
+    let (mut lab, id, path) = filled();
+    crash(&mut lab, &path, truncate_wal);
+    check_code(&lab.one(sql("shop", INSERT)), Code::DatabaseFenced);
+    lab.one(sql("other", INSERT));
+    lab.engine().checkpoint().unwrap();
+    lab.restart();
+    let unverified = lab.log.len() as u64 - 1;
+    assert!(matches!(replay(&mut lab, id, unverified + 1), Err(ReplayError::Compacted(_))));
+    replay(&mut lab, id, 1).unwrap();
+    lab.restart();
+    check_healed(&mut lab, ROWS + 1);
+}
+
+#[test]
+fn replay_from_a_log_that_lacks_entries_is_refused() {
+    let (mut lab, id, path) = filled();
+    crash(&mut lab, &path, truncate_wal);
+    check_unreadable(&mut lab);
+    let base = lab.log.len() as u64 - 2;
+    assert!(matches!(replay(&mut lab, id, base), Err(ReplayError::Mismatch(_))));
+    check_unreadable(&mut lab);
+}
+
+#[test]
+fn replay_skips_repetitions_from_before_the_checkpoint() {
+    let (mut lab, ..) = filled();
+    for number in [1, 1, 2, 1] {
+        lab.append_numbered(number, 1, sql("shop", INSERT));
+    }
+    lab.catch_up(1);
+    lose_wal_and_replay(&mut lab);
+    check_healed(&mut lab, ROWS + 2);
+}
+
+#[test]
+fn a_wal_that_is_truncated_after_its_checkpoint_is_ignored() {
+    let (mut lab, id, path) = filled();
+    // These are after the stored watermark, and only the last one changes the page of `late`.
+    lab.one(sql("shop", &["CREATE TABLE late(n)", "INSERT INTO late VALUES(0)"]));
+    (0..3 * ROWS).for_each(|_| drop(lab.one(sql("shop", INSERT))));
+    lab.one(sql("shop", &["UPDATE late SET n = n + 1"]));
+    lab.engine().readers().fold_log(&name("shop")).unwrap();
+    crash(&mut lab, &path, truncate_wal);
+    lab.catch_up(100);
+    replay(&mut lab, id, 1).unwrap();
+    assert_eq!(lab.value("shop", "SELECT n FROM late"), Value::Integer(1));
+    check_healed(&mut lab, 4 * ROWS);
+}
+
+#[test]
+fn a_regression_is_detected_when_a_closed_database_is_reopened() {
+    for by_writer in [false, true] {
+        let (mut lab, id, path) = filled();
+        // No checkpoint covers this entry.
+        let wal = fs::read(log_path(&path)).unwrap();
+        lab.one(sql("shop", INSERT));
+        for _ in 0..2 {
+            lab.engine().close_unused();
+            lab.finish();
+        }
+        assert_eq!(lab.engine().load().open, 0);
+        fs::write(log_path(&path), wal).unwrap();
+        if by_writer {
+            check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseFenced);
+        } else {
+            check_unreadable(&mut lab);
+        }
+        replay(&mut lab, id, 1).unwrap();
+        check_healed(&mut lab, ROWS + 1);
+    }
+}
+
+#[test]
+fn a_crash_while_the_replayed_copy_is_installed_loses_nothing() {
+    let (mut lab, id, path) = filled();
+    crash(&mut lab, &path, truncate_wal);
+    check_unreadable(&mut lab);
+    lab.engine().fence_regressed().unwrap();
+    let mut interrupted = lab.engine().begin_replay(id).unwrap().unwrap();
+    let first = interrupted.start(Slot(1), &mut |_| Ok(())).unwrap();
+    interrupted.apply(lab.log.iter().filter(|entry| entry.slot >= first).map(Entry::borrow), &lab.files).unwrap();
+    interrupted.finish().unwrap();
+    fs::remove_file(&path).unwrap();
+    drop(interrupted);
+    lab.restart();
+    let base = lab.log.len() as u64;
+    replay(&mut lab, id, base).unwrap();
+    check_healed(&mut lab, ROWS);
+}
+
+#[test]
+fn a_truncated_catalogue_wal_loses_nothing() {
+    for damage in [truncate_wal, delete_wal] {
+        let (mut lab, ..) = filled();
+        (0..6).for_each(|number| drop(lab.one(create(&format!("db{number}")))));
+        lab.one(upload("other", None, InsertMode::Replace));
+        lab.engine().checkpoint().unwrap();
+        let (before, path) = (lab.fingerprints(), crate::database::path(&lab.databases(), DatabaseId::catalogue()));
+        crash(&mut lab, &path, damage);
+        lab.catch_up(100);
+        assert_eq!(lab.fingerprints(), before);
+    }
+}

@@ -1,0 +1,126 @@
+//! Replays databases whose files have lost committed entries from this replica's log, one at a time, on a separate thread. The
+//! driver independently asks peers for a copy, which covers the databases that cannot be replayed.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::time::{Duration, Instant};
+
+use d3b::{DatabaseId, Slot};
+use d3b_driver::entries::chosen_entry;
+use d3b_engine::{Fatal, Replay};
+
+use super::{ApplierParts, ApplierWaker, CHUNK_BYTES};
+use crate::blobs::BlobStore;
+use crate::copies;
+use crate::error::with_causes;
+use crate::log::LogReader;
+use crate::process::Stop;
+use crate::rate::Rate;
+
+/// The delay after the first failed replay of a database. It doubles with each failure, up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+
+#[derive(Default)]
+pub(super) struct Replays {
+    running: Option<RunningReplay>,
+    failed: BTreeMap<DatabaseId, Backoff>,
+}
+
+struct RunningReplay {
+    database: DatabaseId,
+    last: Slot,
+    /// The finished copy, with the replay that owns its directory.
+    result: Receiver<Result<(PathBuf, Replay), String>>,
+}
+
+struct Backoff {
+    delay: Duration,
+    until: Instant,
+}
+
+impl Replays {
+    /// Fences regressed databases, installs a finished replay, and starts the next one.
+    pub(super) fn poll(&mut self, parts: &mut ApplierParts, waker: &ApplierWaker) -> Result<(), Fatal> {
+        let regressed = parts.engine.fence_regressed()?;
+        self.failed.retain(|database, _| regressed.contains(database));
+        if let Some(RunningReplay { database, last, result }) = &self.running {
+            let result = match result.try_recv() {
+                Ok(result) => result,
+                Err(TryRecvError::Empty) => return Ok(()),
+                Err(TryRecvError::Disconnected) => Err("its thread panicked or could not be started".to_owned()),
+            };
+            let copy = result.as_ref().ok().map(|(copy, _)| copy.as_path());
+            if parts.engine.end_repair(*database, *last, copy)?.is_some() {
+                tracing::info!(%database, slot = %last, "database replayed from the log");
+            } else {
+                let problem = result.err().unwrap_or_else(|| "the replay was cancelled".to_owned());
+                tracing::error!(%database, problem, "database cannot be replayed from the log (see d3b-recovery(7))");
+                let delay = self.failed.get(database).map_or(BACKOFF_MIN, |last| (last.delay * 2).min(BACKOFF_MAX));
+                self.failed.insert(*database, Backoff { delay, until: Instant::now() + delay });
+            }
+            self.running = None;
+        }
+        for database in regressed {
+            if self.failed.get(&database).is_none_or(|backoff| backoff.until <= Instant::now())
+                && let Some(replay) = parts.engine.begin_replay(database)?
+            {
+                self.running = Some(spawn(database, replay, parts, waker.clone()));
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn spawn(database: DatabaseId, mut replay: Replay, parts: &ApplierParts, waker: ApplierWaker) -> RunningReplay {
+    let last = replay.last();
+    let base = parts.retention.base();
+    let reservation = parts.published.reserve(base);
+    let source = LogSource {
+        log: parts.log.clone(),
+        base,
+        voided: parts.status.borrow().voided.slots().collect(),
+        blobs: parts.blobs.clone(),
+        stop: Arc::clone(&parts.stop),
+    };
+    let (sender, result) = channel();
+    let work = move || {
+        let copy = source.feed(&mut replay).map_err(|error| with_causes(&*error));
+        drop(reservation);
+        // The applier may have stopped.
+        drop(sender.send(copy.map(|copy| (copy, replay))));
+        waker.wake();
+    };
+    let thread = std::thread::Builder::new().name("d3bd-replay".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+    // A failure drops the sender, which `poll` reports.
+    drop(thread.spawn(work));
+    RunningReplay { database, last, result }
+}
+
+struct LogSource {
+    log: LogReader,
+    /// The first slot of the log.
+    base: Slot,
+    voided: Vec<Slot>,
+    blobs: BlobStore,
+    stop: Arc<Stop>,
+}
+
+impl LogSource {
+    fn feed(&self, replay: &mut Replay) -> Result<PathBuf, Box<dyn std::error::Error>> {
+        let unlimited = Rate::new(0);
+        let mut pace = copies::pace(&self.blobs, &unlimited, || self.stop.asked());
+        let mut next = replay.start(self.base, &mut pace)?;
+        while next <= replay.last() {
+            pace(0)?;
+            let records = self.log.records(next, replay.last(), CHUNK_BYTES)?;
+            next = records.last().ok_or_else(|| format!("the log does not have slot {next}"))?.slot.next();
+            let entries = records.iter().map(|record| chosen_entry(record, self.voided.contains(&record.slot)));
+            replay.apply(entries, &self.blobs)?;
+        }
+        Ok(replay.finish()?)
+    }
+}

@@ -1,0 +1,118 @@
+//! Database files that have lost committed entries while their replica was down.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use d3b::api::DatabaseInfo;
+use d3b::{Code, DatabaseId};
+use d3b_tests::{Cluster, ClusterOptions, wait_until};
+use serde_json::json;
+
+const ROWS: u64 = 20;
+
+/// A cluster whose database `shop` has [`ROWS`] rows, each in its own commit on replica 1. Returns the file on that replica.
+fn filled(options: ClusterOptions) -> (Cluster, PathBuf) {
+    let cluster = Cluster::with(options.flag("--scrub-bytes-per-second", "0"));
+    cluster.create_with("shop", "t(id INTEGER PRIMARY KEY)");
+    let replica = cluster.replica(1);
+    for row in 1..=ROWS {
+        replica.run("shop", "INSERT INTO t DEFAULT VALUES");
+        assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), row);
+    }
+    let info: DatabaseInfo = replica.get("/v1/db/shop").expect(200).json();
+    let file = replica.database_file(&info.id);
+    (cluster, file)
+}
+
+fn wal(file: &Path) -> PathBuf {
+    file.with_extension("sqlite3-wal")
+}
+
+fn checkpoint(cluster: &Cluster) {
+    cluster.replica(1).post("/v1/admin/snapshot", &json!({})).expect(200);
+}
+
+/// Drops the log of replica 1 up to an entry that is appended now.
+fn compact_log(cluster: &Cluster) {
+    cluster.create_with("other", "t(x)");
+    let replica = cluster.replica(1);
+    let slot = replica.try_sql("other", "INSERT INTO t VALUES(1)", json!([])).expect(200).slot();
+    wait_until("the log is compacted", || {
+        replica.run("other", "INSERT INTO t VALUES(1)");
+        checkpoint(cluster);
+        replica.get(&format!("/v1/log/{slot}")).status == 410
+    });
+}
+
+fn short_log(replicas: u32) -> ClusterOptions {
+    ClusterOptions::replicas(replicas).flag("--log-retain-age", "1ms")
+}
+
+fn crash_and_truncate_wal(cluster: &mut Cluster, file: &Path) {
+    checkpoint(cluster);
+    cluster.replica_mut(1).kill();
+    let mut bytes = fs::read(wal(file)).expect("the WAL exists");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(wal(file), bytes).expect("the WAL is writable");
+    cluster.replica_mut(1).start_ready();
+}
+
+/// Waits until replica 1 logs `message` and serves `shop` again. No read in between may see too few rows.
+fn wait_healed(cluster: &Cluster, message: &str) {
+    let replica = cluster.replica(1);
+    wait_until("the database is healed", || {
+        let read = replica.get("/v1/db/shop/query?level=stale&sql=SELECT%20count(*)%20FROM%20t");
+        assert!(read.status != 200 || read.rows() == json!([[ROWS]]), "{}", read.text());
+        read.status == 200 && replica.said().contains(message) && replica.cluster_info().damaged.is_empty()
+    });
+    assert_eq!(replica.value("shop", "INSERT INTO t DEFAULT VALUES RETURNING id"), ROWS + 1);
+    cluster.assert_same_everywhere();
+}
+
+#[test]
+fn a_truncated_wal_is_replayed_from_the_log() {
+    for replicas in [1, 3] {
+        let (mut cluster, file) = filled(ClusterOptions::replicas(replicas));
+        crash_and_truncate_wal(&mut cluster, &file);
+        wait_healed(&cluster, "replayed from the log");
+    }
+}
+
+#[test]
+fn a_truncated_wal_is_repaired_from_a_peer_if_the_log_is_compacted() {
+    let (mut cluster, file) = filled(short_log(3));
+    compact_log(&cluster);
+    crash_and_truncate_wal(&mut cluster, &file);
+    wait_healed(&cluster, "repaired with the copy");
+}
+
+#[test]
+fn a_single_replica_that_cannot_replay_returns_errors() {
+    let (mut cluster, file) = filled(short_log(1));
+    compact_log(&cluster);
+    crash_and_truncate_wal(&mut cluster, &file);
+    let replica = cluster.replica(1);
+    wait_until("the replay fails", || replica.said().contains("cannot be replayed"));
+    assert_eq!(replica.cluster_info().damaged.len(), 1);
+    for path in ["/v1/db/shop/query?level=stale&sql=SELECT%20*%20FROM%20t", "/v1/db/shop/file"] {
+        replica.get(path).expect_problem(Code::DatabaseFenced);
+    }
+    replica.try_sql("shop", "INSERT INTO t DEFAULT VALUES", json!([])).expect_problem(Code::DatabaseFenced);
+    replica.run("other", "INSERT INTO t VALUES(1)");
+}
+
+#[test]
+fn an_old_catalogue_that_the_log_does_not_reach_is_rebuilt() {
+    let (mut cluster, _) = filled(short_log(3).flag("--repair-auto", "true"));
+    let catalogue = cluster.replica(1).database_file(&DatabaseId::catalogue().to_string());
+    cluster.replica_mut(1).stop();
+    let old = fs::read(&catalogue).expect("the catalogue exists");
+    cluster.replica_mut(1).start_ready();
+    compact_log(&cluster);
+    cluster.replica_mut(1).kill();
+    fs::write(&catalogue, old).expect("the catalogue is writable");
+    fs::remove_file(wal(&catalogue)).expect("the WAL exists");
+    cluster.replica_mut(1).start_ready();
+    wait_healed(&cluster, "its catalogue has lost committed entries");
+}
