@@ -366,8 +366,8 @@ impl StandInData {
         undo: &mut Vec<Undo>,
         planted: Option<SimBug>,
     ) -> Result<(), Rejection> {
-        let is_unchanged = self.changed == transaction.began || planted == Some(SimBug::ReadsNotReplayed);
-        for step in transaction.steps.iter().filter(|step| !(is_unchanged && step.reads)) {
+        let skips_reads = planted == Some(SimBug::ReadsNotReplayed);
+        for step in transaction.steps.iter().filter(|step| !(skips_reads && step.reads)) {
             let answer = digest(&self.run(&step.statement, undo));
             if answer != step.answer && planted != Some(SimBug::AnswersNotCompared) {
                 return Err(Rejection::new(Code::Conflict, "another answer"));

@@ -42,9 +42,9 @@ pub(crate) fn replay(
     if database.state.created > transaction.began {
         return Err(conflict("the database was replaced").into());
     }
-    let is_unchanged = database.state.slot == transaction.began || planted::breaks(Planted::ReadsNotReplayed);
+    // Reads run again even if the database is unchanged: the client may have read them from a corrupt replica.
     for (index, step) in transaction.steps.iter().enumerate() {
-        if is_unchanged && step.reads {
+        if step.reads && planted::breaks(Planted::ReadsNotReplayed) {
             continue;
         }
         // The entry is not earlier than what the client saw, unless many clocks have been wrong. It must not store a later time.

@@ -52,6 +52,21 @@ fn a_transaction_is_seen_by_others_when_it_is_committed() {
 }
 
 #[test]
+fn a_value_read_from_a_diverged_replica_is_not_committed() {
+    let mut lab = shop();
+    lab.one(sql("shop", &["INSERT INTO t(id, x) VALUES(1, 10)"]));
+    let mut diverged = lab.replica(10);
+    let path = crate::database::path(&diverged.databases(), diverged.id("shop"));
+    let (tamperer, _guard) = d3b_sqlite::connection::open_writer(&path).unwrap();
+    tamperer.execute("UPDATE t SET x = 90", []).unwrap();
+    let mut branch = begin(&mut diverged);
+    assert_eq!(rows(&mut branch, "SELECT x FROM t"), [[Value::Integer(90)]]);
+    run(&mut branch, "UPDATE t SET x = 91").result.unwrap();
+    check_code(&commit(&mut lab, branch), Code::Conflict);
+    assert_eq!(lab.value("shop", "SELECT x FROM t"), Value::Integer(10));
+}
+
+#[test]
 fn a_dropped_branch_leaves_nothing() {
     let mut lab = shop();
     let mut branch = begin(&mut lab);
