@@ -162,7 +162,7 @@ pub struct LogEntryInfo {
     pub ballot: String,
     /// `accepted`, `chosen` or `applied`.
     pub state: String,
-    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access`, `changes` or `sink`.
+    /// `noop`, `configuration`, `sql`, `transaction`, `script`, `catalogue`, `access`, `changes`, `sink` or `compare`.
     pub kind: String,
     /// The name of the database that the entry changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -254,6 +254,12 @@ pub enum Operation {
     },
     /// A change to the sinks, from [`SINKS_EXECUTION`](crate::sink::SINKS_EXECUTION) on.
     Sink(SinkChange),
+    /// Makes every replica compute a digest of a database's contents at this slot, for comparison. It changes nothing, not even the
+    /// slot of the database, so a build that cannot decode it stays consistent.
+    Compare {
+        /// The name that the database has at the slot of this operation.
+        db: DatabaseName,
+    },
 }
 
 impl Operation {
@@ -261,7 +267,7 @@ impl Operation {
     #[must_use]
     pub fn database(&self) -> DatabaseName {
         match self {
-            Operation::Sql { db, .. } | Operation::KeepChanges { db, .. } | Operation::Script { db, .. } => db.clone(),
+            Operation::Sql { db, .. } | Operation::KeepChanges { db, .. } | Operation::Compare { db } | Operation::Script { db, .. } => db.clone(),
             Operation::Transaction(transaction) => transaction.db.clone(),
             Operation::Catalogue(_) | Operation::Access(_) | Operation::Sink(_) => DatabaseName::catalogue(),
         }
@@ -296,6 +302,7 @@ impl Operation {
             | Operation::Transaction(_)
             | Operation::Script { .. }
             | Operation::KeepChanges { .. }
+            | Operation::Compare { .. }
             | Operation::Sink(_) => false,
             Operation::Catalogue(
                 CatalogueChange::Upload { .. }
@@ -328,6 +335,7 @@ impl Operation {
             | Operation::Access(_)
             | Operation::Script { .. }
             | Operation::KeepChanges { .. }
+            | Operation::Compare { .. }
             | Operation::Sink(_) => {
                 return None;
             }
@@ -345,6 +353,7 @@ impl Operation {
             | Operation::Access(_)
             | Operation::Script { text: ScriptText::Inline(_), .. }
             | Operation::KeepChanges { .. }
+            | Operation::Compare { .. }
             | Operation::Sink(_) => None,
             Operation::Script { text: ScriptText::Blob(blob), .. } => Some(*blob),
             Operation::Catalogue(CatalogueChange::Upload { blob, .. }) => *blob,

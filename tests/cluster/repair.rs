@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::Ordering;
 
 use d3b::api::LogEntryInfo;
 use d3b::{Code, Digest};
@@ -243,6 +244,36 @@ fn the_scrubber_finds_a_row_that_the_disk_has_changed() {
     cluster.replica_mut(odd).start_ready();
     wait_repaired(&cluster, odd);
     assert_eq!(cluster.replica(odd).value("shop", "SELECT word FROM counter"), "precious");
+}
+
+/// The row is changed through SQLite, so the file is intact, and no write touches it, so the fingerprints agree.
+#[test]
+fn a_busy_database_is_compared_at_a_slot_that_the_log_names() {
+    let mut cluster = counting(ClusterOptions::default().flag("--scrub-bytes-per-second", "1GiB"));
+    fill(&cluster);
+    let odd = cluster.follower();
+    cluster.replica_mut(odd).stop();
+    set_counter(&cluster, odd, 99);
+    let writer = cluster.replica(cluster.ids_except(odd)[0]).url("/v1/db/shop/query");
+    let http = cluster.http.clone();
+    let is_busy = std::sync::atomic::AtomicBool::new(true);
+    std::thread::scope(|scope| {
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(120);
+        for _ in 0..2 {
+            let (http, writer, is_busy) = (&http, &writer, &is_busy);
+            scope.spawn(move || {
+                while is_busy.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
+                    http.post(writer, &json!({"sql": "INSERT INTO big VALUES(1)"}));
+                }
+            });
+        }
+        cluster.replica_mut(odd).start_ready();
+        wait_until("the database is repaired", || cluster.replica(odd).said().contains("was repaired with the copy"));
+        is_busy.store(false, Ordering::Relaxed);
+    });
+    let log: Value = cluster.replica(odd).get("/v1/log?from=1&limit=1000").expect(200).json();
+    assert!(log["entries"].as_array().expect("a list").iter().any(|entry| entry["kind"] == "compare"));
+    assert_eq!(cluster.replica(odd).value("shop", "SELECT n FROM counter"), 10);
 }
 
 /// One of many databases is broken, and clients of the others notice nothing.

@@ -8,6 +8,7 @@
 mod active;
 mod applying;
 mod catch_up;
+mod comparisons;
 mod deaths;
 pub mod entries;
 mod event;
@@ -52,6 +53,7 @@ pub use event::{
     ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, ReleaseMark, RepairFailure, TurnRequest, Unavailable,
     WriteFailure, WriteRequest,
 };
+pub use comparisons::{ComparisonPlanner, ScrubAction};
 pub use fingerprints::Divergence;
 pub use gathering::CLIENTS_STAY;
 pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Standing, Turn};

@@ -86,7 +86,7 @@ pub enum Need {
 pub fn need(operation: &Operation) -> Need {
     let removes = |sql: &str| d3b::sql::removes(sql);
     match operation {
-        Operation::Sql { media: Some(MediaChange::Delete { .. }), .. } | Operation::Access(_) | Operation::Sink(_) => {
+        Operation::Sql { media: Some(MediaChange::Delete { .. }), .. } | Operation::Access(_) | Operation::Sink(_) | Operation::Compare { .. } => {
             Need::Little
         }
         Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } => {

@@ -219,6 +219,7 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
             let words = if keep { "keep the changes of rows" } else { "drop the changes of rows" };
             ("changes", Some(words.to_owned()), Vec::new())
         }
+        Operation::Compare { .. } => ("compare", Some("compare the contents on all replicas".to_owned()), Vec::new()),
         Operation::Access(change) => ("access", Some(access_words(&change)), Vec::new()),
         Operation::Sink(change) => ("sink", Some(sink_words(&change)), Vec::new()),
         Operation::Catalogue(change) => {

@@ -2,28 +2,32 @@
 //!
 //! * Blobs: a damaged blob is set aside and fetched from a peer.
 //! * Databases: the driver learns the digest of each database, so that the replicas can compare their contents, or that its
-//!   file is broken. It decides what is no longer served.
+//!   file is broken. It decides what is no longer served. Busy databases are read at a slot that the log names, see
+//!   [`ComparisonPlanner`].
 //! * The log: if a damaged record is already durable in the databases, it is not needed any more, and the log is cut
 //!   above it. Otherwise it is needed and nothing can repair it here. The replica stops when it has to read that
 //!   record.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
-use d3b_engine::reader::Readers;
+use d3b::access::Proof;
+use d3b::{Author, BlobReference, Counters, DatabaseId, DatabaseName, Digest, Identity, Operation, ReplicaId, Slot};
+use d3b_engine::reader::{PinnedSnapshot, Readers};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use tokio::sync::{oneshot, watch};
 
+use crate::api::{Handle, WriteOptions};
 use crate::apply::{ApplierRequest, ApplierRequests};
 use crate::blobs::{BlobStore, FetchError, Fetcher};
 use crate::events::Events;
 use crate::log::{LogCheck, LogReader};
 use crate::process::Stop;
-use d3b_driver::{DriverStatus, Event, Phase};
+use d3b_driver::{ComparisonPlanner, DriverStatus, Event, Phase, ScrubAction};
 
 /// A round counts as at least this many bytes. So a replica with little data does not read it all the time.
 const ROUND_BYTES_MIN: u64 = 480 << 20;
@@ -49,10 +53,14 @@ const SUMMARY_QUIET: Duration = Duration::from_secs(5);
 const MISSING_MAX: usize = 1_024;
 /// In how many further rounds the scrubber tries to fetch such a blob.
 const ATTEMPTS_MAX: u32 = 8;
+/// How long the leader waits for its comparison entry to be applied.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the scrubber uses.
 pub(crate) struct Scrubber {
     pub(crate) replica: ReplicaId,
+    /// Proposes comparisons.
+    pub(crate) handle: Handle,
     pub(crate) bytes_per_second: u64,
     pub(crate) log: LogReader,
     pub(crate) readers: Readers,
@@ -75,22 +83,68 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
     let check_suspects = move || {
         let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
         while speed.rest() {
-            readers.take_suspect().into_iter().for_each(|id| check_database(&readers, &events, id, &pace));
+            readers.take_suspect().into_iter().for_each(|id| report(&events, id, readers.scrub(id, &pace)));
             readers.describe().read_summaries(SUMMARY_QUIET, SUMMARIES_MAX);
             speed.pause(SUSPECT_INTERVAL);
         }
     };
     let thread = || std::thread::Builder::new().name("d3bd-scrub".to_owned());
     let suspects = thread().spawn(check_suspects)?;
-    let round = ScrubRound { speed: new_speed(), scrubber, missing: BTreeMap::new(), cut: Slot::ZERO };
+    let round =
+        ScrubRound { speed: new_speed(), scrubber, planner: Arc::default(), missing: BTreeMap::new(), cut: Slot::ZERO };
+    let comparer = Comparer {
+        snapshots: round.scrubber.readers.comparisons().subscribe(),
+        readers: round.scrubber.readers.clone(),
+        events: round.scrubber.events.clone(),
+        speed: Arc::clone(&round.speed),
+        planner: Arc::clone(&round.planner),
+    };
+    let comparer = thread().spawn(move || comparer.run())?;
     thread().spawn(move || {
         round.run();
-        suspects.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        for thread in [suspects, comparer] {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        }
     })
 }
 
-fn check_database(readers: &Readers, events: &Events, id: DatabaseId, pace: &Arc<dyn ScrubPace>) {
-    match readers.scrub(id, pace) {
+/// Scrubs the snapshots that comparison entries pin.
+struct Comparer {
+    snapshots: Receiver<PinnedSnapshot>,
+    readers: Readers,
+    events: Events,
+    /// Shared with the rounds, which rest for the bytes that comparisons read.
+    speed: Arc<ScrubSpeed>,
+    planner: Arc<Mutex<ComparisonPlanner>>,
+}
+
+impl Comparer {
+    /// Each snapshot gets its own thread, because the WAL of its database grows while it waits. The engine bounds their number.
+    fn run(self) {
+        let Comparer { snapshots, readers, events, speed, planner } = self;
+        let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;
+        std::thread::scope(|scope| {
+            while !speed.stop.asked() {
+                let Ok(snapshot) = snapshots.recv_timeout(PAUSE) else { continue };
+                lock(&planner).note_compared(snapshot.database, snapshot.slot);
+                let scrub = || {
+                    let snapshot = snapshot;
+                    report(&events, snapshot.database, readers.scrub_snapshot(snapshot, &pace));
+                };
+                if let Err(error) = std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub) {
+                    tracing::warn!(%error, "skipping a content comparison: cannot start a thread");
+                }
+            }
+        });
+    }
+}
+
+fn lock(planner: &Mutex<ComparisonPlanner>) -> MutexGuard<'_, ComparisonPlanner> {
+    planner.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn report(events: &Events, id: DatabaseId, scrubbed: Scrubbed) {
+    match scrubbed {
         Scrubbed::Sound { slot, chain, digest } => {
             let read = Event::ContentRead { database: id, slot, chain: chain.0, digest };
             events.send(read);
@@ -126,7 +180,7 @@ impl ScrubSpeed {
         Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
     }
 
-    fn owed(&self) -> std::sync::MutexGuard<'_, Owed> {
+    fn owed(&self) -> MutexGuard<'_, Owed> {
         self.owed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -178,6 +232,7 @@ impl ScrubPace for ScrubSpeed {
 struct ScrubRound {
     scrubber: Scrubber,
     speed: Arc<ScrubSpeed>,
+    planner: Arc<Mutex<ComparisonPlanner>>,
     /// Damaged blobs that no peer could send yet, with the number of attempts.
     missing: BTreeMap<Digest, u32>,
     /// Where the log begins, or will after a cut that the scrubber ordered. The scrubber does not read below it.
@@ -187,6 +242,7 @@ struct ScrubRound {
 impl ScrubRound {
     fn run(mut self) {
         while !self.scrubber.stop.asked() {
+            lock(&self.planner).begin_round(self.scrubber.readers.progress().reported());
             if self.takes_part() {
                 self.log();
                 self.databases();
@@ -259,11 +315,49 @@ impl ScrubRound {
         };
         let pace: Arc<dyn ScrubPace> = Arc::clone(&self.speed) as Arc<dyn ScrubPace>;
         for id in ids {
-            check_database(&self.scrubber.readers, &self.scrubber.events, id, &pace);
+            if !self.is_compared_through_log(id) {
+                report(&self.scrubber.events, id, self.scrubber.readers.scrub(id, &pace));
+            }
             if !self.speed.read(DATABASE_BYTES_MIN) || !self.speed.rest() {
                 return;
             }
         }
+    }
+
+    /// Whether a comparison entry replaces this round's scrub of a database. Proposes the entry if that is due.
+    fn is_compared_through_log(&self, id: DatabaseId) -> bool {
+        let Some((name, last_write)) = self.scrubber.readers.last_write(id) else { return false };
+        let may_propose = {
+            let status = self.scrubber.status.borrow();
+            status.phase == Phase::Leader && status.members.len() > 1
+        };
+        let action = lock(&self.planner).plan(id, last_write, may_propose);
+        match action {
+            ScrubAction::Scrub => false,
+            ScrubAction::Skip => true,
+            ScrubAction::Propose => self.compare(name),
+        }
+    }
+
+    /// Proposes a comparison, and waits until this replica has scrubbed its snapshot. Returns false if the proposal fails.
+    fn compare(&self, db: DatabaseName) -> bool {
+        let Scrubber { handle, runtime, readers, stop, .. } = &self.scrubber;
+        let author = Author { identity: Identity::Operator, address: None, proof: Proof::None, checked_at: Slot::ZERO };
+        let options = WriteOptions {
+            key: None,
+            request: Digest([0; 32]),
+            author: Ok(author),
+            deadline: Instant::now() + COMPARE_TIMEOUT,
+            counters: Counters::default(),
+        };
+        if let Err(problem) = runtime.block_on(handle.write(Operation::Compare { db }, options)) {
+            tracing::debug!(problem = problem.detail, "cannot propose a content comparison");
+            return false;
+        }
+        while readers.comparisons().in_flight() > 0 && !stop.asked() {
+            std::thread::sleep(PAUSE);
+        }
+        true
     }
 
     fn blobs(&mut self) {

@@ -322,19 +322,6 @@ impl OpenReplica {
         let (applier, applier_thread) =
             apply::spawn(applier).map_err(|source| ReplicaError::System { what: "a thread", source })?;
         let applier_requests = ApplierRequests { requests: ask_applier, waker: ApplierWaker(Arc::downgrade(&applier)) };
-        let scrubber = Scrubber {
-            replica: settings.id,
-            bytes_per_second: settings.scrub_bytes_per_second,
-            log: reader.clone(),
-            readers: readers.clone(),
-            blobs: blobs.clone(),
-            fetcher: fetcher.clone(),
-            runtime: host.runtime.clone(),
-            events: events.clone(),
-            status: status_watch.clone(),
-            applier_requests: applier_requests.clone(),
-            stop: Arc::clone(&stop),
-        };
         let repairer = Repairer {
             readers: readers.clone(),
             fetcher: fetcher.clone(),
@@ -353,7 +340,7 @@ impl OpenReplica {
             replies: Arc::clone(&replies),
             status: status_watch.clone(),
             progress: progress_watch,
-            readers,
+            readers: readers.clone(),
             log: reader.clone(),
             steps: Arc::clone(&steps),
             blobs: blobs.clone(),
@@ -373,6 +360,20 @@ impl OpenReplica {
             backup,
             history,
         });
+        let scrubber = Scrubber {
+            replica: settings.id,
+            handle: handle.clone(),
+            bytes_per_second: settings.scrub_bytes_per_second,
+            log: reader.clone(),
+            readers,
+            blobs: blobs.clone(),
+            fetcher: fetcher.clone(),
+            runtime: host.runtime.clone(),
+            events: events.clone(),
+            status: status_watch.clone(),
+            applier_requests: applier_requests.clone(),
+            stop: Arc::clone(&stop),
+        };
         host.runtime.spawn(crate::api::sampler::run(handle.clone(), Arc::clone(&stop)));
         if let Some((published, held)) = held {
             host.runtime.spawn(crate::api::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));

@@ -436,6 +436,7 @@ impl StandInData {
             }
             Operation::Access(_)
             | Operation::KeepChanges { .. }
+            | Operation::Compare { .. }
             | Operation::Sink(_)
             | Operation::Script { .. }
             | Operation::Catalogue(
@@ -515,6 +516,7 @@ fn bytes_of(operation: &Operation) -> u64 {
         Operation::Transaction(transaction) => 100 * transaction.steps.len() as u64,
         Operation::Access(_)
         | Operation::KeepChanges { .. }
+        | Operation::Compare { .. }
         | Operation::Script { .. }
         | Operation::Catalogue(_)
         | Operation::Sink(_) => 0,

@@ -118,6 +118,7 @@ fn execute_operation(
             let change = if *keep { "keep changes" } else { "drop changes" };
             return conclude_sql(database, entry, set.map(|()| Vec::new()), change);
         }
+        Operation::Compare { .. } => unreachable!("the job handles comparisons"),
         Operation::Catalogue(_) => {
             let rejection = Rejection::new(Code::Internal, "a change of the catalogue was sent to a database");
             return conclude(database, entry, Err(rejection), "").map(Execution::Done);

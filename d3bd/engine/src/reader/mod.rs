@@ -16,6 +16,7 @@ pub mod branch;
 mod cache;
 mod cancel_token;
 mod changes;
+mod compare;
 mod connection;
 mod describe;
 mod export;
@@ -61,6 +62,7 @@ use summaries::Summaries;
 pub use cache::Kind;
 pub use cancel_token::CancelToken;
 pub use changes::{ChangedEntry, ChangesPage};
+pub use compare::{Comparisons, PinnedSnapshot};
 pub use describe::{DatabasePage, Describer, StoredRequest};
 pub use inspect::Inspection;
 pub(crate) use pool::failed;
@@ -93,6 +95,7 @@ struct ReadersState {
     outcomes: LastOutcomes,
     summaries: Summaries,
     complaints: Mutex<Complaints>,
+    comparisons: Comparisons,
     /// The databases that the scrubber checks out of turn, each once.
     suspects: Mutex<VecDeque<DatabaseId>>,
 }
@@ -116,6 +119,7 @@ impl Readers {
                 outcomes,
                 summaries: Summaries::default(),
                 complaints: Mutex::default(),
+                comparisons: Comparisons::default(),
                 suspects: Mutex::default(),
             }),
         }
@@ -148,6 +152,11 @@ impl Readers {
         self.shared.summaries.forget(id);
     }
 
+    /// The database has committed all entries before a comparison, and none after it.
+    pub(crate) fn pin_for_comparison(&self, id: DatabaseId) {
+        self.comparisons().pin(|| PinnedSnapshot::open(self.directory(), self.watermarks(), id));
+    }
+
     /// Closes connections that were idle for too long.
     pub(crate) fn close_stale(&self) {
         self.shared.pool.close_stale();
@@ -166,6 +175,18 @@ impl Readers {
     #[must_use]
     pub fn progress(&self) -> &CommitProgress {
         &self.shared.progress
+    }
+
+    #[must_use]
+    pub fn comparisons(&self) -> &Comparisons {
+        &self.shared.comparisons
+    }
+
+    /// The name of a database and the slot of its last committed write, if both are known.
+    #[must_use]
+    pub fn last_write(&self, id: DatabaseId) -> Option<(DatabaseName, Slot)> {
+        let name = DatabaseName::new(self.name_of(id).ok()??).ok()?;
+        Some((name, self.watermarks().get(id).ok()??.slot))
     }
 
     /// Waits until an existing database has committed its entries up to a slot. Returns its name; `None` if that takes too long.

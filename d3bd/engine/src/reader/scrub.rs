@@ -11,9 +11,8 @@ use std::sync::Arc;
 
 use d3b::{DatabaseId, Slot};
 use d3b_sqlite::error::{is_damage, sqlite_error};
-use d3b_sqlite::guard::Mode;
 use d3b_sqlite::text::quoted_name;
-use d3b_sqlite::{connection, missing};
+use d3b_sqlite::missing;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};
 use xxhash_rust::xxh3::Xxh3;
@@ -24,7 +23,7 @@ use crate::database::complaint::{self, Cause};
 use crate::database::fingerprint::{Fingerprint, fold_bytes};
 use crate::database::watermarks::is_regression;
 use crate::error::DatabaseError;
-use crate::reader::Readers;
+use crate::reader::{PinnedSnapshot, Readers};
 
 /// After how many steps of SQLite's virtual machine the scrubber asks its [`ScrubPace`] whether to go on.
 const STEPS_PER_CALL: i32 = 4_000;
@@ -78,30 +77,37 @@ impl Readers {
         }
         // Replicas can only compare the same slot. If the database is busy, its older state is still checked.
         self.wait_committed(id, self.progress().reported());
-        if let Err(DatabaseError::Damaged(problem)) = self.watermarks().open_reader(id)
-            && is_regression(&problem)
-        {
+        match PinnedSnapshot::open(self.directory(), self.watermarks(), id) {
+            Ok(snapshot) => self.scrub_snapshot(snapshot, pace),
             // The engine fences it without a verdict of the driver.
-            return Scrubbed::Unread(problem);
+            Err(DatabaseError::Damaged(problem)) if is_regression(&problem) => Scrubbed::Unread(problem),
+            Err(DatabaseError::Damaged(problem)) => {
+                let problem = complaint::shorten(&problem);
+                self.set_complaint(id, Some((Cause::Structure, problem.clone())));
+                Scrubbed::Broken { slot: Slot::ZERO, problem }
+            }
+            Err(DatabaseError::Failed(error)) => Scrubbed::Unread(error.to_string()),
         }
-        let (reached, complained) = (Cell::new(Slot::ZERO), Cell::new(None));
-        let read = || -> rusqlite::Result<Scrubbed> {
-            let (mut connection, guard) = connection::open_reader(&path)?;
-            guard.set(Mode::Internal);
+    }
+
+    /// Scrubs the state of a database that a comparison has pinned.
+    #[must_use]
+    pub fn scrub_snapshot(&self, mut snapshot: PinnedSnapshot, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
+        let (id, slot) = (snapshot.database, snapshot.slot);
+        let complained = Cell::new(None);
+        let mut read = || -> rusqlite::Result<Scrubbed> {
+            let connection = &mut snapshot.connection;
             let goes_on = Arc::clone(pace);
             connection.progress_handler(STEPS_PER_CALL, Some(move || !goes_on.read(0)))?;
-            connection.execute_batch("BEGIN")?;
-            let sql = "SELECT slot, fingerprint FROM sqlite_d3b_state";
-            let (slot, chain) = connection.query_row(sql, [], |row| Ok((Slot(row.get(0)?), row.get(1)?)))?;
-            reached.set(slot);
-            match complaint::find(&connection, &format!("PRAGMA quick_check({PROBLEMS_MAX})"), &[])? {
+            let chain = connection.query_row("SELECT fingerprint FROM sqlite_d3b_state", [], |row| row.get(0))?;
+            match complaint::find(connection, &format!("PRAGMA quick_check({PROBLEMS_MAX})"), &[])? {
                 Some((cause @ (Cause::Index | Cause::Structure), problem)) => {
                     complained.set(Some((cause, problem.clone())));
                     return Ok(Scrubbed::Broken { slot, problem });
                 }
                 found => complained.set(found),
             }
-            Ok(match digest(&connection, pace.as_ref())? {
+            Ok(match digest(connection, &mut |bytes| pace.read(bytes))? {
                 Some(digest) => Scrubbed::Sound { slot, chain, digest },
                 None => Scrubbed::Unread("reading was ended".to_owned()),
             })
@@ -109,7 +115,7 @@ impl Readers {
         let scrubbed = read().unwrap_or_else(|error| {
             let interrupted = sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::OperationInterrupted);
             if is_damage(&error) && !interrupted {
-                Scrubbed::Broken { slot: reached.get(), problem: error.to_string() }
+                Scrubbed::Broken { slot, problem: error.to_string() }
             } else {
                 Scrubbed::Unread(error.to_string())
             }
@@ -118,6 +124,10 @@ impl Readers {
             Scrubbed::Broken { slot, problem } => Scrubbed::Broken { slot, problem: complaint::shorten(&problem) },
             other => other,
         };
+        if self.damaged_at().is_some_and(|fenced| fenced >= snapshot.pinned_at) {
+            // The result may describe a file that a repair has replaced since.
+            return Scrubbed::Unread("a database was fenced meanwhile".to_owned());
+        }
         match &scrubbed {
             Scrubbed::Sound { .. } => self.set_complaint(id, complained.take()),
             Scrubbed::Broken { problem, .. } => {
@@ -140,7 +150,7 @@ impl Readers {
 
 /// The digest of the schema and all rows, table by table, each in the order of its keys; `None` if the pace has ended
 /// it. Leaves out the idempotency keys, and the tables of the catalogue that describe this replica alone.
-fn digest(connection: &Connection, pace: &dyn ScrubPace) -> rusqlite::Result<Option<[u8; 16]>> {
+pub(super) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool) -> rusqlite::Result<Option<[u8; 16]>> {
     let mut hasher = Xxh3::new();
     // The rows of a virtual table are in ordinary tables beside it.
     let sql = "SELECT s.name, coalesce(s.sql, ''), t.wr FROM sqlite_schema AS s \
@@ -165,7 +175,7 @@ fn digest(connection: &Connection, pace: &dyn ScrubPace) -> rusqlite::Result<Opt
             for column in 0..width {
                 bytes += fold(&mut hasher, row.get_ref(column)?);
             }
-            if !pace.read(bytes) {
+            if !pace(bytes) {
                 return Ok(None);
             }
         }

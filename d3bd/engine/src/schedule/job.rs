@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::Applied;
-use d3b::{Answer, BlobReference, DatabaseId, Slot};
+use d3b::{Answer, BlobReference, DatabaseId, Operation, Slot};
 use d3b_sqlite::time_slice::TimeSlice;
 
 use super::record::Backlog;
@@ -181,6 +181,9 @@ impl Job {
     /// Executes the next entry. Returns false if it must wait.
     fn step(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
         self.open()?;
+        if self.backlog.next().is_some_and(|next| matches!(next.operation(), Operation::Compare { .. })) {
+            return self.compare().map(|()| true);
+        }
         let is_vacuum = self.backlog.next().is_some_and(|next| vacuum::is_asked(self.id, next.operation()));
         if is_vacuum {
             self.commit()?;
@@ -255,6 +258,20 @@ impl Job {
             self.commit()?;
         }
         Ok(true)
+    }
+
+    /// Applies a comparison: commits the entries before it, and pins the resulting state for the scrubber.
+    fn compare(&mut self) -> Result<(), ApplyError> {
+        self.commit()?;
+        let entry = &self.backlog.entries[0];
+        // The catalogue also gets the entries for unknown databases.
+        if entry.database == Some(self.id) {
+            self.readers.pin_for_comparison(self.id);
+        }
+        self.results.push(Applied { outcome: Some(Ok(Answer::Results(Vec::new()))), ..entry.result() });
+        self.backlog.executed = 1;
+        self.forget_executed();
+        Ok(())
     }
 
     fn commit(&mut self) -> Result<(), ApplyError> {

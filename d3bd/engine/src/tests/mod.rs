@@ -461,6 +461,7 @@ pub(crate) fn with_media(operation: Operation, change: MediaChange) -> Operation
         | Operation::Transaction(_)
         | Operation::Access(_)
         | Operation::KeepChanges { .. }
+        | Operation::Compare { .. }
         | Operation::Sink(_)
         | Operation::Script { .. } => operation,
     }

@@ -149,3 +149,23 @@ fn the_pace_can_end_the_scrubbing() {
     let mut lab = lab();
     assert!(matches!(scrub(&mut lab, false)[1], Scrubbed::Unread(_)));
 }
+
+#[test]
+fn a_comparison_pins_the_state_at_its_slot_and_changes_nothing() {
+    let mut lab = Lab::with_tables(Options { open_entries_max: 100, ..Options::default() }, ["shop", "other"]);
+    let readers = lab.engine().readers();
+    let snapshots = readers.comparisons().subscribe();
+    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
+    let mut stopped = lab.replica(10);
+    lab.append(Operation::Compare { db: name("nowhere") });
+    (0..10).for_each(|_| lab.append(Operation::Compare { db: name("shop") }));
+    assert_eq!(lab.replica(10).fingerprints(), stopped.fingerprints());
+    lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
+    lab.catch_up(100).iter().for_each(|applied| drop(results(applied)));
+    assert_eq!(readers.comparisons().in_flight(), 4, "the others are skipped");
+    let (id, pace) = (stopped.id("shop"), Arc::new(Unpaced) as Arc<dyn ScrubPace>);
+    let expected = stopped.engine().readers().scrub(id, &pace);
+    assert!(matches!(expected, Scrubbed::Sound { slot: Slot(5), .. }), "{expected:?}");
+    snapshots.try_iter().for_each(|snapshot| assert_eq!(readers.scrub_snapshot(snapshot, &pace), expected));
+    assert_eq!(readers.comparisons().in_flight(), 0);
+}

@@ -55,7 +55,7 @@ impl Oracle {
                     None => Ok(()),
                     Some(file) => compare(&open(file), operation, outcome),
                 },
-                Operation::KeepChanges { .. } => Ok(()),
+                Operation::KeepChanges { .. } | Operation::Compare { .. } => Ok(()),
                 Operation::Transaction(_) | Operation::Access(_) | Operation::Script { .. } | Operation::Sink(_) => {
                     unreachable!("logs that are compared with plain SQLite have none")
                 }

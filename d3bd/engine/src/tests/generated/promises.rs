@@ -126,6 +126,7 @@ fn follow(
             | Operation::Transaction(_)
             | Operation::Access(_)
             | Operation::KeepChanges { .. }
+            | Operation::Compare { .. }
             | Operation::Sink(_)
             | Operation::Script { .. },
             _,

@@ -1,0 +1,89 @@
+//! Pins a read snapshot at each [`Operation::Compare`](d3b::Operation::Compare) entry, so that every replica scrubs the same state.
+//! The writer only opens the snapshot. Another thread reads it while later entries are applied.
+
+use std::path::Path;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use d3b::{DatabaseId, Slot};
+use d3b_sqlite::connection;
+use d3b_sqlite::guard::{Guard, Mode};
+use rusqlite::Connection;
+
+use crate::database;
+use crate::database::watermarks::Watermarks;
+use crate::error::DatabaseError;
+
+/// Maximum number of pinned snapshots. Further comparisons are skipped on this replica.
+const PINNED_MAX: usize = 4;
+
+/// A read transaction on a database. SQLite cannot restart the WAL until it is dropped.
+pub struct PinnedSnapshot {
+    pub database: DatabaseId,
+    /// The slot of the last write that the snapshot contains.
+    pub slot: Slot,
+    pub(super) connection: Connection,
+    pub(super) pinned_at: Instant,
+    _guard: Guard,
+    _permit: Option<Arc<()>>,
+}
+
+impl std::fmt::Debug for PinnedSnapshot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PinnedSnapshot").field("database", &self.database).field("slot", &self.slot).finish()
+    }
+}
+
+impl PinnedSnapshot {
+    /// Pins the current state on a new connection, whose cache is empty.
+    pub(super) fn open(
+        directory: &Path,
+        watermarks: &Watermarks,
+        id: DatabaseId,
+    ) -> Result<PinnedSnapshot, DatabaseError> {
+        let pinned_at = Instant::now();
+        let (connection, guard) = connection::open_reader(&database::path(directory, id))?;
+        guard.set(Mode::Internal);
+        connection.execute_batch("BEGIN")?;
+        let slot = watermarks.check(id, &connection)?.slot;
+        Ok(PinnedSnapshot { database: id, slot, connection, pinned_at, _guard: guard, _permit: None })
+    }
+}
+
+/// Hands pinned snapshots to the scrubber.
+#[derive(Debug, Default)]
+pub struct Comparisons {
+    subscriber: Mutex<Option<Sender<PinnedSnapshot>>>,
+    /// Each snapshot holds a clone.
+    permits: Arc<()>,
+}
+
+impl Comparisons {
+    /// Returns the snapshots of all later comparisons. Without a subscriber, comparison entries do nothing.
+    pub fn subscribe(&self) -> Receiver<PinnedSnapshot> {
+        let (sender, receiver) = channel();
+        *self.subscriber.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        receiver
+    }
+
+    /// How many snapshots are pinned.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        Arc::strong_count(&self.permits) - 1
+    }
+
+    /// A comparison is best effort: a failure here is no outcome of the entry.
+    pub(super) fn pin(&self, open: impl FnOnce() -> Result<PinnedSnapshot, DatabaseError>) {
+        let Some(subscriber) = self.subscriber.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return };
+        let permit = Arc::clone(&self.permits);
+        if self.in_flight() > PINNED_MAX {
+            return;
+        }
+        match open() {
+            // The scrubber may have stopped.
+            Ok(snapshot) => drop(subscriber.send(PinnedSnapshot { _permit: Some(permit), ..snapshot })),
+            Err(error) => tracing::warn!(?error, "skipping a content comparison: the database cannot be opened"),
+        }
+    }
+}
