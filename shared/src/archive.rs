@@ -93,7 +93,10 @@ pub struct ArchivedDatabase {
     pub slot: u64,
     /// The fingerprint of the database after `slot`.
     pub fingerprint: String,
-    /// What is wrong with the structure of the file. It was copied as it is.
+    /// The digest of the rows, in continuous backups. Intact copies at the same slot have the same digest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<String>,
+    /// Why the copy cannot be trusted: its structure is broken, or the replicas disagree about its rows. It was copied as it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
     /// The copy.

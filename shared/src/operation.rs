@@ -267,7 +267,10 @@ impl Operation {
     #[must_use]
     pub fn database(&self) -> DatabaseName {
         match self {
-            Operation::Sql { db, .. } | Operation::KeepChanges { db, .. } | Operation::Compare { db } | Operation::Script { db, .. } => db.clone(),
+            Operation::Sql { db, .. }
+            | Operation::KeepChanges { db, .. }
+            | Operation::Compare { db }
+            | Operation::Script { db, .. } => db.clone(),
             Operation::Transaction(transaction) => transaction.db.clone(),
             Operation::Catalogue(_) | Operation::Access(_) | Operation::Sink(_) => DatabaseName::catalogue(),
         }

@@ -268,6 +268,66 @@ fn a_snapshot_with_a_damaged_copy_is_reported_and_an_older_one_is_restored() {
     assert_eq!(rows(&fresh, "db"), "1");
 }
 
+/// Changes a row on replica 1 through SQLite, so that its file stays intact. Leaves all replicas stopped.
+fn diverge_first_replica(cluster: &mut Cluster) {
+    cluster.create_with("db", "t(x)");
+    cluster.replica(1).run("db", "INSERT INTO t VALUES('right')");
+    cluster.assert_same_everywhere();
+    let file = cluster.replica(1).database_file(&cluster.replica(1).databases()[0].id);
+    cluster.ids().into_iter().for_each(|id| cluster.replica_mut(id).stop());
+    let connection = rusqlite::Connection::open(file).expect("a database");
+    assert_eq!(connection.execute("UPDATE t SET x = 'wrong'", []), Ok(1));
+}
+
+fn start_with_first_leading(cluster: &mut Cluster) {
+    cluster.start_all();
+    wait_until("replica 1 leads", || {
+        cluster.replica(1).post("/v1/cluster/transfer", &json!({"to": 1}));
+        cluster.leader() == 1
+    });
+}
+
+#[test]
+fn a_copy_from_before_a_repair_is_neither_reused_nor_trusted() {
+    let shelf = Shelf::new();
+    let mut cluster = Cluster::with(ClusterOptions::default().flag("--scrub-bytes-per-second", "0"));
+    diverge_first_replica(&mut cluster);
+    cluster.replica_mut(1).set_environment("D3BD_BACKUP_URL", shelf.url());
+    start_with_first_leading(&mut cluster);
+    let before_repair = wait_for("a snapshot", || cluster.replica(1).cluster_info().backup?.slot);
+    for id in cluster.ids() {
+        cluster.replica_mut(id).stop();
+        cluster.replica_mut(id).change_flag("--scrub-bytes-per-second", "4GiB");
+    }
+    start_with_first_leading(&mut cluster);
+    cluster.create("later");
+    let url = shelf.url();
+    let verify = |arguments: &[&str]| {
+        let output = cluster.d3bctl().args(["backup", "verify", &url]).args(arguments).output().expect("d3bctl runs");
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    wait_until("a new snapshot contradicts the first", || verify(&["--all"]).1.contains("has different rows"));
+    wait_until("the new snapshot is intact", || verify(&[]).0 == Some(0));
+    ctl(&cluster, 0, &format!("restore {url} --db db --as new"));
+    assert_eq!(rows(&cluster, "new"), "right");
+    let said = ctl(&cluster, 9, &format!("restore {url} --db db --as old --to-slot {before_repair}"));
+    assert!(said.contains("restored from a damaged copy"), "{said}");
+}
+
+#[test]
+fn a_disputed_database_is_backed_up_as_damaged() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(2).flag("--scrub-bytes-per-second", "4GiB"));
+    diverge_first_replica(&mut cluster);
+    cluster.start_all();
+    for id in cluster.ids() {
+        wait_until("the divergence is found", || !cluster.replica(id).cluster_info().divergent.is_empty());
+    }
+    let file = cluster.directory().join("disputed.d3b").display().to_string();
+    assert!(ctl(&cluster, 0, &format!("backup {file}")).contains("no majority confirms"));
+    ctl(&cluster, 9, &format!("backup --verify {file}"));
+    ctl(&cluster, 9, &format!("restore {file} --db db --as back"));
+}
+
 #[test]
 fn a_cluster_that_has_lost_its_databases_does_not_get_those_of_its_predecessor() {
     let shelf = Shelf::new();

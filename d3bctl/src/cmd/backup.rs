@@ -92,7 +92,8 @@ fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
     let header = read_archive(from, "verifying", file, session)?;
     let (summary, first) = (summary(&header), header.slot_min());
     session.note(&format!("{}: no damage; {summary}; can be restored to slot {first} and later", file.display()));
-    report_damage(&header)
+    report_damage(&header)?;
+    check_no_damaged_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
 }
 
 /// Verifies an archive, and shows the progress. Its length is known after the header.
@@ -172,7 +173,19 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     report_credentials("revived", &restored.revived, "delete any that were revoked after the restored slot");
     let advice = "an account whose name exists in this cluster is not restored, nor are tokens that depend on it";
     report_credentials("skipped", &restored.skipped, advice);
-    report_left_out(&restored.left_out)
+    for api::LeftOut { name, problem, .. } in &restored.unverified {
+        print_error(&format!("database {name} was restored from a damaged copy: {problem}"));
+    }
+    report_left_out(&restored.left_out)?;
+    check_no_damaged_copies(restored.unverified.len())
+}
+
+fn check_no_damaged_copies(count: usize) -> Result<(), CliError> {
+    if count == 0 {
+        return Ok(());
+    }
+    let cause = format!("damaged copies, whose rows may be wrong: {count}");
+    Err(Exit::Integrity.with_hint(cause, "see A DATABASE IS DAMAGED in d3b-recovery(7)"))
 }
 
 fn report_credentials(verb: &str, credentials: &CredentialList, advice: &str) {

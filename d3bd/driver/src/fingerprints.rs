@@ -316,6 +316,16 @@ impl Fingerprints {
         self.agreed.get(&replica).map_or(0, BTreeSet::len)
     }
 
+    /// The databases that differ from a voter's, unless a majority of the voters is known to agree with this replica.
+    pub(super) fn disputed(&self, me: ReplicaId, voters: &[ReplicaId]) -> impl Iterator<Item = DatabaseId> {
+        let is_confirmed = move |database: &DatabaseId| {
+            let agrees = |id: &&ReplicaId| **id == me || self.agreed.get(id).is_some_and(|all| all.contains(database));
+            voters.iter().filter(agrees).count() > voters.len() / 2
+        };
+        let differing = self.divergences.keys().filter(|(_, peer)| voters.contains(peer));
+        differing.map(|(database, _)| *database).filter(move |database| !is_confirmed(database))
+    }
+
     pub(super) fn divergences(&self) -> impl Iterator<Item = &Divergence> {
         self.divergences.values()
     }
@@ -354,6 +364,18 @@ mod tests {
         fingerprints.hear(ReplicaId(2), &[(shop, Slot(7), [7; 16])]);
         assert_eq!(fingerprints.agreed(ReplicaId(2)), 1);
         assert_eq!(fingerprints.divergences().count(), 0, "the peer was rebuilt");
+    }
+
+    #[test]
+    fn a_database_is_disputed_until_a_majority_confirms_it() {
+        let shop = database("shop");
+        let mut fingerprints = Fingerprints::new(DATABASES_MAX, DATABASES_MAX);
+        fingerprints.record(shop, Slot(5), [1; 16]);
+        assert_eq!(fingerprints.disputed(ME, &voters(3)).count(), 0);
+        fingerprints.hear(ReplicaId(2), &[(shop, Slot(5), [2; 16])]);
+        assert_eq!(fingerprints.disputed(ME, &voters(3)).collect::<Vec<_>>(), [shop]);
+        fingerprints.hear(ReplicaId(3), &[(shop, Slot(5), [1; 16])]);
+        assert_eq!(fingerprints.disputed(ME, &voters(3)).count(), 0);
     }
 
     /// Replica 1 has the sum `[1; 16]`. `others` are the sums of the other voters, with `0` for a voter that is silent.

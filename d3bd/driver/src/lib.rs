@@ -48,12 +48,12 @@ use d3b_paxos::types::{Ballot, ChangeError, Configuration, Now, PersistId, Ticks
 use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, StorageError};
 
 pub use catch_up::CatchUp;
+pub use comparisons::{ComparisonPlanner, ScrubAction};
 pub use deaths::{Deaths, Found, Stall};
 pub use event::{
     ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, ReleaseMark, RepairFailure, TurnRequest, Unavailable,
     WriteFailure, WriteRequest,
 };
-pub use comparisons::{ComparisonPlanner, ScrubAction};
 pub use fingerprints::Divergence;
 pub use gathering::CLIENTS_STAY;
 pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Standing, Turn};

@@ -5,7 +5,7 @@
 //! If the file of a database is broken, so that it has no digest, it leaves service only while another member has it whole.
 //! Without a better copy, the replica goes on serving it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_paxos::Storage;
@@ -55,6 +55,8 @@ pub(super) struct Sums {
     contents: Fingerprints,
     /// Databases whose files are broken here: the last slot that changed each, and the problem.
     broken: BTreeMap<DatabaseId, (Slot, String)>,
+    /// See [`DriverStatus::incidents`](crate::DriverStatus::incidents).
+    pub(super) incidents: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +71,7 @@ impl Default for Sums {
             chains: Fingerprints::new(CHAINS_MAX, CHAINS_HEARD_MAX),
             contents: Fingerprints::new(CONTENTS_MAX, CONTENTS_MAX),
             broken: BTreeMap::new(),
+            incidents: 0,
         }
     }
 }
@@ -108,6 +111,11 @@ impl Sums {
 
     pub(super) fn divergences(&self) -> Vec<Divergence> {
         self.chains.divergences().chain(self.contents.divergences()).cloned().collect()
+    }
+
+    /// See [`DriverStatus::disputed`](crate::DriverStatus::disputed).
+    pub(super) fn disputed(&self, me: ReplicaId, voters: &[ReplicaId]) -> BTreeSet<DatabaseId> {
+        self.chains.disputed(me, voters).chain(self.contents.disputed(me, voters)).collect()
     }
 
     /// How many databases are known to be the same on a peer and here. There may be more.
@@ -229,6 +237,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         }
         for Divergence { database, slot, .. } in self.fingerprints.of(kind).hear(from, told) {
             tracing::error!(peer = %from, %database, %slot, ?kind, "this replica's data differs from a peer's");
+            self.fingerprints.incidents += 1;
         }
         self.judge(kind, told);
     }

@@ -60,7 +60,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     /// The engine does not serve these databases, and no others.
     pub(super) fn handle_damaged(&mut self, databases: &BTreeSet<DatabaseId>) {
         let damaged = &mut self.repairs.damaged;
+        let before = damaged.len();
         damaged.retain(|database, attempts| attempts.next_at.is_none() || databases.contains(database));
+        self.fingerprints.incidents += (before - damaged.len()) as u64;
         for database in databases {
             damaged.entry(*database).or_default().next_at.get_or_insert(self.local.now.ticks);
             self.fingerprints.forget(*database);
@@ -137,6 +139,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         match (result, self.repairs.damaged.get_mut(&database)) {
             (Ok((slot, chain)), _) => {
                 self.repairs.damaged.remove(&database);
+                self.fingerprints.incidents += 1;
                 self.local.releases.note_copy(database, slot);
                 // The peers learn that it does not differ any more.
                 self.fingerprints.record_chain(database, slot, chain);

@@ -86,9 +86,10 @@ pub enum Need {
 pub fn need(operation: &Operation) -> Need {
     let removes = |sql: &str| d3b::sql::removes(sql);
     match operation {
-        Operation::Sql { media: Some(MediaChange::Delete { .. }), .. } | Operation::Access(_) | Operation::Sink(_) | Operation::Compare { .. } => {
-            Need::Little
-        }
+        Operation::Sql { media: Some(MediaChange::Delete { .. }), .. }
+        | Operation::Access(_)
+        | Operation::Sink(_)
+        | Operation::Compare { .. } => Need::Little,
         Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } => {
             Need::Blob { here: 0, elsewhere: blob.size }
         }

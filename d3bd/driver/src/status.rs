@@ -1,7 +1,9 @@
 //! The driver's status, for operators and for the parts of the daemon around the driver.
 
+use std::collections::BTreeSet;
+
 use d3b::api::LinkProblem;
-use d3b::{ClusterId, DiskId, Release, ReplicaId, Slot};
+use d3b::{ClusterId, DatabaseId, DiskId, Release, ReplicaId, Slot};
 use d3b_paxos::types::{Ballot, Configuration, Epoch, LogTime, Ticks, Voided};
 use d3b_paxos::{Role, Storage};
 
@@ -142,6 +144,10 @@ pub struct DriverStatus {
     pub members: Vec<MemberStatus>,
     /// The databases that differ from those of a peer.
     pub divergences: Vec<Divergence>,
+    /// Those of them for which no majority of voters is known to agree with this replica. Copies of them cannot be trusted.
+    pub disputed: BTreeSet<DatabaseId>,
+    /// Increases whenever this process finds a divergence or a database returns to service. An earlier copy may be corrupt.
+    pub incidents: u64,
     /// The slot at which this replica is stalled: the entry there killed its processes, and it does not apply that
     /// entry.
     pub stalled: Option<Slot>,
@@ -318,6 +324,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             start_known: !self.starts.is_waiting(),
             members: Vec::new(),
             divergences: self.fingerprints.divergences(),
+            disputed: self.local.core().map_or_else(BTreeSet::new, |core| {
+                self.fingerprints.disputed(self.local.me(), &core.configuration().voters().collect::<Vec<_>>())
+            }),
+            incidents: self.fingerprints.incidents,
             stalled: self.local.stalled().map(|stall| stall.slot),
             least_room: self.local.room_for_clients(),
         };

@@ -275,7 +275,8 @@ impl Engine {
     /// # Errors
     /// The directory cannot be listed.
     pub fn newest_slot(&self) -> Result<Slot, Fatal> {
-        let newest = files::newest_slot(&self.directory, self.readers.watermarks()).map_err(file_failed(self.queued, &self.directory))?;
+        let newest = files::newest_slot(&self.directory, self.readers.watermarks())
+            .map_err(file_failed(self.queued, &self.directory))?;
         Ok(newest.max(self.router.catalogue.state.slot).max(self.queued))
     }
 

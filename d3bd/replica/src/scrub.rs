@@ -131,7 +131,9 @@ impl Comparer {
                     let snapshot = snapshot;
                     report(&events, snapshot.database, readers.scrub_snapshot(snapshot, &pace));
                 };
-                if let Err(error) = std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub) {
+                if let Err(error) =
+                    std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub)
+                {
                     tracing::warn!(%error, "skipping a content comparison: cannot start a thread");
                 }
             }

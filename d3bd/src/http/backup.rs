@@ -115,6 +115,7 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
         revived: restored.revived,
         skipped: restored.skipped,
         left_out: restored.left_out,
+        unverified: restored.unverified,
     };
     Ok(of_write(json(StatusCode::OK, &body), &restored.write))
 }

@@ -35,6 +35,10 @@ const LOG_COST_MIN: u64 = 1 << 30;
 pub trait DatabaseSource: LogSource {
     /// Log time, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
+    /// Whether corruption was found or repaired since the last snapshot, which may therefore contain it.
+    fn distrusts_snapshot(&self) -> bool {
+        false
+    }
     /// Copies all databases into `upload`. Returns the header of the snapshot.
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem>;
 }
@@ -122,7 +126,10 @@ impl Keeper {
         }
         let taken_ms = snapshots.last().map_or(0, |newest| newest.taken_ms);
         let may_be_repaired = !self.damaged.is_empty() && taken_ms.saturating_add(RETAKE_MS) <= now_ms;
-        if may_be_repaired || usable.is_none_or(|list| self.is_due(list, segments, now_ms)) {
+        if may_be_repaired
+            || source.distrusts_snapshot()
+            || usable.is_none_or(|list| self.is_due(list, segments, now_ms))
+        {
             let header = take_snapshot(repository, source, newest.as_ref(), files, snapshots.last())?;
             let least = snapshots.last().map_or(broken, |newest| broken.max(newest.from));
             if header.from < least {

@@ -1,6 +1,7 @@
 //! Finds and reads what the restore of a moment needs. It refuses gaps and forks, and never restores another moment instead.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::OnceLock;
 
 use d3b::api::backup::{BackupSpan, BackupVerified};
 use d3b::restore::RestorePoint;
@@ -21,13 +22,44 @@ pub struct Inventory {
     repository: Repository,
     snapshots: Vec<SnapshotName>,
     segments: Vec<SegmentName>,
+    /// The content digests of the trusted copies in the newest snapshot, by database ID and slot.
+    newest_contents: OnceLock<BTreeMap<(String, u64), String>>,
 }
 
 impl Inventory {
     pub fn read(repository: &Repository) -> Result<Inventory, Problem> {
         let snapshots = repository.snapshots()?;
         let segments = snapshots.first().map(|oldest| repository.segments(oldest.from, u64::MAX)).transpose()?;
-        Ok(Inventory { repository: repository.clone(), snapshots, segments: segments.unwrap_or_default() })
+        Ok(Inventory {
+            repository: repository.clone(),
+            snapshots,
+            segments: segments.unwrap_or_default(),
+            newest_contents: OnceLock::new(),
+        })
+    }
+
+    /// Reads a snapshot. A copy is marked as damaged if the newest snapshot has other rows at the same slot: then it was taken before a
+    /// repair.
+    fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, Problem> {
+        let mut list = self.repository.read_snapshot(name)?;
+        for copy in list.header.databases.iter_mut().filter(|copy| copy.contents.is_some() && copy.damage.is_none()) {
+            let newest = self.newest_contents()?.get(&(copy.id.clone(), copy.slot));
+            if newest.is_some_and(|newest| Some(newest) != copy.contents.as_ref()) {
+                copy.damage = Some(format!("a later snapshot has different rows at the same slot {}", copy.slot));
+            }
+        }
+        Ok(list)
+    }
+
+    fn newest_contents(&self) -> Result<&BTreeMap<(String, u64), String>, Problem> {
+        if let Some(known) = self.newest_contents.get() {
+            return Ok(known);
+        }
+        let newest = self.snapshots.last().map(|name| unless_damaged(self.repository.read_snapshot(name)));
+        let copies = newest.transpose()?.flatten().into_iter().flat_map(|list| list.header.databases);
+        let trusted = copies.filter(|copy| copy.damage.is_none());
+        let contents = trusted.filter_map(|copy| Some(((copy.id, copy.slot), copy.contents?))).collect();
+        Ok(self.newest_contents.get_or_init(|| contents))
     }
 
     /// The last slot of the log. A snapshot may reach further, while the entries that it needs are on their way.
@@ -88,7 +120,7 @@ impl Inventory {
         let before = self.snapshots.iter().rev().filter(|it| is_reached && it.slot <= slot && it.time_ms <= time_ms);
         // An older snapshot and the log since then bring back what was damaged on the leader's disk.
         let is_sound = |name: &&SnapshotName| {
-            let list = self.repository.read_snapshot(name);
+            let list = self.read_snapshot(name);
             !list.is_ok_and(|list| list.header.damaged().any(|damaged| db.is_none_or(|db| db == damaged)))
         };
         let mut first_problem = None;
@@ -115,7 +147,7 @@ impl Inventory {
         if repository.horizon()? > name.from {
             return Err(Problem::new(Code::NotFound, "that moment has expired just now"));
         }
-        let (mut snapshot, index) = (repository.read_snapshot(name)?, repository.files()?);
+        let (mut snapshot, index) = (self.read_snapshot(name)?, repository.files()?);
         snapshot.files.retain(|file| is_needed(file, db));
         snapshot
             .header
@@ -152,7 +184,11 @@ impl Inventory {
         let newest = self.plan(RestorePoint::End, None, now_ms)?;
         let first = newest.snapshot.header.from;
         let (mut seen, mut entries) = (HashSet::new(), 0);
+        let mut damaged = None;
         let mut check = |plan: &RestorePlan| {
+            let copies = &plan.snapshot.header.databases;
+            damaged =
+                damaged.take().or_else(|| copies.iter().find_map(|it| Some((it.name.clone(), it.damage.clone()?))));
             let mut files = plan.read_log(|_, _| {
                 entries += 1;
                 Ok::<(), Problem>(())
@@ -168,8 +204,7 @@ impl Inventory {
         for pair in self.snapshots.windows(2).filter(|pair| all && pair[0].from < first) {
             check(&self.plan_from(&pair[0], pair[1].slot.min(self.end()), None, now_ms)?)?;
         }
-        let copies = &newest.snapshot.header.databases;
-        if let Some((db, damage)) = copies.iter().find_map(|it| Some((&it.name, it.damage.as_ref()?))) {
+        if let Some((db, damage)) = damaged {
             let detail =
                 format!("all objects are right, but the database {db} was damaged when it was copied: {damage}");
             return Err(

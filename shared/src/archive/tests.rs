@@ -19,6 +19,7 @@ fn header() -> Header {
         id,
         slot: 11,
         fingerprint: String::new(),
+        contents: None,
         damage: None,
         file: file(bytes),
     };

@@ -42,7 +42,13 @@ pub(crate) enum Obstacle {
 }
 
 impl CatalogueWork {
-    pub fn new(directory: &Path, watermarks: Arc<Watermarks>, revoked: Revoked, is_planned: bool, damage: Option<String>) -> CatalogueWork {
+    pub fn new(
+        directory: &Path,
+        watermarks: Arc<Watermarks>,
+        revoked: Revoked,
+        is_planned: bool,
+        damage: Option<String>,
+    ) -> CatalogueWork {
         let directory = directory.to_owned();
         CatalogueWork { directory, watermarks, revoked, is_planned, damage, obstacle: None, damaged: Vec::new() }
     }

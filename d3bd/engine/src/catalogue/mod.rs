@@ -507,7 +507,8 @@ pub(crate) fn set_fenced(catalogue: &Database, slot: Slot, all: &BTreeMap<Databa
     for (id, _) in fenced(catalogue)?.iter().filter(|(id, problem)| all.get(id) != Some(problem)) {
         catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()])?;
     }
-    let mut insert = catalogue.own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?;
+    let mut insert =
+        catalogue.own("/*d3b*/INSERT OR IGNORE INTO sqlite_d3b_fenced(id, slot, detail) VALUES(?, ?, ?)")?;
     all.iter().try_for_each(|(id, detail)| insert.execute(params![id.to_string(), slot.0, detail]).map(|_| ()))
 }
 

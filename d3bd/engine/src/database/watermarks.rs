@@ -202,8 +202,8 @@ impl Watermarks {
     /// Stores the durable watermarks in the catalogue's open transaction. Call [`Watermarks::stored`] after the commit.
     pub fn store(&self, catalogue: &Database) -> rusqlite::Result<()> {
         let synced = self.lock().synced.clone();
-        let mut insert =
-            catalogue.own("/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_watermarks(id, slot, fingerprint) VALUES(?, ?, ?)")?;
+        let mut insert = catalogue
+            .own("/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_watermarks(id, slot, fingerprint) VALUES(?, ?, ?)")?;
         for (id, watermark) in synced {
             insert.execute(params![id.to_string(), watermark.slot.0, watermark.fingerprint])?;
         }

@@ -6,8 +6,8 @@ use d3b::{DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::limits::{self, Limited};
-use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
 use d3b_sqlite::missing;
+use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement, ffi};
 

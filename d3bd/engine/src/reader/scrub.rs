@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use d3b::{DatabaseId, Slot};
 use d3b_sqlite::error::{is_damage, sqlite_error};
-use d3b_sqlite::text::quoted_name;
 use d3b_sqlite::missing;
+use d3b_sqlite::text::quoted_name;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};
 use xxhash_rust::xxh3::Xxh3;

@@ -11,6 +11,7 @@
 //!
 //! A replica on which one database is damaged gets a copy of that database alone.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -31,13 +32,15 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, State};
 use crate::error::DatabaseError;
 use crate::planted::{self, Planted};
-use crate::reader::Readers;
+use crate::reader::{Readers, scrub};
 
 /// How many bytes are copied between two calls of the pace. The databases of tests are small.
 const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
 
 /// After how many bytes the copy is synced. One long sync at the end would delay the syncs of the log.
 const SYNC_BYTES: u64 = 8 * STEP_BYTES;
+
+const DISPUTED: &str = "its contents differ between replicas, and no majority confirms this copy";
 
 /// Called between steps with the number of bytes that were copied since the last call. It may block, so that the copy
 /// does not fill the disk's queue. An error abandons the copy.
@@ -80,6 +83,8 @@ pub struct SnapshotSource {
     serials: Vec<u8>,
     readers: Readers,
     accepts_damaged: bool,
+    disputed: BTreeSet<DatabaseId>,
+    computes_digests: bool,
     /// The engine counts the clones of this value.
     _pin: Arc<()>,
 }
@@ -133,8 +138,10 @@ pub struct Copied {
     pub fingerprint: Fingerprint,
     /// Whether a copy was written; `false` if the caller already has one at this slot.
     pub written: bool,
-    /// What is wrong with the structure of the file, which was copied as it is.
+    /// Why the copy cannot be trusted: its structure is broken, or other replicas dispute its contents.
     pub damage: Option<String>,
+    /// The digest of its rows, see [`SnapshotSource::compute_digests`]; `None` if they cannot all be read.
+    pub digest: Option<[u8; 16]>,
 }
 
 impl SnapshotSource {
@@ -145,13 +152,33 @@ impl SnapshotSource {
         readers: Readers,
         pin: Arc<()>,
     ) -> SnapshotSource {
-        SnapshotSource { directory: directory.to_owned(), slot, serials, readers, accepts_damaged: false, _pin: pin }
+        SnapshotSource {
+            directory: directory.to_owned(),
+            slot,
+            serials,
+            readers,
+            accepts_damaged: false,
+            disputed: BTreeSet::new(),
+            computes_digests: false,
+            _pin: pin,
+        }
     }
 
     /// Copies a database as it is if the structure of its file is broken. Without this, [`SnapshotSource::copy`] fails, so that
     /// the caller can ask a replica that has it whole. It also fails if the database cannot be copied at all.
     pub fn accept_damaged(&mut self) {
         self.accepts_damaged = true;
+    }
+
+    /// Treats these databases as damaged: they differ from a peer's, and no majority confirms this replica's version.
+    pub fn set_disputed(&mut self, databases: BTreeSet<DatabaseId>) {
+        self.disputed = databases;
+    }
+
+    /// Also computes [`Copied::digest`], even if no copy is written. Slot and fingerprint only identify the history of a database,
+    /// so they do not tell a copy from before a repair from one after it.
+    pub fn compute_digests(&mut self) {
+        self.computes_digests = true;
     }
 
     #[must_use]
@@ -237,13 +264,18 @@ impl SnapshotSource {
         source.execute_batch("BEGIN").map_err(|error| failed(error.into()))?;
         let state = self.readers.watermarks().check(id, &source).map_err(failed)?;
         let State { slot, fingerprint, .. } = state;
-        let copied = Copied { id, name: listed.name.clone(), slot, fingerprint, written: false, damage: None };
-        if known(slot) {
+        let dispute = self.disputed.contains(&id).then(|| DISPUTED.to_owned());
+        if dispute.is_some() && !self.accepts_damaged {
+            return Err(listed.damaged(DISPUTED.to_owned()));
+        }
+        let digest = if self.computes_digests { content_digest(&source, pace)? } else { None };
+        let copied = Copied { id, name: listed.name.clone(), slot, fingerprint, written: false, damage: None, digest };
+        if dispute.is_none() && known(slot) {
             return Ok(copied);
         }
         let copy = FileCopy { source: &source, to, pace, accepts_damaged: self.accepts_damaged };
         let damage = copy.write(finish).map_err(|error| listed.not_copied(error, to))?;
-        Ok(Copied { written: true, damage, ..copied })
+        Ok(Copied { written: true, damage: damage.or(dispute), ..copied })
     }
 }
 
@@ -257,6 +289,23 @@ impl Readers {
         let source = SnapshotSource::new(self.directory(), after, Vec::new(), self.clone(), Arc::default());
         source.copy(&Listed { id, name }, to, |_| false, pace).map(|_| ())
     }
+}
+
+/// The scrubber's digest of all rows; `None` if they cannot be read, which the copy then reports.
+fn content_digest(source: &Connection, pace: Pace<'_>) -> Result<Option<[u8; 16]>, SnapshotError> {
+    let mut unpaced = 0;
+    let mut paced = Ok(());
+    let digest = scrub::digest(source, &mut |bytes| {
+        unpaced += bytes;
+        if unpaced >= STEP_BYTES {
+            unpaced = 0;
+            // Nothing is written.
+            paced = pace(0);
+        }
+        paced.is_ok()
+    });
+    paced.map_err(SnapshotError::Abandoned)?;
+    Ok(digest.ok().flatten())
 }
 
 /// Copies the database that `source` sees in its open transaction to a new file, and checks the structure of the copy.

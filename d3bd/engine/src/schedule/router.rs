@@ -104,7 +104,13 @@ impl Router {
             self.names.remove(self.planned.as_ref().map_or(&subject, |planned| &planned.name));
             let damage = self.planned.as_ref().and_then(|planned| scheduler.fenced.get(&planned.replaced?)).cloned();
             let watermarks = Arc::clone(scheduler.readers.watermarks());
-            let work = CatalogueWork::new(&scheduler.directory, watermarks, self.revoked.clone(), self.planned.is_some(), damage);
+            let work = CatalogueWork::new(
+                &scheduler.directory,
+                watermarks,
+                self.revoked.clone(),
+                self.planned.is_some(),
+                damage,
+            );
             let mut job = scheduler.start(id, Ending::Commit);
             job.catalogue = Some(Box::new(work));
             return Ok(Some(job));

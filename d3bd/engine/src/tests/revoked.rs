@@ -231,7 +231,12 @@ fn a_replay_refuses_the_entries_that_were_refused_before() {
     let mut lab = guarded();
     let known = lab.last();
     lab.append_by("ann", token("t"), known, sql("shop", INSERT));
-    lab.append_by("root", password("root"), known, Operation::Access(AccessChange::DeleteAccount { name: account("ann") }));
+    lab.append_by(
+        "root",
+        password("root"),
+        known,
+        Operation::Access(AccessChange::DeleteAccount { name: account("ann") }),
+    );
     lab.append_by("ann", token("t"), known, sql("shop", INSERT));
     assert!(matches!(lab.catch_up(10)[2].outcome, Some(Err(_))));
     watermarks::lose_wal_and_replay(&mut lab);

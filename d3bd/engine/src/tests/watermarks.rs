@@ -210,3 +210,17 @@ fn a_truncated_catalogue_wal_loses_nothing() {
         assert_eq!(lab.fingerprints(), before);
     }
 }
+
+/// A restore opens the copies of a backup with an engine, whose catalogue has the watermarks of the replica that took it.
+#[test]
+fn a_snapshot_with_an_old_copy_is_not_restored() {
+    let (mut lab, id, _) = filled();
+    let restored = TempDir::new().unwrap();
+    let path = |id| crate::database::path(restored.path(), id);
+    lab.engine().readers().copy_database(id, Slot::ZERO, &path(id), &mut |_| Ok(())).unwrap();
+    lab.one(sql("shop", INSERT));
+    let source = lab.engine().begin_snapshot().unwrap();
+    source.copy_catalogue(&path(DatabaseId::catalogue()), &mut |_| Ok(())).unwrap();
+    lab.restart_from(restored.path());
+    check_unreadable(&mut lab);
+}

@@ -158,6 +158,8 @@ pub struct RestoreAnswer {
     pub revived: CredentialList,
     /// The backup's credentials that were not restored.
     pub skipped: CredentialList,
+    /// Databases that were restored from a copy that the backup marks as damaged.
+    pub unverified: Vec<LeftOut>,
 }
 
 /// Takes and restores backups.
@@ -346,7 +348,7 @@ impl BackupApi<'_> {
         let identity = Digest::of(&identity.map_err(|error| Problem::new(Code::Internal, error.to_string()))?);
         let name = wish.database.as_ref().map(|(_, name)| name.clone());
         let restored = blocking(move || backup::replay(&unpacked, &wish, &blobs)).await??;
-        let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, kept } = restored;
+        let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, kept } = restored;
         let is_whole_cluster = name.is_none();
         let change = match (name, manifest.databases.first()) {
             (None, _) => CatalogueChange::Restore { manifest: reference },
@@ -397,6 +399,7 @@ impl BackupApi<'_> {
             databases: manifest.databases.len(),
             media: manifest.media.len(),
             left_out,
+            unverified,
         })
     }
 

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -58,6 +58,7 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
                 runtime: tokio::runtime::Handle::current(),
                 state: Mutex::default(),
                 has_met_damage: AtomicBool::new(false),
+                incidents: AtomicU64::new(0),
             };
             let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
             led = thread.spawn(move || term.run()).ok().map(|_| status.ballot);
@@ -114,6 +115,8 @@ struct Term {
     state: Mutex<TermState>,
     /// Whether a damaged database has ended the last snapshot. The next one takes it as it is, or leaves it out.
     has_met_damage: AtomicBool,
+    /// [`DriverStatus::incidents`](d3b_driver::DriverStatus::incidents) at the start of the last snapshot of this term.
+    incidents: AtomicU64,
 }
 
 /// What the two threads tell each other.
@@ -215,7 +218,8 @@ impl Term {
             };
             self.report(1, done.and(keeper.damaged.first().map_or(Ok(()), lacks)));
             let due = Instant::now() + if back_off == TICK { round } else { back_off.min(round) };
-            self.wait(|| Instant::now() >= due || self.state().skipped > skipped);
+            let must_retake = || back_off == TICK && self.distrusts_snapshot();
+            self.wait(|| Instant::now() >= due || self.state().skipped > skipped || must_retake());
         }
     }
 
@@ -355,10 +359,16 @@ impl DatabaseSource for Term {
         self.handle.transactions().log_time_ms().unwrap_or(0)
     }
 
+    fn distrusts_snapshot(&self) -> bool {
+        self.handle.parts().status.borrow().incidents > self.incidents.load(Ordering::Relaxed)
+    }
+
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem> {
+        let incidents = self.handle.parts().status.borrow().incidents;
         let (handle, whole) = (self.handle.clone(), !self.has_met_damage.load(Ordering::Relaxed));
         let (mut source, about) =
             self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
+        source.source.compute_digests();
         let parts = self.handle.parts();
         let context = BackupContext {
             log: &parts.log,
@@ -369,7 +379,7 @@ impl DatabaseSource for Term {
         let header = backup::copy_all(&mut source, about, &context, &mut BucketSink::new(upload, &self.handle));
         let is_damaged = header.as_ref().is_err_and(|problem| problem.code == Code::DatabaseFenced);
         self.has_met_damage.store(is_damaged, Ordering::Relaxed);
-        header
+        header.inspect(|_| self.incidents.store(incidents, Ordering::Relaxed))
     }
 }
 

@@ -513,7 +513,10 @@ impl Applier {
     fn carry_out(&mut self, request: ApplierRequest) -> Result<(), Failure> {
         let parts = &mut self.parts;
         match request {
-            ApplierRequest::Copy(purpose) => parts.snapshotter.begin_copy(purpose, &parts.engine)?,
+            ApplierRequest::Copy(purpose) => {
+                let disputed = parts.status.borrow().disputed.clone();
+                parts.snapshotter.begin_copy(purpose, &parts.engine, disputed)?;
+            }
             ApplierRequest::Checkpoint(reply) => _ = reply.send(parts.retention.durable()),
             ApplierRequest::Cut { upto, reply } => {
                 parts.cut_at(upto);
@@ -533,6 +536,7 @@ impl Applier {
     fn tell_damaged(&mut self) {
         let damaged = self.parts.engine.damaged();
         if !damaged.keys().eq(&self.told_damaged) {
+            self.parts.published.withdraw_if_contains(|id| damaged.contains_key(id));
             self.told_damaged = damaged.keys().copied().collect();
             self.parts.events.send(Event::Damaged(self.told_damaged.clone()));
         }

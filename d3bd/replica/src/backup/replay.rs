@@ -8,7 +8,7 @@ use d3b::access::Accounts;
 use d3b::api::LeftOut;
 use d3b::entry::ChosenEntry;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
-use d3b::{BlobReference, Code, DatabaseName, Problem, Slot};
+use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Problem, Slot};
 use d3b_engine::snapshot::leave_out;
 use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_restorable};
 use d3b_paxos::types::{Payload, Record};
@@ -39,6 +39,8 @@ pub(crate) struct RestoredFiles {
     pub(crate) accounts: Arc<Accounts>,
     /// Databases that cannot be restored.
     pub(crate) left_out: Vec<LeftOut>,
+    /// Databases that are restored from a copy that the backup marks as damaged.
+    pub(crate) unverified: Vec<LeftOut>,
     /// Protects the manifest and every file from garbage collection.
     pub(crate) kept: Vec<Kept>,
 }
@@ -300,11 +302,27 @@ impl Collecting<'_> {
                 return Err(damaged("a media file has another size than its database says"));
             }
         }
+        let is_restored =
+            |id: &str| id == DatabaseId::catalogue().to_string() || databases.iter().any(|it| it.id.to_string() == id);
+        let marked =
+            self.unpacked.header.databases.iter().filter_map(|it| {
+                Some(LeftOut { problem: it.damage.clone()?, id: it.id.clone(), name: it.name.clone() })
+            });
+        let unverified = marked.filter(|it| is_restored(&it.id)).collect();
         let cluster = self.unpacked.header.cluster.clone();
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
         let (reference, kept) = self.store.put(&manifest.encode()).map_err(io_problem)?;
         self.kept.push(kept);
-        Ok(RestoredFiles { manifest, reference, time_ms, owner: String::new(), accounts, left_out, kept: self.kept })
+        Ok(RestoredFiles {
+            manifest,
+            reference,
+            time_ms,
+            owner: String::new(),
+            accounts,
+            left_out,
+            unverified,
+            kept: self.kept,
+        })
     }
 
     fn keep(&mut self, file: BlobReference) -> BlobReference {

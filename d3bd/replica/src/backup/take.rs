@@ -217,8 +217,11 @@ fn copy_one(
         other => internal(crate::error::with_causes(&other)),
     })?;
     let fingerprint = copied.fingerprint.to_string();
+    let contents = copied.digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest)));
     match earlier.filter(|_| !copied.written) {
-        Some((earlier, media)) if earlier.fingerprint == fingerprint => {
+        Some((earlier, media))
+            if earlier.fingerprint == fingerprint && contents.is_some() && earlier.contents == contents =>
+        {
             return sink.add(&earlier, None, media).map(|()| earlier);
         }
         // The earlier copy was of a replica that has been repaired since.
@@ -231,7 +234,8 @@ fn copy_one(
     let hasher = File::open(&to.0).and_then(|file| hash_file(&file, &mut |_| pace(0))).map_err(io_problem)?;
     let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
     let (name, id) = (copied.name.to_string(), copied.id.to_string());
-    let database = ArchivedDatabase { name, id, slot: copied.slot.0, fingerprint, damage: copied.damage, file };
+    let database =
+        ArchivedDatabase { name, id, slot: copied.slot.0, fingerprint, contents, damage: copied.damage, file };
     sink.add(&database, Some(to), media).map(|()| database)
 }
 

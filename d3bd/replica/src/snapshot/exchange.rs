@@ -1,11 +1,11 @@
 //! Takes snapshots for peers on a thread of their own, and fetches snapshots from peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use d3b::{BlobReference, Digest, ReplicaId, Slot};
+use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
 use d3b_engine::Engine;
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::{Configuration, Payload, Record};
@@ -84,14 +84,21 @@ impl Snapshotter {
     ///
     /// # Errors
     /// A fatal error, after which the replica must stop.
-    pub(crate) fn begin_copy(&mut self, purpose: CopyPurpose, engine: &Engine) -> Result<(), Failure> {
+    pub(crate) fn begin_copy(
+        &mut self,
+        purpose: CopyPurpose,
+        engine: &Engine,
+        disputed: BTreeSet<DatabaseId>,
+    ) -> Result<(), Failure> {
+        self.published.withdraw_if_contains(|id| disputed.contains(id));
+        let mut source = engine.snapshot_at_mark();
+        source.set_disputed(disputed);
         let (to, configuration, above) = match purpose {
             CopyPurpose::Snapshot { to, configuration, above } => (to, configuration, above),
             CopyPurpose::Backup(reply) => {
                 // The backup also contains the log from its base on, so that it can be restored to an earlier slot.
                 // This needs the files to which that part of the log refers.
                 let reservation = self.published.reserve(self.log.base());
-                let source = engine.snapshot_at_mark();
                 // The client may have gone away.
                 drop(reply.send(BackupSource { source, _reservation: reservation }));
                 return Ok(());
@@ -109,7 +116,6 @@ impl Snapshotter {
             self.answer(to, Err("another snapshot is being taken".to_owned()));
             return Ok(());
         };
-        let mut source = engine.snapshot_at_mark();
         if self.refused.lock().expect("no panic while held").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
             source.accept_damaged();
         }
@@ -127,9 +133,14 @@ impl Snapshotter {
             return Ok(());
         };
         let snapshotter = self.clone();
+        let readers = engine.readers();
         let work = move || {
             let began = Instant::now();
-            let result = snapshotter.copy_and_publish(&source, record, configuration);
+            let mut result = snapshotter.copy_and_publish(&source, record, configuration);
+            if result.is_ok() && readers.damaged_at().is_some_and(|fenced| fenced >= began) {
+                snapshotter.published.withdraw_if_contains(|_| true);
+                result = Err(TakeError::Fenced);
+            }
             if matches!(result, Err(TakeError::Copy(d3b_engine::SnapshotError::Damaged { .. }))) {
                 snapshotter.refused.lock().expect("no panic while held").insert(to, Instant::now());
             }

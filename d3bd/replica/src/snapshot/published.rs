@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use d3b::{BlobReference, Digest, Slot};
+use d3b::{BlobReference, DatabaseId, Digest, Slot};
 
 use super::{Manifest, Taken, write_whole};
 use crate::blobs::{BlobStore, Kept};
@@ -169,6 +169,17 @@ impl PublishedSnapshot {
             (state.current, state.needed_at) = (None, None);
         }
         Ok(())
+    }
+
+    /// Withdraws the snapshot if it has a copy of a suspect database, so that neither a peer nor the next snapshot uses that copy.
+    pub fn withdraw_if_contains(&self, is_suspect: impl Fn(&DatabaseId) -> bool) {
+        let mut state = self.shared.lock();
+        let withdrawn = state.current.take_if(|current| current.manifest.databases.iter().any(|it| is_suspect(&it.id)));
+        if withdrawn.is_some()
+            && let Err(error) = self.forget()
+        {
+            tracing::error!(%error, "cannot delete a snapshot that may contain a corrupt database");
+        }
     }
 
     /// Notes that a voter or learner has asked for a snapshot.

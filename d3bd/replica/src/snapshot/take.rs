@@ -20,6 +20,9 @@ pub enum TakeError {
     /// The caller gave the record of another slot.
     #[error("the given log record is not that of slot {0}")]
     WrongRecord(Slot),
+    /// The database may have been copied before its corruption was found.
+    #[error("a database was fenced while the snapshot was taken")]
+    Fenced,
     #[error(transparent)]
     Copy(#[from] SnapshotError),
     #[error("a copy cannot be written to the blob store")]
@@ -61,7 +64,7 @@ pub fn make_snapshot(
         known.map(|database| ((database.id, database.slot), database.file)).collect();
     let (mut kept, mut databases) = (Vec::new(), Vec::new());
     let mut add = |copied: Copied, to: Temporary, pace: Pace<'_>| -> Result<(), TakeError> {
-        let Copied { id, name, slot, fingerprint, written, damage: _ } = copied;
+        let Copied { id, name, slot, fingerprint, written, .. } = copied;
         let (file, keep) = if written {
             blobs.import(&to.0, pace).map_err(TakeError::Blobs)?
         } else {

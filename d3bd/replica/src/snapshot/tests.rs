@@ -460,6 +460,20 @@ fn a_snapshot_that_only_readers_need_gives_way_to_a_long_log() {
 }
 
 #[test]
+fn a_published_snapshot_with_a_suspect_database_is_withdrawn() {
+    let data = replica(20, 14);
+    let (blobs, taken) = (open_blobs(data.path()), take_of(data.path(), None));
+    let suspect = taken.manifest.databases[1].id;
+    let published = PublishedSnapshot::open(data.path(), &blobs, Instant::now()).unwrap();
+    published.publish(taken, Instant::now()).unwrap();
+    published.withdraw_if_contains(|_| false);
+    assert!(published.current().is_some());
+    published.withdraw_if_contains(|id| *id == suspect);
+    assert!(published.current().is_none());
+    assert!(PublishedSnapshot::open(data.path(), &blobs, Instant::now()).unwrap().current().is_none());
+}
+
+#[test]
 fn a_published_snapshot_with_a_missing_file_is_withdrawn() {
     let source = replica(20, 14);
     let blobs = open_blobs(source.path());

@@ -547,7 +547,7 @@ impl DatabaseSource for StoreUser {
             upload.add(Some(name), (blob_of(&copy), &mut copy.as_slice()), media_of(copy[0]).as_slice())?;
             let (id, fingerprint, damage) = Default::default();
             let (name, file) = (name.to_owned(), blob_of(&copy).into());
-            databases.push(ArchivedDatabase { name, id, slot, fingerprint, damage, file });
+            databases.push(ArchivedDatabase { name, id, slot, fingerprint, contents: None, damage, file });
         }
         let slot = self.range().1;
         Ok(Header {

@@ -22,9 +22,9 @@ use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{connection, text};
 
 use crate::Readers;
+use crate::database::Database;
 use crate::database::files::fenced_rejection;
 use crate::database::transaction;
-use crate::database::Database;
 use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 use crate::reader::{Inspection, failed, timed_out};

@@ -39,7 +39,9 @@ fn describe(operation: &Operation) -> String {
         Operation::Catalogue(change) => format!("{change:?}"),
         Operation::Transaction(transaction) => format!("{transaction:?}"),
         Operation::Access(change) => format!("{change:?}"),
-        Operation::KeepChanges { .. } | Operation::Compare { .. } | Operation::Script { .. } | Operation::Sink(_) => format!("{operation:?}"),
+        Operation::KeepChanges { .. } | Operation::Compare { .. } | Operation::Script { .. } | Operation::Sink(_) => {
+            format!("{operation:?}")
+        }
     }
 }
 
