@@ -38,7 +38,9 @@ fn compact_log(cluster: &Cluster) {
     let replica = cluster.replica(1);
     let slot = replica.try_sql("other", "INSERT INTO t VALUES(1)", json!([])).expect(200).slot();
     // The log is compacted in segments of 1 MiB.
-    replica.sql("other", "INSERT INTO t VALUES(length(?))", json!(["x".repeat(1 << 20)]));
+    for _ in 0..2 {
+        replica.sql("other", "INSERT INTO t VALUES(length(?))", json!(["x".repeat(600_000)]));
+    }
     wait_until("the log is compacted", || {
         replica.run("other", "INSERT INTO t VALUES(1)");
         checkpoint(cluster);

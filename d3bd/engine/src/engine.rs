@@ -275,7 +275,7 @@ impl Engine {
     /// # Errors
     /// The directory cannot be listed.
     pub fn newest_slot(&self) -> Result<Slot, Fatal> {
-        let newest = files::newest_slot(&self.directory, self.readers.watermarks())
+        let newest = files::newest_slot(&self.directory, &self.readers.watermarks)
             .map_err(file_failed(self.queued, &self.directory))?;
         Ok(newest.max(self.router.catalogue.state.slot).max(self.queued))
     }
@@ -291,7 +291,7 @@ impl Engine {
         if let Some(database) = self.scheduler.record(id).and_then(|record| record.backlog.database.as_ref()) {
             return Ok(entry.slot <= database.state.slot);
         }
-        match self.readers.watermarks().open_reader(id) {
+        match self.readers.watermarks.open_reader(id) {
             Ok((_, _, state)) => Ok(entry.slot <= state.slot),
             Err(DatabaseError::Failed(error)) if !self.damaged().contains_key(&id) => {
                 Err(sqlite_failed(error, entry.slot, id))
@@ -328,7 +328,7 @@ impl Engine {
         });
         let is_open = |record: &DatabaseRecord| record.is_running() || record.open_since().is_some();
         let served = self.dirty.keys().filter(|id| !self.scheduler.fenced.contains_key(id));
-        self.readers.watermarks().begin_sync(served.clone().copied());
+        self.readers.watermarks.begin_sync(served.clone().copied());
         let databases = served.map(|id| (*id, self.scheduler.record(*id).is_some_and(is_open))).collect();
         self.checkpoints += 1;
         Checkpoint { number: self.checkpoints - 1, slot, directory: self.directory.clone(), databases, synced: None }
@@ -342,7 +342,7 @@ impl Engine {
     pub fn end_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<Slot, Fatal> {
         checkpoint.run();
         checkpoint.synced.transpose()?;
-        self.readers.watermarks().end_sync();
+        self.readers.watermarks.end_sync();
         self.dirty.retain(|_, number| *number > checkpoint.number);
         if self.store_mark(checkpoint.slot)? {
             self.remove_dropped()?;
@@ -375,12 +375,12 @@ impl Engine {
         }
         let store = || {
             catalogue::set_mark(catalogue, slot, serials, revoked)?;
-            self.readers.watermarks().store(catalogue)?;
+            self.readers.watermarks.store(catalogue)?;
             catalogue::set_fenced(catalogue, self.durable, &self.scheduler.fenced)
         };
         catalogue.write_locally(store).map_err(failed(slot))?;
         files::sync_log(&database::path(&self.directory, catalogue.id)).map_err(file_failed(slot, &self.directory))?;
-        self.readers.watermarks().stored();
+        self.readers.watermarks.stored();
         self.durable = slot;
         // On a full disk everything is still safe in the write-ahead log.
         catalogue.checkpoint().or_else(|error| if is_full(&error) { Ok(()) } else { Err(failed(slot)(error)) })?;
@@ -406,7 +406,7 @@ impl Engine {
             let path = database::path(&self.directory, *id);
             install::remove(&path).map_err(file_failed(slot, &path))?;
             self.readers.forget(*id);
-            self.readers.watermarks().forget(*id);
+            self.readers.watermarks.forget(*id);
         }
         files::sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
         // The catalogue forgets the databases last, because only its history finds their files after a crash.
@@ -456,10 +456,10 @@ impl Engine {
     /// # Errors
     /// Those of [`Engine::set_damaged`].
     pub fn fence_regressed(&mut self) -> Result<Vec<DatabaseId>, Fatal> {
-        for id in self.readers.watermarks().take_regressed() {
+        for id in self.readers.watermarks.take_regressed() {
             // The database may have been repaired since the report.
             if !self.damaged().contains_key(&id)
-                && let Err(DatabaseError::Damaged(problem)) = self.readers.watermarks().open_reader(id)
+                && let Err(DatabaseError::Damaged(problem)) = self.readers.watermarks.open_reader(id)
             {
                 self.set_damaged(id, problem)?;
             }
@@ -521,7 +521,7 @@ impl Engine {
                 .and_then(|()| std::fs::rename(copy, &path))
                 .and_then(|()| files::sync_directory(&self.directory))
                 .map_err(file_failed(self.queued, &path))?;
-            self.readers.watermarks().reset(id, state);
+            self.readers.watermarks.reset(id, state);
             self.scheduler.fenced.remove(&id);
             self.store_mark(self.durable)?;
             self.readers.forget(id);
@@ -570,7 +570,7 @@ impl Engine {
             }
             for id in ids {
                 let path = database::path(&self.directory, id);
-                let opened = self.readers.watermarks().open_reader(id);
+                let opened = self.readers.watermarks.open_reader(id);
                 match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, visit)?)) {
                     Err(DatabaseError::Failed(error)) if path.exists() => {
                         return Err(sqlite_failed(error, self.queued, id));

@@ -93,7 +93,7 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
     let round =
         ScrubRound { speed: new_speed(), scrubber, planner: Arc::default(), missing: BTreeMap::new(), cut: Slot::ZERO };
     let comparer = Comparer {
-        snapshots: round.scrubber.readers.comparisons().subscribe(),
+        snapshots: round.scrubber.readers.comparisons.subscribe(),
         readers: round.scrubber.readers.clone(),
         events: round.scrubber.events.clone(),
         speed: Arc::clone(&round.speed),
@@ -129,7 +129,7 @@ impl Comparer {
                 lock(&planner).note_compared(snapshot.database, snapshot.slot);
                 let scrub = || {
                     let snapshot = snapshot;
-                    report(&events, snapshot.database, readers.scrub_snapshot(snapshot, &pace));
+                    report(&events, snapshot.database, snapshot.scrub(&readers, &pace));
                 };
                 if let Err(error) =
                     std::thread::Builder::new().name("d3bd-compare".to_owned()).spawn_scoped(scope, scrub)
@@ -328,7 +328,7 @@ impl ScrubRound {
 
     /// Whether a comparison entry replaces this round's scrub of a database. Proposes the entry if that is due.
     fn is_compared_through_log(&self, id: DatabaseId) -> bool {
-        let Some((name, last_write)) = self.scrubber.readers.last_write(id) else { return false };
+        let Some((name, last_write)) = self.scrubber.readers.describe().last_write(id) else { return false };
         let may_propose = {
             let status = self.scrubber.status.borrow();
             status.phase == Phase::Leader && status.members.len() > 1
@@ -356,7 +356,7 @@ impl ScrubRound {
             tracing::debug!(problem = problem.detail, "cannot propose a content comparison");
             return false;
         }
-        while readers.comparisons().in_flight() > 0 && !stop.asked() {
+        while readers.comparisons.in_flight() > 0 && !stop.asked() {
             std::thread::sleep(PAUSE);
         }
         true

@@ -76,6 +76,10 @@ impl Watermarks {
         Watermarks { directory: directory.to_owned(), catalogue: Mutex::default(), table: Mutex::default() }
     }
 
+    pub fn path(&self, id: DatabaseId) -> PathBuf {
+        database::path(&self.directory, id)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -83,7 +87,7 @@ impl Watermarks {
     /// Opens a database for writing. Its commits raise the watermark.
     pub fn open_writer(self: &Arc<Self>, id: DatabaseId) -> Result<Database, DatabaseError> {
         let watermark = self.get(id)?;
-        let mut database = Database::open(&database::path(&self.directory, id), id)?;
+        let mut database = Database::open(&self.path(id), id)?;
         if let Err(error) = self.compare(id, watermark, database.state) {
             // A checkpoint of the truncated WAL could overwrite newer pages.
             database.close_quickly();
@@ -96,7 +100,7 @@ impl Watermarks {
 
     /// Opens a read-only connection. Returns it with the state of the database.
     pub fn open_reader(&self, id: DatabaseId) -> Result<(Connection, Guard, State), DatabaseError> {
-        let (connection, guard) = connection::open_reader(&database::path(&self.directory, id))?;
+        let (connection, guard) = connection::open_reader(&self.path(id))?;
         guard.set(Mode::Internal);
         let state = self.check(id, &connection)?;
         Ok((connection, guard, state))
@@ -128,7 +132,7 @@ impl Watermarks {
             return Ok(known);
         }
         // WAL frames after the stored watermark may already have been checkpointed into the main file.
-        let checkpointed = main_file_state(&database::path(&self.directory, id), id).map(Watermark::from);
+        let checkpointed = main_file_state(&self.path(id), id).map(Watermark::from);
         let loaded = checkpointed.into_iter().chain(self.load(id)?).max_by_key(|watermark| watermark.slot);
         let mut table = self.lock();
         Ok(known(&table).unwrap_or_else(|| {
@@ -142,7 +146,7 @@ impl Watermarks {
         let (connection, guard) = match catalogue.take() {
             Some(open) => open,
             None => {
-                let path = database::path(&self.directory, DatabaseId::catalogue());
+                let path = self.path(DatabaseId::catalogue());
                 // The scratch directory of a replay has no catalogue.
                 if !path.exists() {
                     return Ok(None);

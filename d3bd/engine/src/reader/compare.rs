@@ -1,7 +1,6 @@
 //! Pins a read snapshot at each [`Operation::Compare`](d3b::Operation::Compare) entry, so that every replica scrubs the same state.
 //! The writer only opens the snapshot. Another thread reads it while later entries are applied.
 
-use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -11,7 +10,6 @@ use d3b_sqlite::connection;
 use d3b_sqlite::guard::{Guard, Mode};
 use rusqlite::Connection;
 
-use crate::database;
 use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 
@@ -37,13 +35,9 @@ impl std::fmt::Debug for PinnedSnapshot {
 
 impl PinnedSnapshot {
     /// Pins the current state on a new connection, whose cache is empty.
-    pub(super) fn open(
-        directory: &Path,
-        watermarks: &Watermarks,
-        id: DatabaseId,
-    ) -> Result<PinnedSnapshot, DatabaseError> {
+    pub(super) fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<PinnedSnapshot, DatabaseError> {
         let pinned_at = Instant::now();
-        let (connection, guard) = connection::open_reader(&database::path(directory, id))?;
+        let (connection, guard) = connection::open_reader(&watermarks.path(id))?;
         guard.set(Mode::Internal);
         connection.execute_batch("BEGIN")?;
         let slot = watermarks.check(id, &connection)?.slot;
@@ -73,14 +67,14 @@ impl Comparisons {
         Arc::strong_count(&self.permits) - 1
     }
 
-    /// A comparison is best effort: a failure here is no outcome of the entry.
-    pub(super) fn pin(&self, open: impl FnOnce() -> Result<PinnedSnapshot, DatabaseError>) {
+    /// Pins the committed state of a database. A comparison is best effort: a failure here is no outcome of the entry.
+    pub(crate) fn pin(&self, watermarks: &Watermarks, id: DatabaseId) {
         let Some(subscriber) = self.subscriber.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return };
         let permit = Arc::clone(&self.permits);
         if self.in_flight() > PINNED_MAX {
             return;
         }
-        match open() {
+        match PinnedSnapshot::open(watermarks, id) {
             // The scrubber may have stopped.
             Ok(snapshot) => drop(subscriber.send(PinnedSnapshot { _permit: Some(permit), ..snapshot })),
             Err(error) => tracing::warn!(?error, "skipping a content comparison: the database cannot be opened"),

@@ -83,6 +83,13 @@ impl Readers {
 }
 
 impl Describer<'_> {
+    /// The name of a database and the slot of its last committed write, if both are known.
+    #[must_use]
+    pub fn last_write(&self, id: DatabaseId) -> Option<(DatabaseName, Slot)> {
+        let name = DatabaseName::new(self.0.name_of(id).ok()??).ok()?;
+        Some((name, self.0.watermarks.get(id).ok()??.slot))
+    }
+
     /// The databases that a page selects, ordered by name. Only those are opened that have changed lately.
     ///
     /// # Errors

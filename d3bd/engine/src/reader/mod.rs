@@ -86,6 +86,8 @@ const QUICK_BYTES: u64 = 64 << 10;
 #[derive(Clone)]
 pub struct Readers {
     shared: Arc<ReadersState>,
+    pub(crate) watermarks: Arc<Watermarks>,
+    pub comparisons: Arc<Comparisons>,
 }
 
 struct ReadersState {
@@ -95,7 +97,6 @@ struct ReadersState {
     outcomes: LastOutcomes,
     summaries: Summaries,
     complaints: Mutex<Complaints>,
-    comparisons: Comparisons,
     /// The databases that the scrubber checks out of turn, each once.
     suspects: Mutex<VecDeque<DatabaseId>>,
 }
@@ -112,6 +113,8 @@ impl Readers {
         let pool = Pool::new(directory, connections_max);
         let (cache, progress, outcomes) = (Cache::default(), CommitProgress::default(), LastOutcomes::default());
         Readers {
+            watermarks: Arc::clone(&pool.watermarks),
+            comparisons: Arc::default(),
             shared: Arc::new(ReadersState {
                 pool,
                 cache,
@@ -119,7 +122,6 @@ impl Readers {
                 outcomes,
                 summaries: Summaries::default(),
                 complaints: Mutex::default(),
-                comparisons: Comparisons::default(),
                 suspects: Mutex::default(),
             }),
         }
@@ -152,11 +154,6 @@ impl Readers {
         self.shared.summaries.forget(id);
     }
 
-    /// The database has committed all entries before a comparison, and none after it.
-    pub(crate) fn pin_for_comparison(&self, id: DatabaseId) {
-        self.comparisons().pin(|| PinnedSnapshot::open(self.directory(), self.watermarks(), id));
-    }
-
     /// Closes connections that were idle for too long.
     pub(crate) fn close_stale(&self) {
         self.shared.pool.close_stale();
@@ -168,25 +165,9 @@ impl Readers {
         self.shared.pool.directory()
     }
 
-    pub(crate) fn watermarks(&self) -> &Arc<Watermarks> {
-        &self.shared.pool.watermarks
-    }
-
     #[must_use]
     pub fn progress(&self) -> &CommitProgress {
         &self.shared.progress
-    }
-
-    #[must_use]
-    pub fn comparisons(&self) -> &Comparisons {
-        &self.shared.comparisons
-    }
-
-    /// The name of a database and the slot of its last committed write, if both are known.
-    #[must_use]
-    pub fn last_write(&self, id: DatabaseId) -> Option<(DatabaseName, Slot)> {
-        let name = DatabaseName::new(self.name_of(id).ok()??).ok()?;
-        Some((name, self.watermarks().get(id).ok()??.slot))
     }
 
     /// Waits until an existing database has committed its entries up to a slot. Returns its name; `None` if that takes too long.

@@ -70,7 +70,7 @@ impl Readers {
                 return Some(ChainRead::Gone);
             }
             self.wait_committed(id, slot)?;
-            let (_, _, state) = self.watermarks().open_reader(id).ok()?;
+            let (_, _, state) = self.watermarks.open_reader(id).ok()?;
             Some(ChainRead::After(state.slot, state.fingerprint.0))
         };
         let ids = databases.or_else(|| with_file(self.directory()).ok())?;

@@ -77,8 +77,8 @@ impl Readers {
         }
         // Replicas can only compare the same slot. If the database is busy, its older state is still checked.
         self.wait_committed(id, self.progress().reported());
-        match PinnedSnapshot::open(self.directory(), self.watermarks(), id) {
-            Ok(snapshot) => self.scrub_snapshot(snapshot, pace),
+        match PinnedSnapshot::open(&self.watermarks, id) {
+            Ok(snapshot) => snapshot.scrub(self, pace),
             // The engine fences it without a verdict of the driver.
             Err(DatabaseError::Damaged(problem)) if is_regression(&problem) => Scrubbed::Unread(problem),
             Err(DatabaseError::Damaged(problem)) => {
@@ -90,13 +90,22 @@ impl Readers {
         }
     }
 
-    /// Scrubs the state of a database that a comparison has pinned.
+    fn set_complaint(&self, id: DatabaseId, found: Option<(Cause, String)>) {
+        // The catalogue names the database. If it cannot be read, the next round tries again.
+        let name = found.as_ref().and_then(|_| self.name_of(id).ok().flatten());
+        let complaint = found.map(|(cause, problem)| complaint::describe((cause, &problem)));
+        self.complaints().set(id, name.zip(complaint));
+    }
+}
+
+impl PinnedSnapshot {
+    /// Scrubs the pinned state.
     #[must_use]
-    pub fn scrub_snapshot(&self, mut snapshot: PinnedSnapshot, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
-        let (id, slot) = (snapshot.database, snapshot.slot);
+    pub fn scrub(mut self, readers: &Readers, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
+        let (id, slot) = (self.database, self.slot);
         let complained = Cell::new(None);
         let mut read = || -> rusqlite::Result<Scrubbed> {
-            let connection = &mut snapshot.connection;
+            let connection = &mut self.connection;
             let goes_on = Arc::clone(pace);
             connection.progress_handler(STEPS_PER_CALL, Some(move || !goes_on.read(0)))?;
             let chain = connection.query_row("SELECT fingerprint FROM sqlite_d3b_state", [], |row| row.get(0))?;
@@ -124,27 +133,20 @@ impl Readers {
             Scrubbed::Broken { slot, problem } => Scrubbed::Broken { slot, problem: complaint::shorten(&problem) },
             other => other,
         };
-        if self.damaged_at().is_some_and(|fenced| fenced >= snapshot.pinned_at) {
+        if readers.damaged_at().is_some_and(|fenced| fenced >= self.pinned_at) {
             // The result may describe a file that a repair has replaced since.
             return Scrubbed::Unread("a database was fenced meanwhile".to_owned());
         }
         match &scrubbed {
-            Scrubbed::Sound { .. } => self.set_complaint(id, complained.take()),
+            Scrubbed::Sound { .. } => readers.set_complaint(id, complained.take()),
             Scrubbed::Broken { problem, .. } => {
                 let known = complained.take().filter(|(cause, _)| *cause >= Cause::Index);
                 let found = known.unwrap_or_else(|| (Cause::Structure, problem.clone()));
-                self.set_complaint(id, Some(found));
+                readers.set_complaint(id, Some(found));
             }
             Scrubbed::Unread(_) => {}
         }
         scrubbed
-    }
-
-    fn set_complaint(&self, id: DatabaseId, found: Option<(Cause, String)>) {
-        // The catalogue names the database. If it cannot be read, the next round tries again.
-        let name = found.as_ref().and_then(|_| self.name_of(id).ok().flatten());
-        let complaint = found.map(|(cause, problem)| complaint::describe((cause, &problem)));
-        self.complaints().set(id, name.zip(complaint));
     }
 }
 

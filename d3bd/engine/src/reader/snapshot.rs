@@ -262,7 +262,7 @@ impl SnapshotSource {
         guard.set(Mode::Internal);
         // In a transaction the source does not change, so SQLite never has to restart the copy.
         source.execute_batch("BEGIN").map_err(|error| failed(error.into()))?;
-        let state = self.readers.watermarks().check(id, &source).map_err(failed)?;
+        let state = self.readers.watermarks.check(id, &source).map_err(failed)?;
         let State { slot, fingerprint, .. } = state;
         let dispute = self.disputed.contains(&id).then(|| DISPUTED.to_owned());
         if dispute.is_some() && !self.accepts_damaged {

@@ -170,7 +170,7 @@ impl Job {
         let database = match self.backlog.database.take() {
             Some(database) => database,
             None => {
-                let database = self.readers.watermarks().open_writer(self.id)?;
+                let database = self.readers.watermarks.open_writer(self.id)?;
                 database.guard.set_slice(&self.slice);
                 Box::new(database)
             }
@@ -266,7 +266,7 @@ impl Job {
         let entry = &self.backlog.entries[0];
         // The catalogue also gets the entries for unknown databases.
         if entry.database == Some(self.id) {
-            self.readers.pin_for_comparison(self.id);
+            self.readers.comparisons.pin(&self.readers.watermarks, self.id);
         }
         self.results.push(Applied { outcome: Some(Ok(Answer::Results(Vec::new()))), ..entry.result() });
         self.backlog.executed = 1;

@@ -109,7 +109,7 @@ impl Replay {
             return Ok(None);
         }
         let name = catalogue::live_name(&router.catalogue, id)?;
-        let (Some(name), Some(watermark)) = (name, scheduler.readers.watermarks().get(id)?) else { return Ok(None) };
+        let (Some(name), Some(watermark)) = (name, scheduler.readers.watermarks.get(id)?) else { return Ok(None) };
         let fenced_at = catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(durable);
         let scratch = scheduler.directory.join(format!("{SCRATCH}{}", REPLAYS.fetch_add(1, Ordering::Relaxed)));
         let options = Options { open_entries_max: 0, defers_on: None, ..scheduler.options };

@@ -103,7 +103,7 @@ impl Router {
             // No entry for this name is resolved until the job has ended.
             self.names.remove(self.planned.as_ref().map_or(&subject, |planned| &planned.name));
             let damage = self.planned.as_ref().and_then(|planned| scheduler.fenced.get(&planned.replaced?)).cloned();
-            let watermarks = Arc::clone(scheduler.readers.watermarks());
+            let watermarks = Arc::clone(&scheduler.readers.watermarks);
             let work = CatalogueWork::new(
                 &scheduler.directory,
                 watermarks,

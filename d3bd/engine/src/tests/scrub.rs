@@ -154,7 +154,7 @@ fn the_pace_can_end_the_scrubbing() {
 fn a_comparison_pins_the_state_at_its_slot_and_changes_nothing() {
     let mut lab = Lab::with_tables(Options { open_entries_max: 100, ..Options::default() }, ["shop", "other"]);
     let readers = lab.engine().readers();
-    let snapshots = readers.comparisons().subscribe();
+    let snapshots = readers.comparisons.subscribe();
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     let mut stopped = lab.replica(10);
     lab.append(Operation::Compare { db: name("nowhere") });
@@ -162,10 +162,10 @@ fn a_comparison_pins_the_state_at_its_slot_and_changes_nothing() {
     assert_eq!(lab.replica(10).fingerprints(), stopped.fingerprints());
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
     lab.catch_up(100).iter().for_each(|applied| drop(results(applied)));
-    assert_eq!(readers.comparisons().in_flight(), 4, "the others are skipped");
+    assert_eq!(readers.comparisons.in_flight(), 4, "the others are skipped");
     let (id, pace) = (stopped.id("shop"), Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>);
     let expected = stopped.engine().readers().scrub(id, &pace);
     assert!(matches!(expected, Scrubbed::Sound { slot: Slot(5), .. }), "{expected:?}");
-    snapshots.try_iter().for_each(|snapshot| assert_eq!(readers.scrub_snapshot(snapshot, &pace), expected));
-    assert_eq!(readers.comparisons().in_flight(), 0);
+    snapshots.try_iter().for_each(|snapshot| assert_eq!(snapshot.scrub(&readers, &pace), expected));
+    assert_eq!(readers.comparisons.in_flight(), 0);
 }

@@ -94,7 +94,7 @@ impl Readers {
         execution: u32,
     ) -> Result<Branch, Rejection> {
         let id = self.check_branches(db)?;
-        let open = open(self.watermarks(), id, foreign_keys).and_then(|mut database| {
+        let open = open(&self.watermarks, id, foreign_keys).and_then(|mut database| {
             database.set_counters(counters)?;
             Ok(database)
         });
