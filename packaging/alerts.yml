@@ -33,7 +33,7 @@ groups:
       - alert: D3bDatabaseDamaged
         expr: d3b_databases_damaged > 0
         labels: { severity: critical }
-        annotations: { summary: "{{ $value }} databases are damaged on {{ $labels.instance }}" }
+        annotations: { summary: "{{ $value }} databases are out of service on {{ $labels.instance }}" }
       - alert: D3bDiskFull
         expr: d3b_disk_free_bytes / d3b_disk_size_bytes < 0.1
         for: 5m

@@ -111,6 +111,7 @@ function row(replica, cluster) {
     !up && h("span", { class: "badge bad" }, "not reachable"),
     replica.link && h("small", { title: replica.link.hint }, replica.link.problem),
     stalled !== undefined && h("span", { class: "badge bad" }, `stalled at slot ${stalled}`),
+    replica.failed && h("span", { class: "badge bad" }, `cannot apply slot ${replica.failed.join(", ")}`),
     replica.disk_full && h("span", { class: "badge bad" }, "disk full"),
     missing > 0 && h("span", { class: "badge" }, `fetches ${count(missing, "file")}`),
   ];

@@ -377,6 +377,9 @@ pub struct ReplicaInfo {
     /// The slot at which it is stalled. The entry there ended its process twice, so it applies nothing from that slot on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled: Option<u64>,
+    /// The slots of entries that it repeatedly fails to apply. Only their databases are out of service there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed: Vec<u64>,
     /// Whether writes are refused there or wait, because its disk is full.
     #[serde(default)]
     pub disk_full: bool,

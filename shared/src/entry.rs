@@ -59,6 +59,17 @@ impl Applied {
     }
 }
 
+/// An entry that a replica repeatedly fails to apply. Only its database is out of service there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedEntry {
+    /// The database that the entry belongs to.
+    pub database: DatabaseId,
+    /// The slot of the entry.
+    pub slot: Slot,
+    /// Whether the replica has durably promised that it never applied the entry and will not retry it.
+    pub is_promised: bool,
+}
+
 /// What the file of a database says about its fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainRead {

@@ -117,7 +117,7 @@ codes! {
     /// The disk is full. The write was not proposed.
     DiskFull = "disk-full", 507, 10, Elsewhere, "The disk is full";
     /// The cluster refused the operation, because it ended the process of every replica that applied it.
-    Voided = "voided", 422, 1, Never, "The operation stops replicas and was refused";
+    Voided = "voided", 422, 1, Never, "The operation failed on every replica and was voided";
     /// Something that the transaction has read was changed by another write. Run the transaction again.
     Conflict = "conflict", 409, 6, Never, "The transaction is in conflict with another write";
     /// There is no such open transaction. After a commit this means that nothing of it took effect.

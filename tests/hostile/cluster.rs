@@ -215,6 +215,7 @@ impl DriverCluster {
             | Effect::ReadChains { .. }
             | Effect::StopServing { .. }
             | Effect::RepairDatabase { .. }
+            | Effect::Void(_)
             | Effect::ServeRemains { .. }
             | Effect::CheckDatabase { .. }
             | Effect::TurnDone { .. }

@@ -106,7 +106,10 @@ fn report_problems(cluster: &ClusterInfo) {
         print_error(&format!("database {id} differs from that of replica {replica} after slot {slot}"));
     }
     for damaged in &cluster.damaged {
-        print_error(&format!("database {} is damaged on replica {}: {}", damaged.id, cluster.replica, damaged.problem));
+        print_error(&format!(
+            "database {} is out of service on replica {}: {}",
+            damaged.id, cluster.replica, damaged.problem
+        ));
     }
     for (name, Complaint { problem, hint }) in &cluster.complaints {
         print_error(&format!("SQLite complains about database {name}: {problem}"));
@@ -119,6 +122,9 @@ fn report_problems(cluster: &ClusterInfo) {
         }
         if replica.disk_full {
             print_error(&format!("the disk of replica {} is full: see d3b-recovery(7)", replica.id));
+        }
+        for slot in &replica.failed {
+            print_error(&format!("replica {} cannot apply slot {slot}: see d3b-recovery(7)", replica.id));
         }
         if let Some(slot) = replica.stalled {
             print_error(&format!("replica {} is stalled at slot {slot}: see d3b-recovery(7)", replica.id));

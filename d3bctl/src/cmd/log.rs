@@ -209,7 +209,8 @@ pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<
     let entry = session.local(&["v1", "log", &slot.to_string()]);
     let entry: LogEntryInfo = session.send_with(&client, &entry)?.json()?;
     print_error(&format!("slot {slot}, {}: {}", entry.time, shortened(&what(&entry, ALIKE_MAX, usize::MAX))));
-    let unknown = cluster.replicas.iter().filter(|replica| replica.stalled != Some(slot));
+    let unknown =
+        cluster.replicas.iter().filter(|replica| replica.stalled != Some(slot) && !replica.failed.contains(&slot));
     let unknown: Vec<String> = unknown.map(|replica| replica.id.to_string()).collect();
     if !unknown.is_empty() {
         print_error(&format!(

@@ -92,6 +92,12 @@ impl Deaths {
         self.stall
     }
 
+    /// The last entry that an earlier process may have applied and acknowledged.
+    #[must_use]
+    pub fn possibly_applied(&self) -> Slot {
+        self.forgotten
+    }
+
     #[must_use]
     pub fn suspects(&self, slot: Slot) -> bool {
         self.suspects.is_some_and(|(first, last)| (first..=last).contains(&slot))

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use d3b::entry::{Applied, ChainRead};
+use d3b::entry::{Applied, ChainRead, FailedEntry};
 use d3b::{BlobReference, DatabaseId, Digest, Outcome, Release, ReplicaId, Slot, Ticket};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
@@ -106,8 +106,12 @@ pub enum Event<D> {
         slot: Slot,
         problem: String,
     },
-    /// The engine serves all databases but these, because of damage.
+    /// The engine serves all databases but these, because they are corrupt or keep failing.
     Damaged(BTreeSet<DatabaseId>),
+    /// The engine repeatedly fails to apply these entries, and no others.
+    FailedEntries(Vec<FailedEntry>),
+    /// The engine has applied the change of accounts or tokens at this slot.
+    AccountsChanged(Slot),
     /// A copy of a peer has taken the place of a damaged database, or could not. Holds the last slot that had changed the copy,
     /// and the chain after it.
     DatabaseRepaired { database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure> },
@@ -216,6 +220,8 @@ pub enum Effect<D> {
         /// Slots of the range whose entries are voided: the engine refuses them instead of executing them.
         voided: Vec<Slot>,
     },
+    /// Reject an entry of [`Event::FailedEntries`] instead of executing it: the cluster has voided it.
+    Void(FailedEntry),
     /// Fetch a blob from the peer that offered it. Answered by [`Event::BlobFetched`], and by [`Event::BlobUnderWay`]
     /// if it is being fetched already.
     FetchBlob { from: ReplicaId, reference: BlobReference },

@@ -189,7 +189,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 disks: Disks::default(),
                 releases: Releases::new(start.settings.id, start.sqlite, start.release_mark, start.applied),
                 applied: start.applied,
-
+                failed: Vec::new(),
                 #[cfg(feature = "planted-bugs")]
                 planted: None,
                 #[cfg(feature = "planted-bugs")]
@@ -327,6 +327,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::HandOver => self.local.step(Input::Transfer(None))?,
             Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
             Event::Damaged(databases) => self.health().handle_damaged(&databases),
+            Event::FailedEntries(entries) => self.local.handle_failed(entries),
+            Event::AccountsChanged(slot) => self.local.send_to_members(|_| true, &PeerMessage::AccountsChanged(slot)),
             Event::DatabaseRepaired { database, result } => self.health().handle_repaired(database, result),
             Event::ChainsRead { .. } if self.local.core().is_none() => {}
             Event::ChainsRead { asker, found } => {
@@ -472,6 +474,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             self.start_exchange().renew_start();
             self.start_exchange().tell_start();
             self.tell_stalled();
+            self.local.tell_failed();
             self.local.links.report(self.local.unavailable().is_none(), now.ticks);
         }
         Ok(())
@@ -589,6 +592,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.start_exchange().handle_start_message(from, message, checksum)?
             }
             PeerMessage::Stalled { slot, certain } => self.local.handle_stalled(from, Stall { slot, certain }),
+            PeerMessage::FailedEntries(entries) => {
+                self.local.peers.entry(from).failed = Some((entries, self.local.now.ticks));
+            }
+            PeerMessage::AccountsChanged(slot) => self.local.peers.entry(from).accounts_changed = slot,
             PeerMessage::ChainsRequest(_) if self.local.core().is_none() => {}
             PeerMessage::ChainsRequest(databases) => {
                 self.local.effects.extend(self.local.releases.handle_request(from, databases))

@@ -1,5 +1,6 @@
 //! What every part of the driver needs: the stage of this replica, the time, what the peers have said, and the effects.
 
+use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::types::Now;
@@ -21,6 +22,8 @@ pub(crate) struct Local<S, D> {
     pub(crate) releases: Releases,
     /// Every entry up to this slot is applied or deferred.
     pub(crate) applied: Slot,
+    /// The entries that the engine repeatedly fails to apply, in slot order.
+    pub(crate) failed: Vec<FailedEntry>,
     /// The rule of the core that a mutation test breaks.
     #[cfg(feature = "planted-bugs")]
     pub(crate) planted: Option<d3b_paxos::CoreBug>,

@@ -1,6 +1,7 @@
 //! Messages between replicas. Those of the consensus protocol are one variant.
 
 use bytes::Bytes;
+use d3b::entry::FailedEntry;
 use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, Release, ReplicaId, Slot, Ticket};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::Envelope;
@@ -121,6 +122,10 @@ pub enum PeerMessage {
     ChainsRequest(Vec<DatabaseId>),
     /// The answer of a witness: a database, a slot, and the database's chain after that slot.
     Chains(Vec<(DatabaseId, Slot, [u8; 16])>),
+    /// The entries that the sender repeatedly fails to apply. Repeated with every gossip round while there are any.
+    FailedEntries(Vec<FailedEntry>),
+    /// The sender has applied the change of accounts or tokens at this slot, even if earlier writes are still running.
+    AccountsChanged(Slot),
 }
 
 impl PeerMessage {

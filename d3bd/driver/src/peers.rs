@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::types::{Configuration, Ticks};
 
@@ -25,6 +26,10 @@ pub(crate) struct Peer {
     pub(crate) about: Option<About>,
     /// Where it is stalled, by its own word. That stays true as long as its process lives.
     pub(crate) stall: Option<Stall>,
+    /// The entries that it last reported as failed, and when.
+    pub(crate) failed: Option<(Vec<FailedEntry>, Ticks)>,
+    /// The last change of accounts or tokens that it has reported as applied.
+    pub(crate) accounts_changed: Slot,
     /// When the log last reported its invalid messages.
     complained_at: Option<Ticks>,
 }
@@ -54,6 +59,7 @@ impl Peers {
     pub(crate) fn lose(&mut self, id: ReplicaId) {
         let peer = self.entry(id);
         (peer.heard_at, peer.stall) = (None, None);
+        peer.failed = None;
     }
 
     pub(crate) fn retain_members(&mut self, configuration: &Configuration) {
@@ -90,6 +96,14 @@ impl Peers {
 
     pub(crate) fn applied(&self, id: ReplicaId) -> Option<Slot> {
         self.get(id)?.applied
+    }
+
+    /// The entries that a replica has recently reported as failed.
+    pub(crate) fn failed(&self, id: ReplicaId, now: Ticks) -> &[FailedEntry] {
+        match self.get(id).and_then(|peer| peer.failed.as_ref()) {
+            Some((entries, at)) if is_recent(Some(*at), now) => entries,
+            Some(_) | None => &[],
+        }
     }
 
     pub(crate) fn about(&self, id: ReplicaId) -> Option<About> {

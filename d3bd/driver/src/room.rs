@@ -101,9 +101,10 @@ pub fn need(operation: &Operation) -> Need {
             operation.blob().map_or(Need::Write, |blob| Need::Blob { here: blob.size, elsewhere: 2 * blob.size })
         }
         Operation::Catalogue(change) => match change {
-            CatalogueChange::Delete { .. } | CatalogueChange::RawDelete { .. } => Need::Little,
-            // An empty database in the place of another one makes room.
-            CatalogueChange::Upload { blob: None, mode: InsertMode::Replace, .. } => Need::Removal,
+            // Replacing a database with an empty one frees space too. If the name is new, the engine checks the budget.
+            CatalogueChange::Delete { .. }
+            | CatalogueChange::RawDelete { .. }
+            | CatalogueChange::Upload { blob: None, mode: InsertMode::Replace, .. } => Need::Little,
             CatalogueChange::Upload { blob: Some(blob), .. }
             | CatalogueChange::RawUpload { blob, .. }
             | CatalogueChange::RestoreDatabase { blob, .. } => Need::Blob { here: blob.size, elsewhere: 2 * blob.size },
@@ -215,7 +216,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         }
         budget(disk.writes, disk.database, under_way)?;
         let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
-        let need = decoded.map_or(Need::Write, |command| need(&command.keyed.operation));
+        let operation = decoded.map(|command| command.keyed.operation);
+        let need = operation.as_ref().map_or(Need::Write, need);
+        if let Some(Operation::Catalogue(_)) = operation {
+            // The budget limits the idempotency keys that a replacement or drop carries over, so it is not shared.
+            let room = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
+            return budget(room, disk.database, 0);
+        }
         budget(disk.left_for(need, command.len())?, disk.database, under_way)
     }
 }

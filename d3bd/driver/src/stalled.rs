@@ -10,16 +10,20 @@
 //!    leader then accepts [`Change::Void`] from the operator, unless it knows of a member that has applied the entry,
 //!    or may do so soon.
 //!
+//! The same rules void an entry that returns an unexpected error or panics ([`FailedEntry`]). Only its database waits for that,
+//! and step 2 is a repair of that database.
+//!
 //! Readers count as members here, because they answer clients.
 //!
 //! A member's word that it is stalled stays true as long as its process lives: a stalled replica gets past the slot
 //! only by a void, or by a snapshot from a member that was never stalled there.
 
+use d3b::entry::FailedEntry;
 use d3b::{ReplicaId, Slot};
 use d3b_paxos::types::{Change, Configuration, Voided};
 use d3b_paxos::{Replica, Storage};
 
-use super::{Driver, Local, Stage, Stall, Unavailable, Waits};
+use super::{Driver, Effect, Local, Stage, Stall, Unavailable, Waits};
 use crate::DurabilityProof;
 use crate::message::{MemberFailure, PeerMessage};
 
@@ -59,24 +63,57 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.peers.get(id)?.stall.filter(|stall| !self.has_applied(id, stall.slot))
     }
 
+    /// Takes the engine's list of failed entries.
+    pub(super) fn handle_failed(&mut self, entries: Vec<FailedEntry>) {
+        // The engine got an entry before it was voided, and has only reached it now.
+        let is_voided = |entry: &FailedEntry| self.voided().is_some_and(|voided| voided.contains(entry.slot));
+        let (voided, failed): (Vec<FailedEntry>, Vec<FailedEntry>) = entries.into_iter().partition(is_voided);
+        self.effects.extend(voided.into_iter().map(Effect::Void));
+        self.failed = failed;
+        self.tell_failed();
+    }
+
+    pub(super) fn tell_failed(&mut self) {
+        if !self.failed.is_empty() {
+            self.send_to_members(|_| true, &PeerMessage::FailedEntries(self.failed.clone()));
+        }
+    }
+
+    pub(super) fn failed_on(&self, id: ReplicaId) -> &[FailedEntry] {
+        if id == self.me() { &self.failed } else { self.peers.failed(id, self.now.ticks) }
+    }
+
+    /// Whether a member cannot get past a slot, because the entry there crashed it or keeps failing.
+    fn stall_at(&self, id: ReplicaId, slot: Slot) -> Option<Stall> {
+        let failed = self.failed_on(id).iter().find(|entry| entry.slot == slot);
+        let failed = failed.map(|entry| Stall { slot, certain: entry.is_promised });
+        failed.or_else(|| self.stall_of(id).filter(|stall| stall.slot == slot))
+    }
+
     fn has_applied(&self, id: ReplicaId, slot: Slot) -> bool {
         let applied = if id == self.me() { Some(self.applied) } else { self.peers.applied(id) };
-        applied.is_some_and(|applied| applied >= slot)
+        // A deferred entry counts as applied, and may fail later.
+        applied.is_some_and(|applied| applied >= slot) && self.failed_on(id).iter().all(|entry| entry.slot != slot)
     }
 
     /// The entry that the leader voids by itself. Every member is certain that it never applied it, so no client was
     /// answered.
     pub(super) fn next_void(&self, replica: &Replica<S>) -> Option<Change> {
-        let Stall { slot, .. } = self.stalled()?;
         let configuration = replica.configuration();
-        let never_applied = |id: &&ReplicaId| self.stall_of(**id) == Some(Stall { slot, certain: true });
+        let own = self.stalled().map(|stall| stall.slot).into_iter().chain(self.failed.iter().map(|entry| entry.slot));
+        let mut candidates = own.filter(|slot| !configuration.voided.contains(*slot));
+        candidates.find(|slot| self.is_unapplied_everywhere(configuration, *slot)).map(|slot| Change::Void { slot })
+    }
+
+    fn is_unapplied_everywhere(&self, configuration: &Configuration, slot: Slot) -> bool {
+        let never_applied = |id: &&ReplicaId| self.stall_at(**id, slot).is_some_and(|stall| stall.certain);
         let count = configuration.members.keys().filter(never_applied).count();
         #[cfg(feature = "planted-bugs")]
         if self.breaks(super::Planted::VoidByMajority) && count >= configuration.majority() {
-            return Some(Change::Void { slot });
+            return true;
         }
         // A member that was removed since may have applied the entry.
-        (count == configuration.members.len() && slot > configuration.left_at()).then_some(Change::Void { slot })
+        count == configuration.members.len() && slot > configuration.left_at()
     }
 
     /// Checks whether an entry may be voided on an operator's request.
@@ -88,13 +125,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         if let Some(id) = members.clone().find(|id| self.has_applied(*id, slot) && !is_unsure(*id)) {
             return Err(MemberFailure::Applied(id, slot));
         }
-        if !members.clone().any(|id| self.stall_of(id).is_some_and(|stall| stall.slot == slot)) {
+        if !members.clone().any(|id| self.stall_at(id, slot).is_some()) {
             return Err(MemberFailure::NotStalled(slot));
         }
         // A member that takes part will reach the entry soon, perhaps before it hears that the entry is voided.
-        if let Some(id) =
-            members.clone().find(|id| self.peers.takes_part(*id, self.now.ticks) && self.stall_of(*id).is_none())
-        {
+        let is_stuck = |id| self.stall_of(id).is_some() || self.stall_at(id, slot).is_some();
+        if let Some(id) = members.clone().find(|id| self.peers.takes_part(*id, self.now.ticks) && !is_stuck(*id)) {
             return Err(MemberFailure::OnItsWay(id, slot));
         }
         Ok(())
@@ -118,9 +154,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     pub(super) fn check_voided(&mut self, chosen: &Configuration) {
         let Stage::Active(active) = &self.local.stage else { return };
         let known = &active.core.configuration().voided;
-        let mut executed = chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= active.handed);
-        if let Some(slot) = executed.next() {
-            self.snapshots().quarantine(format!("it has applied slot {slot}, which the cluster has voided"));
+        let handed = chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= active.handed);
+        for slot in handed.collect::<Vec<_>>() {
+            match self.local.failed.iter().find(|entry| entry.slot == slot) {
+                Some(failed) => self.local.effects.push(Effect::Void(*failed)),
+                None => {
+                    let reason = format!("it has applied slot {slot}, which the cluster has voided");
+                    return self.snapshots().quarantine(reason);
+                }
+            }
         }
     }
 }
@@ -128,7 +170,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 #[cfg(test)]
 mod tests {
     use super::super::quarantine::tests::{Empty, Written, now, start};
-    use super::super::{Effect, Event, Phase, Repair};
+    use super::super::{Event, Phase, Repair};
     use super::*;
 
     const SLOT: Slot = Slot(5);
@@ -227,6 +269,47 @@ mod tests {
         };
         assert_eq!(apply(&[]), None);
         assert_eq!(apply(&[SLOT]), Some((SLOT..=Slot(7), vec![SLOT])));
+    }
+
+    fn failed(is_promised: bool) -> Vec<FailedEntry> {
+        vec![FailedEntry { database: d3b::DatabaseId(d3b::Digest([7; 32])), slot: SLOT, is_promised }]
+    }
+
+    /// The driver of replica 1 of three, whose engine has deferred the entry at [`SLOT`] and then failed to apply it.
+    fn failing(is_promised: bool) -> Driver<Empty, Written> {
+        let mut start = start(3, Repair::default());
+        start.applied = Slot(7);
+        start.last = Slot(9);
+        let mut driver = Driver::new(start, Empty, now(0)).unwrap();
+        driver.handle(now(1), Event::FailedEntries(failed(is_promised))).unwrap();
+        driver
+    }
+
+    #[test]
+    fn a_failed_entry_is_voided_automatically_only_if_every_member_has_promised() {
+        let promised = PeerMessage::FailedEntries(failed(true));
+        for (own, third, expected) in [
+            (true, promised.clone(), true),
+            (true, PeerMessage::Stalled { slot: SLOT, certain: true }, true),
+            (true, PeerMessage::FailedEntries(failed(false)), false),
+            (true, PeerMessage::Gossip { applied: Slot(1), fingerprints: Vec::new() }, false),
+            (false, promised.clone(), false),
+        ] {
+            let mut driver = failing(own);
+            hear(&mut driver, 2, promised.clone());
+            hear(&mut driver, 3, third.clone());
+            assert_eq!(is_voided_by_itself(&driver), expected, "{own}, {third:?}");
+        }
+    }
+
+    #[test]
+    fn voiding_a_failed_entry_goes_to_the_engine_without_a_quarantine() {
+        let mut driver = failing(false);
+        let configuration = driver.local.core().unwrap().configuration().clone();
+        assert_eq!(driver.local.check_void(&configuration, SLOT), Ok(()), "an operator may void it");
+        driver.check_voided(&void(configuration, &SLOT));
+        assert!(driver.local.effects.iter().any(|effect| matches!(effect, Effect::Void(entry) if entry.slot == SLOT)));
+        assert!(!matches!(driver.status().phase, Phase::Quarantined { .. }));
     }
 
     #[test]

@@ -75,6 +75,10 @@ pub struct MemberStatus {
     pub link: Option<LinkProblem>,
     /// The slot at which it is stalled: the entry there killed its processes, and it does not apply that entry.
     pub stalled: Option<Slot>,
+    /// The slots of entries that it repeatedly fails to apply. Only their databases are out of service there.
+    pub failed: Vec<Slot>,
+    /// The last change of accounts or tokens that it is known to have applied.
+    pub accounts_changed: Slot,
     /// Whether writes are refused there or wait, because its disk is full.
     pub is_disk_full: bool,
     /// `None` if it has said nothing lately.
@@ -396,6 +400,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             reachable: self.local.is_reachable(id),
             link: self.local.links.problem(id, self.local.unavailable().is_none(), self.local.now.ticks),
             stalled: self.local.stall_of(id).map(|stall| stall.slot),
+            failed: self.local.failed_on(id).iter().map(|entry| entry.slot).collect(),
+            accounts_changed: self.local.peers.get(id).map_or(Slot::ZERO, |peer| peer.accounts_changed),
             is_disk_full: self.local.is_disk_full(id),
             sqlite: self.local.releases.standing_of(id),
         }

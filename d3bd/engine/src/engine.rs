@@ -10,11 +10,11 @@
 //! database knows its last slot and skips the entries that it has. Names are resolved as of the entry's slot. A
 //! database's file is either missing or complete. So all databases come to the same state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use d3b::entry::ChosenEntry;
+use d3b::entry::{ChosenEntry, FailedEntry};
 use d3b::{BlobReference, DatabaseId, Slot, command};
 use d3b_sqlite::connection;
 use d3b_sqlite::error::is_full;
@@ -29,6 +29,7 @@ use crate::error::{DatabaseError, Fatal, database_failed, file_failed, install_f
 use crate::planted::{self, Planted};
 use crate::reader::Readers;
 use crate::reader::snapshot::SnapshotSource;
+use crate::schedule::failure::Promise;
 use crate::schedule::job::{ANSWER_BYTES_MAX, Job};
 use crate::schedule::record::{DatabaseRecord, RecordState};
 use crate::schedule::replay::{self, Replay};
@@ -92,11 +93,15 @@ impl Engine {
         let readers = Readers::new(directory, options.readers_max);
         let mut scheduler = Scheduler::new(directory, options, readers.clone());
         // The snapshot or backup from which this directory comes may have left out a damaged database.
-        let live = catalogue::live_ids_after(&catalogue, None, None, u32::MAX).map_err(sqlite)?;
+        // A database that was created after the durable mark may still have to be built.
+        let live = catalogue::live_since(&catalogue, durable).map_err(sqlite)?;
         let missing = files::without_file(directory, live).map_err(io)?;
         let mut fenced: BTreeMap<_, _> = missing.into_iter().map(|id| (id, "its file is missing".to_owned())).collect();
         fenced.extend(catalogue::fenced(&catalogue).map_err(sqlite)?);
         fenced.into_iter().for_each(|(id, problem)| scheduler.fence(id, problem));
+        let promises = catalogue::poisoned(&catalogue).map_err(sqlite)?.into_iter();
+        scheduler.failures.poisoned =
+            promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
         readers.progress().set_queued(durable);
         scheduler.publish(durable);
         // SQLite does not count what the allocator, the statement caches and the records need beside its memory.
@@ -122,6 +127,12 @@ impl Engine {
     #[must_use]
     pub fn readers(&self) -> Readers {
         self.readers.clone()
+    }
+
+    /// The slot of the last applied change of accounts or tokens.
+    #[must_use]
+    pub fn accounts_changed(&self) -> Slot {
+        self.router.revoked.changed
     }
 
     /// The last entry that the engine has taken.
@@ -188,7 +199,7 @@ impl Engine {
         let (databases, all) = self.readers.progress().take_asked();
         databases.into_iter().for_each(|id| self.scheduler.hurry(id));
         self.scheduler.ask_for_all(all);
-        self.router.clear_the_way(&mut self.scheduler);
+        self.advance_handovers()?;
         // The catalogue comes first, but not twice in a row.
         if std::mem::take(&mut self.router.was_last)
             && let Some(job) = self.scheduler.next_job()
@@ -202,16 +213,28 @@ impl Engine {
     /// Takes a job back.
     ///
     /// # Errors
-    /// The job has failed. Damage and a full disk are no errors, except in the catalogue.
+    /// The catalogue has failed. A failure of any other database only takes that database out of service.
     pub fn end_job(&mut self, mut job: Job) -> Result<(), Fatal> {
         self.answer_bytes += job.answer_bytes;
-        let catalogue = job.catalogue.take();
-        if job.is_dirty && catalogue.is_none() {
-            self.dirty.insert(job.id, self.checkpoints);
+        if let Some(work) = job.catalogue.take() {
+            let task = self.router.take_task(&mut job).map_err(failed(self.queued))?;
+            self.scheduler.end(job)?;
+            self.router.end_job(*work, task, &mut self.scheduler);
+        } else {
+            if job.is_dirty {
+                self.dirty.insert(job.id, self.checkpoints);
+            }
+            self.scheduler.end(job)?;
         }
-        self.scheduler.end(job)?;
-        catalogue.into_iter().for_each(|work| self.router.end_job(*work, &mut self.scheduler));
-        Ok(())
+        if self.scheduler.failures.poisoned.values().any(|promise| !promise.is_durable) {
+            self.store_mark(self.durable)?;
+        }
+        self.advance_handovers()
+    }
+
+    fn advance_handovers(&mut self) -> Result<(), Fatal> {
+        let Router { handovers, catalogue, .. } = &mut self.router;
+        handovers.advance(catalogue, &mut self.scheduler).map_err(failed(self.queued))
     }
 
     /// Notes that the job on a database takes long. Stale reads and checkpoints do not wait for it.
@@ -227,13 +250,13 @@ impl Engine {
         ApplyResult { applied, needs_blob }
     }
 
-    /// Lets databases go on whose file has come, or for which the disk may have room now. Call it often while any waits.
+    /// Resumes the databases whose blob has arrived or whose backoff has ended. Call it often while any waits.
     pub fn retry(&mut self, blobs: &dyn Blobs) {
         let come = self.scheduler.without_file.iter().filter(|(_, (_, blob))| blobs.path(&blob.digest).is_some());
         for id in come.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.scheduler.change(id, |record| record.state = RecordState::Idle);
         }
-        self.scheduler.retry_without_room();
+        self.scheduler.retry_suspended(false);
     }
 
     /// Takes all steps on this thread. It stops early if a file or room is missing, or the answers are large.
@@ -283,9 +306,13 @@ impl Engine {
     /// Whether the entry's database has already applied it, as it may have before a crash. No job may be out.
     ///
     /// # Errors
-    /// The database cannot be opened, and its file is not damaged.
+    /// The catalogue cannot be read.
     pub fn has_applied(&mut self, entry: &ChosenEntry<'_>) -> Result<bool, Fatal> {
         let Some(Ok(command)) = entry.command.map(command::decode) else { return Ok(false) };
+        let created = catalogue::created_by(&self.router.catalogue, entry.slot, &command.keyed.operation);
+        if let Some((id, _)) = created.map_err(failed(entry.slot))? {
+            return Ok(database::path(&self.directory, id).exists());
+        }
         let found = catalogue::resolve(&self.router.catalogue, &command.keyed.operation.database(), entry.slot);
         let id = found.map_err(failed(entry.slot))?.map_or_else(DatabaseId::catalogue, |(id, _)| id);
         if let Some(database) = self.scheduler.record(id).and_then(|record| record.backlog.database.as_ref()) {
@@ -293,10 +320,8 @@ impl Engine {
         }
         match self.readers.watermarks.open_reader(id) {
             Ok((_, _, state)) => Ok(entry.slot <= state.slot),
-            Err(DatabaseError::Failed(error)) if !self.damaged().contains_key(&id) => {
-                Err(sqlite_failed(error, entry.slot, id))
-            }
-            // Operations on a damaged database are rejected without any effect.
+            Err(DatabaseError::Failed(error)) if id == DatabaseId::catalogue() => Err(failed(entry.slot)(error)),
+            // A database that cannot be read applies nothing.
             Err(_) => Ok(false),
         }
     }
@@ -309,6 +334,7 @@ impl Engine {
     pub fn end_log_at(&mut self, last: Slot) -> Result<(), Fatal> {
         self.router.serials.end_log_at(last);
         self.router.revoked.end_log_at(last);
+        self.scheduler.failures.poisoned.split_off(&last.next());
         self.checkpoint().map(|_| ())
     }
 
@@ -331,20 +357,29 @@ impl Engine {
         self.readers.watermarks.begin_sync(served.clone().copied());
         let databases = served.map(|id| (*id, self.scheduler.record(*id).is_some_and(is_open))).collect();
         self.checkpoints += 1;
-        Checkpoint { number: self.checkpoints - 1, slot, directory: self.directory.clone(), databases, synced: None }
+        Checkpoint {
+            number: self.checkpoints - 1,
+            slot,
+            directory: self.directory.clone(),
+            databases,
+            synced: None,
+            unsynced: Vec::new(),
+        }
     }
 
     /// Moves the durable mark, and removes the files of databases that were dropped up to there. Returns the mark. It stays where it
-    /// is while a job changes the catalogue.
+    /// is while a job changes the catalogue, and until all databases have recovered from failed syncs.
     ///
     /// # Errors
-    /// A sync has failed, after which the content of the disk is unknown.
+    /// The catalogue or its directory cannot be synced.
     pub fn end_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<Slot, Fatal> {
         checkpoint.run();
         checkpoint.synced.transpose()?;
         self.readers.watermarks.end_sync();
         self.dirty.retain(|_, number| *number > checkpoint.number);
-        if self.store_mark(checkpoint.slot)? {
+        checkpoint.unsynced.into_iter().for_each(|id| self.scheduler.set_unsynced(id));
+        let is_synced = self.scheduler.failures.unsynced.is_empty();
+        if self.store_mark(if is_synced { checkpoint.slot } else { self.durable })? {
             self.remove_dropped()?;
         }
         Ok(self.durable)
@@ -359,7 +394,7 @@ impl Engine {
         self.end_checkpoint(checkpoint)
     }
 
-    /// Stores the durable mark and the fenced databases. Returns false if a job changes the catalogue.
+    /// Stores the durable mark, the fenced databases and the poison entries. Returns false if a job changes the catalogue.
     fn store_mark(&mut self, slot: Slot) -> Result<bool, Fatal> {
         // The log is cut up to the mark.
         assert!(self.durable <= slot && slot <= self.queued, "the durable mark moves from {} to {slot}", self.durable);
@@ -373,7 +408,11 @@ impl Engine {
         if Arc::strong_count(&self.pin) == 1 {
             revoked.forget(slot);
         }
+        let failures = &mut self.scheduler.failures;
+        failures.voided = failures.voided.split_off(&slot.next());
+        failures.poisoned = failures.poisoned.split_off(&slot.next());
         let store = || {
+            catalogue::set_poisoned(catalogue, failures.poisoned.iter().map(|(slot, it)| (*slot, it.database)))?;
             catalogue::set_mark(catalogue, slot, serials, revoked)?;
             self.readers.watermarks.store(catalogue)?;
             catalogue::set_fenced(catalogue, self.durable, &self.scheduler.fenced)
@@ -382,36 +421,73 @@ impl Engine {
         files::sync_log(&database::path(&self.directory, catalogue.id)).map_err(file_failed(slot, &self.directory))?;
         self.readers.watermarks.stored();
         self.durable = slot;
+        failures.poisoned.values_mut().for_each(|promise| promise.is_durable = true);
         // On a full disk everything is still safe in the write-ahead log.
         catalogue.checkpoint().or_else(|error| if is_full(&error) { Ok(()) } else { Err(failed(slot)(error)) })?;
         Ok(true)
     }
 
+    /// Deletes the files of dropped and replaced databases. The catalogue has just been synced.
     fn remove_dropped(&mut self) -> Result<(), Fatal> {
-        let (catalogue, slot) = (&self.router.catalogue, self.durable);
-        let mut dropped = catalogue::dropped(catalogue, slot, REMOVED_PER_CHECKPOINT).map_err(failed(slot))?;
+        let slot = self.durable;
+        let mut dropped =
+            catalogue::dropped(&self.router.catalogue, slot, REMOVED_PER_CHECKPOINT).map_err(failed(slot))?;
         let count = dropped.len();
-        // A snapshot may still have to copy these files, and a job may be closing one.
-        let is_pinned = Arc::strong_count(&self.pin) > 1 && !planted::breaks(Planted::DroppedFilesRemovedUnderSnapshot);
-        dropped.retain(|id| !is_pinned && !self.scheduler.record(*id).is_some_and(DatabaseRecord::is_running));
+        // A snapshot may still have to copy these files.
+        if Arc::strong_count(&self.pin) > 1 && !planted::breaks(Planted::DroppedFilesRemovedUnderSnapshot) {
+            self.has_chores = count > 0;
+            return Ok(());
+        }
+        for id in self.dropped_after_mark().map_err(failed(slot))? {
+            self.remove_files(id);
+        }
+        dropped.retain(|id| self.remove_files(*id));
         self.has_chores = count == REMOVED_PER_CHECKPOINT || dropped.len() < count;
         if dropped.is_empty() {
             return Ok(());
         }
         for id in &dropped {
-            self.scheduler.end_repair(*id);
-            let open = self.scheduler.change(*id, |record| record.backlog.database.take());
-            open.into_iter().for_each(|database| database.close_quickly());
             self.scheduler.fenced.remove(id);
-            let path = database::path(&self.directory, *id);
-            install::remove(&path).map_err(file_failed(slot, &path))?;
             self.readers.forget(*id);
             self.readers.watermarks.forget(*id);
         }
         files::sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
         // The catalogue forgets the databases last, because only its history finds their files after a crash.
+        let catalogue = &self.router.catalogue;
         let forget = || dropped.iter().try_for_each(|id| catalogue::forget(catalogue, *id));
         catalogue.write_locally(forget).map_err(failed(slot))
+    }
+
+    /// While a suspended database holds the durable mark back: the databases that were completely dropped or replaced after the
+    /// mark. It may be waiting for their space. If recovery replays their entries, it rejects them, and nothing depends on those.
+    fn dropped_after_mark(&self) -> rusqlite::Result<Vec<DatabaseId>> {
+        if self.load().suspended == 0 {
+            return Ok(Vec::new());
+        }
+        let first_change = self.scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
+        let upto = first_change.map_or(self.queued, Slot::previous);
+        let ended = catalogue::ended_between(&self.router.catalogue, self.durable, upto)?.into_iter();
+        let finished = ended.filter(|(_, name)| !self.router.handovers.concern(name));
+        Ok(finished.map(|(id, _)| id).filter(|id| database::path(&self.directory, *id).exists()).collect())
+    }
+
+    /// Deletes the files of a database that no longer exists. Returns false if that must be retried later.
+    fn remove_files(&mut self, id: DatabaseId) -> bool {
+        // A job may be closing it.
+        if self.scheduler.record(id).is_some_and(DatabaseRecord::is_running) {
+            return false;
+        }
+        self.scheduler.end_repair(id);
+        self.scheduler.discard_if_failing(id);
+        self.scheduler.failures.unsynced.remove(&id);
+        self.dirty.remove(&id);
+        let open = self.scheduler.change(id, |record| record.backlog.database.take());
+        open.into_iter().for_each(|database| database.close_quickly());
+        if !self.scheduler.fenced.contains_key(&id) {
+            self.readers.forget(id);
+        }
+        let removed = install::remove(&database::path(&self.directory, id));
+        removed.inspect_err(|error| tracing::warn!(database = %id, %error, "cannot delete a dropped database")).is_ok()
     }
 
     /// Begins a snapshot at the durable mark. It can be taken on another thread while the engine goes on. Until the source is dropped,
@@ -436,6 +512,41 @@ impl Engine {
     #[must_use]
     pub fn damaged(&self) -> &BTreeMap<DatabaseId, String> {
         &self.scheduler.fenced
+    }
+
+    /// The databases that a copy from a peer could return to service: the corrupt ones, and those whose jobs keep failing.
+    #[must_use]
+    pub fn out_of_service(&self) -> BTreeSet<DatabaseId> {
+        self.damaged().keys().copied().chain(self.scheduler.failures.out_of_service()).collect()
+    }
+
+    /// The entries that keep their databases out of service, in slot order.
+    #[must_use]
+    pub fn failed_entries(&self) -> Vec<FailedEntry> {
+        self.scheduler.failures.entries()
+    }
+
+    /// Declares that earlier processes may have acknowledged the entries up to a slot. The engine never promises that it has not
+    /// applied one of them.
+    pub fn set_possibly_applied(&mut self, slot: Slot) {
+        self.scheduler.failures.possibly_applied = slot;
+    }
+
+    /// Rejects one of [`Engine::failed_entries`] instead of executing it, because the cluster has voided it. If a retry has
+    /// applied it in the meantime, its database needs a repair.
+    ///
+    /// # Errors
+    /// Those of [`Engine::set_damaged`].
+    pub fn void(&mut self, entry: FailedEntry) -> Result<(), Fatal> {
+        let FailedEntry { database, slot, .. } = entry;
+        let is_queued = self.scheduler.record(database).and_then(DatabaseRecord::first).is_some_and(|it| it <= slot);
+        if !is_queued && !entry.is_promised {
+            return self
+                .set_damaged(database, format!("it may have applied slot {slot}, which the cluster has voided"));
+        }
+        self.scheduler.failures.voided.insert(slot);
+        self.scheduler.retry_suspended(true);
+        Ok(())
     }
 
     /// Stops serving a damaged database, and stores that.
@@ -486,8 +597,13 @@ impl Engine {
     pub fn begin_repair(&mut self, id: DatabaseId) -> Result<Option<Slot>, Fatal> {
         let after = self.queued;
         let exists = catalogue::exists(&self.router.catalogue, id).map_err(failed(after))?;
-        let is_idle = self.scheduler.record(id).is_none_or(|record| record.state == RecordState::Idle);
-        if !exists || !is_idle || !self.damaged().contains_key(&id) {
+        let state = self.scheduler.record(id).map_or(RecordState::Idle, |record| record.state);
+        let is_repairable = match state {
+            RecordState::Idle => self.damaged().contains_key(&id),
+            RecordState::Suspended => self.scheduler.failures.is_out_of_service(id),
+            _ => false,
+        };
+        if !exists || !is_repairable {
             return Ok(None);
         }
         self.scheduler.change(id, |record| record.state = RecordState::Repairing { after });
@@ -501,7 +617,7 @@ impl Engine {
     /// cannot use the copy.
     ///
     /// # Errors
-    /// The directory or the catalogue cannot be written.
+    /// The catalogue cannot be written.
     pub fn end_repair(
         &mut self,
         id: DatabaseId,
@@ -517,10 +633,16 @@ impl Engine {
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
         if let (Some(copy), Some(state)) = (copy, state) {
             let path = database::path(&self.directory, id);
-            install::remove(&path)
+            let installed = install::remove(&path)
                 .and_then(|()| std::fs::rename(copy, &path))
-                .and_then(|()| files::sync_directory(&self.directory))
-                .map_err(file_failed(self.queued, &path))?;
+                .and_then(|()| files::sync_directory(&self.directory));
+            if let Err(error) = installed {
+                self.set_damaged(id, format!("its repaired file could not be installed: {error}"))?;
+                self.scheduler.end_repair(id);
+                return Ok(None);
+            }
+            self.scheduler.failures.unsynced.remove(&id);
+            self.scheduler.clear_failures(id);
             self.readers.watermarks.reset(id, state);
             self.scheduler.fenced.remove(&id);
             self.store_mark(self.durable)?;
@@ -550,7 +672,7 @@ impl Engine {
     /// is true, stops and returns that database.
     ///
     /// # Errors
-    /// A database cannot be read, and its file is not damaged.
+    /// A database cannot be read, and its file is not damaged. The engine stays usable, and the search can be repeated later.
     ///
     /// # Panics
     /// A job changes the catalogue. It could pass media on to a new database, which the search would miss.
@@ -562,6 +684,10 @@ impl Engine {
         visit: &mut dyn FnMut(BlobReference),
     ) -> Result<Option<DatabaseId>, Fatal> {
         assert!(!self.load().is_changing_catalogue, "the search for media waits for changes of the catalogue");
+        if after.is_none() {
+            let mut predecessors = self.router.handovers.predecessors();
+            predecessors.try_for_each(|id| self.visit_media(id, visit))?;
+        }
         loop {
             let ids = catalogue::live_ids_after(&self.router.catalogue, created_after, after, MEDIA_DATABASES)
                 .map_err(failed(self.queued))?;
@@ -569,24 +695,31 @@ impl Engine {
                 return Ok(None);
             }
             for id in ids {
-                let path = database::path(&self.directory, id);
-                let opened = self.readers.watermarks.open_reader(id);
-                match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, visit)?)) {
-                    Err(DatabaseError::Failed(error)) if path.exists() => {
-                        return Err(sqlite_failed(error, self.queued, id));
-                    }
-                    Err(problem) => {
-                        self.media_unlisted.set(self.media_unlisted.get() + 1);
-                        tracing::warn!(database = %id, ?problem, "the media of a database cannot be listed")
-                    }
-                    Ok(()) => {}
-                }
+                self.visit_media(id, visit)?;
                 after = Some(id);
                 if enough() {
                     return Ok(after);
                 }
             }
         }
+    }
+
+    fn visit_media(&self, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
+        let path = database::path(&self.directory, id);
+        // Its media are those of its predecessor, or those that its entry names.
+        if self.router.handovers.is_creating(id) && !path.exists() {
+            return Ok(());
+        }
+        let opened = self.readers.watermarks.open_reader(id);
+        match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, visit)?)) {
+            Err(DatabaseError::Failed(error)) if path.exists() => return Err(sqlite_failed(error, self.queued, id)),
+            Err(problem) => {
+                self.media_unlisted.set(self.media_unlisted.get() + 1);
+                tracing::warn!(database = %id, ?problem, "the media of a database cannot be listed")
+            }
+            Ok(()) => {}
+        }
+        Ok(())
     }
 }
 

@@ -6,8 +6,11 @@ use std::path::{Path, PathBuf};
 
 use d3b::{BlobReference, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::{is_damage, is_full, sqlite_error};
+use d3b_sqlite::vfs;
+use rusqlite::{ErrorCode, ffi};
 
-/// The replica must stop: it cannot apply an entry that other replicas may have applied, and it never skips an entry.
+/// The replica must stop, because its catalogue has failed or its log cannot be applied. A failure of any other database only
+/// takes that database out of service.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     /// SQLite failed because of this replica: its disk, its memory, or a damaged catalogue.
@@ -52,20 +55,20 @@ impl Fatal {
     pub fn is_full(&self) -> bool {
         match self {
             Fatal::Sqlite { source, .. } => is_full(source),
-            Fatal::Io { source, .. } => {
-                matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-            }
+            Fatal::Io { source, .. } => is_disk_full(source),
             Fatal::Execution { .. } | Fatal::Gap { .. } | Fatal::State { .. } => false,
         }
     }
 }
 
 /// Why a database cannot be used on this replica.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum DatabaseError {
     /// Its file is damaged, missing, or that of another database. Other databases are not affected.
+    #[error("{0}")]
     Damaged(String),
     /// SQLite failed on this replica.
+    #[error("{0}")]
     Failed(rusqlite::Error),
 }
 
@@ -76,27 +79,78 @@ impl From<rusqlite::Error> for DatabaseError {
 }
 
 /// Why a file was not created.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum InstallError {
     /// The uploaded file cannot be served. Every replica finds the same.
+    #[error("{}", .0.detail)]
     Rejected(Rejection),
     /// SQLite failed on this replica.
+    #[error("{0}")]
     Sqlite(rusqlite::Error),
     /// The file system of this replica failed.
+    #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
     /// The uploaded file on this replica does not match its digest. Other replicas have the right one.
+    #[error("blob {} is corrupt", .0.digest)]
     Damaged(BlobReference),
-    /// The new database is in place, but without the keys of the one that it replaces, whose file is damaged.
-    Inherit(String),
+    /// Retrying cannot help: this replica needs a copy from a peer.
+    #[error("{0}")]
+    Unusable(String),
 }
 
 /// Why an entry could not be applied.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
+    #[error(transparent)]
     Database(DatabaseError),
+    #[error(transparent)]
     Install(InstallError),
-    /// The state of this replica contradicts itself.
-    Contradiction(&'static str),
+    /// A panic or a violated invariant.
+    #[error("internal error: {0}")]
+    Internal(String),
+}
+
+/// Decides how the engine recovers from an [`ApplyError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    /// The database must be repaired from a peer.
+    Corruption,
+    DiskFull,
+    /// A failed fsync. The kernel may have dropped the data, and report success for the next fsync.
+    Sync,
+    /// Any other failure of this machine: I/O, memory, file descriptors or locks. It never voids an entry.
+    Environment,
+    /// Probably a bug that the entry triggers on every replica.
+    Unexpected,
+}
+
+impl FailureKind {
+    fn of(error: &rusqlite::Error) -> FailureKind {
+        if let rusqlite::Error::ToSqlConversionFailure(cause) = error
+            && cause.is::<io::Error>()
+        {
+            return FailureKind::Environment;
+        }
+        let Some(error) = sqlite_error(error) else { return FailureKind::Unexpected };
+        match error.code {
+            ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase => FailureKind::Corruption,
+            ErrorCode::DiskFull => FailureKind::DiskFull,
+            ErrorCode::SystemIoFailure if error.extended_code == ffi::SQLITE_IOERR_FSYNC => FailureKind::Sync,
+            ErrorCode::SystemIoFailure
+            | ErrorCode::CannotOpen
+            | ErrorCode::OutOfMemory
+            | ErrorCode::DatabaseBusy
+            | ErrorCode::PermissionDenied
+            | ErrorCode::ReadOnly
+            | ErrorCode::FileLockingProtocolFailed
+            | ErrorCode::NoLargeFileSupport => FailureKind::Environment,
+            _ => FailureKind::Unexpected,
+        }
+    }
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 impl From<DatabaseError> for ApplyError {
@@ -112,9 +166,27 @@ impl From<rusqlite::Error> for ApplyError {
 }
 
 impl ApplyError {
-    /// Whether the disk has no room for what SQLite had to write.
-    pub fn is_full(&self) -> bool {
-        matches!(self, ApplyError::Database(DatabaseError::Failed(error)) if is_full(error))
+    /// SQLite reports `EIO` from a read as corruption. If a read has failed on this thread, returns that error instead, because
+    /// a retry may succeed.
+    pub fn unless_read_failed(self) -> ApplyError {
+        if self.kind() == FailureKind::Corruption && vfs::take_read_failed() {
+            let cause = ffi::Error::new(ffi::SQLITE_IOERR_READ);
+            return rusqlite::Error::SqliteFailure(cause, Some("the disk failed to read a page".to_owned())).into();
+        }
+        self
+    }
+
+    pub fn kind(&self) -> FailureKind {
+        match self {
+            ApplyError::Database(DatabaseError::Failed(error)) | ApplyError::Install(InstallError::Sqlite(error)) => {
+                FailureKind::of(error)
+            }
+            ApplyError::Database(DatabaseError::Damaged(_))
+            | ApplyError::Install(InstallError::Rejected(_) | InstallError::Unusable(_)) => FailureKind::Corruption,
+            ApplyError::Install(InstallError::Io(_, error)) if is_disk_full(error) => FailureKind::DiskFull,
+            ApplyError::Install(InstallError::Io(..) | InstallError::Damaged(_)) => FailureKind::Environment,
+            ApplyError::Internal(_) => FailureKind::Unexpected,
+        }
     }
 
     /// The error with which the replica stops, if it cannot go on without the entry.
@@ -122,7 +194,7 @@ impl ApplyError {
         match self {
             ApplyError::Database(error) => database_failed(error, slot, database),
             ApplyError::Install(error) => install_failed(error, slot, database),
-            ApplyError::Contradiction(problem) => Fatal::State { slot, database, problem: problem.to_owned() },
+            ApplyError::Internal(problem) => Fatal::State { slot, database, problem },
         }
     }
 }
@@ -143,11 +215,7 @@ pub(crate) fn install_failed(error: InstallError, slot: Slot, database: Database
     match error {
         InstallError::Sqlite(error) => sqlite_failed(error, slot, database),
         InstallError::Io(path, source) => Fatal::Io { slot, path, source },
-        InstallError::Rejected(rejection) => Fatal::State { slot, database, problem: rejection.detail },
-        InstallError::Damaged(blob) => {
-            Fatal::State { slot, database, problem: format!("the file {} is damaged", blob.digest) }
-        }
-        InstallError::Inherit(problem) => Fatal::State { slot, database, problem },
+        other => Fatal::State { slot, database, problem: other.to_string() },
     }
 }
 

@@ -156,6 +156,7 @@ impl OpenReplica {
             if has_room { open_marks() } else { Err(error) }
         });
         let marks = marks.map_err(directory)?;
+        engine.set_possibly_applied(marks.deaths().possibly_applied());
         let stall = find_stall(&marks, &log.reader, &mut engine)?;
         let blobs = BlobStore::open(&settings.data_dir.join("blobs")).map_err(ReplicaError::Blobs)?;
         let published =
@@ -289,7 +290,7 @@ impl OpenReplica {
         let readers = engine.readers();
         let sources = sources(settings.id, &status_watch);
         let (ask_applier, requests) = sync_channel(APPLIER_REQUESTS_MAX);
-        let (damages, damaged) = channel();
+        let (orders, engine_orders) = channel();
         let (marks, watched) = (Arc::new(marks), reader.clone());
         let retained = settings.log_retain_bytes;
         let retained = Room::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
@@ -314,7 +315,7 @@ impl OpenReplica {
             progress,
             events: events.clone(),
             status: status_watch.clone(),
-            damages: damaged,
+            orders: engine_orders,
             fullness: Arc::clone(&fullness),
             spare: log::Spare::of(&settings.data_dir),
             stop: Arc::clone(&stop),
@@ -380,7 +381,7 @@ impl OpenReplica {
         }
         crate::api::media_mover::spawn(&handle, &stop, host.runtime)?;
         let effects = EffectRunner {
-            damages,
+            orders,
             data_dir: settings.data_dir.clone(),
             log,
             reader,

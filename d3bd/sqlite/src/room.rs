@@ -1,6 +1,7 @@
 //! Databases that wait for room on the disk. A database whose operation finds the disk full waits by itself, and tries again
 //! until there is room. Other databases go on, and so what they drop can make room.
 
+use std::cell::Cell;
 use std::ffi::CString;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -20,8 +21,25 @@ const MORE: u64 = 1 << 20;
 /// How many bytes databases leave free on the disk; 0 for none. The catalogue may use them, too.
 static KEPT_FREE: AtomicU64 = AtomicU64::new(0);
 
+thread_local! {
+    static USES_RESERVE: Cell<bool> = const { Cell::new(false) };
+}
+
 pub fn kept_free() -> u64 {
-    KEPT_FREE.load(Ordering::Relaxed)
+    if USES_RESERVE.get() { 0 } else { KEPT_FREE.load(Ordering::Relaxed) }
+}
+
+/// Runs work that frees disk space. Its writes may use the space that databases otherwise leave free.
+pub fn using_reserve<T>(work: impl FnOnce() -> T) -> T {
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            USES_RESERVE.set(false);
+        }
+    }
+    USES_RESERVE.set(true);
+    let _reset = Reset;
+    work()
 }
 
 /// Sets how many bytes databases leave free on the disk, for the log and the catalogue. It holds for the whole process.
@@ -29,7 +47,7 @@ pub fn keep_free(bytes: u64) {
     KEPT_FREE.store(bytes, Ordering::Relaxed);
 }
 
-/// The back-off of a database that has found the disk full.
+/// The backoff of a database whose job has failed. It ends early when free space grows.
 #[derive(Debug)]
 pub struct RoomRetry {
     path: PathBuf,

@@ -54,6 +54,8 @@ thread_local! {
     static DISK_FULL: Cell<bool> = const { Cell::new(false) };
     /// Whether a temporary file would have exceeded its limit.
     static TEMPORARY_FULL: Cell<bool> = const { Cell::new(false) };
+    /// Whether the operating system has failed a read.
+    static READ_FAILED: Cell<bool> = const { Cell::new(false) };
     /// Whether a sync has failed.
     static SYNC_FAILED: Cell<bool> = const { Cell::new(false) };
 }
@@ -100,6 +102,12 @@ pub fn take_temporary_full() -> bool {
 #[must_use]
 pub fn take_sync_failed() -> bool {
     SYNC_FAILED.replace(false)
+}
+
+/// Whether the operating system has failed a read on this thread since the last call.
+#[must_use]
+pub fn take_read_failed() -> bool {
+    READ_FAILED.replace(false)
 }
 
 /// Whether SQL has asked for the time on this thread since the last call.
@@ -204,6 +212,7 @@ unsafe fn watched(original: *const ffi::sqlite3_io_methods, temporary: bool) -> 
     // SAFETY: the caller guarantees this.
     let mut copy = unsafe { *original };
     copy.xClose = Some(close);
+    copy.xRead = Some(read);
     copy.xWrite = Some(write);
     copy.xTruncate = Some(truncate);
     copy.xSync = Some(sync);
@@ -422,6 +431,19 @@ fn note_full(code: c_int) -> c_int {
         DISK_FULL.set(true);
     }
     code
+}
+
+/// Remembers whether the code of a read says that the operating system has failed it.
+fn note_read(code: c_int) -> c_int {
+    if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
+        READ_FAILED.set(true);
+    }
+    code
+}
+
+unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    note_read(unsafe { original(file).xRead.map_or(ffi::SQLITE_IOERR_READ, |read| read(file, to, length, offset)) })
 }
 
 unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, offset: i64) -> c_int {

@@ -143,7 +143,8 @@ fn a_write_fits_on_the_disks_before_it_begins() {
 #[test]
 fn an_fsync_that_fails_once_and_then_succeeds_stops_the_replica() {
     at_work(|random, cluster, faults, recorder| {
-        for path in [LOG, DATABASES] {
+        let catalogue = format!("{DATABASES}{}", d3b::DatabaseId::catalogue());
+        for path in [LOG, &catalogue] {
             recorder.wait_for_more(50);
             let victim = *random.pick(&cluster.ids());
             let rule = FaultRule { call: SystemCall::Sync, path, skip: 0, count: 1, fault: CallFault::Fail(libc::EIO) };
@@ -156,6 +157,59 @@ fn an_fsync_that_fails_once_and_then_succeeds_stops_the_replica() {
         }
         cluster.wait_ready();
     });
+}
+
+#[test]
+fn io_errors_in_one_database_only_take_that_database_out_of_service() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(ClusterOptions::replicas(1));
+    let faults = Faults::of(cluster.replica_mut(1));
+    cluster.start_all();
+    ["shop", "other"].iter().for_each(|db| cluster.create_with(db, "t(x)"));
+    let replica = cluster.replica(1);
+    let path = &replica.databases().into_iter().find(|info| info.name == "shop").expect("it exists").id;
+    for call in [SystemCall::Write, SystemCall::Sync] {
+        faults.set(FaultRule { call, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) });
+        // The write is in the log whether or not it is acknowledged.
+        replica.post("/v1/db/shop/query?timeout=1s", &json!({ "sql": "INSERT INTO t VALUES(1)" }));
+        wait_until("the database is out of service", || replica.cluster_info().damaged.len() == 1);
+        replica.run("other", "INSERT INTO t VALUES(1)");
+        faults.clear();
+        wait_until("it is back in service", || replica.cluster_info().damaged.is_empty());
+    }
+    assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
+}
+
+#[test]
+fn replacing_or_dropping_a_database_frees_a_full_disk() {
+    const INSERT: &str = "INSERT INTO t VALUES(randomblob(400000)) RETURNING x";
+    if !are_met(&[needs::MOUNTS]) {
+        return;
+    }
+    let (mut cluster, disks) = small_disks(64);
+    cluster.create_with("other", "t(x)");
+    for is_replaced in [false, true] {
+        cluster.create_with("large", "t(x)");
+        let replica = cluster.replica(1);
+        // The results stored under these keys take half of the disk.
+        let insert = |db: &str, number: u32| {
+            let url = replica.url(&format!("/v1/db/{db}/query"));
+            cluster.http.try_post(&url, Some(&format!("{is_replaced} {number}")), &json!({ "sql": INSERT })).unwrap()
+        };
+        let refusal = (0..200).map(|number| insert("large", number)).find(|response| response.status != 200);
+        refusal.expect("the disks fill up").expect_problem(Code::DiskFull);
+        if is_replaced { replica.put("/v1/db/large/file", b"") } else { replica.delete("/v1/db/large") }.expect(200);
+        let large_write = "INSERT INTO t VALUES(zeroblob(2000000))";
+        wait_until("there is free space", || replica.try_sql("other", large_write, json!([])).status == 200);
+    }
+    for id in cluster.ids() {
+        assert!(cluster.replica_mut(id).has_ended().is_none(), "{}", cluster.replica(id).said());
+        assert!(!cluster.replica(id).said().contains("the next start waits"), "{}", cluster.replica(id).said());
+    }
+    cluster.assert_same_everywhere();
+    drop(disks);
 }
 
 #[test]

@@ -160,6 +160,9 @@ impl Machine for Real {
 
     fn apply(&mut self, entries: &[ChosenEntry<'_>], _: &dyn Blobs) -> Result<ApplyResult, String> {
         self.work(entries).map_err(|fatal| format!("{fatal}: {:?}", std::error::Error::source(&fatal)))?;
+        if self.engine.get_mut().load().suspended > 0 {
+            return Err(format!("a job keeps failing: {:?}", self.engine.get_mut().readers().damaged()));
+        }
         Ok(ApplyResult { applied: self.results.take(), needs_blob: None })
     }
 

@@ -45,6 +45,8 @@ pub(super) fn stays_away(message: &PeerMessage) -> bool {
         | PeerMessage::TurnRequest { .. }
         | PeerMessage::TurnReply { .. }
         | PeerMessage::TurnEnd { .. }
+        | PeerMessage::FailedEntries(_)
+        | PeerMessage::AccountsChanged(_)
         | PeerMessage::Stalled { .. } => false,
     }
 }

@@ -37,6 +37,8 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::Damaged(_) => 25 | 1 << 8,
         Event::DatabaseRepaired { .. } => 26 | 1 << 8,
         Event::ChainsRead { .. } => 27 | 1 << 8,
+        Event::FailedEntries(_) => 25 | 2 << 8,
+        Event::AccountsChanged(_) => 25 | 3 << 8,
     }
 }
 
@@ -69,6 +71,8 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::ContentRead { .. }
         | Event::DatabaseBroken { .. }
         | Event::Damaged(_)
+        | Event::FailedEntries(_)
+        | Event::AccountsChanged(_)
         | Event::ChainsRead { .. }
         | Event::DatabaseRepaired { .. }
         | Event::StartsPersisted(_)

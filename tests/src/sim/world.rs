@@ -475,6 +475,7 @@ impl<'p, M: Machine> World<'p, M> {
             Effect::RepairDatabase { database, from } => self.begin_repair(id, database, from),
             // The simulated scrubber reads all databases in each of its rounds.
             Effect::CheckDatabase { .. } => Ok(()),
+            Effect::Void(entry) => Err(Violation(format!("the engine has failed to apply slot {}", entry.slot))),
             Effect::ServeRemains { database } => Err(Violation(format!("{database} is damaged on every replica"))),
             Effect::WriteDone { ticket, result } => self.write_done(id, ticket, result),
             Effect::ReadDone { ticket, result } => self.read_done(id, ticket, result),

@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
 
-use d3b::{BlobReference, DatabaseId, DatabaseName, Digest, Hasher, Slot};
-use d3b_sqlite::error::is_damage;
+use d3b::{BlobReference, DatabaseId, Digest, Hasher, Slot};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
 use d3b_sqlite::{connection, indexes};
@@ -21,8 +20,7 @@ use crate::catalogue;
 use crate::catalogue::check::{CheckError, check_admitted, check_copy, fit_indexes};
 use crate::database::files::sync_directory;
 use crate::database::fingerprint::Fingerprint;
-use crate::database::{self, Database};
-use crate::database::{changes, media, requests};
+use crate::database::{self, changes, requests};
 use crate::error::InstallError;
 
 /// How many bytes of a file are hashed at a time.
@@ -76,50 +74,24 @@ pub(crate) struct Plan<'a> {
     pub created: Slot,
     /// The uploaded file and its path; `None` for an empty database.
     pub image: Option<(BlobReference, &'a Path)>,
-    /// The database that it replaces. It inherits its keys and media.
-    pub replaces: Option<&'a Database>,
-    /// The catalogue, from which it inherits the keys of dropped databases with this name.
-    pub dropped: Option<(&'a Database, &'a DatabaseName)>,
+    /// Copies into the new file what it inherits from earlier databases with its name.
+    pub inherit: &'a dyn Fn(&Connection) -> rusqlite::Result<()>,
 }
 
 impl Plan<'_> {
     /// Creates the file, unless it exists.
     pub fn install(&self) -> Result<(), InstallError> {
-        let mut lost_keys = None;
-        install(self.directory, self.id, |building| self.build(building, &mut lost_keys))?;
-        match lost_keys {
-            None => Ok(()),
-            Some(error) => Err(InstallError::Inherit(error.to_string())),
-        }
-    }
-
-    /// If the replaced database is damaged, sets `lost_keys` and goes on without its keys.
-    fn build(&self, building: &Path, lost_keys: &mut Option<rusqlite::Error>) -> Result<(), InstallError> {
-        let mut create = |connection: &Connection| {
-            database::create_tables(connection, self.id, self.created, first_fingerprint(self.image.map(|it| it.0)))?;
-            let inherited = match (self.replaces, self.dropped) {
-                (Some(replaced), _) => self.inherit(replaced, connection),
-                (None, Some((catalogue, name))) => requests::inherit_dropped(catalogue, name, connection),
-                (None, None) => Ok(()),
+        install(self.directory, self.id, |building| {
+            let create = |connection: &Connection| {
+                let fingerprint = first_fingerprint(self.image.map(|(blob, _)| blob));
+                database::create_tables(connection, self.id, self.created, fingerprint)?;
+                (self.inherit)(connection)
             };
-            match inherited {
-                Err(error) if is_damage(&error) => {
-                    *lost_keys = Some(error);
-                    Ok(())
-                }
-                result => result,
-            }
-        };
-        let Some(image) = self.image else { return write(building, create) };
-        copy(image, building)?;
-        check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
-        write_image(building, |connection| fit_indexes(connection).and_then(|()| create(connection)))
-    }
-
-    fn inherit(&self, replaced: &Database, connection: &Connection) -> rusqlite::Result<()> {
-        requests::inherit(replaced, connection)?;
-        changes::inherit(replaced, connection, self.created)?;
-        media::inherit(replaced, connection)
+            let Some(image) = self.image else { return write(building, create) };
+            copy(image, building)?;
+            check_admitted(building).map_err(|error| InstallError::of_check(error, building))?;
+            write_image(building, |connection| fit_indexes(connection).and_then(|()| create(connection)))
+        })
     }
 }
 
@@ -175,6 +147,17 @@ pub(crate) fn install_catalogue(directory: &Path) -> Result<(), InstallError> {
     })
 }
 
+/// Whether a database's file exists. If so, its name is durable when this returns: an earlier attempt may have failed right after
+/// the rename.
+pub(crate) fn is_installed(directory: &Path, id: DatabaseId) -> Result<bool, InstallError> {
+    let path = database::path(directory, id);
+    let exists = path.try_exists().map_err(|error| InstallError::Io(path, error))?;
+    if exists {
+        sync_directory(directory).map_err(|error| InstallError::Io(directory.to_owned(), error))?;
+    }
+    Ok(exists)
+}
+
 /// Builds a database's file under a temporary name and moves it to its place, durably, unless the file exists.
 fn install(
     directory: &Path,
@@ -182,7 +165,7 @@ fn install(
     build: impl FnOnce(&Path) -> Result<(), InstallError>,
 ) -> Result<(), InstallError> {
     let path = database::path(directory, id);
-    if path.exists() {
+    if is_installed(directory, id)? {
         return Ok(());
     }
     let building = directory.join(format!("{id}.tmp"));

@@ -9,6 +9,7 @@
 pub(crate) mod access;
 pub(crate) mod change;
 pub(crate) mod check;
+pub(crate) mod file_task;
 pub(crate) mod install;
 mod restore;
 pub(crate) mod revoked;
@@ -18,7 +19,8 @@ pub(crate) mod sinks;
 use std::collections::BTreeMap;
 
 use d3b::{
-    CatalogueChange, Code, DatabaseId, DatabaseName, FileId, InsertMode, Rejection, Slot, Statement, StatementResult,
+    CatalogueChange, Code, DatabaseId, DatabaseName, FileId, InsertMode, Operation, Rejection, Slot, Statement,
+    StatementResult,
 };
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
@@ -42,7 +44,8 @@ use crate::entry::Entry;
 /// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are damaged. `slot` is the durable mark
 ///   at the time they were fenced.
 /// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::watermarks`].
-/// * `sqlite_d3b_dropped_requests`: rows of `sqlite_d3b_requests` of dropped databases, with the names of the databases.
+/// * `sqlite_d3b_dropped_requests`: the idempotency keys of dropped databases, see [`crate::database::inheritance`].
+/// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`].
 /// * `sqlite_d3b_revoked`: see [`crate::catalogue::revoked`], in one row.
 const TABLES: &str = "
@@ -93,10 +96,14 @@ const TABLES: &str = "
         request BLOB NOT NULL,
         time_ms INTEGER NOT NULL,
         code TEXT NOT NULL,
-        answer BLOB NOT NULL,
         fingerprint BLOB NOT NULL,
-        PRIMARY KEY(name, slot)
+        PRIMARY KEY(name, slot),
+        UNIQUE(time_ms, name, slot)
     ) WITHOUT ROWID;
+    CREATE TABLE sqlite_d3b_poisoned(
+        slot INTEGER PRIMARY KEY,
+        id TEXT NOT NULL
+    );
     CREATE TABLE sqlite_d3b_accounts(
         name TEXT PRIMARY KEY,
         password TEXT NOT NULL,
@@ -127,7 +134,7 @@ pub(crate) fn is_own(sql: &str) -> bool {
     sql.is_empty() || sql == sinks::TABLE || TABLES.split(';').any(|made| made.trim() == sql)
 }
 
-/// A change whose rows are written. The database's file must still be created, if `made`.
+/// A change whose rows are written.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Changed {
     /// The database that was created or dropped.
@@ -135,8 +142,6 @@ pub(crate) struct Changed {
     pub name: DatabaseName,
     /// The database that had the name before.
     pub replaced: Option<DatabaseId>,
-    /// Whether the database is new.
-    pub made: bool,
     /// The result of a raw client's statement.
     pub result: Option<StatementResult>,
 }
@@ -176,6 +181,36 @@ impl Lifetime {
     pub fn covers(&self, at: Slot) -> bool {
         self.from < at && self.until.is_none_or(|until| at < until)
     }
+}
+
+/// The database that the entry at a slot has replaced or dropped.
+pub(crate) fn ended_at(catalogue: &Database, slot: Slot) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
+    let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE until_slot = ?";
+    catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
+}
+
+/// The database that the operation at a slot has created. A cluster restore does not count.
+pub(crate) fn created_by(
+    catalogue: &Database,
+    slot: Slot,
+    operation: &Operation,
+) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
+    match operation {
+        Operation::Catalogue(CatalogueChange::Upload { name, .. } | CatalogueChange::RestoreDatabase { name, .. }) => {
+            let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE name = ? AND from_slot = ?";
+            catalogue.own(sql)?.query_row(params![name.as_str(), slot.0], id_and_name).optional()
+        }
+        Operation::Catalogue(CatalogueChange::RawUpload { .. }) => {
+            let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE from_slot = ?";
+            catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
+        }
+        _ => Ok(None),
+    }
+}
+
+fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<(DatabaseId, DatabaseName)> {
+    let name = DatabaseName::new(row.get::<_, String>(1)?).map_err(|error| access::broken(1, error))?;
+    Ok((id_of(row, 0)?, name))
 }
 
 /// The database that has the name now.
@@ -226,7 +261,7 @@ pub(crate) fn change(
                 .own("/*d3b*/INSERT INTO tables(id, owner, name, fileid) VALUES(?, ?, ?, ?)")?
                 .execute(params![id.to_string(), owner, name.as_str(), file_id.as_str()])?;
             record_made(catalogue, name, id, replaced, slot)?;
-            Ok(Changed { id, name: name.clone(), replaced, made: true, result: None })
+            Ok(Changed { id, name: name.clone(), replaced, result: None })
         }
         CatalogueChange::Delete { name } => {
             check_reserved(name)?;
@@ -237,7 +272,7 @@ pub(crate) fn change(
             catalogue.own("/*d3b*/DELETE FROM tables WHERE name = ?")?.execute([name.as_str()])?;
             record_dropped(catalogue, id, slot)?;
             sinks::note_dropped(catalogue, name, slot)?;
-            Ok(Changed { id, name: name.clone(), replaced: Some(id), made: false, result: None })
+            Ok(Changed { id, name: name.clone(), replaced: Some(id), result: None })
         }
         CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
         CatalogueChange::RawDelete { statement, file_id } => raw_delete(catalogue, statement, file_id, entry),
@@ -406,7 +441,7 @@ fn raw_upload(
         .own("/*d3b*/UPDATE tables SET id = ? WHERE rowid = ?")?
         .execute(params![id.to_string(), result.counters.last_insert_rowid])?;
     record_made(catalogue, &name, id, replaced, slot)?;
-    Ok(Changed { id, name, replaced, made: true, result: Some(result) })
+    Ok(Changed { id, name, replaced, result: Some(result) })
 }
 
 fn raw_delete(
@@ -438,7 +473,7 @@ fn raw_delete(
     let id = live(catalogue, &name)?.ok_or_else(|| not_found(&name))?;
     record_dropped(catalogue, id, slot)?;
     sinks::note_dropped(catalogue, &name, slot)?;
-    Ok(Changed { id, name, replaced: Some(id), made: false, result: Some(result) })
+    Ok(Changed { id, name, replaced: Some(id), result: Some(result) })
 }
 
 /// The durable mark: every database is durable up to this slot.
@@ -512,6 +547,40 @@ pub(crate) fn set_fenced(catalogue: &Database, slot: Slot, all: &BTreeMap<Databa
     all.iter().try_for_each(|(id, detail)| insert.execute(params![id.to_string(), slot.0, detail]).map(|_| ()))
 }
 
+/// The entries that this replica has promised never to apply, with their databases.
+pub(crate) fn poisoned(catalogue: &Database) -> rusqlite::Result<Vec<(Slot, DatabaseId)>> {
+    catalogue
+        .own("/*d3b*/SELECT slot, id FROM sqlite_d3b_poisoned")?
+        .query_map([], |row| Ok((Slot(row.get(0)?), id_of(row, 1)?)))?
+        .collect()
+}
+
+/// Stores what [`poisoned`] returns, in the open transaction.
+pub(crate) fn set_poisoned(
+    catalogue: &Database,
+    mut all: impl Iterator<Item = (Slot, DatabaseId)>,
+) -> rusqlite::Result<()> {
+    catalogue.run_own("/*d3b*/DELETE FROM sqlite_d3b_poisoned")?;
+    let mut insert = catalogue.own("/*d3b*/INSERT INTO sqlite_d3b_poisoned(slot, id) VALUES(?, ?)")?;
+    all.try_for_each(|(slot, id)| insert.execute(params![slot.0, id.to_string()]).map(drop))
+}
+
+/// The existing databases that were created up to a slot.
+pub(crate) fn live_since(catalogue: &Database, slot: Slot) -> rusqlite::Result<Vec<DatabaseId>> {
+    let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NULL AND from_slot <= ?";
+    catalogue.own(sql)?.query_map([slot.0], |row| id_of(row, 0))?.collect()
+}
+
+/// The databases that were dropped or replaced after one slot, up to another.
+pub(crate) fn ended_between(
+    catalogue: &Database,
+    after: Slot,
+    upto: Slot,
+) -> rusqlite::Result<Vec<(DatabaseId, DatabaseName)>> {
+    let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE until_slot > ? AND until_slot <= ?";
+    catalogue.own(sql)?.query_map([after.0, upto.0], id_and_name)?.collect()
+}
+
 /// Whether a database was neither dropped nor replaced.
 pub(crate) fn exists(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<bool> {
     let sql = "/*d3b*/SELECT 1 FROM sqlite_d3b_history WHERE id = ? AND until_slot IS NULL";
@@ -533,18 +602,25 @@ pub(crate) fn dropped(catalogue: &Database, upto: Slot, limit: usize) -> rusqlit
         .collect()
 }
 
-/// The databases that existed at a slot or were created later, with their names.
-pub(crate) fn not_dropped_by(connection: &Connection, slot: Slot) -> rusqlite::Result<Vec<(DatabaseId, DatabaseName)>> {
-    let sql = "SELECT id, name FROM sqlite_d3b_history WHERE until_slot IS NULL OR until_slot > ? ORDER BY id";
-    connection
-        .prepare(sql)?
-        .query_map([slot.0], |row| {
-            let name = DatabaseName::new(row.get::<_, String>(1)?).map_err(|error| {
-                rusqlite::Error::FromSqlConversionFailure(1, rusqlite::types::Type::Text, error.into())
-            })?;
-            Ok((id_of(row, 0)?, name))
-        })?
-        .collect()
+/// The databases that a snapshot at a slot contains, with their names. One that was created or dropped after the slot is left out
+/// if it has no file: the log either builds it, or drops it.
+pub(crate) fn in_snapshot(
+    connection: &Connection,
+    slot: Slot,
+    has_file: impl Fn(DatabaseId) -> bool,
+) -> rusqlite::Result<Vec<(DatabaseId, DatabaseName)>> {
+    let sql = "SELECT id, name, from_slot <= ?1 AND until_slot IS NULL FROM sqlite_d3b_history \
+               WHERE until_slot IS NULL OR until_slot > ?1 ORDER BY id";
+    let mut statement = connection.prepare(sql)?;
+    let mut rows = statement.query([slot.0])?;
+    let mut databases = Vec::new();
+    while let Some(row) = rows.next()? {
+        let (id, name) = id_and_name(row)?;
+        if row.get(2)? || has_file(id) {
+            databases.push((id, name));
+        }
+    }
+    Ok(databases)
 }
 
 /// Removes a database from a copy of the catalogue.

@@ -58,7 +58,7 @@ impl LocalBackup {
     ) -> Result<(), ApplyError> {
         for (old, id) in made {
             let Some((blob, path)) = self.databases.get(old) else {
-                return Err(ApplyError::Contradiction("a database of a backup has no file"));
+                return Err(ApplyError::Internal("a database of a backup has no file".to_owned()));
             };
             let Err(error) = install::install_copy(directory, *id, slot, (*blob, path)) else {
                 continue;

@@ -11,7 +11,7 @@ use std::io::BufReader;
 
 use d3b::script::ScriptText;
 use d3b::{
-    Answer, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
+    Answer, BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
     StatementResult, Transaction,
 };
 use d3b_sqlite::error::{OperationError, sqlite_error};
@@ -36,8 +36,8 @@ use crate::planted::{self, Planted};
 pub(crate) enum Execution {
     /// The entry is applied, in the open transaction.
     Done(Conclusion),
-    /// A change of the catalogue must wait. Nothing was done.
-    Waits,
+    /// A blob must be fetched from a peer first. Nothing was done.
+    NeedsBlob(BlobReference),
     /// The operation was rejected, and SQLite has rolled back the open transaction. The caller must execute again what
     /// was in the transaction, and then [`conclude`] this entry with the rejection.
     Ended(Rejection),
@@ -184,7 +184,7 @@ pub(crate) fn reject_unknown_database(
 /// the same answer.
 pub(crate) fn reject_voided(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Execution> {
     reject(database, entry, || {
-        let detail = "the operation stopped every replica that applied it, so the cluster has refused it";
+        let detail = "the operation failed on every replica with an internal error, so the cluster voided it";
         Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not send it again")
     })
 }
@@ -297,12 +297,13 @@ fn run(
 }
 
 /// Lets tests kill a replica with SQL, as a statement would that no limit covers. A statement that contains the text in
-/// `D3B_TEST_DEADLY` aborts the process; if it also contains `endless`, it never ends.
+/// `D3B_TEST_DEADLY` aborts the process. If it also contains `endless`, it never ends; with `panics`, it panics instead.
 #[cfg(debug_assertions)]
 fn abort_if_deadly(sql: &str) {
     static DEADLY: std::sync::LazyLock<Option<String>> =
         std::sync::LazyLock::new(|| std::env::var("D3B_TEST_DEADLY").ok());
     if DEADLY.as_ref().is_some_and(|text| sql.contains(text)) {
+        assert!(!sql.contains("panics"), "a test asked for this panic");
         while sql.contains("endless") {
             std::thread::park();
         }

@@ -90,8 +90,9 @@ pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) ->
 }
 
 /// Makes a database that replaces another one keep its changes, too, if the other one did.
-pub(crate) fn inherit(from: &Database, to: &Connection, created: Slot) -> rusqlite::Result<()> {
-    if from.keeps_changes { to.execute(ADD_FIRST, [created.0]).map(|_| ()) } else { Ok(()) }
+pub(crate) fn inherit(from: &Connection, to: &Connection, created: Slot) -> rusqlite::Result<()> {
+    let keeps_changes = from.prepare("SELECT 1 FROM sqlite_d3b_changes")?.exists([])?;
+    if keeps_changes { to.execute(ADD_FIRST, [created.0]).map(|_| ()) } else { Ok(()) }
 }
 
 /// Drops the changes in a restored database, because their slots are those of another log. It keeps the ones that come.

@@ -14,7 +14,7 @@ use rusqlite::ErrorCode;
 
 use crate::database;
 use crate::database::watermarks::Watermarks;
-use crate::error::{Fatal, file_failed, sqlite_failed};
+use crate::error::{Fatal, file_failed};
 
 /// The slow part of a checkpoint, between [`Engine::begin_checkpoint`](crate::Engine::begin_checkpoint) and its end.
 #[derive(Debug)]
@@ -28,6 +28,8 @@ pub struct Checkpoint {
     pub(crate) databases: Vec<(DatabaseId, bool)>,
     /// `None` until it has run.
     pub(crate) synced: Option<Result<(), Fatal>>,
+    /// The databases whose sync has failed.
+    pub(crate) unsynced: Vec<DatabaseId>,
 }
 
 impl Checkpoint {
@@ -36,16 +38,27 @@ impl Checkpoint {
         self.synced = self.synced.take().or_else(|| Some(self.sync()));
     }
 
-    fn sync(&self) -> Result<(), Fatal> {
+    fn sync(&mut self) -> Result<(), Fatal> {
         for &(id, is_open) in &self.databases {
             let path = database::path(&self.directory, id);
-            sync_log(&path).map_err(file_failed(self.slot, &path))?;
-            if is_log_long(&path, is_open) {
-                fold_beside(&path, is_open).map_err(|error| sqlite_failed(error, self.slot, id))?;
+            if let Err(error) = sync_database(&path, is_open) {
+                tracing::error!(database = %id, %error, "database could not be synced to disk");
+                self.unsynced.push(id);
             }
         }
         sync_directory(&self.directory).map_err(file_failed(self.slot, &self.directory))
     }
+}
+
+/// Syncs a database's WAL, and checkpoints it if it is long. Only a failed sync is an error: the data is safe in the WAL.
+fn sync_database(path: &Path, is_open: bool) -> io::Result<()> {
+    sync_log(path)?;
+    if is_log_long(path, is_open)
+        && let Err(error) = fold_beside(path, is_open)
+    {
+        tracing::warn!(path = %path.display(), %error, "background WAL checkpoint failed");
+    }
+    if vfs::take_sync_failed() { Err(io::Error::other("fsync failed during a WAL checkpoint")) } else { Ok(()) }
 }
 
 /// Makes renames and deletions in a directory durable.
@@ -55,11 +68,8 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
 
 /// The answer of this replica for a fenced database.
 pub(crate) fn fenced_rejection(problem: &str) -> Rejection {
-    Rejection::new(
-        Code::DatabaseFenced,
-        format!("this replica does not serve the database, whose file is damaged: {problem}"),
-    )
-    .with_hint("other replicas may have it whole; if none has, level=stale reads what is left")
+    Rejection::new(Code::DatabaseFenced, format!("the database is out of service on this replica: {problem}"))
+        .with_hint("try another replica; if none serves it, see d3b-recovery(7)")
 }
 
 /// Those of some databases that have no file.

@@ -35,8 +35,8 @@ fn not_found(file_id: &FileId) -> Rejection {
 }
 
 /// Copies the media rows of a database into the one that replaces it.
-pub(crate) fn inherit(from: &Database, to: &Connection) -> rusqlite::Result<()> {
-    let mut read = from.own("/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media")?;
+pub(crate) fn inherit(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
+    let mut read = from.prepare("SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media")?;
     let mut write =
         to.prepare("INSERT INTO sqlite_d3b_media(file_id, sha256, size, type, slot) VALUES(?, ?, ?, ?, ?)")?;
     let mut rows = read.query([])?;

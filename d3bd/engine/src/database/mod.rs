@@ -11,6 +11,7 @@ pub(crate) mod changes;
 pub(crate) mod complaint;
 pub(crate) mod files;
 pub(crate) mod fingerprint;
+pub(crate) mod inheritance;
 pub(crate) mod media;
 pub(crate) mod requests;
 pub(crate) mod script;
@@ -333,8 +334,12 @@ impl Database {
     /// Writes what belongs to this replica and to no entry, in a transaction of its own.
     pub fn write_locally(&self, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
         self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
-        write()?;
-        self.run_own("/*d3b*/COMMIT")?;
+        if let Err(error) = write().and_then(|()| self.run_own("/*d3b*/COMMIT")) {
+            if !self.connection.is_autocommit() {
+                self.run_own("/*d3b*/ROLLBACK")?;
+            }
+            return Err(error);
+        }
         check_syncs()
     }
 
@@ -535,6 +540,19 @@ impl Database {
     /// Folds the write-ahead log into the file as far as readers allow.
     pub fn checkpoint(&self) -> rusqlite::Result<()> {
         self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()))
+    }
+
+    /// Recovers from a failed fsync: copies the whole WAL into the file, syncs that, and truncates the WAL. A second fsync of the
+    /// WAL would not do, because the kernel may have marked the unwritten pages as clean.
+    pub fn flush(&self) -> rusqlite::Result<()> {
+        let is_busy: bool = self.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |row| row.get(0))?;
+        let failure = |code, text: String| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text));
+        if is_busy {
+            return Err(failure(ffi::SQLITE_BUSY, "a long read blocks the recovery from a failed fsync".to_owned()));
+        }
+        check_syncs()?;
+        let path = Path::new(self.connection.path().unwrap_or_default());
+        files::sync_log(path).map_err(|error| failure(ffi::SQLITE_IOERR_FSYNC, error.to_string()))
     }
 
     /// Makes every commit fold the write-ahead log into the file.

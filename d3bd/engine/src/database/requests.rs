@@ -8,15 +8,13 @@
 //! always stays: it says until which time rows may have been removed. So if log time once was a year ahead because of a
 //! wrong clock, keys that were made since are still accepted.
 //!
-//! The keys of a dropped database move to the catalogue, for a later database of the same name. Their answers do not: the
-//! later database may have another owner.
+//! Keys outlive a replacement or drop of their database, see [`crate::database::inheritance`].
 //!
 //! A write to which its client gave no key stores nothing here. [`crate::catalogue::serials`] recognizes its repetitions.
 
-use d3b::command::REPLICAS_KEY;
 use d3b::{Code, DatabaseName, Digest, IdempotencyKey, Outcome, Rejection, Slot};
 use rusqlite::types::ToSqlOutput;
-use rusqlite::{OptionalExtension, Row, Rows, Statement, params};
+use rusqlite::{OptionalExtension, params};
 use serde::{Deserialize, Serialize};
 
 use crate::database::Database;
@@ -31,17 +29,13 @@ pub(crate) const KEY_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
 pub(crate) const KEY_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// How long a key and its outcome are kept after the execution, in milliseconds of log time.
-const KEPT_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
+pub(crate) const KEPT_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
 
 /// The longest encoded outcome that is kept, in bytes.
 const ANSWER_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 
 /// How many expired keys one operation removes at most. It adds one key.
 const EXPIRED_PER_OPERATION: usize = 8;
-
-/// For how many slots the key that a replica gives to a write is needed. The replica repeats the write within some seconds, if at
-/// all.
-const REPLICAS_KEY_SLOTS: u64 = 65_536;
 
 /// A key from a backup was executed at a slot of another log. For each restore, `sqlite_d3b_requests.slot` is lowered by this
 /// much. So such keys come before all slots of this log, and keep their order.
@@ -57,7 +51,7 @@ enum StoredAnswer {
     Outcome(DatabaseName, Outcome),
     /// The outcome was too long to be kept.
     Omitted { db: DatabaseName, bytes: u64 },
-    /// The database on which the request was executed was dropped.
+    /// The database on which the request was executed was dropped or replaced.
     Dropped,
 }
 
@@ -119,13 +113,18 @@ fn omitted(bytes: u64, slot: Slot) -> Rejection {
 
 fn dropped(slot: Slot) -> Rejection {
     let detail = format!(
-        "the request was executed once, at slot {slot}, on an earlier database of this name, which was dropped"
+        "the request was executed once, at slot {slot}, on an earlier database of this name, which was dropped or replaced"
     );
     Rejection::new(Code::DatabaseNotFound, detail).with_hint("use a new key for a new request")
 }
 
 fn encode(stored: &StoredAnswer) -> Vec<u8> {
     postcard::to_extend(stored, vec![VERSION]).expect("an outcome is made of what postcard can write")
+}
+
+/// The stored result of a key that was inherited without its own.
+pub(crate) fn dropped_answer() -> Vec<u8> {
+    encode(&StoredAnswer::Dropped)
 }
 
 fn encode_answer(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
@@ -286,79 +285,14 @@ pub(crate) fn restore(from: &rusqlite::Connection, to: &mut Database) -> rusqlit
     let mut read = from.prepare(sql)?;
     let sql = "/*d3b*/INSERT OR IGNORE INTO \
                sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
-    copy(read.query([])?, &mut *to.own(sql)?, EARLIER_LOG)
-}
-
-/// Passes rows of `sqlite_d3b_requests` to a statement that inserts them, and subtracts `earlier` from their slots.
-fn copy(mut rows: Rows<'_>, write: &mut Statement<'_>, earlier: i64) -> rusqlite::Result<()> {
+    let mut write = to.own(sql)?;
+    let mut rows = read.query([])?;
     while let Some(row) = rows.next()? {
-        write.raw_bind_parameter(1, row.get::<_, i64>(0)?.saturating_sub(earlier))?;
-        bind_rest(row, write)?;
+        write.raw_bind_parameter(1, row.get::<_, i64>(0)?.saturating_sub(EARLIER_LOG))?;
+        for column in 1..7 {
+            write.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;
+        }
         write.raw_execute()?;
     }
     Ok(())
-}
-
-fn bind_rest(row: &Row<'_>, write: &mut Statement<'_>) -> rusqlite::Result<()> {
-    (1..7).try_for_each(|column| write.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?)))
-}
-
-/// Inserts an inherited key into a new database. If a key was used several times, the last use counts.
-const INHERITED: &str = "INSERT OR REPLACE INTO \
-     sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) VALUES(?, ?, ?, ?, ?, ?, ?)";
-
-/// Copies all keys of a database into the one that replaces it.
-pub(crate) fn inherit(from: &Database, to: &rusqlite::Connection) -> rusqlite::Result<()> {
-    if planted::breaks(Planted::KeysLostOnReplace) {
-        return Ok(());
-    }
-    let mut read = from.own(
-        "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot",
-    )?;
-    copy(read.query([])?, &mut to.prepare(INHERITED)?, 0)
-}
-
-/// Copies keys of a database that is dropped into the catalogue, for a later database of the same name. Leaves out
-/// expired keys, and replicas' own keys that are not needed any more.
-pub(crate) fn keep(
-    from: &Database,
-    catalogue: &Database,
-    name: &DatabaseName,
-    drop: Entry<'_>,
-) -> rusqlite::Result<()> {
-    let (slot, expired_ms) = (drop.slot, drop.time_ms.saturating_sub(KEPT_MS));
-    catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_dropped_requests WHERE time_ms < ?")?.execute([expired_ms])?;
-    let sql =
-        "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";
-    let mut read = from.own(sql)?;
-    let mut write = catalogue.own(
-        "/*d3b*/INSERT OR REPLACE INTO \
-         sqlite_d3b_dropped_requests(slot, key, request, time_ms, code, answer, fingerprint, name) \
-         VALUES(?, ?, ?, ?, ?, ?, ?, ?)",
-    )?;
-    write.raw_bind_parameter(8, name.as_str())?;
-    let recent = i64::try_from(slot.0.saturating_sub(REPLICAS_KEY_SLOTS)).unwrap_or(i64::MAX);
-    let (answer, mut rows) = (encode(&StoredAnswer::Dropped), read.query([])?);
-    while let Some(row) = rows.next()? {
-        let used_at: i64 = row.get(0)?;
-        let is_needed = used_at > recent || !row.get_ref(1)?.as_str()?.starts_with(REPLICAS_KEY);
-        if is_needed && row.get::<_, u64>(3)? >= expired_ms {
-            write.raw_bind_parameter(1, used_at)?;
-            bind_rest(row, &mut write)?;
-            write.raw_bind_parameter(6, &answer[..])?;
-            write.raw_execute()?;
-        }
-    }
-    Ok(())
-}
-
-/// Copies the keys of dropped databases with a name into a new database with that name.
-pub(crate) fn inherit_dropped(
-    catalogue: &Database,
-    name: &DatabaseName,
-    to: &rusqlite::Connection,
-) -> rusqlite::Result<()> {
-    let sql = "/*d3b*/SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_dropped_requests \
-               WHERE name = ? ORDER BY slot";
-    copy(catalogue.own(sql)?.query([name.as_str()])?, &mut to.prepare(INHERITED)?, 0)
 }

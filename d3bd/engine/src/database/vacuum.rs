@@ -37,6 +37,12 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     database.run_own("/*d3b*/ROLLBACK")?;
     database.in_transaction = false;
     let file = CompactFile(path.with_extension("vacuum.tmp"));
+    // SQLite would report a leftover from a failed attempt as an SQL error, which would become the outcome.
+    if let Err(error) = std::fs::remove_file(&file.0)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        return Err(rusqlite::Error::ToSqlConversionFailure(error.into()).into());
+    }
     match check_size(database, entry).and_then(|()| write_copy(database, &file.0)) {
         Ok(()) => {}
         Err(OperationError::Failed(error)) => return Err(error.into()),

@@ -125,11 +125,14 @@ impl Describer<'_> {
             }
             match self.summary(id) {
                 Ok(summary) => databases.push(summary.complete(info)),
-                // A damaged database is listed with what the catalogue knows.
-                Err(rejection) if rejection.code == Code::DatabaseFenced => databases.push(info),
-                // The database was dropped after the catalogue was read.
-                Err(rejection) if rejection.code == Code::DatabaseNotFound => {}
-                Err(rejection) => return Err(rejection),
+                // It was dropped after the catalogue was read, or its file is still being built.
+                Err(rejection) if rejection.code == Code::DatabaseNotFound => {
+                    let Ok(name) = DatabaseName::new(info.name.clone()) else { continue };
+                    databases.extend(self.0.resolve(&name)?.map(|_| info));
+                }
+                Err(rejection) if rejection.code == Code::Overloaded => return Err(rejection),
+                // A database that cannot be read is listed with what the catalogue knows.
+                Err(_) => databases.push(info),
             }
         }
         Ok(DatabaseList { databases, next })

@@ -46,9 +46,8 @@ use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement, Stateme
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::text;
 use d3b_sqlite::wal_index::log_path;
-use rusqlite::OptionalExtension;
 
-use crate::catalogue::not_found;
+use crate::catalogue::{id_of, not_found};
 use crate::database;
 use crate::database::complaint::Complaints;
 use crate::database::files::{self, fenced_rejection};
@@ -244,21 +243,28 @@ impl Readers {
             Ok(id) => return Ok(Some(id)),
             Err(generation) => generation,
         };
-        let found = self.on_catalogue(|catalogue| {
-            catalogue
-                .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL")?
-                .query_row([name.as_str()], |row| row.get::<_, String>(0))
-                .optional()
+        let committed = self.progress().committed(name);
+        let history = self.on_catalogue(|catalogue| {
+            let sql =
+                "/*d3b*/SELECT id, from_slot, until_slot FROM sqlite_d3b_history WHERE name = ? ORDER BY from_slot DESC";
+            let read = |row: &rusqlite::Row<'_>| Ok((id_of(row, 0)?, Slot(row.get(1)?), row.get::<_, Option<u64>>(2)?));
+            catalogue.own(sql)?.query_map([name.as_str()], read)?.collect::<rusqlite::Result<Vec<_>>>()
         })?;
-        let id = found
-            .map(|id| {
-                id.parse().map_err(|error: d3b::InvalidId| Rejection::new(d3b::Code::Internal, error.to_string()))
-            })
-            .transpose()?;
-        if let Some(id) = id {
-            self.shared.cache.set_id(name, id, generation);
+        // Until the file of a replacement is built, reads see the database that it replaces.
+        let mut replaced_at = None;
+        for (id, from, until) in history {
+            if until != replaced_at {
+                break;
+            }
+            if from <= committed || database::path(self.directory(), id).exists() || self.fenced(id).is_some() {
+                if until.is_none() {
+                    self.shared.cache.set_id(name, id, generation);
+                }
+                return Ok(Some(id));
+            }
+            replaced_at = Some(from.0);
         }
-        Ok(id)
+        Ok(None)
     }
 
     /// The database that has a name now, if that is cached. Does not block.

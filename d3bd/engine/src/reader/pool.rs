@@ -79,6 +79,7 @@ impl Pool {
         let mut state = self.lock();
         state.fenced.insert(id, problem.to_owned());
         state.fenced_at = Some(Instant::now());
+        state.remains.remove(&id);
         state.close_all(id);
         self.freed.notify_all();
     }

@@ -5,8 +5,8 @@
 //! installs the snapshot applies the log from the slot after the snapshot's, and each database skips the entries that
 //! it has.
 //!
-//! This is correct for two reasons. The catalogue is copied first: every database in this copy exists already, and
-//! databases that are created later are created again from the log. And while a [`SnapshotSource`] lives, the engine
+//! This is correct for two reasons. The catalogue is copied first, and databases that are created later or have no file
+//! yet are created from the log. And while a [`SnapshotSource`] lives, the engine
 //! removes no file of a dropped database, because the copied catalogue may still list it.
 //!
 //! A replica on which one database is damaged gets a copy of that database alone.
@@ -201,14 +201,16 @@ impl SnapshotSource {
         let id = DatabaseId::catalogue();
         let mut listed: Vec<Listed> = Vec::new();
         let finish = |copy: &Connection| {
-            copy.execute_batch("BEGIN; DELETE FROM sqlite_d3b_fenced")?;
+            copy.execute_batch("BEGIN; DELETE FROM sqlite_d3b_fenced; DELETE FROM sqlite_d3b_poisoned")?;
             if !planted::breaks(Planted::MarkOfSnapshotLeftAsItIs) {
                 copy.execute("UPDATE sqlite_d3b_mark SET slot = ?", [self.slot.0])?;
             }
             if !planted::breaks(Planted::SerialsOfSnapshotLeftAsTheyAre) {
                 copy.execute(catalogue::SET_SERIALS, [&self.serials])?;
             }
-            let named = catalogue::not_dropped_by(copy, self.slot)?;
+            // A fenced database stays listed, so that the snapshot reports it.
+            let has_file = |id| database::path(&self.directory, id).exists() || self.readers.fenced(id).is_some();
+            let named = catalogue::in_snapshot(copy, self.slot, has_file)?;
             listed = named.into_iter().map(|(id, name)| Listed { id, name }).collect();
             copy.execute_batch("COMMIT")
         };

@@ -1,5 +1,6 @@
 //! A job applies the waiting entries of one database, on any thread. The entries share a transaction, and do not affect each other.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,13 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use d3b::entry::Applied;
 use d3b::{Answer, BlobReference, DatabaseId, Operation, Slot};
 use d3b_sqlite::time_slice::TimeSlice;
+use d3b_sqlite::vfs;
 
+use super::failure::JobFailure;
 use super::record::Backlog;
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
+use crate::catalogue::file_task::{TaskKind, TaskProgress};
 use crate::database::apply::{self, Execution};
+use crate::database::files::fenced_rejection;
 use crate::database::{self, Database, requests, script, vacuum};
-use crate::error::{ApplyError, DatabaseError};
+use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
 use crate::planted::{self, Planted};
 use crate::reader::Readers;
 
@@ -45,8 +50,19 @@ pub struct Job {
     pub(crate) is_dirty: bool,
     /// The script of the next entry, if this replica does not have it.
     pub(super) missing_file: Option<BlobReference>,
-    /// Why the job has ended early, and at which entry.
-    pub(super) failure: Option<(Slot, ApplyError)>,
+    /// Whether the file task has keys for the engine to store.
+    pub(super) has_keys: bool,
+    /// How many jobs of the database have failed in a row. After a failure, a job commits every entry on its own.
+    pub(super) failures: u32,
+    /// Whether the job must recover from a failed fsync, see [`Database::flush`].
+    pub(super) must_flush: bool,
+    /// Whether an fsync has failed during the job.
+    pub(super) has_failed_sync: bool,
+    /// Whether the job was interrupted and rolled back.
+    pub(super) is_preempted: bool,
+    /// The entry that is being executed.
+    executing: Option<Slot>,
+    pub(super) failure: Option<JobFailure>,
 }
 
 /// What a job does after its last entry.
@@ -91,6 +107,12 @@ impl Job {
             committed_bytes: 0,
             is_dirty: false,
             missing_file: None,
+            has_keys: false,
+            failures: 0,
+            must_flush: false,
+            has_failed_sync: false,
+            is_preempted: false,
+            executing: None,
             failure: None,
         }
     }
@@ -105,7 +127,34 @@ impl Job {
     }
 
     /// Does the work. It may take minutes, and needs a stack of [`STACK_BYTES`](crate::STACK_BYTES).
+    ///
+    /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
+        let _ = vfs::take_read_failed();
+        // Unwind safety: the rollback below closes the connection and resets all state that a job changes.
+        let done = catch_unwind(AssertUnwindSafe(|| self.try_run(blobs))).unwrap_or_else(|panic| {
+            let message = panic.downcast_ref::<String>().map(String::as_str);
+            let message = message.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+            Err(ApplyError::Internal(format!("panic: {message}")))
+        });
+        let done = done.map_err(ApplyError::unless_read_failed);
+        let kind = done.as_ref().err().map(ApplyError::kind);
+        // The flag is thread-local, and must not be left for the next job.
+        self.has_failed_sync = vfs::take_sync_failed() || kind == Some(FailureKind::Sync);
+        // A module of SQLite may report an interrupt as any error.
+        self.is_preempted = self.slice.has_preempted();
+        if self.is_preempted {
+            self.roll_back();
+        } else if let Err(error) = done {
+            if kind == Some(FailureKind::DiskFull) {
+                self.backlog.database.take().into_iter().for_each(|database| database.close_full());
+            }
+            self.failure = Some(JobFailure { error, entry: self.executing });
+            self.roll_back();
+        }
+    }
+
+    fn try_run(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {
         // Entries that were answered and then rolled back are committed by themselves, so that readers see them soon.
         let only_repeats = self.backlog.next().is_some_and(|entry| entry.effect.is_some());
         let mut done = self.advance(blobs, only_repeats);
@@ -119,21 +168,13 @@ impl Job {
                     tracing::warn!(database = %self.id, problem, "the indexes of a database were made anew");
                     done = self.advance(blobs, only_repeats);
                 }
-                Err(error) if error.is_full() => done = Err(error),
+                Err(error) if !matches!(error.kind(), FailureKind::Corruption | FailureKind::Unexpected) => {
+                    done = Err(error);
+                }
                 Err(_) => {}
             }
         }
-        // A module of SQLite may report an interrupt as any error.
-        if self.slice.has_preempted() {
-            self.roll_back();
-        } else if let Err(error) = done {
-            if error.is_full() {
-                self.backlog.database.take().into_iter().for_each(|database| database.close_full());
-            }
-            let entry = self.backlog.next().or(self.backlog.entries.back().map(|last| &**last));
-            self.failure = Some((entry.map_or(Slot::ZERO, |entry| entry.slot), error));
-            self.roll_back();
-        }
+        done
     }
 
     fn advance(&mut self, blobs: &dyn Blobs, only_repeats: bool) -> Result<(), ApplyError> {
@@ -152,14 +193,21 @@ impl Job {
             {
                 break;
             }
+            if self.failures > 0 {
+                self.commit()?;
+            }
         }
+        self.executing = None;
         let stays_open =
             matches!(self.ending, Ending::StayOpen { entries_max } if self.backlog.executed <= entries_max);
-        if only_repeats || !stays_open || !is_plain || self.is_slow.load(Ordering::Relaxed) {
+        if only_repeats || self.must_flush || !stays_open || !is_plain || self.is_slow.load(Ordering::Relaxed) {
             self.commit()?;
         }
-        if self.ending == Ending::Close {
-            self.backlog.database.take().into_iter().for_each(|database| database.close_quickly());
+        if self.must_flush {
+            self.open()?.flush()?;
+        }
+        if let Some(database) = self.backlog.database.take_if(|_| self.ending == Ending::Close) {
+            database.close_quickly();
             // Its write-ahead log may be worth folding now.
             self.is_dirty = true;
         }
@@ -180,6 +228,10 @@ impl Job {
 
     /// Executes the next entry. Returns false if it must wait.
     fn step(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
+        self.executing = None;
+        if self.backlog.next().is_some_and(|next| next.task.is_some()) {
+            return self.step_task(blobs);
+        }
         self.open()?;
         if self.backlog.next().is_some_and(|next| matches!(next.operation(), Operation::Compare { .. })) {
             return self.compare().map(|()| true);
@@ -201,6 +253,10 @@ impl Job {
             *executed += 1;
             self.forget_executed();
             return Ok(true);
+        }
+        self.executing = Some(entry.slot);
+        if queued.is_poisoned && !queued.voided {
+            return Err(ApplyError::Internal(format!("slot {} failed repeatedly and is not retried", entry.slot)));
         }
         let mut file = None;
         let runs = self.catalogue.is_none() && queued.rollback.is_none() && !queued.voided && queued.refusal.is_none();
@@ -227,7 +283,10 @@ impl Job {
         };
         let conclusion = match execution {
             Execution::Done(conclusion) => conclusion,
-            Execution::Waits => return Ok(false),
+            Execution::NeedsBlob(blob) => {
+                self.missing_file = Some(blob);
+                return Ok(false);
+            }
             Execution::Ended(rejection) => {
                 // The earlier entries of the transaction are executed again, and then this one is rejected.
                 queued.rollback = Some(Box::new(rejection));
@@ -272,6 +331,51 @@ impl Job {
         self.backlog.executed = 1;
         self.forget_executed();
         Ok(())
+    }
+
+    /// Advances the file task at the front of the queue. Returns false if it must wait.
+    fn step_task(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
+        let queued = &mut self.backlog.entries[0];
+        let mut task = queued.task.take().expect("the caller has checked this");
+        let progress = catch_unwind(AssertUnwindSafe(|| {
+            if queued.voided && !database::path(&self.directory, self.id).exists() {
+                return Err(InstallError::Unusable(format!("slot {}, which created it, was voided", queued.slot)));
+            }
+            task.run(&self.directory, &self.readers.watermarks, self.id, queued.entry(), blobs)
+        }));
+        let task = queued.task.insert(task);
+        let progress = progress.unwrap_or_else(|_| Err(InstallError::Unusable("its file task panicked".to_owned())));
+        match progress {
+            Ok(TaskProgress::Finished) => {}
+            Ok(TaskProgress::NeedsBlob(blob)) => {
+                self.missing_file = Some(blob);
+                return Ok(false);
+            }
+            Ok(TaskProgress::HasKeys) => {
+                self.has_keys = true;
+                return Ok(false);
+            }
+            Err(error) if matches!(task.kind, TaskKind::Drop(_)) => {
+                // A drop may be the way out of the failure, so it must not depend on the dropped file.
+                let error = ApplyError::Install(error).unless_read_failed();
+                if JobFailure::is_retried_at_once(error.kind(), self.failures + 1) {
+                    return Err(error);
+                }
+                tracing::warn!(name = %task.name, %error, "idempotency keys of a dropped database are lost on this replica");
+            }
+            Err(error) => {
+                let error = ApplyError::Install(error).unless_read_failed();
+                if let ApplyError::Install(InstallError::Rejected(rejection)) = &error {
+                    // The upload passed its check, so this replica cannot know how it ends on the others.
+                    task.result.outcome = Some(Err(fenced_rejection(&rejection.detail)));
+                }
+                return Err(error);
+            }
+        }
+        self.results.push(task.result.clone());
+        self.backlog.executed = 1;
+        self.forget_executed();
+        Ok(true)
     }
 
     fn commit(&mut self) -> Result<(), ApplyError> {

@@ -11,6 +11,8 @@
 //!
 //! A read ends both for its database ([`Scheduler::hurry`]), and a checkpoint for all ([`Scheduler::ask_for_all`]).
 
+pub(crate) mod failure;
+mod handover;
 pub(crate) mod job;
 pub(crate) mod record;
 pub(crate) mod replay;
@@ -24,15 +26,15 @@ use std::sync::atomic::Ordering;
 use d3b::entry::Applied;
 use d3b::shares::may_take;
 use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot};
-use d3b_sqlite::room::RoomRetry;
 use foldhash::HashMap;
 
 use crate::Options;
 use crate::database::files::fenced_rejection;
-use crate::error::{ApplyError, DatabaseError, Fatal};
+use crate::error::{ApplyError, DatabaseError, FailureKind, Fatal};
 use crate::planted::{self, Planted};
 use crate::reader::Readers;
 use crate::reader::progress::Overview;
+use failure::{Failures, JobFailure, Promise};
 use job::{Ending, Job};
 use record::{DatabaseRecord, QueuedEntry, RecordState};
 
@@ -73,8 +75,7 @@ pub(crate) struct Scheduler {
     records: HashMap<DatabaseId, DatabaseRecord>,
     /// The databases that this replica does not serve, with the damage of their files.
     pub fenced: BTreeMap<DatabaseId, String>,
-    /// The databases whose last job found the disk full.
-    pub without_room: BTreeMap<DatabaseId, RoomRetry>,
+    pub failures: Failures,
     /// The records that are [`RecordState::WithoutFile`], each with the entry that needs the file.
     pub without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
     /// The records that are [`RecordState::Ready`], the oldest first.
@@ -111,7 +112,7 @@ impl Scheduler {
             readers,
             records: HashMap::default(),
             fenced: BTreeMap::new(),
-            without_room: BTreeMap::new(),
+            failures: Failures::default(),
             without_file: BTreeMap::new(),
             ready: VecDeque::new(),
             running: Vec::new(),
@@ -149,7 +150,10 @@ impl Scheduler {
                 self.results.push(applied);
             }
         }
-        if record.state == RecordState::Idle && std::mem::take(&mut record.is_due) && record.first().is_some() {
+        if record.state == RecordState::Idle
+            && std::mem::take(&mut record.is_due)
+            && (record.first().is_some() || self.failures.unsynced.contains_key(&id))
+        {
             record.state = RecordState::Ready;
             self.ready.push_back(id);
         }
@@ -182,7 +186,11 @@ impl Scheduler {
         let may_wait = is_of_other && !is_catalogue && entry.is_plain && has_room;
         let may_wait = may_wait && self.bytes < DEFERRED_BYTES_MAX && !self.awaited.contains(&slot);
         let is_due = self.change(id, |record| {
-            let name = || if is_catalogue { DatabaseName::catalogue() } else { entry.operation().database() };
+            let name = || match &entry.task {
+                Some(task) => task.name.clone(),
+                None if is_catalogue => DatabaseName::catalogue(),
+                None => entry.operation().database(),
+            };
             record.name.get_or_insert_with(name);
             let is_due = !may_wait || record.is_eager(now_ms) || record.backlog.waiting() >= DEFERRED_MAX;
             // The engine decides when the catalogue can go on.
@@ -271,7 +279,9 @@ impl Scheduler {
         self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
         let (is_slow, slice) = (Arc::clone(&record.is_slow), Arc::clone(&record.slice));
         let backlog = self.change(id, DatabaseRecord::lend);
-        Job::new(id, Arc::clone(&self.directory), self.readers.clone(), backlog, ending, is_slow, slice)
+        let mut job = Job::new(id, Arc::clone(&self.directory), self.readers.clone(), backlog, ending, is_slow, slice);
+        self.failures.prepare(&mut job);
+        job
     }
 
     /// Makes the jobs that are out end soon and roll back.
@@ -280,39 +290,51 @@ impl Scheduler {
     }
 
     /// Takes back what a job has done.
+    ///
+    /// # Errors
+    /// The catalogue has failed.
     pub fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
         let id = job.id;
         if job.committed_bytes > 0 {
             self.readers.describe().set_changed(id);
         }
-        let (is_catalogue, retry) = (id == DatabaseId::catalogue(), self.without_room.remove(&id));
-        let mut state = RecordState::Idle;
-        match job.failure.take() {
-            None if self.fenced.contains_key(&id) => {}
-            None => state = job.missing_file.map_or(state, RecordState::WithoutFile),
-            Some((_, ApplyError::Database(DatabaseError::Damaged(problem)))) if !is_catalogue => {
-                self.fence(id, problem)
-            }
-            Some((_, error)) if error.is_full() && self.fenced.contains_key(&id) => {}
-            Some((_, error)) if error.is_full() && !is_catalogue => {
-                self.without_room.insert(id, RoomRetry::after(retry, job.path()));
-                state = RecordState::WithoutRoom;
-            }
-            Some((slot, error)) => return Err(error.into_fatal(slot, id)),
+        let is_catalogue = id == DatabaseId::catalogue();
+        let is_voided = |applied: &Applied| self.failures.voided.contains(&applied.slot);
+        if let Some(applied) = job.results.iter().find(|it| is_voided(it) && matches!(it.outcome, Some(Ok(_)))) {
+            let error =
+                DatabaseError::Damaged(format!("it applied slot {}, which the cluster has voided", applied.slot));
+            job.failure = Some(JobFailure { error: error.into(), entry: None });
         }
+        if job.has_failed_sync && !is_catalogue {
+            self.failures.unsynced.insert(id, false);
+        }
+        let state = match job.failure.take() {
+            _ if self.fenced.contains_key(&id) => RecordState::Idle,
+            Some(failure) => self.handle_failure(&job, failure)?,
+            None if job.is_preempted => RecordState::Idle,
+            None => {
+                if self.failures.unsynced.get(&id) == Some(&true) {
+                    self.failures.unsynced.remove(&id);
+                }
+                self.clear_failures(id);
+                let state = if job.has_keys { RecordState::Waiting } else { RecordState::Idle };
+                job.missing_file.map_or(state, RecordState::WithoutFile)
+            }
+        };
+        let needs_job = job.backlog.waiting() > 0 || self.failures.unsynced.contains_key(&id);
         self.running.retain(|(running, _)| *running != id);
         self.jobs += 1;
         let (used, now_ms, answered) = (self.jobs, self.now_ms, job.results.last().map(|last| last.slot));
         for mut applied in job.results {
-            // The damage may have been found while the job ran.
-            if let Some(problem) = self.fenced.get(&id) {
+            // The damage may have been found while the job ran. The result of a file task is that of the catalogue.
+            if let Some(problem) = self.fenced.get(&id).filter(|_| applied.database == Some(id)) {
                 (applied.outcome, applied.fingerprint) = (Some(Err(fenced_rejection(problem))), None);
             }
             self.awaited.remove(&applied.slot);
             self.results.push(applied);
         }
         self.change(id, |record| {
-            record.is_due |= job.backlog.waiting() > 0 && !is_catalogue;
+            record.is_due |= needs_job && !is_catalogue;
             // A database stays slow until a job has come to the end of its queue.
             if record.is_slow.fetch_and(job.backlog.waiting() > 0, Ordering::Relaxed) {
                 record.eager_until_ms = now_ms + EAGER_AFTER_SLOW_MS;
@@ -324,14 +346,99 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Lets the databases without room try again, if the disk has more room or their pause is over.
-    pub fn retry_without_room(&mut self) {
-        let waits = |id: &DatabaseId| self.has_state(*id, RecordState::WithoutRoom);
-        let due = self.without_room.iter().filter(|(id, retry)| waits(id) && retry.is_due());
+    /// Decides how to recover from a failed job, and returns the next state of its record.
+    fn handle_failure(&mut self, job: &Job, failure: JobFailure) -> Result<RecordState, Fatal> {
+        let id = job.id;
+        let kind = failure.error.kind();
+        if id == DatabaseId::catalogue() {
+            let is_own_file = matches!(failure.error, ApplyError::Database(_)) && kind != FailureKind::Unexpected;
+            if job.has_failed_sync || is_own_file && !JobFailure::is_retried_at_once(kind, job.failures + 1) {
+                return Err(failure.error.into_fatal(failure.entry.unwrap_or_default(), id));
+            }
+        } else if kind == FailureKind::Corruption {
+            self.fence(id, failure.error.to_string());
+            return Ok(RecordState::Idle);
+        }
+        let was_out_of_service = self.failures.is_out_of_service(id);
+        if job.backlog.entries.is_empty() && !self.failures.unsynced.contains_key(&id) {
+            tracing::warn!(database = %id, error = %failure.error, "database closed after an error; its writes are committed");
+            self.clear_failures(id);
+            return Ok(RecordState::Idle);
+        }
+        let history = self.failures.record(id, &failure, job.path());
+        let problem = match history.culprit() {
+            Some(slot) => format!("slot {slot} cannot be applied: {}", history.problem),
+            None => history.problem.clone(),
+        };
+        if !history.is_persistent() {
+            tracing::warn!(database = %id, problem, "applying entries failed; retrying");
+            return Ok(RecordState::Idle);
+        }
+        let poison = history.culprit().filter(|_| kind == FailureKind::Unexpected);
+        // An entry has an effect if its client may have been told the outcome.
+        let is_unacknowledged = |slot: &Slot| {
+            *slot > self.failures.possibly_applied
+                && job.backlog.entries.iter().any(|entry| entry.slot == *slot && entry.effect.is_none())
+        };
+        if let Some(slot) = poison.filter(is_unacknowledged) {
+            self.failures.poisoned.entry(slot).or_insert(Promise { database: id, is_durable: false });
+        }
+        match (was_out_of_service, self.failures.is_out_of_service(id)) {
+            (false, true) => {
+                tracing::error!(database = %id, problem, "database taken out of service on this replica; see d3b-recovery(7)");
+                self.readers.fence(id, &problem);
+                // The file is intact, only behind.
+                self.readers.serve_remains(id);
+            }
+            (true, false) => self.readers.forget(id),
+            (false, false) | (true, true) => tracing::debug!(database = %id, problem, "retry failed"),
+        }
+        Ok(RecordState::Suspended)
+    }
+
+    /// Forgets the failures of a database, and returns it to service unless it is fenced.
+    pub fn clear_failures(&mut self, id: DatabaseId) {
+        if self.failures.is_out_of_service(id) && !self.fenced.contains_key(&id) {
+            tracing::info!(database = %id, "database is back in service");
+            self.readers.forget(id);
+        }
+        self.failures.by_database.remove(&id);
+    }
+
+    /// Schedules the recovery from a failed fsync.
+    pub fn set_unsynced(&mut self, id: DatabaseId) {
+        if !self.fenced.contains_key(&id) {
+            self.failures.unsynced.insert(id, false);
+            self.hurry(id);
+        }
+    }
+
+    /// Retries the suspended databases whose backoff has ended, or all of them.
+    pub fn retry_suspended(&mut self, all: bool) {
+        let is_suspended = |id: &DatabaseId| self.has_state(*id, RecordState::Suspended);
+        let due =
+            self.failures.by_database.iter().filter(|(id, history)| is_suspended(id) && (all || history.is_due()));
         for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.change(id, |record| record.state = RecordState::Idle);
             self.hurry(id);
         }
+    }
+
+    /// Gives up on a failing database that has been replaced or dropped.
+    pub fn discard_if_failing(&mut self, id: DatabaseId) {
+        if !self.has_state(id, RecordState::Abandoned) && !self.has_state(id, RecordState::Suspended) {
+            return;
+        }
+        self.failures.unsynced.remove(&id);
+        self.failures.by_database.remove(&id);
+        self.readers.forget(id);
+        let rejection = fenced_rejection("it was replaced or dropped before this replica could apply the write");
+        let results: Vec<Applied> = self.change(id, |record| {
+            record.state = RecordState::Idle;
+            record.reject_all(&rejection).collect()
+        });
+        results.iter().for_each(|applied| _ = self.awaited.remove(&applied.slot));
+        self.results.extend(results);
     }
 
     /// Stops serving a damaged database. Its entries are rejected until a repair begins.
@@ -339,9 +446,10 @@ impl Scheduler {
         tracing::error!(database = %id, problem, "a database is damaged and is not served by this replica any more");
         self.readers.fence(id, &problem);
         self.fenced.entry(id).or_insert(problem);
-        self.without_room.remove(&id);
+        self.failures.unsynced.remove(&id);
+        self.clear_failures(id);
         self.change(id, |record| {
-            if matches!(record.state, RecordState::Ready | RecordState::WithoutRoom | RecordState::WithoutFile(_)) {
+            if !matches!(record.state, RecordState::Running { .. } | RecordState::Repairing { .. }) {
                 record.state = RecordState::Idle;
             }
         });
@@ -360,10 +468,16 @@ impl Scheduler {
     /// wait. If they are full, repairs are given up.
     pub fn has_room(&mut self) -> bool {
         if self.bytes >= QUEUED_BYTES_MAX {
+            // Writes only pile up for a database that other replicas still serve, so a repair can replace them.
+            let is_large = |id: &DatabaseId| self.record(*id).is_some_and(|it| it.bytes >= QUEUED_BYTES_MAX / 2);
+            for id in self.failures.out_of_service().filter(is_large).collect::<Vec<_>>() {
+                self.fence(id, "too many writes arrived while it was out of service".to_owned());
+            }
             self.fenced.clone().into_keys().for_each(|id| self.end_repair(id));
         }
         let is_slow = |id| self.record(id).is_some_and(DatabaseRecord::takes_long);
-        let busy = self.running.iter().map(|(id, _)| id).chain(self.without_room.keys()).chain(self.fenced.keys());
+        let busy =
+            self.running.iter().map(|(id, _)| id).chain(self.failures.by_database.keys()).chain(self.fenced.keys());
         let busy = busy.chain(self.without_file.keys());
         self.bytes < CROWDED_BYTES
             || self.bytes < QUEUED_BYTES_MAX && busy.copied().chain([DatabaseId::catalogue()]).any(is_slow)
@@ -386,6 +500,7 @@ impl Scheduler {
     }
 
     pub fn load(&self) -> EngineLoad {
+        let persistent = || self.failures.by_database.values().filter(|history| history.is_persistent());
         EngineLoad {
             results: self.results.len(),
             has_changes: !self.changed.is_empty(),
@@ -393,7 +508,8 @@ impl Scheduler {
             running: self.running.len(),
             first_running: self.running.iter().filter_map(|(_, job)| Some(job.as_ref()?.1)).min(),
             open: self.open.len() + self.running.len(),
-            without_room: self.without_room.len(),
+            without_room: persistent().filter(|history| history.kind == FailureKind::DiskFull).count(),
+            suspended: persistent().count(),
             is_changing_catalogue: self.running.iter().any(|(id, _)| *id == DatabaseId::catalogue()),
         }
     }
@@ -404,10 +520,14 @@ impl Scheduler {
         let mut results = std::mem::take(&mut self.results);
         results.sort_unstable_by_key(|applied| applied.slot);
         self.readers.add_outcomes(&results);
+        if !self.failures.poisoned.is_empty() {
+            self.failures.poisoned.retain(|slot, _| results.binary_search_by_key(slot, |it| it.slot).is_err());
+        }
         let overview = Overview {
             reported,
             committed: self.committed(reported, |_, _| true),
-            served: self.committed(reported, |id, _| !self.fenced.contains_key(&id)),
+            served: self
+                .committed(reported, |id, _| !self.fenced.contains_key(&id) && !self.failures.is_out_of_service(id)),
             soon: self.committed_soon(reported),
             is_crowded: self.bytes >= CROWDED_BYTES,
         };
@@ -446,6 +566,8 @@ pub struct EngineLoad {
     pub open: usize,
     /// How many databases wait for room on the disk.
     pub without_room: usize,
+    /// How many databases wait for a retry, for that or any other reason.
+    pub suspended: usize,
     /// Whether a job writes to the catalogue.
     pub is_changing_catalogue: bool,
 }

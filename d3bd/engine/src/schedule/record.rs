@@ -10,6 +10,7 @@ use d3b_sqlite::text::Kind;
 use d3b_sqlite::time_slice::TimeSlice;
 
 use crate::catalogue::access::Refusal;
+use crate::catalogue::file_task::FileTask;
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
 use crate::entry::Entry;
@@ -57,8 +58,12 @@ pub(crate) enum RecordState {
     Ready,
     /// A job has its backlog, which begins with the entry `first`. `extends` says that it adds entries to an open transaction.
     Running { first: Option<Slot>, extends: bool },
-    /// It waits for room on the disk.
-    WithoutRoom,
+    /// Its last job failed, and the backoff has not ended.
+    Suspended,
+    /// Its file task waits for the engine, see [`super::handover`].
+    Waiting,
+    /// It failed while it was being replaced or dropped. Its entries are discarded when that has finished.
+    Abandoned,
     /// It waits for a copy from another replica, which must contain every entry up to `after`.
     Repairing { after: Slot },
     /// It waits for the file of its first entry.
@@ -97,7 +102,11 @@ impl DatabaseRecord {
             RecordState::Idle | RecordState::Ready | RecordState::Running { .. } => {
                 self.is_slow.load(Ordering::Relaxed)
             }
-            RecordState::WithoutRoom | RecordState::Repairing { .. } | RecordState::WithoutFile(_) => true,
+            RecordState::Suspended
+            | RecordState::Waiting
+            | RecordState::Abandoned
+            | RecordState::Repairing { .. }
+            | RecordState::WithoutFile(_) => true,
         }
     }
 
@@ -149,7 +158,11 @@ impl DatabaseRecord {
     pub fn reject_all(&mut self, rejection: &Rejection) -> impl Iterator<Item = Applied> {
         self.bytes = 0;
         let entries = std::mem::take(&mut self.backlog).entries.into_iter().filter(|entry| entry.effect.is_none());
-        entries.map(|entry| Applied { outcome: Some(Err(rejection.clone())), ..entry.result() })
+        entries.map(|entry| match entry.task {
+            // The catalogue has committed the change.
+            Some(task) => task.result,
+            None => Applied { outcome: Some(Err(rejection.clone())), ..entry.result() },
+        })
     }
 
     pub fn check(&self) {
@@ -183,6 +196,10 @@ pub(crate) struct QueuedEntry {
     pub budget: Option<WriteBudget>,
     /// Whether it is rejected instead of executed.
     pub voided: bool,
+    /// Whether this replica has promised not to execute it.
+    pub is_poisoned: bool,
+    /// Set if it stands for the file work of a catalogue change that is already committed.
+    pub task: Option<Box<FileTask>>,
     pub command: Command,
     /// About how much memory it takes, in bytes.
     pub bytes: usize,
@@ -211,6 +228,8 @@ impl QueuedEntry {
             execution,
             budget,
             voided,
+            is_poisoned: false,
+            task: None,
             command,
             bytes: length + ENTRY_OVERHEAD,
             is_plain: length <= PLAIN_BYTES_MAX && is_data == Some(true),
@@ -219,6 +238,12 @@ impl QueuedEntry {
             rollback: None,
             effect: None,
         })
+    }
+
+    /// A copy of a catalogue change, to carry its file task.
+    pub fn for_task(&self) -> Box<QueuedEntry> {
+        let command = self.command.clone();
+        Box::new(QueuedEntry { command, is_poisoned: false, task: None, rollback: None, effect: None, ..*self })
     }
 
     pub fn operation(&self) -> &Operation {

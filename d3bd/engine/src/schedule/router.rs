@@ -1,23 +1,22 @@
 //! The router finds the database of each entry, and decides when the catalogue can go on.
 //!
 //! The catalogue has a record like any database. Its queue also holds the entries for names that a waiting change concerns: it is
-//! not known yet which database they mean. They move to that database when they reach the front. A change that replaces or drops a
-//! database waits until that one has committed its entries. No other database is waited for. Only an entry that may concern any
-//! database, such as a change of the accounts, holds up all later ones until the catalogue has come to it.
-
-use std::sync::Arc;
+//! not known yet which database they mean. They move to that database when they reach the front. An entry that may concern any
+//! database, such as an account change, holds up all later ones until the catalogue has applied it. That is brief, because the
+//! catalogue never waits for a database: see [`super::handover`].
 
 use d3b::entry::{Applied, ChosenEntry};
-use d3b::{Code, DatabaseId, DatabaseName, Rejection, Slot, command};
+use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot, command};
 use foldhash::HashMap;
 
 use super::Scheduler;
+use super::handover::{Handovers, NewTask};
 use super::job::{Ending, Job};
 use super::record::{DatabaseRecord, QueuedEntry, RecordState};
-use crate::catalogue::change::{CatalogueWork, Obstacle};
+use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
-use crate::catalogue::{self, Changed, Lifetime};
+use crate::catalogue::{self, Lifetime};
 use crate::database::Database;
 use crate::planted::{self, Planted};
 
@@ -33,8 +32,9 @@ pub(crate) struct Router {
     names: HashMap<DatabaseName, (DatabaseId, Lifetime)>,
     /// An entry for the catalogue that may concern any database. No later entry can be routed yet.
     pub barrier: Option<Slot>,
-    /// What the first entry of the catalogue will do, if a job has tried it.
-    planned: Option<Changed>,
+    pub handovers: Handovers,
+    /// A copy of the entry that the catalogue's job executes, if it may need a file task.
+    executing: Option<Box<QueuedEntry>>,
     /// Whether the catalogue has had a job since the other databases had their turn.
     pub was_last: bool,
 }
@@ -48,7 +48,8 @@ impl Router {
             revoked,
             names: HashMap::default(),
             barrier: None,
-            planned: None,
+            handovers: Handovers::default(),
+            executing: None,
             was_last: false,
         })
     }
@@ -90,10 +91,13 @@ impl Router {
         loop {
             let record = scheduler.record(id).filter(|record| record.state == RecordState::Idle);
             let Some(first) = record.and_then(|record| record.backlog.next()) else { return Ok(None) };
-            if self.planned.as_ref().is_some_and(|planned| !has_ended(planned, scheduler)) {
-                return Ok(None);
-            }
             let (slot, subject) = (first.slot, first.operation().subject());
+            let is_any = first.operation().may_concern_any();
+            self.executing = match first.operation() {
+                Operation::Catalogue(CatalogueChange::Restore { .. }) => None,
+                Operation::Catalogue(_) => Some(first.for_task()),
+                _ => None,
+            };
             let found = self.resolve(&first.operation().database(), slot)?;
             scheduler.change(id, |record| record.backlog.entries[0].database = found);
             if let Some(other) = found.filter(|found| *found != id) {
@@ -101,55 +105,34 @@ impl Router {
                 continue;
             }
             // No entry for this name is resolved until the job has ended.
-            self.names.remove(self.planned.as_ref().map_or(&subject, |planned| &planned.name));
-            let damage = self.planned.as_ref().and_then(|planned| scheduler.fenced.get(&planned.replaced?)).cloned();
-            let watermarks = Arc::clone(&scheduler.readers.watermarks);
-            let work = CatalogueWork::new(
-                &scheduler.directory,
-                watermarks,
-                self.revoked.clone(),
-                self.planned.is_some(),
-                damage,
-            );
+            self.names.remove(&subject);
+            if is_any && self.executing.is_some() {
+                self.names.clear();
+            }
             let mut job = scheduler.start(id, Ending::Commit);
-            job.catalogue = Some(Box::new(work));
+            job.catalogue = Some(Box::new(CatalogueWork::new(&scheduler.directory, self.revoked.clone())));
             return Ok(Some(job));
         }
     }
 
-    /// Takes over what a job of the catalogue has found. The scheduler has the job back.
-    pub fn end_job(&mut self, work: CatalogueWork, scheduler: &mut Scheduler) {
-        let id = DatabaseId::catalogue();
-        let first = scheduler.record(id).and_then(DatabaseRecord::first);
-        self.was_last = true;
-        work.damaged.into_iter().for_each(|(id, problem)| scheduler.fence(id, problem));
-        match work.obstacle {
-            Some(Obstacle::File(blob)) => scheduler.change(id, |record| record.state = RecordState::WithoutFile(blob)),
-            Some(Obstacle::Database(planned)) => {
-                // Now it is known which database a raw client means.
-                if let Some(slot) = self.barrier.take_if(|barrier| Some(*barrier) == first) {
-                    scheduler.readers.progress().set_in_catalogue(planned.name.clone(), slot);
-                }
-                self.planned = Some(planned);
-            }
-            None => {
-                // A barrier is the last entry in the queue.
-                self.barrier = self.barrier.filter(|_| first.is_some());
-                (self.planned, self.revoked.changed) = (None, work.revoked.changed);
-                scheduler.readers.forget_names();
-            }
-        }
+    /// If a job of the catalogue has created, replaced or dropped a database, moves its result into a new file task.
+    pub fn take_task(&mut self, job: &mut Job) -> rusqlite::Result<Option<NewTask>> {
+        let (Some(entry), Some(result)) = (self.executing.take(), job.results.last()) else { return Ok(None) };
+        assert_eq!(entry.slot, result.slot, "a job of the catalogue applies one entry");
+        let task = self.handovers.plan(&self.catalogue, entry, result)?;
+        job.results.pop_if(|_| task.is_some());
+        Ok(task)
     }
 
-    /// Has the database commit that the next change replaces or drops. The change does not wait for its repair. A drop does not wait
-    /// for room either, because it makes room.
-    pub fn clear_the_way(&self, scheduler: &mut Scheduler) {
-        let Some(Changed { replaced: Some(id), made, .. }) = self.planned else { return };
-        if !made && scheduler.has_state(id, RecordState::WithoutRoom) {
-            scheduler.fence(id, "it is being dropped, and the disk had no room for its last entries".to_owned());
-        }
-        scheduler.end_repair(id);
-        scheduler.hurry(id);
+    /// Takes over what a job of the catalogue has found. The scheduler has the job back.
+    pub fn end_job(&mut self, work: CatalogueWork, task: Option<NewTask>, scheduler: &mut Scheduler) {
+        let first = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
+        self.was_last = true;
+        // A barrier is the last entry in the queue.
+        self.barrier = self.barrier.filter(|_| first.is_some());
+        self.revoked.changed = work.revoked.changed;
+        scheduler.readers.forget_names();
+        task.into_iter().for_each(|task| self.handovers.queue(task, scheduler));
     }
 
     /// The database that had a name at a slot.
@@ -168,10 +151,4 @@ impl Router {
         self.names.extend(found.map(|found| (name.clone(), found)));
         Ok(found.map(|(id, _)| id))
     }
-}
-
-/// Whether the database that a change replaces or drops has committed all its entries.
-fn has_ended(planned: &Changed, scheduler: &Scheduler) -> bool {
-    let first = planned.replaced.and_then(|id| scheduler.record(id)?.first());
-    first.is_none() || planted::breaks(Planted::ReplacedBeforeItsEntries)
 }

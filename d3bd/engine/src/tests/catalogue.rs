@@ -114,29 +114,48 @@ fn within_one_batch_a_name_means_what_it_meant_at_each_slot() {
 }
 
 #[test]
-fn a_file_that_is_no_database_is_refused_and_leaves_nothing() {
-    let mut lab = Lab::new();
-    let blob = lab.blob(b"this is not a database, and never was one");
-    check_code(&lab.one(upload("shop", Some(blob), InsertMode::Replace)), Code::NotADatabase);
-    assert_eq!(lab.file_names().len(), 1);
-    assert_eq!(lab.value("schemas", "SELECT count(*) FROM tables"), Value::Integer(0));
-    check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseNotFound);
-    let hidden = lab.blob(&database_file("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(x)"));
-    check_code(&lab.one(upload("shop", Some(hidden), InsertMode::Replace)), Code::NotADatabase);
-    assert_eq!(lab.file_names().len(), 1);
+fn an_upload_that_bypassed_its_check_only_affects_its_own_database() {
+    let mut lab = Lab::with_database("other");
+    let reserved = database_file("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(x)");
+    for bytes in [&b"this is not a database, and never was one"[..], &reserved] {
+        let blob = lab.blob(bytes);
+        assert!(matches!(check_upload(&lab.files.0[&blob.digest], &soon()), Err(crate::CheckError::Refused(_))));
+        check_code(&lab.one(upload("shop", Some(blob), InsertMode::Replace)), Code::DatabaseFenced);
+        check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseFenced);
+        results(&lab.one(sql("other", &["SELECT 1"])));
+        made(&lab.one(delete("shop")));
+        assert_eq!(lab.file_names().len(), 2);
+    }
 }
 
 #[test]
-fn an_unreadable_file_stops_the_replica() {
-    let mut lab = Lab::new();
+fn an_unreadable_upload_is_retried() {
+    let mut lab = Lab::with_database("other");
     let blob = lab.blob(&database_file("CREATE TABLE t(x)"));
     let path = lab.files.0[&blob.digest].clone();
     lab.files.0.insert(blob.digest, path.with_extension("lost"));
     lab.append(upload("shop", Some(blob), InsertMode::CreateOnly));
-    assert!(matches!(lab.try_pull(1), Err(Fatal::Io { .. })));
+    results(&lab.one(sql("other", &["SELECT 1"])));
+    assert_eq!(lab.engine().out_of_service().len(), 1);
     lab.files.0.insert(blob.digest, path);
-    lab.restart();
-    made(&lab.catch_up(1)[0]);
+    lab.engine().scheduler.retry_suspended(true);
+    made(&lab.finish()[0]);
+    assert!(lab.engine().out_of_service().is_empty());
+}
+
+#[test]
+fn a_small_write_budget_limits_the_inherited_results_before_the_keys() {
+    let insert = || sql("shop", &["INSERT INTO t(x) VALUES(randomblob(8)) RETURNING zeroblob(5000)"]);
+    let mut lab = shop();
+    (0..20).for_each(|number| lab.append_keyed(&format!("insert {number}"), insert()));
+    lab.budget = Some(WriteBudget { bytes: 0, database: 0 });
+    made(&lab.one(upload("shop", None, InsertMode::Replace)));
+    check_code(&lab.one(upload("new", None, InsertMode::Replace)), Code::DiskFull);
+    lab.budget = None;
+    results(&lab.one_keyed("insert 19", insert()));
+    let oldest = lab.one_keyed("insert 0", insert());
+    check_code(&oldest, Code::DatabaseNotFound);
+    assert_eq!(oldest.executed_at, Slot(3));
 }
 
 #[test]

@@ -128,9 +128,9 @@ fn a_crash_at_any_write_changes_nothing() {
         check_answers(&lab.pull(7).applied, &expected);
         d3b_sqlite::testing::fail_writes_after(Some(writes));
         let result = lab.try_pull(12);
+        let crashed = result.is_err() || lab.engine().load().suspended > 0;
         lab.engine = None;
         d3b_sqlite::testing::fail_writes_after(None);
-        let crashed = result.is_err();
         check_answers(&result.map_or(Vec::new(), |progress| progress.applied), &expected);
         lab.restart();
         check_answers(&lab.catch_up(5), &expected);
@@ -291,15 +291,15 @@ fn a_checkpoint_covers_what_was_applied_at_its_beginning() {
 /// SQLite folds a write-ahead log into its database after a commit, and ignores a failed sync. The next sync succeeds,
 /// although data may be lost.
 #[test]
-fn a_sync_that_fails_once_stops_the_replica() {
+fn after_a_failed_sync_the_wal_is_checkpointed_and_truncated() {
     let mut lab = Lab::with_database("shop");
     let made = lab.one(sql("shop", &["CREATE TABLE t(x)"]));
     let id = made.database.unwrap();
     lab.open_database(id).fold_at_every_commit().unwrap();
     results(&lab.one(sql("shop", &["INSERT INTO t VALUES(1)"])));
     d3b_sqlite::testing::fail_next_sync();
-    lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
-    let entry = lab.log.last().unwrap().borrow();
-    let failed = lab.engine.as_mut().unwrap().apply(&[entry], &lab.files);
-    assert!(matches!(failed, Err(Fatal::Sqlite { .. })), "{failed:?}");
+    results(&lab.one(sql("shop", &["INSERT INTO t VALUES(2)"])));
+    let wal = d3b_sqlite::wal_index::log_path(&crate::database::path(&lab.databases(), id));
+    assert_eq!(wal.metadata().unwrap().len(), 0, "nothing depends on the WAL that was not synced");
+    assert_eq!(lab.value("shop", "SELECT count(*) FROM t"), Value::Integer(2));
 }

@@ -48,10 +48,14 @@ fn upload_and_use(files: impl Iterator<Item = Vec<u8>>) -> usize {
         if crate::tests::check_upload(&lab.files.0[&blob.digest], &token).is_ok() {
             lab.append(upload("shop", Some(blob), InsertMode::Replace));
             USES.iter().for_each(|text| lab.append(sql("shop", &[text])));
+            lab.append(delete("shop"));
         }
     }
-    lab.catch_up(1_000);
-    lab.log.len() / (1 + USES.len())
+    let applied = lab.catch_up(1_000);
+    // An accepted upload replaces its database unconditionally, so it must be installable.
+    applied.iter().step_by(2 + USES.len()).for_each(|upload| _ = made(upload));
+    assert_eq!(applied.len(), lab.log.len());
+    lab.log.len() / (2 + USES.len())
 }
 
 #[test]

@@ -248,7 +248,7 @@ fn readers_see_what_they_are_told() {
 }
 
 #[test]
-fn a_checkpoint_fails_if_its_sync_has_failed() {
+fn the_durable_mark_waits_for_the_recovery_from_a_failed_sync() {
     let mut lab = beside_each_other();
     let mut checkpoint = lab.engine().begin_checkpoint();
     // A link to itself cannot be opened as a write-ahead log.
@@ -256,5 +256,8 @@ fn a_checkpoint_fails_if_its_sync_has_failed() {
     fs::remove_file(&log).and_then(|()| std::os::unix::fs::symlink(&log, &log)).unwrap();
     checkpoint.run();
     fs::remove_file(&log).unwrap();
-    assert!(matches!(lab.engine().end_checkpoint(checkpoint), Err(Fatal::Io { .. })));
+    assert_eq!(lab.engine().end_checkpoint(checkpoint).unwrap(), Slot::ZERO);
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot::ZERO, "a second sync proves nothing");
+    lab.finish();
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(6));
 }

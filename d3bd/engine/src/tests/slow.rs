@@ -172,6 +172,10 @@ fn a_snapshot_during_a_long_operation_is_continued_by_the_log() {
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(create("late"));
     lab.pull(100);
+    check_snapshot_is_continued(lab);
+}
+
+fn check_snapshot_is_continued(mut lab: Lab) {
     let source = lab.engine().begin_snapshot().unwrap();
     assert_eq!(source.slot(), Slot(4));
     let copies = lab.directory.path().join("copies");
@@ -182,6 +186,7 @@ fn a_snapshot_during_a_long_operation_is_continued_by_the_log() {
     for one in &listed {
         source.copy(one, &place(one.id()), |_| false, &mut pace).unwrap();
     }
+    drop(source);
     lab.catch_up(100);
     lab.engine().checkpoint().unwrap();
     let whole = content(&lab);
@@ -192,30 +197,50 @@ fn a_snapshot_during_a_long_operation_is_continued_by_the_log() {
     assert_eq!(content(&lab), whole);
 }
 
+/// A lab in which the file of the database `large` takes long to build, if the entry at slot 5 creates it with the key `once`.
+fn slow_on_upload() -> Lab {
+    let mut lab = two_databases();
+    lab.slow = Some(DatabaseId::derive(&name("large"), "once\x005"));
+    lab
+}
+
 #[test]
-fn other_databases_do_not_wait_while_a_large_file_is_copied() {
-    let mut lab = slow_on("schemas");
+fn other_databases_and_the_catalogue_do_not_wait_while_a_file_is_built() {
+    let mut lab = slow_on_upload();
     let image = lab.blob(&database_file("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS x"));
-    lab.append(upload("large", Some(image), InsertMode::CreateOnly));
+    lab.append_keyed("once", upload("large", Some(image), InsertMode::CreateOnly));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(sql("large", &["SELECT length(x) FROM t"]));
     lab.append(sql("schemas", &["SELECT count(*) FROM tables"]));
-    assert_eq!(slots(&lab.pull(100).applied), [6]);
+    lab.append(create("small"));
+    assert_eq!(slots(&lab.pull(100).applied), [6, 8, 9]);
+    assert_eq!(lab.engine().readers().resolve(&name("large")).unwrap(), None, "reads do not see it yet");
     let applied = lab.finish();
-    assert_eq!(slots(&applied), [5, 7, 8]);
+    assert_eq!(slots(&applied), [5, 7]);
     made(&applied[0]);
     assert_eq!(results(&applied[1])[0].rows, [[Value::Integer(200_000)]]);
-    assert_eq!(results(&applied[2])[0].rows, [[Value::Integer(3)]]);
+}
+
+#[test]
+fn a_snapshot_taken_before_a_replacement_is_built_is_continued_by_the_log() {
+    let mut lab = slow_on("busy");
+    let old = lab.id("busy");
+    lab.append_keyed("long", sql("busy", &[LONG]));
+    lab.append(upload("busy", None, InsertMode::Replace));
+    lab.append_keyed("long", sql("busy", &[LONG]));
+    lab.pull(100);
+    assert_eq!(lab.id("busy"), old, "stale reads see the old database until then");
+    check_snapshot_is_continued(lab);
 }
 
 #[test]
 fn a_crash_while_a_large_file_is_copied_changes_nothing() {
-    let mut lab = slow_on("schemas");
+    let mut lab = slow_on_upload();
     let image = lab.blob(&database_file("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS x"));
     lab.append_keyed("once", upload("large", Some(image), InsertMode::CreateOnly));
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append_keyed("once", upload("large", Some(image), InsertMode::CreateOnly));
-    assert_eq!(slots(&lab.pull(100).applied), [6]);
+    assert_eq!(slots(&lab.pull(100).applied), [6, 7]);
     assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the mark stays below the upload");
     lab.restart();
     let applied = lab.catch_up(100);

@@ -43,7 +43,7 @@ fn it_happens_once_wherever_the_disk_fails() {
         lab.pull(before);
         lab.finish();
         fail_writes_after(Some(writes));
-        let has_failed = lab.try_pull(1).is_err();
+        let has_failed = lab.try_pull(1).is_err() || lab.engine().load().suspended > 0;
         lab.engine = None;
         fail_writes_after(None);
         lab.restart();

@@ -45,6 +45,7 @@ impl Handle {
                 is_here
                     || member.is_reader
                     || !member.reachable
+                    || member.accounts_changed >= slot
                     || member.applied.is_some_and(|applied| applied >= slot)
             })
         });

@@ -35,7 +35,6 @@ use d3b::{
     Answer, Author, BlobReference, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation, Problem, Rejection,
     ReplicaId, Slot, Ticket,
 };
-use d3b_engine::reader::Demand;
 use d3b_engine::reader::Readers;
 use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
@@ -332,12 +331,6 @@ impl Handle {
         let (blob, need) = (operation.blob(), d3b_driver::need(&operation));
         let ticket = self.ticket();
         let parts = self.parts();
-        if matches!(operation, Operation::Catalogue(_)) && parts.readers.damaged().is_empty() && !self.has_full_disk() {
-            // In the log, a drop would wait for a long write to its database, and every later change of the catalogue with it.
-            let (subject, slot, now) = (operation.subject(), parts.readers.progress().reported(), Instant::now());
-            let halfway = now + options.deadline.saturating_duration_since(now) / 2;
-            let _ = self.wait(Demand::All(Some(&subject)), slot, halfway).await;
-        }
         let origin = Origin { replica: parts.replica, incarnation: parts.incarnation, ticket };
         let unsent = UnsentWrite { replies: &parts.replies, ticket };
         // A write with a file may wait for minutes before it is proposed. Until then, no later number could be forgotten.

@@ -39,6 +39,7 @@ impl Handle {
                 reachable: me || member.reachable,
                 link: member.link.clone(),
                 stalled: member.stalled.map(|slot| slot.0),
+                failed: member.failed.iter().map(|slot| slot.0).collect(),
                 disk_full: member.is_disk_full,
                 sqlite: member.sqlite.map(|standing| standing.release.to_string()),
                 relays: member.sqlite.is_some_and(|standing| !standing.is_witness),

@@ -10,6 +10,7 @@ use d3b::{BlobReference, DatabaseId, Slot};
 use d3b_engine::{Engine, Fatal};
 
 use crate::blobs::{BlobStore, Prefetcher};
+use crate::error::with_causes;
 
 /// The pause after a search, or after a sweep of the blob store, is this many times as long as the work took.
 pub(crate) const SWEEP_PAUSE: u32 = 20;
@@ -82,14 +83,11 @@ impl MissingFiles {
 
     /// Continues the search if one is due, and asks the prefetcher to fetch the missing files. If the number of missing
     /// files has changed since the last call, returns it; the inner `None` says that the number is not known.
-    ///
-    /// # Errors
-    /// A database cannot be read, and its file is not damaged.
     pub(crate) fn look(
         &mut self,
         (engine, blobs, prefetcher): (&Engine, &BlobStore, &Prefetcher),
         has_role: bool,
-    ) -> Result<Option<Option<u64>>, Fatal> {
+    ) -> Option<Option<u64>> {
         // `waiting` must be read before `has_forgotten`: otherwise a file that the prefetcher gives up in between would
         // be in neither answer.
         let waiting = prefetcher.waiting();
@@ -103,12 +101,18 @@ impl MissingFiles {
         let pause = self.look.as_ref().and_then(|look| look.pause);
         let pauses = pause
             .is_some_and(|(until, last)| Instant::now() < until && (engine.queued() > last || engine.load().ready > 0));
-        if self.look_up && !pauses && (self.looks() || self.is_due(waiting)) {
-            self.look_on(engine, blobs, prefetcher, has_role)?;
+        if self.look_up
+            && !pauses
+            && (self.looks() || self.is_due(waiting))
+            && let Err(error) = self.look_on(engine, blobs, prefetcher, has_role)
+        {
+            tracing::warn!(error = with_causes(&error), "search for missing media files failed; retrying later");
+            let retry_at = Instant::now() + PAUSE_MAX;
+            self.look_after = (retry_at, retry_at);
         }
         let known = if self.look_up { self.found.map(|found| found.max(waiting)) } else { Some(waiting) };
         let before = std::mem::replace(&mut self.reported, known);
-        Ok((known != before).then_some(known))
+        (known != before).then_some(known)
     }
 
     /// Notes that more files may be missing than the last search has found.

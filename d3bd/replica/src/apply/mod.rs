@@ -18,6 +18,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use d3b::entry::FailedEntry;
 use d3b::{BlobReference, DatabaseId, Operation, Slot};
 use d3b_engine::{ApplyResult, Engine, Fatal, Fingerprint, Job};
 use d3b_paxos::Storage;
@@ -74,8 +75,12 @@ pub(crate) enum Work {
     Look,
 }
 
-/// A damaged database, and what is wrong with it.
-pub(crate) type Damage = (DatabaseId, String);
+/// A decision of the driver that the engine must carry out. Unlike an [`ApplierRequest`], it is never refused.
+#[derive(Debug)]
+pub(crate) enum EngineOrder {
+    StopServing { database: DatabaseId, problem: String },
+    Void(FailedEntry),
+}
 
 /// A request to the applier.
 #[derive(Debug)]
@@ -149,8 +154,7 @@ pub(crate) struct ApplierParts {
     pub(crate) progress: watch::Sender<Slot>,
     pub(crate) events: Events,
     pub(crate) status: watch::Receiver<Arc<DriverStatus>>,
-    /// Damaged databases that the driver wants to be served no more.
-    pub(crate) damages: Receiver<Damage>,
+    pub(crate) orders: Receiver<EngineOrder>,
     pub(crate) fullness: Arc<Fullness>,
     /// The room that is kept for the log.
     pub(crate) spare: Spare,
@@ -172,7 +176,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
     let (waker, now) = (ApplierWaker(Arc::downgrade(&work)), Instant::now());
     let on_asked = waker.clone();
     parts.engine.readers().progress().set_on_asked(move || on_asked.wake());
-    let applier = Applier {
+    let mut applier = Applier {
         checkpoints: Checkpoints::new(parts.engine.queued()),
         parts,
         waker,
@@ -185,11 +189,15 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         unmarked: None,
         fetching: None,
         told_damaged: BTreeSet::new(),
+        told_failed: Vec::new(),
+        told_accounts: Slot::ZERO,
         missing_files: MissingFiles::new(),
         closed: now,
         sweeps: Sweeps::new(),
         replays: Replays::default(),
     };
+    // The driver must know of durable promises before it learns that an entry was voided.
+    applier.tell_damaged();
     let run = move || pool::run(applier, inbox).into_iter().for_each(Applier::finish);
     Ok((work, std::thread::Builder::new().name("d3bd-apply-pool".to_owned()).spawn(run)?))
 }
@@ -215,6 +223,9 @@ struct Applier {
     fetching: Option<AbortOnDropHandle<()>>,
     /// The databases that are not served, as the driver was told last.
     told_damaged: BTreeSet<DatabaseId>,
+    /// The same for [`Engine::failed_entries`] and [`Engine::accounts_changed`].
+    told_failed: Vec<FailedEntry>,
+    told_accounts: Slot,
     missing_files: MissingFiles,
     checkpoints: Checkpoints,
     /// When unused databases were last closed.
@@ -297,7 +308,7 @@ impl Applier {
         let is_busy = self.sweeps.sweep.is_some() || self.missing_files.looks() || self.fetching.is_some();
         Ok(NextStep::Wait(if self.queue()? || load.results > 0 {
             Duration::ZERO
-        } else if is_busy || load.running + load.without_room > 0 {
+        } else if is_busy || load.running + load.suspended > 0 {
             BUSY_LOOK
         } else {
             IDLE_LOOK
@@ -379,6 +390,10 @@ impl Applier {
         self.fetching = needs_blob.map(|(slot, file)| fetching.unwrap_or_else(|| self.fetch(slot, file)));
         let ApplierParts { engine, fullness, progress, events, process, .. } = &self.parts;
         let applied = engine.applied();
+        if self.told_accounts < engine.accounts_changed() {
+            self.told_accounts = engine.accounts_changed();
+            events.send(Event::AccountsChanged(self.told_accounts));
+        }
         measure::DATABASES_OPEN.store(load.open as u64, Ordering::Relaxed);
         fullness.database_waits.store(load.without_room > 0, Ordering::Relaxed);
         let finished = self.range.take_if(|range| *range.slots.end() <= engine.queued()).is_some();
@@ -464,8 +479,11 @@ impl Applier {
 
     fn upkeep(&mut self) -> Result<(), Failure> {
         self.parts.engine.retry(&self.parts.blobs);
-        while let Ok((database, problem)) = self.parts.damages.try_recv() {
-            self.parts.engine.set_damaged(database, problem)?;
+        while let Ok(order) = self.parts.orders.try_recv() {
+            match order {
+                EngineOrder::StopServing { database, problem } => self.parts.engine.set_damaged(database, problem)?,
+                EngineOrder::Void(entry) => self.parts.engine.void(entry)?,
+            }
         }
         self.replays.poll(&mut self.parts, &self.waker)?;
         while self.checkpoints.takes_requests()
@@ -503,7 +521,7 @@ impl Applier {
             return Ok(());
         }
         let has_role = parts.status.borrow().has_its_role(parts.process.replica);
-        if let Some(files) = self.missing_files.look((&parts.engine, &parts.blobs, &parts.prefetcher), has_role)? {
+        if let Some(files) = self.missing_files.look((&parts.engine, &parts.blobs, &parts.prefetcher), has_role) {
             parts.events.send(Event::MissingFiles(files));
         }
         parts.sweep(&mut self.sweeps)
@@ -532,13 +550,18 @@ impl Applier {
         Ok(())
     }
 
-    /// Tells the driver which databases are not served, if that has changed.
+    /// Tells the driver which databases are not served and which entries fail, if that has changed.
     fn tell_damaged(&mut self) {
-        let damaged = self.parts.engine.damaged();
-        if !damaged.keys().eq(&self.told_damaged) {
-            self.parts.published.withdraw_if_contains(|id| damaged.contains_key(id));
-            self.told_damaged = damaged.keys().copied().collect();
-            self.parts.events.send(Event::Damaged(self.told_damaged.clone()));
+        let damaged = self.parts.engine.out_of_service();
+        if damaged != self.told_damaged {
+            self.parts.published.withdraw_if_contains(|id| self.parts.engine.damaged().contains_key(id));
+            self.told_damaged = damaged.clone();
+            self.parts.events.send(Event::Damaged(damaged));
+        }
+        let failed = self.parts.engine.failed_entries();
+        if failed != self.told_failed {
+            self.told_failed = failed.clone();
+            self.parts.events.send(Event::FailedEntries(failed));
         }
     }
 }

@@ -18,7 +18,7 @@ use super::ApplierParts;
 use super::missing_files::{PART, PART_PAUSE, SWEEP_PAUSE};
 use crate::blobs::Census;
 use crate::entry_files::blobs_of;
-use crate::error::Failure;
+use crate::error::{Failure, with_causes};
 
 /// The shortest pause between two sweeps.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -130,7 +130,15 @@ impl ApplierParts {
         // deleted blobs again.
         let durable = self.retention.durable();
         let is_durable = |sweep: &Sweep| sweep.seen.is_none_or(|seen| seen <= durable);
-        let may_delete = is_durable(&sweep) && sweep.read(&self.engine)? && is_durable(&sweep);
+        let is_complete = match is_durable(&sweep).then(|| sweep.read(&self.engine)).transpose() {
+            Ok(is_complete) => is_complete == Some(true),
+            // Without the references of every database, no blob may be deleted.
+            Err(error) => {
+                tracing::warn!(error = with_causes(&error), "garbage collection of media files postponed");
+                return Ok(());
+            }
+        };
+        let may_delete = is_complete && is_durable(&sweep);
         if !may_delete || !self.delete_unused(&mut sweep)? {
             sweep.took += began.elapsed();
             sweeps.sweep_after = Instant::now() + began.elapsed() * PART_PAUSE;

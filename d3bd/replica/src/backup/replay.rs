@@ -106,6 +106,14 @@ fn apply(engine: &mut Engine, records: &[Record], voided: &BTreeSet<Slot>, unpac
             return Err(Problem::new(Code::DiskFull, "the disk has no room for the databases of the backup")
                 .with_hint("nothing was restored; free space here, see d3b-recovery(7)"));
         }
+        if engine.load().suspended > 0 {
+            let detail = match engine.failed_entries().first() {
+                Some(entry) => format!("slot {} of the backup's log cannot be applied", entry.slot),
+                None => "a database of the backup cannot be written".to_owned(),
+            };
+            return Err(Problem::new(Code::Internal, detail)
+                .with_hint("nothing was restored; see this replica's log for the cause, or restore an earlier slot"));
+        }
         if let Some((slot, blob)) = progress.needs_blob {
             let detail = format!(
                 "slot {slot} needs a file that is in no archive, with {} bytes and SHA-256 {}",

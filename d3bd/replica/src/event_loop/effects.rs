@@ -9,7 +9,7 @@ use d3b::{BlobReference, ClusterId, ReplicaId};
 use d3b_driver::{Effect, Event};
 use tokio::sync::watch;
 
-use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, Damage, Work};
+use crate::apply::{ApplierRequest, ApplierRequests, ApplyRange, EngineOrder, Work};
 use crate::blobs::{BlobStore, Fetcher};
 use crate::blocking::blocking;
 use crate::events::{DriverEvent, Events};
@@ -33,8 +33,7 @@ pub(crate) struct EffectRunner {
     /// The peer addresses that the operator has given.
     pub(crate) given_addresses: BTreeMap<ReplicaId, String>,
     pub(crate) applier: Arc<Sender<Work>>,
-    /// Takes the databases that are not to be served any more.
-    pub(crate) damages: Sender<Damage>,
+    pub(crate) orders: Sender<EngineOrder>,
     pub(crate) replies: Arc<Replies>,
     pub(crate) cluster: watch::Sender<Option<ClusterId>>,
     pub(crate) events: Events,
@@ -95,8 +94,8 @@ impl EffectRunner {
                 self.runtime
                     .spawn_blocking(move || events.send(Event::ChainsRead { asker, found: readers.chains(databases) }));
             }
-            // The applier may have ended.
-            Effect::StopServing { database, problem } => drop(self.damages.send((database, problem))),
+            Effect::StopServing { database, problem } => self.order(EngineOrder::StopServing { database, problem }),
+            Effect::Void(entry) => self.order(EngineOrder::Void(entry)),
             Effect::RepairDatabase { database, from } => {
                 self.runtime.spawn(self.repairer.clone().run(database, from));
             }
@@ -136,6 +135,12 @@ impl EffectRunner {
             Effect::ReadDone { ticket, result } => self.replies.reads.done(ticket, result),
         }
         None
+    }
+
+    fn order(&self, order: EngineOrder) {
+        // The applier may have ended.
+        let _ = self.orders.send(order);
+        let _ = self.applier.send(Work::Look);
     }
 
     /// Fetches a blob that a peer offers, and tells the driver when it is durable on this disk.

@@ -86,7 +86,7 @@ pub(crate) fn check(making: &Making<'_>) -> Result<(), String> {
 /// Whether the outcome was too long to be stored, or was stored for a database that was dropped.
 pub(crate) fn is_omitted(outcome: &Outcome) -> bool {
     outcome.as_ref().is_err_and(|rejection| {
-        rejection.detail.contains("too large to be kept") || rejection.detail.ends_with("which was dropped")
+        rejection.detail.contains("too large to be kept") || rejection.detail.ends_with("which was dropped or replaced")
     })
 }
 

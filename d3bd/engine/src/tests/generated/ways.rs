@@ -152,7 +152,11 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way:
         }
         let result = lab.try_pull(batch);
         // A job that is still out may have met the failing writes.
-        let may_have_failed = crashes && lab.jobs.iter().any(|(_, has_run)| *has_run);
+        let has_failed = !lab.engine().scheduler.failures.by_database.is_empty();
+        if has_failed && !crashes {
+            return Err(format!("a job failed: {:?}", lab.engine().scheduler.failures));
+        }
+        let may_have_failed = has_failed || crashes && lab.jobs.iter().any(|(_, has_run)| *has_run);
         let crashed = result.is_err() || may_have_failed || (marks && lab.engine().checkpoint().is_err());
         if let Ok(progress) = result {
             progress.applied.iter().try_for_each(|applied| results.add(applied))?;

@@ -1,0 +1,153 @@
+//! Failure handling for database jobs.
+//!
+//! A failed job rolls back and closes its database, and its entries stay queued. A failure is never the outcome of an entry:
+//!
+//! 1. The job is retried at once, with a commit after every entry, so that a failure can be attributed to a single entry.
+//! 2. If it keeps failing, the database is taken out of service on this replica and retried with exponential backoff. The driver
+//!    may repair it from a peer in the meantime.
+//! 3. An entry that repeatedly fails with an unexpected error or a panic is a *poison entry*. If this replica has never applied
+//!    it, it durably promises not to try again, which allows the cluster to void the entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use d3b::entry::FailedEntry;
+use d3b::{DatabaseId, Slot};
+use d3b_sqlite::room::RoomRetry;
+
+use super::job::Job;
+use crate::error::{ApplyError, FailureKind};
+
+/// How many consecutive failures are retried without a pause.
+const IMMEDIATE_RETRIES: u32 = 2;
+
+/// Why a job ended early.
+#[derive(Debug)]
+pub(crate) struct JobFailure {
+    pub error: ApplyError,
+    /// The entry that was being executed or committed on its own, if any.
+    pub entry: Option<Slot>,
+}
+
+impl JobFailure {
+    /// Whether the failure with this number, counted from 1, is retried without a pause.
+    pub fn is_retried_at_once(kind: FailureKind, attempt: u32) -> bool {
+        attempt <= IMMEDIATE_RETRIES && !matches!(kind, FailureKind::DiskFull | FailureKind::Corruption)
+    }
+}
+
+/// The consecutive failures of one database.
+#[derive(Debug)]
+pub(crate) struct FailureHistory {
+    pub kind: FailureKind,
+    /// The message of the last failure.
+    pub problem: String,
+    pub attempts: u32,
+    /// The entry that the last failure was attributed to.
+    entry: Option<Slot>,
+    /// Whether the failure before it was attributed to the same entry, and was of the same kind.
+    is_repeated: bool,
+    /// `None` while the database is retried without a pause.
+    backoff: Option<RoomRetry>,
+}
+
+impl FailureHistory {
+    pub fn is_persistent(&self) -> bool {
+        self.backoff.is_some()
+    }
+
+    pub fn is_due(&self) -> bool {
+        self.backoff.as_ref().is_none_or(RoomRetry::is_due)
+    }
+
+    /// A database that only lacks free space stays in service: its requests wait, or fail with `disk-full`.
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_persistent() && self.kind != FailureKind::DiskFull
+    }
+
+    /// The entry that keeps the database out of service.
+    pub fn culprit(&self) -> Option<Slot> {
+        self.entry.filter(|_| self.is_repeated && self.is_out_of_service())
+    }
+}
+
+/// This replica's promise that it has never applied an entry and will not retry it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Promise {
+    pub database: DatabaseId,
+    /// Peers may only be told about a durable promise.
+    pub is_durable: bool,
+}
+
+/// The failure state of all databases.
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    pub by_database: BTreeMap<DatabaseId, FailureHistory>,
+    /// Databases with a failed fsync. Their WAL may have holes on disk, so the durable mark cannot advance until a job has
+    /// checkpointed and truncated it. The value says whether such a job has started since the failure.
+    pub unsynced: BTreeMap<DatabaseId, bool>,
+    pub poisoned: BTreeMap<Slot, Promise>,
+    /// Entries that the cluster voided after they were queued.
+    pub voided: BTreeSet<Slot>,
+    /// An earlier process may have applied and acknowledged the entries up to this slot.
+    pub possibly_applied: Slot,
+}
+
+impl Failures {
+    /// Records a failure of the database with the file `path`.
+    pub fn record(&mut self, id: DatabaseId, failure: &JobFailure, path: PathBuf) -> &FailureHistory {
+        let kind = failure.error.kind();
+        let last = self.by_database.remove(&id);
+        let attempts = last.as_ref().map_or(1, |last| last.attempts.saturating_add(1));
+        let is_repeated = last.as_ref().is_some_and(|last| last.entry == failure.entry && last.kind == kind);
+        let is_persistent = !JobFailure::is_retried_at_once(kind, attempts);
+        let backoff = is_persistent.then(|| RoomRetry::after(last.and_then(|last| last.backoff), path));
+        let problem = failure.error.to_string();
+        let history = FailureHistory { kind, problem, attempts, entry: failure.entry, is_repeated, backoff };
+        self.by_database.entry(id).or_insert(history)
+    }
+
+    /// Tells a new job about the earlier failures of its database.
+    pub fn prepare(&mut self, job: &mut Job) {
+        job.failures = self.by_database.get(&job.id).map_or(0, |history| history.attempts);
+        if let Some(is_flushing) = self.unsynced.get_mut(&job.id) {
+            *is_flushing = true;
+            job.must_flush = true;
+        }
+        if self.poisoned.is_empty() && self.voided.is_empty() {
+            return;
+        }
+        let mut follows_void = false;
+        for entry in &mut job.backlog.entries {
+            entry.is_poisoned = self.poisoned.contains_key(&entry.slot);
+            if !entry.voided && self.voided.contains(&entry.slot) {
+                entry.voided = true;
+                follows_void = true;
+            }
+            // An operator may void an acknowledged entry, which changes the effects from there on.
+            entry.effect.take_if(|_| follows_void);
+        }
+    }
+
+    /// The databases that are out of service until a retry or a repair succeeds.
+    pub fn out_of_service(&self) -> impl Iterator<Item = DatabaseId> {
+        let failing = self.by_database.iter().filter(|(_, history)| history.is_out_of_service());
+        failing.map(|(id, _)| *id).filter(|id| *id != DatabaseId::catalogue())
+    }
+
+    pub fn is_out_of_service(&self, id: DatabaseId) -> bool {
+        id != DatabaseId::catalogue() && self.by_database.get(&id).is_some_and(FailureHistory::is_out_of_service)
+    }
+
+    /// The entries that this replica cannot apply, in slot order.
+    pub fn entries(&self) -> Vec<FailedEntry> {
+        let mut entries = BTreeMap::new();
+        for (&database, history) in &self.by_database {
+            entries.extend(history.culprit().map(|slot| (slot, FailedEntry { database, slot, is_promised: false })));
+        }
+        for (&slot, promise) in &self.poisoned {
+            entries.insert(slot, FailedEntry { database: promise.database, slot, is_promised: promise.is_durable });
+        }
+        entries.into_values().filter(|entry| !self.voided.contains(&entry.slot)).collect()
+    }
+}

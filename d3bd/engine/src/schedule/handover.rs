@@ -1,0 +1,223 @@
+//! Orders each [`FileTask`] after the entries of the previous database with the same name.
+
+use std::collections::BTreeMap;
+
+use d3b::entry::Applied;
+use d3b::{CatalogueChange, DatabaseId, DatabaseName, Operation, Slot};
+use d3b_sqlite::error::is_full;
+
+use super::Scheduler;
+use super::record::{DatabaseRecord, QueuedEntry, RecordState};
+use crate::catalogue;
+use crate::catalogue::file_task::{FileTask, Inheritance, InheritanceSource, TaskKind};
+use crate::database::Database;
+use crate::database::inheritance::{self, KeyRow};
+use crate::planted::{self, Planted};
+
+/// The unfinished file tasks, by the slot of their catalogue change.
+#[derive(Default)]
+pub(crate) struct Handovers(BTreeMap<Slot, Handover>);
+
+/// The transfer of a name from one database to the next, or to none.
+pub(crate) struct Handover {
+    name: DatabaseName,
+    /// The queue that holds the task: that of the new database, or a temporary one for a drop.
+    queue: DatabaseId,
+    /// The queue that must be drained first.
+    predecessor: Option<DatabaseId>,
+    is_drop: bool,
+    is_started: bool,
+    /// The log time of the change, in milliseconds.
+    time_ms: u64,
+}
+
+/// A file task that is not queued yet.
+pub(crate) struct NewTask {
+    handover: Handover,
+    entry: Box<QueuedEntry>,
+}
+
+impl Handovers {
+    /// The task that follows from a committed catalogue change; `None` if the change created and dropped nothing.
+    pub fn plan(
+        &self,
+        catalogue: &Database,
+        mut entry: Box<QueuedEntry>,
+        result: &Applied,
+    ) -> rusqlite::Result<Option<NewTask>> {
+        let ended = catalogue::ended_at(catalogue, entry.slot)?;
+        let created = catalogue::created_by(catalogue, entry.slot, entry.operation())?;
+        let Some((_, name)) = created.clone().or(ended.clone()) else { return Ok(None) };
+        let ended = ended.map(|(id, _)| id);
+        let earlier_drop = || self.0.values().rfind(|earlier| earlier.name == name).map(|earlier| earlier.queue);
+        let handover = Handover {
+            name: name.clone(),
+            queue: match &created {
+                Some((id, _)) => *id,
+                None => DatabaseId::derive(&name, &format!("drop at {}", entry.slot)),
+            },
+            predecessor: ended.or_else(earlier_drop),
+            is_drop: created.is_none(),
+            is_started: false,
+            time_ms: entry.time_ms,
+        };
+        let source = ended.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
+        entry.task = Some(Box::new(FileTask {
+            name,
+            result: result.clone(),
+            inheritance: Inheritance { source, unapplied: Vec::new() },
+            kind: if handover.is_drop { TaskKind::Drop(None) } else { TaskKind::Create },
+        }));
+        Ok(Some(NewTask { handover, entry }))
+    }
+
+    pub fn queue(&mut self, task: NewTask, scheduler: &mut Scheduler) {
+        let NewTask { handover, entry } = task;
+        let queue = handover.queue;
+        self.0.insert(entry.slot, handover);
+        scheduler.push(queue, entry);
+        scheduler.change(queue, |record| {
+            if record.state == RecordState::Ready {
+                record.state = RecordState::Waiting;
+            }
+        });
+    }
+
+    /// Starts the tasks whose predecessors are drained, stores exported keys, and forgets finished tasks.
+    ///
+    /// # Errors
+    /// The catalogue cannot be written.
+    pub fn advance(&mut self, catalogue: &Database, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
+        // In reverse order, because finishing a task may discard an earlier one.
+        let finished: Vec<Slot> = self.0.iter().rev().filter_map(|(slot, it)| it.finish(*slot, scheduler)).collect();
+        finished.iter().for_each(|slot| drop(self.0.remove(slot)));
+        // Log time never decreases, so no unfinished task needs a key that had expired by then.
+        let oldest_ms = self.0.first_key_value().map_or(0, |(_, oldest)| oldest.time_ms);
+        for handover in self.0.values_mut() {
+            if !scheduler.has_state(handover.queue, RecordState::Waiting) {
+                continue;
+            }
+            if !handover.is_started {
+                handover.is_started = handover.start(scheduler);
+            } else if !scheduler.load().is_changing_catalogue {
+                handover.store_keys(catalogue, oldest_ms, scheduler)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a task is unfinished that concerns a name.
+    pub fn concern(&self, name: &DatabaseName) -> bool {
+        self.0.values().any(|handover| handover.name == *name)
+    }
+
+    /// Whether the file of a new database may not exist yet.
+    pub fn is_creating(&self, id: DatabaseId) -> bool {
+        self.0.values().any(|handover| handover.queue == id)
+    }
+
+    /// The databases whose media an unfinished task may still pass on.
+    pub fn predecessors(&self) -> impl Iterator<Item = DatabaseId> {
+        self.0.values().filter(|handover| !handover.is_drop).filter_map(|handover| handover.predecessor)
+    }
+}
+
+impl Handover {
+    /// Returns the slot if the task has left its queue.
+    fn finish(&self, slot: Slot, scheduler: &mut Scheduler) -> Option<Slot> {
+        if scheduler.record(self.queue).and_then(DatabaseRecord::first) == Some(slot) {
+            return None;
+        }
+        if let Some(predecessor) = self.predecessor {
+            scheduler.discard_if_failing(predecessor);
+        }
+        if self.is_drop {
+            scheduler.readers.forget(self.queue);
+        }
+        Some(slot)
+    }
+
+    /// Lets the task run once its predecessor has applied its entries, or cannot apply them. Returns whether it may run.
+    fn start(&self, scheduler: &mut Scheduler) -> bool {
+        let mut inheritance = None;
+        if let Some(predecessor) = self.predecessor.filter(|_| !planted::breaks(Planted::ReplacedBeforeItsEntries)) {
+            let state = scheduler.record(predecessor).map(|record| record.state);
+            if let Some(RecordState::Repairing { .. }) = state {
+                scheduler.end_repair(predecessor);
+            }
+            match scheduler.record(predecessor).filter(|record| record.first().is_some()) {
+                // The replacement or drop may be the operator's way to fix the failure, so it cannot wait for a retry.
+                Some(record) if record.state == RecordState::Suspended => {
+                    inheritance = Some(self.inherit_unapplied(predecessor, record));
+                    scheduler.change(predecessor, |record| record.state = RecordState::Abandoned);
+                }
+                Some(record) => {
+                    if record.state == RecordState::Idle {
+                        scheduler.hurry(predecessor);
+                    }
+                    return false;
+                }
+                None => {
+                    let lost = scheduler.fenced.get(&predecessor).cloned().map(InheritanceSource::Lost);
+                    inheritance = lost.map(|source| Inheritance { source, unapplied: Vec::new() });
+                }
+            }
+        }
+        self.resume(scheduler, |task| {
+            if let Some(inheritance) = inheritance {
+                task.inheritance = inheritance;
+            }
+        });
+        true
+    }
+
+    /// What a predecessor leaves behind whose queue is abandoned.
+    fn inherit_unapplied(&self, id: DatabaseId, record: &DatabaseRecord) -> Inheritance {
+        let mut inheritance = Inheritance { source: InheritanceSource::Database(id), unapplied: Vec::new() };
+        for queued in &record.backlog.entries {
+            let entry = queued.entry();
+            let is_inherited_state =
+                matches!(queued.operation(), Operation::Sql { media: Some(_), .. } | Operation::KeepChanges { .. });
+            let is_restore =
+                matches!(queued.operation(), Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
+            if (is_inherited_state || is_restore) && !self.is_drop {
+                let problem = format!("it failed to apply slot {}, which may have changed its media", entry.slot);
+                return Inheritance { source: InheritanceSource::Lost(problem), unapplied: Vec::new() };
+            } else if let Some(task) = &queued.task {
+                // The predecessor was never built.
+                inheritance = task.inheritance.clone();
+            } else if !entry.has_serial
+                && queued.refusal.is_none()
+                && !matches!(queued.operation(), Operation::Compare { .. })
+            {
+                inheritance.unapplied.push(KeyRow::unapplied(entry));
+            }
+        }
+        inheritance
+    }
+
+    fn store_keys(&self, catalogue: &Database, oldest_ms: u64, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
+        let keys = self.resume(scheduler, FileTask::take_keys).unwrap_or_default();
+        let store =
+            || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, &self.name, &keys, oldest_ms));
+        // After a checkpoint the WAL restarts, and reuses the space that it already has.
+        let retry = |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
+        match store().or_else(retry) {
+            Err(error) if is_full(&error) => {
+                tracing::warn!(name = %self.name, "no free space to keep idempotency keys of a dropped database");
+                Ok(())
+            }
+            stored => stored,
+        }
+    }
+
+    /// Updates the waiting task and schedules its next job.
+    fn resume<T>(&self, scheduler: &mut Scheduler, update: impl FnOnce(&mut FileTask) -> T) -> T {
+        scheduler.change(self.queue, |record| {
+            record.state = RecordState::Idle;
+            record.is_due = true;
+            let task = record.backlog.entries.front_mut().and_then(|entry| entry.task.as_deref_mut());
+            update(task.expect("a waiting queue starts with its task"))
+        })
+    }
+}
