@@ -26,6 +26,7 @@ mod history;
 mod hostile_peer;
 mod hrana;
 mod http2;
+mod isolation;
 mod large;
 mod lifecycle;
 mod lists;

@@ -8,6 +8,8 @@ mod commit;
 mod crash;
 mod damaged;
 mod determinism;
+#[cfg(target_os = "linux")]
+mod fault_injection;
 mod foreign_files;
 mod functions;
 mod generated;
@@ -65,6 +67,8 @@ use generated::dice::Dice;
 static BEFORE_MAIN: extern "C" fn() = {
     extern "C" fn lower_limits() {
         d3b_sqlite::testing::lower_limits();
+        #[cfg(target_os = "linux")]
+        fault_injection::injector::wrap_allocator();
     }
     lower_limits
 };

@@ -1,0 +1,401 @@
+//! Fails the fallible calls on the apply path one at a time, as SQLite's own tests do (<https://www.sqlite.org/testing.html#anomaly>).
+//!
+//! After each fault the engine must keep running unless its catalogue has failed, serve another database, acknowledge nothing but
+//! the right outcomes, and end with the same contents as an engine without the fault.
+//!
+//! By default each kind of fault is injected at a sample of the calls. `D3B_FAULTS_ALL=1` injects it at every call.
+
+pub(super) mod injector;
+
+use d3b::access::PasswordHash;
+use d3b::script::ScriptText;
+use d3b::{AccessChange, AccountName, Counters, Identity, Rights, Shown};
+
+use super::crash::content;
+use super::*;
+use crate::reader::branch::StepStamp;
+use injector::Fault;
+
+const OPTIONS: fn() -> Options = || Options { open_entries_max: 16, ..Options::default() };
+
+/// Entries that are applied together, from the files that the earlier stages have left.
+struct Stage {
+    name: &'static str,
+    /// Whether a fault may persist. A drop or replacement then gives up on the failing database, which changes the contents.
+    allows_persistent_fault: bool,
+    files_before: TempDir,
+    log: Vec<Entry>,
+    results: Vec<Applied>,
+    content: Vec<String>,
+}
+
+/// A fault-free run that records the stages.
+struct Reference {
+    lab: Lab,
+    bystander: DatabaseId,
+    stages: Vec<Stage>,
+}
+
+impl Reference {
+    fn new() -> Reference {
+        let mut lab = Lab::in_memory(OPTIONS());
+        let bystander = made(&lab.one(create("bystander"))).0;
+        results(&lab.one(sql("bystander", &["CREATE TABLE t(x)"])));
+        settled_content(&mut lab);
+        let mut reference = Reference { lab, bystander, stages: Vec::new() };
+        reference.add_stages();
+        reference
+    }
+
+    fn add_stages(&mut self) {
+        self.stage("upload", false, |lab| {
+            let image = lab.blob(&database_file(
+                "CREATE TABLE parent(id INTEGER PRIMARY KEY, name UNIQUE); CREATE INDEX by_name ON parent(lower(name));
+                 CREATE TABLE child(parent REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
+                 CREATE TRIGGER adopt AFTER INSERT ON parent BEGIN INSERT INTO child VALUES(new.id); END;
+                 INSERT INTO parent(name) VALUES('first')",
+            ));
+            lab.append(upload("shop", Some(image), InsertMode::CreateOnly));
+            lab.append(Operation::KeepChanges { db: name("shop"), keep: true });
+        });
+        self.stage("writes in an open transaction", true, |lab| {
+            lab.append_keyed("once", sql("shop", &["INSERT INTO parent(name) VALUES(hex(randomblob(4))) RETURNING *"]));
+            lab.append(sql("shop", &["INSERT INTO child VALUES(99)"]));
+            lab.append(sql("shop", &["UPDATE parent SET name = name || '!' WHERE id = 2"]));
+            lab.append(sql("shop", &["INSERT OR ROLLBACK INTO parent(name) VALUES('first')"]));
+            let blob = BlobReference { digest: Digest::of(b"photo"), size: 5 };
+            let change = MediaChange::Upload { file_id: file_id("photo"), blob, media_type: String::new() };
+            lab.append(with_media(sql("shop", &[]), change));
+        });
+        self.stage("interactive transaction", true, |lab| {
+            let mut branch =
+                lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
+            for text in ["SELECT count(*) FROM parent", "INSERT INTO parent(name) VALUES('third')"] {
+                let stamp = StepStamp { time_ms: START_MS, seed: 7 };
+                branch
+                    .run(statement(text, vec![]), Shown::ALL, stamp, std::time::Duration::from_secs(60))
+                    .result
+                    .unwrap();
+            }
+            lab.append(Operation::Transaction(branch.into_transaction()));
+        });
+        self.stage("vacuum", true, |lab| lab.append(sql("shop", &["VACUUM"])));
+        self.stage("script with schema changes", true, |lab| {
+            let text = b"BEGIN; CREATE VIRTUAL TABLE words USING fts5(x); INSERT INTO words SELECT name FROM parent;
+                         ALTER TABLE child ADD COLUMN note DEFAULT 'none'; COMMIT; SELECT * FROM words('first');";
+            let blob = lab.blob(text);
+            lab.append(Operation::Script { db: name("shop"), text: ScriptText::Blob(blob) });
+        });
+        self.stage("replace", false, |lab| {
+            lab.append(upload("shop", None, InsertMode::Replace));
+            lab.append_keyed("once", sql("shop", &["INSERT INTO parent(name) VALUES(hex(randomblob(4))) RETURNING *"]));
+        });
+        self.stage("drop and create", false, |lab| {
+            lab.append(delete("shop"));
+            lab.append(create("shop"));
+        });
+        self.stage("account", false, |lab| {
+            let name = AccountName::new("root").unwrap();
+            let password = PasswordHash("a hash".to_owned());
+            lab.append(Operation::Access(AccessChange::CreateAccount { name, password, rights: Rights::ADMIN }));
+        });
+    }
+
+    fn stage(&mut self, name: &'static str, allows_persistent_fault: bool, append: impl FnOnce(&mut Lab)) {
+        let lab = &mut self.lab;
+        let files_before = directory_in_memory();
+        copy_directory(&lab.databases(), files_before.path());
+        lab.restart();
+        append(lab);
+        lab.append(sql("bystander", &["INSERT INTO t VALUES(1)"]));
+        let bytes = lab.log.last_mut().unwrap().command.as_mut().unwrap();
+        let author = d3b::Author {
+            identity: Identity::Operator,
+            address: None,
+            proof: d3b::access::Proof::None,
+            checked_at: Slot::ZERO,
+        };
+        *bytes = command::encode(&Command { author: Some(author), ..command::decode(bytes).unwrap() });
+        let results = lab.catch_up(100);
+        let content = settled_content(lab);
+        self.stages.push(Stage { name, allows_persistent_fault, files_before, log: lab.log.clone(), results, content });
+    }
+}
+
+fn settled_content(lab: &mut Lab) -> Vec<String> {
+    lab.engine().checkpoint().unwrap();
+    lab.engine = None;
+    content(lab)
+}
+
+/// One run of a stage with one fault.
+struct Trial<'a> {
+    stage: &'a Stage,
+    bystander: DatabaseId,
+    lab: &'a mut Lab,
+    acknowledged: Vec<Applied>,
+    /// Whether the fault hit the job of a database other than the catalogue.
+    has_hit_database: bool,
+}
+
+impl Trial<'_> {
+    /// Applies the rest of the log, one entry at a time, and makes a checkpoint. The jobs of the bystander never fail. A
+    /// persistent fault is that of one database, so it spares the catalogue.
+    fn apply(&mut self, is_persistent: bool) -> Result<(), Fatal> {
+        let engine = self.lab.engine.as_mut().unwrap();
+        fn shared<T>(is_persistent: bool, work: impl FnOnce() -> T) -> T {
+            if is_persistent { work() } else { injector::counting(work) }
+        }
+        loop {
+            let next = self.stage.log.get(engine.queued().0 as usize);
+            match next {
+                Some(entry) => _ = shared(is_persistent, || engine.queue([entry.borrow()]))?,
+                None => _ = engine.ask_for_all(engine.queued()),
+            }
+            while let Some(mut job) = shared(is_persistent, || engine.next_job())? {
+                let had_fired = injector::has_fired();
+                if job.database() == self.bystander {
+                    job.run(&self.lab.files);
+                } else {
+                    injector::counting(|| job.run(&self.lab.files));
+                }
+                self.has_hit_database |=
+                    job.database() != DatabaseId::catalogue() && injector::has_fired() && !had_fired;
+                shared(is_persistent, || engine.end_job(job))?;
+                self.acknowledged.extend(engine.publish().applied);
+            }
+            if next.is_none() || engine.queued() < next.unwrap().slot {
+                return shared(is_persistent, || engine.checkpoint()).map(drop);
+            }
+        }
+    }
+
+    /// Returns how many calls were counted, and whether the catalogue failed.
+    fn run(mut self, fault: Fault, at: u64, is_persistent: bool) -> (u64, bool) {
+        let context = format!("{}: {fault:?} at call {at}, persistent: {is_persistent}", self.stage.name);
+        self.lab.restart_from(self.stage.files_before.path());
+        injector::arm(fault, at, is_persistent);
+        let stopped = self.apply(is_persistent).err();
+        let calls = injector::disarm();
+        if let Some(fatal) = &stopped {
+            let is_catalogue = match fatal {
+                Fatal::Sqlite { database, .. } | Fatal::State { database, .. } => *database == DatabaseId::catalogue(),
+                Fatal::Io { path, .. } => *path == self.lab.databases(),
+                Fatal::Execution { .. } | Fatal::Gap { .. } => false,
+            };
+            assert!(is_catalogue && !self.has_hit_database, "{context}: the replica stops: {fatal:?}");
+            // A new process would not have the thread-local flag.
+            let _ = d3b_sqlite::vfs::take_sync_failed();
+            self.lab.restart();
+        } else {
+            let last = self.stage.results.last().unwrap();
+            assert!(self.acknowledged.contains(last), "{context}: the bystander was not served");
+        }
+        // The fault is gone. One round may only repeat the acknowledged entries.
+        for _ in 0..2 {
+            self.lab.engine().scheduler.retry_suspended(true);
+            self.apply(false).unwrap();
+        }
+        assert!(self.lab.engine().out_of_service().is_empty(), "{context}: {:?}", self.lab.engine().damaged());
+        assert_eq!(self.lab.engine().resume_after().0, self.stage.log.len() as u64, "{context}");
+        for applied in self.acknowledged.iter().filter(|applied| applied.outcome.is_some()) {
+            let expected = self.stage.results.iter().find(|expected| expected.slot == applied.slot).unwrap();
+            assert_eq!(applied.outcome, expected.outcome, "{context}: slot {}", applied.slot);
+        }
+        assert_eq!(settled_content(self.lab), self.stage.content, "{context}");
+        (calls, stopped.is_some())
+    }
+}
+
+/// Injects a fault at every `stride`-th call of every stage.
+fn inject(fault: Fault, is_persistent: bool, stride: usize) {
+    let stride = if std::env::var_os("D3B_FAULTS_ALL").is_some() { 1 } else { stride };
+    let reference = Reference::new();
+    let mut lab = Lab::in_memory(OPTIONS()).with_log_of(&reference.lab);
+    let mut points = 0;
+    let mut trials = 0;
+    let mut catalogue_failures = 0;
+    for stage in reference.stages.iter().filter(|stage| stage.allows_persistent_fault || !is_persistent) {
+        let mut run = |at| {
+            let bystander = reference.bystander;
+            let trial = Trial { stage, bystander, lab: &mut lab, acknowledged: Vec::new(), has_hit_database: false };
+            trial.run(fault, at, is_persistent)
+        };
+        let (calls, _) = run(u64::MAX);
+        assert!(calls > 0, "{}: no call was intercepted", stage.name);
+        points += calls;
+        for at in (0..calls).step_by(stride) {
+            trials += 1;
+            catalogue_failures += u64::from(run(at).1);
+        }
+    }
+    println!(
+        "{fault:?} (persistent: {is_persistent}): {points} injection points, {trials} tried, {catalogue_failures} failed the catalogue"
+    );
+}
+
+#[test]
+fn a_failed_sqlite_call_is_contained() {
+    inject(Fault::SqliteCall, false, 7);
+}
+
+#[test]
+fn a_failed_allocation_is_contained() {
+    inject(Fault::Allocation, false, 151);
+}
+
+#[test]
+fn an_io_error_is_contained() {
+    inject(Fault::Io, false, 5);
+}
+
+#[test]
+fn a_failed_write_on_a_full_disk_is_contained() {
+    inject(Fault::DiskFull, false, 5);
+}
+
+#[test]
+fn a_database_recovers_when_a_persistent_fault_ends() {
+    inject(Fault::Allocation, true, 151);
+    inject(Fault::Io, true, 5);
+    inject(Fault::DiskFull, true, 5);
+}
+
+/// Applies all queued work, with a persistent fault in the jobs of one database. Returns the results.
+fn apply_with_fault(lab: &mut Lab, victim: DatabaseId, fault: Fault) -> Vec<Applied> {
+    injector::arm(fault, 0, true);
+    let applied =
+        apply_jobs(
+            lab,
+            |job, files| {
+                if job.database() == victim { injector::counting(|| job.run(files)) } else { job.run(files) }
+            },
+        );
+    injector::disarm();
+    applied
+}
+
+fn apply_jobs(lab: &mut Lab, run: impl Fn(&mut Job, &Files)) -> Vec<Applied> {
+    let engine = lab.engine.as_mut().unwrap();
+    loop {
+        engine.queue(lab.log[engine.queued().0 as usize..].iter().map(Entry::borrow)).unwrap();
+        let Some(mut job) = engine.next_job().unwrap() else { return engine.publish().applied };
+        run(&mut job, &lab.files);
+        engine.end_job(job).unwrap();
+    }
+}
+
+#[test]
+fn a_failing_database_can_be_replaced_or_dropped_and_its_keys_stay_used() {
+    for fault in [Fault::DiskFull, Fault::Allocation] {
+        for removal in [vec![upload("busy", None, InsertMode::Replace)], vec![delete("busy"), create("busy")]] {
+            let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+            let busy = lab.id("busy");
+            lab.append_keyed("once", sql("busy", &["INSERT INTO t VALUES(1)"]));
+            removal.into_iter().for_each(|operation| lab.append(operation));
+            lab.append(sql("busy", &["CREATE TABLE t(x)"]));
+            lab.append_keyed("once", sql("busy", &["INSERT INTO t VALUES(1)"]));
+            let applied = apply_with_fault(&mut lab, busy, fault);
+            check_code(&applied[0], Code::DatabaseFenced);
+            assert_eq!(applied.last().unwrap().executed_at, Slot(5), "other replicas may have executed it");
+            assert!(lab.engine().out_of_service().is_empty());
+            assert_eq!(lab.engine().checkpoint().unwrap().0, lab.log.len() as u64);
+            assert!(!crate::database::path(&lab.databases(), busy).exists());
+            assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+        }
+    }
+}
+
+#[test]
+fn a_drop_frees_space_while_another_database_waits_for_it() {
+    let mut lab = Lab::with_tables(Options::default(), ["large", "shop"]);
+    let (large, shop) = (lab.id("large"), lab.id("shop"));
+    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
+    lab.append(sql("large", &["INSERT INTO t VALUES(1)"]));
+    lab.append(delete("large"));
+    assert_eq!(apply_with_fault(&mut lab, shop, Fault::DiskFull).len(), 2);
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(4), "the waiting write holds the durable mark");
+    assert!(!crate::database::path(&lab.databases(), large).exists());
+    lab.restart();
+    lab.catch_up(100);
+    lab.engine().checkpoint().unwrap();
+    assert!(lab.engine().out_of_service().is_empty());
+    assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+}
+
+/// A blob store with a bug.
+struct PanickingBlobs;
+
+impl Blobs for PanickingBlobs {
+    fn path(&self, _: &Digest) -> Option<PathBuf> {
+        panic!("a test asked for this panic")
+    }
+
+    fn set_aside(&self, _: &Digest) {}
+}
+
+/// A lab whose database `busy` has a write at slot 5, an entry that panics at slot 6, and a write at slot 7.
+fn with_poison_entry(possibly_applied: Slot) -> Lab {
+    let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+    lab.engine().set_possibly_applied(possibly_applied);
+    let blob = lab.blob(b"INSERT INTO t VALUES('poison')");
+    lab.append(sql("busy", &["INSERT INTO t VALUES('before')"]));
+    lab.append(Operation::Script { db: name("busy"), text: ScriptText::Blob(blob) });
+    lab.append(sql("busy", &["INSERT INTO t VALUES('after')"]));
+    lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
+    let applied = apply_jobs(&mut lab, |job, _| job.run(&PanickingBlobs));
+    assert_eq!(applied.iter().map(|applied| applied.slot.0).collect::<Vec<_>>(), [5, 8]);
+    assert_eq!(lab.engine().readers().check_served(&name("busy")).unwrap_err().code, Code::DatabaseFenced);
+    lab
+}
+
+#[test]
+fn a_poison_entry_is_not_retried_after_a_restart_and_can_be_voided() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    let failed = d3b::entry::FailedEntry { database: lab.id("busy"), slot: Slot(6), is_promised: true };
+    assert_eq!(lab.engine().failed_entries(), [failed]);
+    lab.restart();
+    assert_eq!(lab.engine().failed_entries(), [failed]);
+    // It would succeed now.
+    assert!(lab.catch_up(100).iter().all(|applied| ![6, 7].contains(&applied.slot.0)));
+    lab.engine().void(failed).unwrap();
+    check_code(&lab.finish()[0], Code::Voided);
+    assert!(lab.engine().failed_entries().is_empty() && lab.engine().out_of_service().is_empty());
+    assert_eq!(lab.value("busy", "SELECT group_concat(x) FROM t"), Value::Text("before,after".to_owned()));
+    lab.log[5].voided = true;
+    assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
+}
+
+#[test]
+fn no_promise_is_made_for_an_entry_that_may_have_been_acknowledged() {
+    let mut lab = with_poison_entry(Slot(6));
+    assert!(matches!(lab.engine().failed_entries()[..], [entry] if !entry.is_promised));
+    lab.engine().scheduler.retry_suspended(true);
+    results(&lab.finish()[0]);
+    assert!(lab.engine().out_of_service().is_empty());
+}
+
+#[test]
+fn no_promise_is_made_for_a_failure_of_the_machine() {
+    for fault in [Fault::Allocation, Fault::Io, Fault::DiskFull] {
+        let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+        let busy = lab.id("busy");
+        lab.append(sql("busy", &["INSERT INTO t VALUES(1)"]));
+        assert_eq!(apply_with_fault(&mut lab, busy, fault), []);
+        assert!(lab.engine().failed_entries().iter().all(|entry| !entry.is_promised), "{fault:?}");
+    }
+}
+
+#[test]
+fn a_copy_from_a_peer_repairs_a_database_that_keeps_failing() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    let busy = lab.id("busy");
+    let after = lab.engine().begin_repair(busy).unwrap().unwrap();
+    let copy = lab.databases().join("copy.tmp");
+    let mut peer = lab.replica(100);
+    peer.engine().readers().copy_database(busy, after, &copy, &mut |_| Ok(())).unwrap();
+    assert!(lab.engine().end_repair(busy, after, Some(&copy)).unwrap().is_some());
+    results(&lab.finish()[0]);
+    assert!(lab.engine().failed_entries().is_empty() && lab.engine().out_of_service().is_empty());
+    assert_eq!(lab.fingerprints(), peer.fingerprints());
+}
