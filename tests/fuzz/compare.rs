@@ -65,7 +65,7 @@ struct Episode<'a> {
 /// Creates a database, compares it with plain SQLite under the requests of a seed, and drops it.
 pub fn run(seed: u64, endpoints: &[String], findings: &FuzzFindings) {
     let mut random = Random::new(seed);
-    let workload = Workload(random.fork());
+    let workload = Workload::new(random.fork());
     let (name, http) = (format!("seed-{seed}"), Http::persistent(2 * ATTEMPT));
     let mut episode = Episode { name, endpoints, findings, http, random, oracle: Oracle::new(), keys: 0, disk_full: 0 };
     let ended = match episode.play(workload) {
@@ -406,10 +406,10 @@ impl Episode<'_> {
 }
 
 /// The error code of a response; empty if it succeeded.
-fn code(response: &TestResponse) -> String {
-    let problem: Option<Value> =
-        (response.status >= 400).then(|| serde_json::from_slice(&response.body).ok()).flatten();
-    problem.and_then(|problem| problem["code"].as_str().map(str::to_owned)).unwrap_or_default()
+pub fn code(response: &TestResponse) -> String {
+    let problem = serde_json::from_slice::<Value>(&response.body).ok().filter(|_| response.status >= 400);
+    let urn = problem.as_ref().and_then(|problem| problem["type"].as_str());
+    urn.and_then(|urn| urn.rsplit(':').next()).unwrap_or_default().to_owned()
 }
 
 /// Whether a response only says that the cluster is slow or unavailable. [`crate::health`] judges the cause.

@@ -9,6 +9,9 @@ use serde_json::Value;
 
 use crate::FuzzFindings;
 
+/// A log line with one of these reports a failure.
+const ALARMS: [&str; 5] = ["ERROR", "panicked", "out of service", "applying entries failed", "closed after an error"];
+
 pub struct Health {
     http: Http,
     /// The log of each replica, positioned after the lines that were checked.
@@ -41,7 +44,7 @@ impl Health {
             while let Some(line) = next_line(log) {
                 if is_about_full_disk(&line) {
                     findings.note_disk_full();
-                } else if ["ERROR", "panicked", "out of service"].iter().any(|word| line.contains(word)) {
+                } else if ALARMS.iter().any(|word| line.contains(word)) {
                     return Err(format!("replica {id} has logged: {line}"));
                 }
             }

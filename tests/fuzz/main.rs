@@ -64,7 +64,7 @@ struct FuzzCli {
     #[arg(long, value_name = "N", default_value_t = 512)]
     memory: u64,
     /// The disk size of each replica, in MiB. It needs root; 0 uses the ordinary disk
-    #[arg(long, value_name = "N", default_value_t = 128)]
+    #[arg(long, value_name = "N", default_value_t = 64)]
     disk: u64,
     /// A directory with d3bd and d3bctl [default: build them]
     #[arg(long, value_name = "DIR")]
@@ -216,6 +216,7 @@ fn run_round(
         What::Http => send_broken(Random::new(next_seed()), &databases[client], findings, &addresses),
     };
     findings.stop.store(false, Ordering::Relaxed);
+    findings.last.lock().expect("no panic while held").clear();
     thread::scope(|scope| {
         let clients: Vec<_> = (0..cli.clients as usize).map(|at| scope.spawn(move || client(at))).collect();
         scope.spawn(|| use_quietly(findings, &url));
@@ -265,11 +266,7 @@ fn send(
         shared.note_last(database, next.clone());
         let replica = generator.below(3) as usize;
         let status = match http.try_post(&url(replica, &path), None, &json!({ "sql": next })) {
-            Ok(answer) => {
-                let told: Option<Value> = serde_json::from_slice(&answer.body).ok();
-                let code = told.as_ref().and_then(|told| told["code"].as_str()).unwrap_or_default();
-                format!("{} {code}", answer.status)
-            }
+            Ok(answer) => format!("{} {}", answer.status, compare::code(&answer)),
             Err(_) => "no answer".to_owned(),
         };
         shared.count(&status);

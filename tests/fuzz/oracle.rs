@@ -58,7 +58,13 @@ impl Oracle {
         let mut copy = Oracle::new();
         Backup::new(&self.0, &mut copy.0).and_then(|backup| backup.step(-1)).expect("a copy in memory");
         for statement in script.split_terminator(';') {
-            copy.run(statement)?;
+            let is_control = ["PRAGMA", "BEGIN"].iter().any(|word| statement.trim_start().starts_with(word));
+            if copy.in_transaction() || is_control {
+                copy.run(statement)?;
+            } else {
+                // In autocommit mode, OR FAIL would commit some rows, and might fail for those instead. d3b keeps none.
+                copy.batch(&[statement.to_owned()], false)?;
+            }
         }
         copy.set_foreign_keys(true);
         *self = copy;

@@ -1,6 +1,8 @@
 //! Random schemas and requests whose outcomes plain SQLite can predict. Keys come from a small range, so that rows collide,
 //! refer to each other and become orphans.
 
+use std::collections::BTreeMap;
+
 use d3b_tests::sim::random::Random;
 
 /// The tables with foreign keys and triggers. Each has the columns `id`, `r` and `v`.
@@ -19,11 +21,19 @@ pub enum Request {
     Transaction { statements: Vec<String>, foreign_keys: bool },
 }
 
-pub struct Workload(pub Random);
+pub struct Workload {
+    random: Random,
+    /// The table that each table's foreign key references.
+    parents: BTreeMap<&'static str, &'static str>,
+}
 
 impl Workload {
+    pub fn new(random: Random) -> Workload {
+        Workload { random, parents: BTreeMap::new() }
+    }
+
     fn pick(&mut self, choices: &[&'static str]) -> &'static str {
-        choices[self.0.below(choices.len() as u64) as usize]
+        choices[self.random.below(choices.len() as u64) as usize]
     }
 
     /// Creates all tables. `ballast` fills the disk, and `wide` needs much memory in the change feed.
@@ -32,17 +42,18 @@ impl Workload {
         let columns: Vec<String> = (0..WIDE_COLUMNS).map(|at| format!("c{at} DEFAULT ''")).collect();
         statements.push(format!("CREATE TABLE wide(id INTEGER PRIMARY KEY, v DEFAULT 0, {})", columns.join(", ")));
         statements.push("CREATE TABLE ballast(id INTEGER PRIMARY KEY, bytes)".to_owned());
-        statements.extend((0..self.0.below(3)).map(|_| self.create_trigger()));
+        statements.extend((0..self.random.below(3)).map(|_| self.create_trigger()));
         Request::Batch { statements, deferred_foreign_keys: false }
     }
 
-    fn create_table(&mut self, table: &str) -> String {
+    fn create_table(&mut self, table: &'static str) -> String {
         let key = self.pick(&["INTEGER", "INTEGER", "INT", "TEXT"]);
         let reference = self.pick(&["INT", "INT", "TEXT", ""]);
         let parent = self.pick(&TABLES);
+        self.parents.insert(table, parent);
         let actions = ["NO ACTION", "NO ACTION", "NO ACTION", "CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT"];
         let (on_delete, on_update) = (self.pick(&actions), self.pick(&actions));
-        let deferred = if self.0.percent(70) { "DEFERRABLE INITIALLY DEFERRED" } else { "" };
+        let deferred = if self.random.percent(70) { "DEFERRABLE INITIALLY DEFERRED" } else { "" };
         let constraint = self.pick(&[
             "",
             "",
@@ -60,10 +71,10 @@ impl Workload {
     }
 
     fn create_trigger(&mut self) -> String {
-        let (name, table, other) = (self.0.below(4), self.pick(&TABLES), self.pick(&TABLES));
+        let (name, table, other) = (self.random.below(4), self.pick(&TABLES), self.pick(&TABLES));
         let (time, event) = (self.pick(&["BEFORE", "AFTER", "AFTER"]), self.pick(&["INSERT", "UPDATE", "DELETE"]));
         let row = if event == "DELETE" { "old" } else { "new" };
-        let body = match self.0.below(5) {
+        let body = match self.random.below(5) {
             0 => format!("INSERT OR IGNORE INTO {other} VALUES(coalesce({row}.r, 1), NULL, NULL)"),
             1 => format!("DELETE FROM {other} WHERE r = {row}.id"),
             2 => format!("UPDATE {other} SET r = {row}.id WHERE id = {}", self.key()),
@@ -77,8 +88,8 @@ impl Workload {
 
     /// A key. Some are equal to others only under some affinities.
     fn key(&mut self) -> String {
-        let key = self.0.between(1, 6);
-        match self.0.below(12) {
+        let key = self.random.between(1, 6);
+        match self.random.below(12) {
             0 => format!("'{key}'"),
             1 => format!("'0{key}'"),
             _ => key.to_string(),
@@ -86,8 +97,8 @@ impl Workload {
     }
 
     fn row(&mut self) -> String {
-        let reference = if self.0.percent(30) { "NULL".to_owned() } else { self.key() };
-        format!("({}, {reference}, {})", self.key(), self.0.below(20))
+        let reference = if self.random.percent(30) { "NULL".to_owned() } else { self.key() };
+        format!("({}, {reference}, {})", self.key(), self.random.below(20))
     }
 
     fn statement(&mut self) -> String {
@@ -95,7 +106,7 @@ impl Workload {
         let or = self.pick(&["", "", "OR IGNORE", "OR IGNORE", "OR REPLACE", "OR REPLACE", "OR FAIL", "OR ROLLBACK"]);
         let filter = format!("{} {} {}", self.pick(&["id", "id", "r"]), self.pick(&["=", "=", "<", ">"]), self.key());
         let returning = self.pick(&["", "", "", " RETURNING *"]);
-        match self.0.below(12) {
+        match self.random.below(12) {
             0..=3 => format!("INSERT {or} INTO {table} VALUES {}{returning}", self.row()),
             4 => format!("INSERT {or} INTO {table} VALUES {}, {}{returning}", self.row(), self.row()),
             5 => format!("INSERT INTO {table} VALUES {} ON CONFLICT(id) DO UPDATE SET r = excluded.r", self.row()),
@@ -108,13 +119,22 @@ impl Workload {
         }
     }
 
+    /// What deferred foreign keys are for: a child row, and then its parent.
+    fn child_then_parent(&mut self) -> [String; 2] {
+        let (child, id, key) = (self.pick(&TABLES), self.key(), self.key());
+        [
+            format!("INSERT OR REPLACE INTO {child} VALUES ({id}, {key}, NULL)"),
+            format!("INSERT OR IGNORE INTO {} VALUES ({key}, NULL, NULL)", self.parents[child]),
+        ]
+    }
+
     /// The statements of one transaction.
     fn statements(&mut self, with_savepoints: bool) -> Vec<String> {
         let (mut statements, mut depth) = (Vec::new(), 0);
-        for _ in 0..self.0.between(1, 5) {
-            match self.0.below(24) {
+        for _ in 0..self.random.between(1, 5) {
+            match self.random.below(24) {
                 0..=2 => statements.push(DEFER.to_owned()),
-                3 if self.0.percent(30) => statements.push("PRAGMA defer_foreign_keys = OFF".to_owned()),
+                3 if self.random.percent(30) => statements.push("PRAGMA defer_foreign_keys = OFF".to_owned()),
                 4..=6 if with_savepoints => {
                     depth += 1;
                     statements.push("SAVEPOINT s".to_owned());
@@ -126,19 +146,23 @@ impl Workload {
                 }
                 _ => {}
             }
-            statements.push(self.statement());
+            if self.random.percent(20) {
+                statements.extend(self.child_then_parent());
+            } else {
+                statements.push(self.statement());
+            }
         }
         statements
     }
 
     fn script(&mut self) -> String {
         let mut statements = Vec::new();
-        for _ in 0..self.0.between(1, 3) {
-            if self.0.percent(40) {
+        for _ in 0..self.random.between(1, 3) {
+            if self.random.percent(40) {
                 // Without foreign keys, writes leave orphans.
                 statements.push(format!("PRAGMA foreign_keys = {}", self.pick(&["OFF", "OFF", "OFF", "ON"])));
             }
-            if self.0.percent(40) {
+            if self.random.percent(40) {
                 statements.push(self.statement());
                 continue;
             }
@@ -151,23 +175,23 @@ impl Workload {
 
     fn schema_change(&mut self) -> Vec<String> {
         let table = self.pick(&TABLES);
-        match self.0.below(5) {
+        match self.random.below(5) {
             0 => vec![format!("DROP TABLE {table}"), self.create_table(table)],
             1 => vec![format!("CREATE INDEX IF NOT EXISTS {table}_r ON {table}(r)")],
-            2 => vec![format!("DROP TRIGGER IF EXISTS trigger{}", self.0.below(4))],
+            2 => vec![format!("DROP TRIGGER IF EXISTS trigger{}", self.random.below(4))],
             _ => vec![self.create_trigger()],
         }
     }
 
     /// A statement that needs much disk space or memory, or frees it.
     fn heavy_statement(&mut self) -> String {
-        match self.0.below(8) {
-            0..=2 => format!("INSERT INTO ballast(bytes) VALUES(zeroblob({}))", 64_000 << self.0.below(9)),
+        match self.random.below(8) {
+            0..=2 => format!("INSERT INTO ballast(bytes) VALUES(zeroblob({}))", 64_000 << self.random.below(9)),
             3 | 4 => "DELETE FROM ballast".to_owned(),
             5 => format!(
                 "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) \
                  INSERT OR IGNORE INTO wide(id) SELECT i FROM n",
-                10 << self.0.below(11)
+                10 << self.random.below(11)
             ),
             6 => "UPDATE wide SET v = v + 1".to_owned(),
             _ => "DELETE FROM wide".to_owned(),
@@ -175,13 +199,17 @@ impl Workload {
     }
 
     pub fn request(&mut self) -> Request {
-        match self.0.below(100) {
+        match self.random.below(100) {
             0..=1 => Request::Query(self.heavy_statement()),
-            2..=3 => Request::Batch { statements: self.schema_change(), deferred_foreign_keys: self.0.percent(30) },
+            2..=3 => {
+                Request::Batch { statements: self.schema_change(), deferred_foreign_keys: self.random.percent(30) }
+            }
             4..=23 => Request::Query(self.statement()),
-            24..=58 => Request::Batch { statements: self.statements(false), deferred_foreign_keys: self.0.percent(25) },
+            24..=58 => {
+                Request::Batch { statements: self.statements(false), deferred_foreign_keys: self.random.percent(25) }
+            }
             59..=78 => Request::Script(self.script()),
-            _ => Request::Transaction { statements: self.statements(true), foreign_keys: self.0.percent(80) },
+            _ => Request::Transaction { statements: self.statements(true), foreign_keys: self.random.percent(80) },
         }
     }
 }
