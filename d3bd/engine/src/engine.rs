@@ -199,7 +199,7 @@ impl Engine {
         let (databases, all) = self.readers.progress().take_asked();
         databases.into_iter().for_each(|id| self.scheduler.hurry(id));
         self.scheduler.ask_for_all(all);
-        self.advance_handovers()?;
+        self.router.advance_handovers(&mut self.scheduler).map_err(failed(self.queued))?;
         // The catalogue comes first, but not twice in a row.
         if std::mem::take(&mut self.router.was_last)
             && let Some(job) = self.scheduler.next_job()
@@ -229,12 +229,7 @@ impl Engine {
         if self.scheduler.failures.poisoned.values().any(|promise| !promise.is_durable) {
             self.store_mark(self.durable)?;
         }
-        self.advance_handovers()
-    }
-
-    fn advance_handovers(&mut self) -> Result<(), Fatal> {
-        let Router { handovers, catalogue, .. } = &mut self.router;
-        handovers.advance(catalogue, &mut self.scheduler).map_err(failed(self.queued))
+        self.router.advance_handovers(&mut self.scheduler).map_err(failed(self.queued))
     }
 
     /// Notes that the job on a database takes long. Stale reads and checkpoints do not wait for it.
@@ -438,8 +433,12 @@ impl Engine {
             self.has_chores = count > 0;
             return Ok(());
         }
-        for id in self.dropped_after_mark().map_err(failed(slot))? {
-            self.remove_files(id);
+        // A suspended database holds the durable mark back, and may be waiting for the space of one that was dropped after it.
+        // If recovery replays the entries of that one, it rejects them, and nothing depends on those.
+        if self.load().suspended > 0 {
+            for id in self.router.retired_after(slot, self.queued, &self.scheduler).map_err(failed(slot))? {
+                self.remove_files(id);
+            }
         }
         dropped.retain(|id| self.remove_files(*id));
         self.has_chores = count == REMOVED_PER_CHECKPOINT || dropped.len() < count;
@@ -456,19 +455,6 @@ impl Engine {
         let catalogue = &self.router.catalogue;
         let forget = || dropped.iter().try_for_each(|id| catalogue::forget(catalogue, *id));
         catalogue.write_locally(forget).map_err(failed(slot))
-    }
-
-    /// While a suspended database holds the durable mark back: the databases that were completely dropped or replaced after the
-    /// mark. It may be waiting for their space. If recovery replays their entries, it rejects them, and nothing depends on those.
-    fn dropped_after_mark(&self) -> rusqlite::Result<Vec<DatabaseId>> {
-        if self.load().suspended == 0 {
-            return Ok(Vec::new());
-        }
-        let first_change = self.scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
-        let upto = first_change.map_or(self.queued, Slot::previous);
-        let ended = catalogue::ended_between(&self.router.catalogue, self.durable, upto)?.into_iter();
-        let finished = ended.filter(|(_, name)| !self.router.handovers.concern(name));
-        Ok(finished.map(|(id, _)| id).filter(|id| database::path(&self.directory, *id).exists()).collect())
     }
 
     /// Deletes the files of a database that no longer exists. Returns false if that must be retried later.

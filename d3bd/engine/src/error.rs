@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use d3b::{BlobReference, DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::{is_damage, is_full, sqlite_error};
-use d3b_sqlite::vfs;
 use rusqlite::{ErrorCode, ffi};
 
 /// The replica must stop, because its catalogue has failed or its log cannot be applied. A failure of any other database only
@@ -124,7 +123,15 @@ pub(crate) enum FailureKind {
     Unexpected,
 }
 
+/// How many consecutive failures are retried without a pause.
+const IMMEDIATE_RETRIES: u32 = 2;
+
 impl FailureKind {
+    /// Whether the failure with this number, counted from 1, is retried without a pause.
+    pub fn is_retried_at_once(self, attempt: u32) -> bool {
+        attempt <= IMMEDIATE_RETRIES && !matches!(self, FailureKind::DiskFull | FailureKind::Corruption)
+    }
+
     fn of(error: &rusqlite::Error) -> FailureKind {
         if let rusqlite::Error::ToSqlConversionFailure(cause) = error
             && cause.is::<io::Error>()
@@ -166,16 +173,6 @@ impl From<rusqlite::Error> for ApplyError {
 }
 
 impl ApplyError {
-    /// SQLite reports `EIO` from a read as corruption. If a read has failed on this thread, returns that error instead, because
-    /// a retry may succeed.
-    pub fn unless_read_failed(self) -> ApplyError {
-        if self.kind() == FailureKind::Corruption && vfs::take_read_failed() {
-            let cause = ffi::Error::new(ffi::SQLITE_IOERR_READ);
-            return rusqlite::Error::SqliteFailure(cause, Some("the disk failed to read a page".to_owned())).into();
-        }
-        self
-    }
-
     pub fn kind(&self) -> FailureKind {
         match self {
             ApplyError::Database(DatabaseError::Failed(error)) | ApplyError::Install(InstallError::Sqlite(error)) => {

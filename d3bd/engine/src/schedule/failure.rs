@@ -15,26 +15,8 @@ use d3b::entry::FailedEntry;
 use d3b::{DatabaseId, Slot};
 use d3b_sqlite::room::RoomRetry;
 
-use super::job::Job;
-use crate::error::{ApplyError, FailureKind};
-
-/// How many consecutive failures are retried without a pause.
-const IMMEDIATE_RETRIES: u32 = 2;
-
-/// Why a job ended early.
-#[derive(Debug)]
-pub(crate) struct JobFailure {
-    pub error: ApplyError,
-    /// The entry that was being executed or committed on its own, if any.
-    pub entry: Option<Slot>,
-}
-
-impl JobFailure {
-    /// Whether the failure with this number, counted from 1, is retried without a pause.
-    pub fn is_retried_at_once(kind: FailureKind, attempt: u32) -> bool {
-        attempt <= IMMEDIATE_RETRIES && !matches!(kind, FailureKind::DiskFull | FailureKind::Corruption)
-    }
-}
+use super::job::{Job, JobFailure};
+use crate::error::FailureKind;
 
 /// The consecutive failures of one database.
 #[derive(Debug)]
@@ -95,12 +77,12 @@ pub(crate) struct Failures {
 
 impl Failures {
     /// Records a failure of the database with the file `path`.
-    pub fn record(&mut self, id: DatabaseId, failure: &JobFailure, path: PathBuf) -> &FailureHistory {
+    pub(super) fn record(&mut self, id: DatabaseId, failure: &JobFailure, path: PathBuf) -> &FailureHistory {
         let kind = failure.error.kind();
         let last = self.by_database.remove(&id);
         let attempts = last.as_ref().map_or(1, |last| last.attempts.saturating_add(1));
         let is_repeated = last.as_ref().is_some_and(|last| last.entry == failure.entry && last.kind == kind);
-        let is_persistent = !JobFailure::is_retried_at_once(kind, attempts);
+        let is_persistent = !kind.is_retried_at_once(attempts);
         let backoff = is_persistent.then(|| RoomRetry::after(last.and_then(|last| last.backoff), path));
         let problem = failure.error.to_string();
         let history = FailureHistory { kind, problem, attempts, entry: failure.entry, is_repeated, backoff };

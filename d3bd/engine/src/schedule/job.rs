@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use d3b::entry::Applied;
 use d3b::{Answer, BlobReference, DatabaseId, Operation, Slot};
 use d3b_sqlite::time_slice::TimeSlice;
-use d3b_sqlite::vfs;
+use d3b_sqlite::{limits, vfs};
+use rusqlite::ffi;
 
-use super::failure::JobFailure;
 use super::record::Backlog;
 use crate::Blobs;
 use crate::catalogue::change::CatalogueWork;
@@ -63,6 +63,14 @@ pub struct Job {
     /// The entry that is being executed.
     executing: Option<Slot>,
     pub(super) failure: Option<JobFailure>,
+}
+
+/// Why a job ended early.
+#[derive(Debug)]
+pub(super) struct JobFailure {
+    pub error: ApplyError,
+    /// The entry that was being executed or committed on its own, if any.
+    pub entry: Option<Slot>,
 }
 
 /// What a job does after its last entry.
@@ -130,14 +138,7 @@ impl Job {
     ///
     /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
-        let _ = vfs::take_read_failed();
-        // Unwind safety: the rollback below closes the connection and resets all state that a job changes.
-        let done = catch_unwind(AssertUnwindSafe(|| self.try_run(blobs))).unwrap_or_else(|panic| {
-            let message = panic.downcast_ref::<String>().map(String::as_str);
-            let message = message.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            Err(ApplyError::Internal(format!("panic: {message}")))
-        });
-        let done = done.map_err(ApplyError::unless_read_failed);
+        let done = contain(|| self.try_run(blobs));
         let kind = done.as_ref().err().map(ApplyError::kind);
         // The flag is thread-local, and must not be left for the next job.
         self.has_failed_sync = vfs::take_sync_failed() || kind == Some(FailureKind::Sync);
@@ -337,14 +338,15 @@ impl Job {
     fn step_task(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
         let queued = &mut self.backlog.entries[0];
         let mut task = queued.task.take().expect("the caller has checked this");
-        let progress = catch_unwind(AssertUnwindSafe(|| {
+        let progress = contain(|| {
             if queued.voided && !database::path(&self.directory, self.id).exists() {
-                return Err(InstallError::Unusable(format!("slot {}, which created it, was voided", queued.slot)));
+                let problem = format!("slot {}, which created it, was voided", queued.slot);
+                return Err(ApplyError::Install(InstallError::Unusable(problem)));
             }
-            task.run(&self.directory, &self.readers.watermarks, self.id, queued.entry(), blobs)
-        }));
+            let watermarks = &self.readers.watermarks;
+            task.run(&self.directory, watermarks, self.id, queued.entry(), blobs).map_err(ApplyError::Install)
+        });
         let task = queued.task.insert(task);
-        let progress = progress.unwrap_or_else(|_| Err(InstallError::Unusable("its file task panicked".to_owned())));
         match progress {
             Ok(TaskProgress::Finished) => {}
             Ok(TaskProgress::NeedsBlob(blob)) => {
@@ -357,14 +359,12 @@ impl Job {
             }
             Err(error) if matches!(task.kind, TaskKind::Drop(_)) => {
                 // A drop may be the way out of the failure, so it must not depend on the dropped file.
-                let error = ApplyError::Install(error).unless_read_failed();
-                if JobFailure::is_retried_at_once(error.kind(), self.failures + 1) {
+                if error.kind().is_retried_at_once(self.failures + 1) {
                     return Err(error);
                 }
                 tracing::warn!(name = %task.name, %error, "idempotency keys of a dropped database are lost on this replica");
             }
             Err(error) => {
-                let error = ApplyError::Install(error).unless_read_failed();
                 if let ApplyError::Install(InstallError::Rejected(rejection)) = &error {
                     // The upload passed its check, so this replica cannot know how it ends on the others.
                     task.result.outcome = Some(Err(fenced_rejection(&rejection.detail)));
@@ -399,6 +399,29 @@ impl Job {
             if self.results.pop_if(|last| last.slot == entry.slot).is_some() {
                 entry.effect = None;
             }
+        }
+    }
+}
+
+/// Runs part of a job, and turns a panic into an error. The caller must discard the connections that `work` has used.
+///
+/// Failures of this machine can look like something else: rusqlite panics if SQLite runs out of memory while it converts a
+/// value, and SQLite reports `EIO` from a read as corruption. They are restored here, because a retry may succeed.
+fn contain<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
+    let local = |code, text: &str| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text.to_owned())).into();
+    let _ = vfs::take_read_failed();
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(Err(error)) if error.kind() == FailureKind::Corruption && vfs::take_read_failed() => {
+            Err(local(ffi::SQLITE_IOERR_READ, "the disk failed to read a page"))
+        }
+        Ok(result) => result,
+        Err(_) if limits::take_failure() == Some(limits::Failure::System) => {
+            Err(local(ffi::SQLITE_NOMEM, "out of memory"))
+        }
+        Err(panic) => {
+            let message = panic.downcast_ref::<String>().map(String::as_str);
+            let message = message.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+            Err(ApplyError::Internal(format!("panic: {message}")))
         }
     }
 }

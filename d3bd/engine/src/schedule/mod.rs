@@ -34,8 +34,8 @@ use crate::error::{ApplyError, DatabaseError, FailureKind, Fatal};
 use crate::planted::{self, Planted};
 use crate::reader::Readers;
 use crate::reader::progress::Overview;
-use failure::{Failures, JobFailure, Promise};
-use job::{Ending, Job};
+use failure::{Failures, Promise};
+use job::{Ending, Job, JobFailure};
 use record::{DatabaseRecord, QueuedEntry, RecordState};
 
 /// About how much memory the entries of all records may take, in bytes. Then the engine takes no more entries.
@@ -352,7 +352,7 @@ impl Scheduler {
         let kind = failure.error.kind();
         if id == DatabaseId::catalogue() {
             let is_own_file = matches!(failure.error, ApplyError::Database(_)) && kind != FailureKind::Unexpected;
-            if job.has_failed_sync || is_own_file && !JobFailure::is_retried_at_once(kind, job.failures + 1) {
+            if job.has_failed_sync || is_own_file && !kind.is_retried_at_once(job.failures + 1) {
                 return Err(failure.error.into_fatal(failure.entry.unwrap_or_default(), id));
             }
         } else if kind == FailureKind::Corruption {

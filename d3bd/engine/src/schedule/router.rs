@@ -17,7 +17,7 @@ use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, Lifetime};
-use crate::database::Database;
+use crate::database::{self, Database};
 use crate::planted::{self, Planted};
 
 /// How many resolved names are cached. When there are more, all are dropped.
@@ -133,6 +133,19 @@ impl Router {
         self.revoked.changed = work.revoked.changed;
         scheduler.readers.forget_names();
         task.into_iter().for_each(|task| self.handovers.queue(task, scheduler));
+    }
+
+    /// See [`Handovers::advance`].
+    pub fn advance_handovers(&mut self, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
+        self.handovers.advance(&self.catalogue, scheduler)
+    }
+
+    /// The databases that were replaced or dropped after a slot, and whose files still exist although no task needs them.
+    pub fn retired_after(&self, slot: Slot, queued: Slot, scheduler: &Scheduler) -> rusqlite::Result<Vec<DatabaseId>> {
+        let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
+        let ended = catalogue::ended_between(&self.catalogue, slot, first_change.map_or(queued, Slot::previous))?;
+        let retired = ended.into_iter().filter(|(_, name)| !self.handovers.concern(name)).map(|(id, _)| id);
+        Ok(retired.filter(|id| database::path(&scheduler.directory, *id).exists()).collect())
     }
 
     /// The database that had a name at a slot.
