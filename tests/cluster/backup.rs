@@ -353,6 +353,7 @@ fn what_is_damaged_everywhere_keeps_no_other_database_out() {
             let lost = if number == 0 { (root - 1) * 4096..root * 4096 } else { 0..bytes.len() };
             bytes[lost].fill(0xa5);
             std::fs::write(&file, bytes).expect("the file can be written");
+            d3b_tests::replica::reseal(&file);
         }
     }
     cluster.start_all();

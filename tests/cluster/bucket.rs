@@ -239,6 +239,7 @@ fn damage_table(cluster: &mut Cluster) {
     let mut bytes = fs::read(&file).expect("the file");
     bytes[(root - 1) * 4096..root * 4096].fill(0xa5);
     fs::write(&file, bytes).expect("the file can be written");
+    d3b_tests::replica::reseal(&file);
     cluster.replica_mut(1).start_ready();
 }
 
@@ -273,10 +274,9 @@ fn diverge_first_replica(cluster: &mut Cluster) {
     cluster.create_with("db", "t(x)");
     cluster.replica(1).run("db", "INSERT INTO t VALUES('right')");
     cluster.assert_same_everywhere();
-    let file = cluster.replica(1).database_file(&cluster.replica(1).databases()[0].id);
+    let database = cluster.replica(1).databases().remove(0).id;
     cluster.ids().into_iter().for_each(|id| cluster.replica_mut(id).stop());
-    let connection = rusqlite::Connection::open(file).expect("a database");
-    assert_eq!(connection.execute("UPDATE t SET x = 'wrong'", []), Ok(1));
+    assert_eq!(cluster.replica(1).edit_database(&database, "UPDATE t SET x = 'wrong'"), 1);
 }
 
 fn start_with_first_leading(cluster: &mut Cluster) {

@@ -50,9 +50,7 @@ fn a_reader_serves_clients_and_the_voters_go_on_without_it() {
     // It finds wrong data by itself, and takes the copy of a voter.
     let shop: DatabaseInfo = reader.get("/v1/db/shop").expect(200).json();
     cluster.replica_mut(id).stop();
-    let file = rusqlite::Connection::open(cluster.replica(id).database_file(&shop.id)).expect("a database");
-    assert_eq!(file.execute("DELETE FROM t WHERE rowid = 1", []), Ok(1));
-    drop(file);
+    assert_eq!(cluster.replica(id).edit_database(&shop.id, "DELETE FROM t WHERE rowid = 1"), 1);
     cluster.replica_mut(id).start_ready();
     wait_until("the database is repaired", || cluster.replica(id).said().contains("was repaired with the copy"));
     assert_eq!(cluster.replica(id).value("shop", "SELECT count(*) FROM t"), 62);

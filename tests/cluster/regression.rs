@@ -117,6 +117,7 @@ fn an_old_catalogue_that_the_log_does_not_reach_is_rebuilt() {
     cluster.replica_mut(1).kill();
     fs::write(&catalogue, old).expect("the catalogue is writable");
     fs::remove_file(wal(&catalogue)).expect("the WAL exists");
+    d3b_tests::replica::reseal(&catalogue);
     cluster.replica_mut(1).start_ready();
     wait_healed(&cluster, "its catalogue has lost committed entries");
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use d3b::api::LogEntryInfo;
 use d3b::{Code, Digest};
 use d3b_tests::cluster::d3bd;
+use d3b_tests::replica::reseal;
 use d3b_tests::sample::Noise;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use serde_json::{Value, json};
@@ -47,19 +48,23 @@ fn shop_file(cluster: &Cluster, id: u32) -> PathBuf {
     let file = cluster.replica(id).database_file(&info.id);
     let connection = rusqlite::Connection::open(&file).expect("a database");
     connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).expect("no other process has it open");
+    drop(connection);
+    reseal(&file);
     file
 }
 
 /// Changes a row of the catalogue of a replica that is down. Nothing later corrects it.
 fn spoil_catalogue(cluster: &Cluster, id: u32) {
-    let file = cluster.replica(id).database_file(&d3b::DatabaseId::catalogue().to_string());
-    let connection = rusqlite::Connection::open(file).expect("a database");
-    assert_eq!(connection.execute("UPDATE tables SET owner = 'eve'", []), Ok(1));
+    let catalogue = d3b::DatabaseId::catalogue().to_string();
+    assert_eq!(cluster.replica(id).edit_database(&catalogue, "UPDATE tables SET owner = 'eve'"), 1);
 }
 
 fn set_counter(cluster: &Cluster, id: u32, n: u32) {
-    let connection = rusqlite::Connection::open(shop_file(cluster, id)).expect("a database");
+    let file = shop_file(cluster, id);
+    let connection = rusqlite::Connection::open(&file).expect("a database");
     assert_eq!(connection.execute("UPDATE counter SET n = ?", [n]), Ok(1));
+    drop(connection);
+    reseal(&file);
 }
 
 fn replace(file: &PathBuf, old: &[u8], new: &[u8]) {
@@ -67,6 +72,7 @@ fn replace(file: &PathBuf, old: &[u8], new: &[u8]) {
     let at = bytes.windows(old.len()).position(|window| window == old).expect("the file contains it");
     bytes[at..at + new.len()].copy_from_slice(new);
     std::fs::write(file, bytes).expect("the file can be written");
+    reseal(file);
 }
 
 #[track_caller]
@@ -132,7 +138,8 @@ fn damage_that_a_read_meets_does_not_wait_for_the_round_of_the_scrubber() {
     let mut bytes = std::fs::read(&file).expect("a file of the replica");
     let page = bytes.windows(8).rposition(|window| window == b"precious").expect("the row") / 4096 * 4096;
     bytes[page] ^= 0xff;
-    std::fs::write(file, bytes).expect("the file can be written");
+    std::fs::write(&file, bytes).expect("the file can be written");
+    reseal(&file);
     cluster.replica_mut(odd).start_ready();
     assert_eq!(cluster.replica(odd).value("shop", "SELECT n FROM counter"), 10, "another replica answers");
     wait_repaired(&cluster, odd);

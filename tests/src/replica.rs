@@ -314,6 +314,14 @@ impl TestReplica {
         self.data_dir.join("databases").join(format!("{id}.sqlite3"))
     }
 
+    /// Edits a database and updates its checksums, as if a bug had written wrong data. The replica must be down.
+    pub fn edit_database(&self, id: &str, sql: &str) -> usize {
+        let file = self.database_file(id);
+        let changed = Connection::open(&file).and_then(|connection| connection.execute(sql, [])).expect("a database");
+        reseal(&file);
+        changed
+    }
+
     /// The file of a blob, whether it exists or not.
     pub fn blob(&self, digest: &Digest) -> PathBuf {
         let name = digest.to_string();
@@ -337,4 +345,9 @@ fn list(directory: &Path, files: &mut Vec<PathBuf>) {
             files.push(path);
         }
     }
+}
+
+/// Makes the checksums of a closed SQLite file match its edited content, so that only the other checks can find the edit.
+pub fn reseal(file: &Path) {
+    d3b_engine::checksum::seal_unverified(file).expect("a file of the replica");
 }

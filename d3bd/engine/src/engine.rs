@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use d3b::entry::{ChosenEntry, FailedEntry};
 use d3b::{BlobReference, DatabaseId, Slot, command};
-use d3b_sqlite::connection;
 use d3b_sqlite::error::is_full;
+use d3b_sqlite::{checksum, connection};
 use rusqlite::ffi;
 
 use crate::catalogue::{self, install};
@@ -535,6 +535,16 @@ impl Engine {
         Ok(())
     }
 
+    /// The databases in service in which any connection has found a checksum mismatch since the last call, with the problem.
+    #[must_use]
+    pub fn take_corrupt(&self) -> Vec<(DatabaseId, String)> {
+        let served = |found: checksum::Corruption| {
+            let id = found.path.file_name()?.to_str()?.strip_suffix(".sqlite3")?.parse().ok()?;
+            (!self.damaged().contains_key(&id)).then_some((id, found.problem))
+        };
+        checksum::take_corrupt(&self.directory).into_iter().filter_map(served).collect()
+    }
+
     /// Stops serving a damaged database, and stores that.
     ///
     /// # Errors
@@ -620,7 +630,7 @@ impl Engine {
         if let (Some(copy), Some(state)) = (copy, state) {
             let path = database::path(&self.directory, id);
             let installed = install::remove(&path)
-                .and_then(|()| std::fs::rename(copy, &path))
+                .and_then(|()| checksum::rename(copy, &path))
                 .and_then(|()| files::sync_directory(&self.directory));
             if let Err(error) = installed {
                 self.set_damaged(id, format!("its repaired file could not be installed: {error}"))?;

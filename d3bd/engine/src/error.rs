@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use d3b::{BlobReference, DatabaseId, Rejection, Slot};
-use d3b_sqlite::error::{is_damage, is_full, sqlite_error};
+use d3b_sqlite::error::{describe, is_damage, is_full, sqlite_error};
 use rusqlite::{ErrorCode, ffi};
 
 /// The replica must stop, because its catalogue has failed or its log cannot be applied. A failure of any other database only
@@ -73,7 +73,7 @@ pub(crate) enum DatabaseError {
 
 impl From<rusqlite::Error> for DatabaseError {
     fn from(error: rusqlite::Error) -> DatabaseError {
-        if is_damage(&error) { DatabaseError::Damaged(error.to_string()) } else { DatabaseError::Failed(error) }
+        if is_damage(&error) { DatabaseError::Damaged(describe(&error)) } else { DatabaseError::Failed(error) }
     }
 }
 

@@ -70,7 +70,7 @@ impl Temporary {
 impl Drop for Temporary {
     fn drop(&mut self) {
         // A file that cannot be removed now is removed at the next start.
-        for suffix in ["", "-journal", "-wal", "-shm"] {
+        for suffix in ["", "-journal", "-wal", "-shm", "-sums"] {
             let mut path = self.0.clone().into_os_string();
             path.push(suffix);
             let _ = std::fs::remove_file(path);

@@ -64,6 +64,16 @@ pub(crate) fn hash_file(mut file: &std::fs::File, pace: &mut dyn FnMut(u64) -> i
     }
 }
 
+/// Like [`hash_file`] for a closed copy of a database. Verifies each page, so that corruption does not get a valid digest.
+pub(crate) fn hash_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result<()>) -> io::Result<Hasher> {
+    let mut hasher = Hasher::new();
+    d3b_engine::checksum::VerifiedFile::open(path)?.read_all(&mut |bytes| {
+        hasher.update(bytes);
+        pace(bytes.len() as u64)
+    })?;
+    Ok(hasher)
+}
+
 /// Removes a file durably, if it exists.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     if_exists(std::fs::remove_file(path))?.and(path.parent()).map_or(Ok(()), sync_directory)

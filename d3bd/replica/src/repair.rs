@@ -11,7 +11,7 @@ use bytes::Bytes;
 use d3b::{BlobReference, DatabaseId, Digest, ReplicaId, Slot};
 use d3b_driver::{Event, RepairFailure};
 use d3b_engine::release::reindex_file;
-use d3b_engine::{Fingerprint, Readers, SnapshotError};
+use d3b_engine::{Fingerprint, Readers, SnapshotError, checksum};
 use http_body_util::{BodyExt as _, Empty, StreamBody};
 use hyper::body::Frame;
 use hyper::header::HOST;
@@ -94,7 +94,7 @@ impl Copier {
             Ok(())
         };
         match self.readers.copy_database(id, after, &to.0, &mut pace) {
-            Ok(()) => match self.blobs.import(&to.0, &mut pace) {
+            Ok(()) => match self.blobs.import_database(&to.0, &mut pace) {
                 Ok((reference, _kept)) => CopyAnswer::Blob(reference),
                 Err(error) => CopyAnswer::Failed(error.to_string()),
             },
@@ -137,7 +137,7 @@ impl Repairer {
         fetched?;
         if let (None, Some(copy)) = (repaired, unused) {
             // If this fails, the next start removes the file.
-            let _ = blocking(move || std::fs::remove_file(copy)).await;
+            let _ = blocking(move || checksum::discard(&copy)).await;
         }
         let (slot, Fingerprint(chain)) = repaired.ok_or_else(|| other("the copy came too late".to_owned()))?;
         tracing::info!(%database, %after, "a database was repaired with the copy of another replica");
@@ -163,10 +163,15 @@ impl Repairer {
         let (blobs, copy) = (self.blobs.clone(), self.directory.join(format!("{database}.copy.tmp")));
         let place = copy.clone();
         // The giver may have another release of SQLite.
-        let take =
-            move || io::Result::Ok(blobs.take_out(&reference.digest, &place)? && reindex_file(&place).map(|()| true)?);
+        let take = move || {
+            if !blobs.take_out(&reference.digest, &place)? {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            checksum::seal(&place, &place, &reference.digest)?;
+            reindex_file(&place)
+        };
         match blocking(take).await {
-            Ok(Ok(true)) => Ok(copy),
+            Ok(Ok(())) => Ok(copy),
             moved => Err(RepairFailure::Other(format!("the copy cannot be used: {moved:?}"))),
         }
     }

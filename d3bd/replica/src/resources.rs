@@ -5,8 +5,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// About how much memory an open connection to a small database takes, in bytes.
 const CONNECTION_BYTES: u64 = 100 << 10;
 
-/// The files of a connection: the database and its write-ahead log.
-const CONNECTION_FILES: u64 = 2;
+/// The files of a connection: the database, its write-ahead log and, at most once per database, its checksums.
+const CONNECTION_FILES: u64 = 3;
 
 /// How many files are left for peers, blobs and temporary data, unless the process may open only few.
 const OTHER_FILES: u64 = 4_096;
@@ -43,8 +43,8 @@ mod tests {
     #[test]
     fn memory_and_files_bound_the_connections() {
         assert_eq!(connections_max(200 << 20, 65_536), 1_024);
-        assert_eq!(connections_max(200 << 20, 6_000), 750);
+        assert_eq!(connections_max(200 << 20, 6_000), 500);
         assert_eq!(connections_max(0, 1_024), 64);
-        assert_eq!([1_024, 20_000, 65_536].map(|files| clients_max(200 << 20, files)), [256, 11_808, 57_344]);
+        assert_eq!([1_024, 20_000, 65_536].map(|files| clients_max(200 << 20, files)), [256, 9_760, 55_296]);
     }
 }

@@ -1,6 +1,7 @@
 //! Opens connections to database files, with the settings that SQL must find the same on every replica.
 
 use std::ffi::CStr;
+use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags};
 
+use crate::checksum::VerifiedFile;
 use crate::guard::Guard;
 use crate::limits::{READ_VALUE_BYTES_MAX, SQL_BYTES_MAX};
 use crate::{functions, missing, room, vfs};
@@ -26,6 +28,19 @@ pub const BUSY_MAX: Duration = Duration::from_secs(5);
 
 /// The offsets in the first page that say whether a database is in WAL mode: 2 if it is, otherwise 1.
 pub const WAL_MARKS: Range<usize> = 18..20;
+
+/// Switches a closed database to WAL mode, without a sync.
+///
+/// # Errors
+/// The first page is corrupt, or cannot be read or written.
+pub fn set_wal_mode(path: &Path) -> io::Result<()> {
+    let file = VerifiedFile::open(path)?;
+    let mut page = vec![0; file.page_bytes()];
+    file.read_pages(&mut page, 0)?;
+    page[WAL_MARKS].fill(2);
+    file.write_page(&page, 0)?;
+    file.flush()
+}
 
 /// Opens the only connection that writes to a database, in WAL mode.
 ///

@@ -28,7 +28,19 @@ impl From<rusqlite::Error> for OperationError {
 
 /// Whether an error says that a database's file is damaged.
 pub fn is_damage(error: &rusqlite::Error) -> bool {
-    sqlite_error(error).is_some_and(|error| matches!(error.code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
+    is_checksum_mismatch(error)
+        || sqlite_error(error)
+            .is_some_and(|error| matches!(error.code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
+}
+
+/// Whether the VFS has found corruption, see [`crate::checksum`]. Unlike other corruption, this is always local to one replica.
+pub fn is_checksum_mismatch(error: &rusqlite::Error) -> bool {
+    sqlite_error(error).is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_DATA)
+}
+
+/// The text of an error. SQLite itself calls a checksum mismatch a "disk I/O error".
+pub fn describe(error: &rusqlite::Error) -> String {
+    if is_checksum_mismatch(error) { "checksum mismatch".to_owned() } else { error.to_string() }
 }
 
 /// Whether an error says that the disk has no room. The engine has made outcomes of the other errors with this code.

@@ -8,11 +8,13 @@
 //!   [`reservation`] bounds the rows that reads copy out of SQLite.
 //! * [`commit_check`] checks whether COMMIT would succeed, without committing. [`full_text`] protects full-text index tables.
 //! * [`missing`] and [`indexes`] handle files that other programs and other builds of SQLite have made.
+//! * [`checksum`] detects corruption in every page that is read from disk.
 //! * [`wal_index`] makes it cheaper to open a database again.
 //!
 //! `include/d3b_sqlite.h` is compiled into the bundled SQLite, and calls this crate.
 
 pub mod arguments;
+pub mod checksum;
 pub mod commit_check;
 pub mod connection;
 pub mod error;

@@ -11,6 +11,8 @@
 //! temporary file would exceed its limit, which this VFS enforces. The first is a failure of this replica. The others
 //! are outcomes, the same on every replica. So the VFS remembers which one it was.
 //!
+//! **Checksums.** Every page that is read from a database file or its WAL is verified, see [`crate::checksum`].
+//!
 //! **Locks.** An open database belongs to this process alone, by SQLite's VFS `unix-excl`. Then locks are numbers in
 //! memory, and so is the index of the write-ahead log ([`crate::wal_index`]). Other processes find the database locked. If
 //! one of them was faster, the default VFS is used, by which processes share a database. All connections to a database use
@@ -23,11 +25,14 @@ use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::marker::PhantomData;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rusqlite::ffi;
 
+use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
 use crate::wal_index::{self, Connected, FileIdentity};
 use crate::{has_low_limits, limits, room};
 
@@ -144,9 +149,9 @@ pub fn register() {
             let mut vfs = *original;
             vfs.zName = VFS.as_ptr();
             vfs.pNext = std::ptr::null_mut();
-            let own = usize::try_from(vfs.szOsFile).expect("a size").next_multiple_of(align_of::<Connected>());
+            let own = usize::try_from(vfs.szOsFile).expect("a size").next_multiple_of(align_of::<FileState>());
             CONNECTED_AT.set(own).expect("this is the only place that sets it, and runs once");
-            vfs.szOsFile = c_int::try_from(own + size_of::<Connected>()).expect("a small size");
+            vfs.szOsFile = c_int::try_from(own + size_of::<FileState>()).expect("a small size");
             vfs.xOpen = Some(open);
             vfs.xCurrentTime = Some(current_time);
             vfs.xCurrentTimeInt64 = Some(current_time_int64);
@@ -186,6 +191,23 @@ struct Methods {
     temporary: bool,
 }
 
+/// What this VFS stores after SQLite's own part of an open file.
+struct FileState {
+    connected: Connected,
+    role: Role,
+}
+
+/// A connection's database file and WAL share one verifier.
+enum Role {
+    Database(Rc<Verifier>),
+    Wal(Rc<Verifier>),
+    /// Journals, temporary files and blobs.
+    Unverified,
+}
+
+/// The index of the write lock among the locks of a WAL.
+const WAL_WRITE_LOCK: c_int = 0;
+
 /// The flags with which SQLite opens files for sorting, or for the rows of subqueries.
 const TEMPORARY: c_int = ffi::SQLITE_OPEN_TEMP_DB | ffi::SQLITE_OPEN_TRANSIENT_DB | ffi::SQLITE_OPEN_TEMP_JOURNAL;
 
@@ -218,6 +240,7 @@ unsafe fn watched(original: *const ffi::sqlite3_io_methods, temporary: bool) -> 
     copy.xSync = Some(sync);
     copy.xFileControl = Some(file_control);
     copy.xShmMap = Some(index_map);
+    copy.xShmLock = Some(index_lock);
     copy.xShmUnmap = Some(index_unmap);
     let methods: *const Methods = Box::leak(Box::new(Methods { watched: copy, original, temporary }));
     known.push(methods as usize);
@@ -249,13 +272,52 @@ unsafe extern "C" fn open(
         if code == ffi::SQLITE_OK && !(*file).pMethods.is_null() {
             (*file).pMethods = watched((*file).pMethods, flags & TEMPORARY != 0);
             let yields = flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !is_catalogue(name);
-            connected(file).write(Connected::new(database, name, yields));
+            state(file).write(FileState { connected: Connected::new(database, name, yields), role: Role::Unverified });
+            match find_role(name, flags, database) {
+                Ok(role) => (*state(file)).role = role,
+                Err(code) => {
+                    close(file);
+                    (*file).pMethods = std::ptr::null();
+                    return note_full(code);
+                }
+            }
             if flags & ffi::SQLITE_OPEN_READONLY != 0 && !out_flags.is_null() {
                 *out_flags = *out_flags & !ffi::SQLITE_OPEN_READWRITE | ffi::SQLITE_OPEN_READONLY;
             }
         }
         code
     }
+}
+
+/// Opens the checksums of a file that was just opened. `database` is set for a database that may change.
+///
+/// # Safety
+/// The name and the flags must be those of `xOpen`.
+unsafe fn find_role(name: ffi::sqlite3_filename, flags: c_int, database: Option<FileIdentity>) -> Result<Role, c_int> {
+    if flags & ffi::SQLITE_OPEN_WAL != 0 {
+        // SAFETY: this is the name of a WAL, whose database was opened by `open`.
+        return Ok(match unsafe { role(ffi::sqlite3_database_file_object(name)) } {
+            Role::Database(verifier) => Role::Wal(Rc::clone(verifier)),
+            _ => Role::Unverified,
+        });
+    }
+    if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
+        return Ok(Role::Unverified);
+    }
+    // SAFETY: a main database has a name.
+    let (path, is_immutable) = unsafe { (path(name), ffi::sqlite3_uri_boolean(name, c"immutable".as_ptr(), 0) != 0) };
+    let checksums = if is_immutable {
+        Checksums::open_if_present(path)?
+    } else {
+        let mut used = used();
+        // Without an identity, the file was deleted just now.
+        let used = database.and_then(|identity| used.get_mut(&identity)).ok_or(ffi::SQLITE_CANTOPEN)?;
+        if used.checksums.is_none() {
+            used.checksums = Some(Checksums::open(path, flags & ffi::SQLITE_OPEN_CREATE != 0)?);
+        }
+        used.checksums.clone()
+    };
+    Ok(checksums.map_or(Role::Unverified, |checksums| Role::Database(Rc::new(Verifier::new(checksums)))))
 }
 
 /// Opens a database for this process alone, or together with the other processes that use it. `original` opens the file by
@@ -273,7 +335,7 @@ unsafe fn open_database(
     unsafe {
         // Held until it is known how this process uses the database.
         let mut used = used();
-        let known = identity(name).and_then(|identity| used.get(&identity)).map(|(own, _)| *own);
+        let known = identity(name).and_then(|identity| used.get(&identity)).map(|used| used.is_own);
         let mut own = known != Some(false);
         let mut code = ffi::SQLITE_BUSY;
         if own {
@@ -291,7 +353,9 @@ unsafe fn open_database(
         }
         let database = if code == ffi::SQLITE_OK { identity(name) } else { None };
         if let Some(identity) = database {
-            used.entry(identity).or_insert((own, 0)).1 += 1;
+            used.entry(identity)
+                .or_insert(OpenDatabase { is_own: own, connections: 0, checksums: None })
+                .connections += 1;
         }
         (code, database)
     }
@@ -315,14 +379,27 @@ unsafe fn is_ours(file: *mut ffi::sqlite3_file) -> bool {
 /// The name must be valid.
 unsafe fn identity(name: ffi::sqlite3_filename) -> Option<FileIdentity> {
     // SAFETY: the caller guarantees this.
-    let path = OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes());
-    std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+    std::fs::metadata(unsafe { path(name) }).ok().map(|file| (file.dev(), file.ino()))
 }
 
-/// The databases that this process has open: whether each is its own, and by how many connections.
-static USED: LazyLock<Mutex<HashMap<FileIdentity, (bool, usize)>>> = LazyLock::new(Mutex::default);
+/// # Safety
+/// The name must be valid for `'n`.
+unsafe fn path<'n>(name: ffi::sqlite3_filename) -> &'n Path {
+    // SAFETY: the caller guarantees this.
+    Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()))
+}
 
-fn used() -> MutexGuard<'static, HashMap<FileIdentity, (bool, usize)>> {
+struct OpenDatabase {
+    /// Whether other processes are locked out.
+    is_own: bool,
+    connections: usize,
+    checksums: Option<Arc<Checksums>>,
+}
+
+/// The databases that this process has open.
+static USED: LazyLock<Mutex<HashMap<FileIdentity, OpenDatabase>>> = LazyLock::new(Mutex::default);
+
+fn used() -> MutexGuard<'static, HashMap<FileIdentity, OpenDatabase>> {
     // Each change is a single call, so a panic leaves nothing half done.
     USED.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -330,12 +407,14 @@ fn used() -> MutexGuard<'static, HashMap<FileIdentity, (bool, usize)>> {
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the file was opened by `open`.
     let (close, database) = unsafe { (original(file).xClose, (*connected(file)).database) };
+    // SAFETY: as above. SQLite never drops the state.
+    unsafe { (*state(file)).role = Role::Unverified };
     // SAFETY: as above.
     let close = || close.map_or(ffi::SQLITE_OK, |close| unsafe { close(file) });
     let Some(identity) = database else { return close() };
     let mut used = used();
     let code = close();
-    if let Some((_, connections)) = used.get_mut(&identity) {
+    if let Some(OpenDatabase { connections, .. }) = used.get_mut(&identity) {
         *connections -= 1;
         if *connections == 0 {
             used.remove(&identity);
@@ -352,9 +431,30 @@ unsafe fn original(file: *mut ffi::sqlite3_file) -> ffi::sqlite3_io_methods {
 }
 
 /// What this VFS knows about an open file.
-fn connected(file: *mut ffi::sqlite3_file) -> *mut Connected {
+fn state(file: *mut ffi::sqlite3_file) -> *mut FileState {
     let at = CONNECTED_AT.get().expect("a file is open, so the VFS is registered");
     file.wrapping_byte_add(*at).cast()
+}
+
+fn connected(file: *mut ffi::sqlite3_file) -> *mut Connected {
+    state(file).wrapping_byte_add(std::mem::offset_of!(FileState, connected)).cast()
+}
+
+/// # Safety
+/// The file must have been opened by [`open`], and stay open for `'f`.
+unsafe fn role<'f>(file: *mut ffi::sqlite3_file) -> &'f Role {
+    // SAFETY: the caller guarantees this.
+    unsafe { &(*state(file)).role }
+}
+
+unsafe extern "C" fn index_lock(file: *mut ffi::sqlite3_file, first: c_int, count: c_int, flags: c_int) -> c_int {
+    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    unsafe {
+        if let (WAL_WRITE_LOCK, Role::Database(verifier)) = (first, role(file)) {
+            verifier.write_lock_changes(flags & ffi::SQLITE_SHM_UNLOCK != 0);
+        }
+        original(file).xShmLock.map_or(ffi::SQLITE_IOERR_SHMLOCK, |lock| lock(file, first, count, flags))
+    }
 }
 
 unsafe extern "C" fn index_map(
@@ -374,6 +474,9 @@ unsafe extern "C" fn index_map(
         mapped.map_or_else(
             |code| code,
             |memory| {
+                if let (0, Role::Database(verifier)) = (region, role(file)) {
+                    verifier.set_index(memory.cast());
+                }
                 *out = memory;
                 ffi::SQLITE_OK
             },
@@ -396,6 +499,9 @@ unsafe fn map(file: *mut ffi::sqlite3_file, region: c_int, bytes: c_int, extend:
 unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_int) -> c_int {
     // SAFETY: the file was opened by `open`.
     unsafe {
+        if let Role::Database(verifier) = role(file) {
+            verifier.set_index(std::ptr::null_mut());
+        }
         let unmap = || original(file).xShmUnmap.map_or(ffi::SQLITE_OK, |unmap| unmap(file, deletes_log));
         (*connected(file)).unmap(deletes_log != 0, &|extend| map(file, 0, wal_index::REGION_BYTES, extend), unmap)
     }
@@ -442,8 +548,17 @@ fn note_read(code: c_int) -> c_int {
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length: c_int, offset: i64) -> c_int {
-    // SAFETY: SQLite's own arguments for a file that `open` has opened.
-    note_read(unsafe { original(file).xRead.map_or(ffi::SQLITE_IOERR_READ, |read| read(file, to, length, offset)) })
+    // SAFETY: SQLite passes a buffer of this length, for a file that `open` has opened.
+    unsafe {
+        let Some(original) = original(file).xRead else { return ffi::SQLITE_IOERR_READ };
+        let read = |to: &mut [u8], at: u64| original(file, to.as_mut_ptr().cast(), to.len() as c_int, at.cast_signed());
+        let buffer = || std::slice::from_raw_parts_mut(to.cast::<u8>(), length.unsigned_abs() as usize);
+        note_read(match role(file) {
+            Role::Database(verifier) => verifier.read_database(buffer(), offset.unsigned_abs(), &read),
+            Role::Wal(verifier) => verifier.read_wal(buffer(), offset.unsigned_abs(), &read),
+            Role::Unverified => original(file, to, length, offset),
+        })
+    }
 }
 
 unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, offset: i64) -> c_int {
@@ -463,7 +578,16 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
     }
     // SAFETY: SQLite's own arguments for a file that `open` has opened.
     unsafe {
-        original(file).xWrite.map_or(ffi::SQLITE_IOERR_WRITE, |write| note_full(write(file, from, length, offset)))
+        let mut code = original(file).xWrite.map_or(ffi::SQLITE_IOERR_WRITE, |write| write(file, from, length, offset));
+        let bytes = || std::slice::from_raw_parts(from.cast::<u8>(), length.unsigned_abs() as usize);
+        match role(file) {
+            Role::Database(verifier) if code == ffi::SQLITE_OK => {
+                code = verifier.wrote_database(bytes(), offset.unsigned_abs())
+            }
+            Role::Wal(verifier) => verifier.wrote_wal(bytes(), offset.unsigned_abs(), code == ffi::SQLITE_OK),
+            _ => {}
+        }
+        note_full(code)
     }
 }
 
@@ -473,7 +597,19 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int 
         return ffi::SQLITE_IOERR_TRUNCATE;
     }
     // SAFETY: SQLite's own arguments for a file that `open` has opened.
-    unsafe { original(file).xTruncate.map_or(ffi::SQLITE_IOERR_TRUNCATE, |truncate| note_full(truncate(file, size))) }
+    unsafe {
+        let truncate = || original(file).xTruncate.map_or(ffi::SQLITE_IOERR_TRUNCATE, |truncate| truncate(file, size));
+        let Role::Database(verifier) = role(file) else { return note_full(truncate()) };
+        let mut old_size = 0;
+        let code = original(file).xFileSize.map_or(ffi::SQLITE_IOERR_FSTAT, |get| get(file, &raw mut old_size));
+        let forget = || verifier.truncated_database(size.unsigned_abs(), old_size.unsigned_abs());
+        note_full(and_then(and_then(code, truncate), forget))
+    }
+}
+
+/// Runs `next` if `code` is a success.
+fn and_then(code: c_int, next: impl FnOnce() -> c_int) -> c_int {
+    if code == ffi::SQLITE_OK { next() } else { code }
 }
 
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
@@ -483,7 +619,14 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
         return ffi::SQLITE_IOERR_FSYNC;
     }
     // SAFETY: SQLite's own arguments for a file that `open` has opened.
-    let code = unsafe { original(file).xSync.map_or(ffi::SQLITE_IOERR_FSYNC, |sync| sync(file, flags)) };
+    let code = unsafe {
+        let sync = || original(file).xSync.map_or(ffi::SQLITE_IOERR_FSYNC, |sync| sync(file, flags));
+        match role(file) {
+            Role::Database(verifier) => and_then(sync(), || verifier.synced_database()),
+            Role::Wal(verifier) => verifier.sync_wal(sync),
+            Role::Unverified => sync(),
+        }
+    };
     if code != ffi::SQLITE_OK {
         SYNC_FAILED.set(true);
     }
@@ -493,9 +636,14 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
 unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int, argument: *mut c_void) -> c_int {
     // SAFETY: SQLite's own arguments for a file that `open` has opened.
     unsafe {
-        original(file)
-            .xFileControl
-            .map_or(ffi::SQLITE_NOTFOUND, |control| note_full(control(file, operation, argument)))
+        match (operation, role(file)) {
+            (FILE_CONTROL_STATUS, Role::Database(verifier)) => verifier.status(),
+            // SQLite sends this at the end of a commit without a WAL, even if it does not sync.
+            (ffi::SQLITE_FCNTL_SYNC, Role::Database(verifier)) => note_full(verifier.flush()),
+            _ => original(file)
+                .xFileControl
+                .map_or(ffi::SQLITE_NOTFOUND, |control| note_full(control(file, operation, argument))),
+        }
     }
 }
 

@@ -28,10 +28,10 @@ const PART: usize = 32;
 /// Places in the first region, which begins with SQLite's `WalIndexHdr` (twice) and `WalCkptInfo`: the size of a page, the
 /// number of frames in the log, that of pages in the database, the checksum of the last frame, and the salts of the log.
 const PAGE: usize = 3;
-const FRAMES: usize = 4;
+pub(crate) const FRAMES: usize = 4;
 const PAGES: usize = 5;
 const CHECKSUM: usize = 6;
-const SALTS: usize = 8;
+pub(crate) const SALTS: usize = 8;
 /// How many frames of the log are in the database already. Zero is always right.
 const BACKFILLED: usize = 24;
 
@@ -39,8 +39,8 @@ const BACKFILLED: usize = 24;
 const FRAMES_MAX: u32 = 4_096 - 136 / 4;
 
 /// The sizes of the headers of a log and of a frame in it.
-const LOG_HEADER: u64 = 32;
-const FRAME_HEADER: u64 = 24;
+pub(crate) const LOG_HEADER: u64 = 32;
+pub(crate) const FRAME_HEADER: u64 = 24;
 
 /// The device and the inode of a database file.
 pub type FileIdentity = (u64, u64);
@@ -377,6 +377,7 @@ mod tests {
         // A copy has no index yet.
         let copy = path.with_file_name("copy");
         std::fs::copy(&path, &copy).unwrap();
+        std::fs::copy(crate::checksum::path(&path), crate::checksum::path(&copy)).unwrap();
         std::fs::copy(path.with_file_name("db-wal"), path.with_file_name("copy-wal")).unwrap();
         assert_eq!(sum(&open(&copy)), 400 * 401 / 2);
     }

@@ -16,6 +16,7 @@ use d3b::{
     StatementResult, Transaction, ValueRef,
 };
 use d3b_engine::branch::StepStamp;
+use d3b_engine::checksum;
 use d3b_engine::reader::{CancelToken, Demand};
 use d3b_engine::scrub::{ScrubPace, Scrubbed};
 use d3b_engine::{ApplyResult, Blobs, Engine, Fatal, Options, Readers, SnapshotError, SnapshotSource};
@@ -152,6 +153,7 @@ impl Machine for Real {
         let place = self.directory.join("copy.tmp");
         let copy = copy.map(|copy| {
             std::fs::copy(copy.path().join("copy"), &place).expect("a file in memory");
+            std::fs::copy(checksum::path(&copy.path().join("copy")), checksum::path(&place)).expect("a file in memory");
             &*place
         });
         let repaired = self.engine.get_mut().end_repair(database, after, copy).map_err(|fatal| fatal.to_string())?;

@@ -4,8 +4,7 @@
 //! either missing, or as the entry left it, perhaps with later entries applied to it.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Seek as _};
-use std::os::unix::fs::FileExt as _;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Sender, channel};
@@ -13,7 +12,7 @@ use std::sync::mpsc::{Sender, channel};
 use d3b::{BlobReference, DatabaseId, Digest, Hasher, Slot};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
-use d3b_sqlite::{connection, indexes};
+use d3b_sqlite::{checksum, connection, indexes};
 use rusqlite::{Connection, params};
 
 use crate::catalogue;
@@ -22,9 +21,6 @@ use crate::database::files::sync_directory;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, changes, requests};
 use crate::error::InstallError;
-
-/// How many bytes of a file are hashed at a time.
-const PIECE_BYTES: usize = 1 << 20;
 
 /// After how many bytes a copy is synced. One long sync at the end would delay the syncs of the log.
 const SYNC_BYTES: u64 = 8 << 20;
@@ -181,7 +177,7 @@ fn install(
     }
     File::open(&building)
         .and_then(|file| file.sync_all())
-        .and_then(|()| fs::rename(&building, &path))
+        .and_then(|()| checksum::rename(&building, &path))
         .map_err(io(&path))?;
     sync_directory(directory).map_err(io(directory))
 }
@@ -191,7 +187,7 @@ pub(crate) fn clean(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.to_string_lossy();
-        if [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm"].iter().any(|end| name.ends_with(end)) {
+        if [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm", ".tmp-sums"].iter().any(|end| name.ends_with(end)) {
             // The thread that deletes files may have been faster.
             allow_missing(fs::remove_file(&path))?;
         }
@@ -204,7 +200,9 @@ pub(crate) fn clean(directory: &Path) -> io::Result<()> {
 ///
 /// They only get other names, and are deleted later. Deleting the files of a thousand databases takes seconds.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    for (suffix, aside) in [("", "old.tmp"), ("-journal", "journal.tmp"), ("-wal", "wal.tmp"), ("-shm", "shm.tmp")] {
+    for (suffix, aside) in
+        [("", "old.tmp"), ("-journal", "journal.tmp"), ("-wal", "wal.tmp"), ("-shm", "shm.tmp"), ("-sums", "sums.tmp")]
+    {
         let mut name = path.as_os_str().to_owned();
         name.push(suffix);
         let aside = path.with_extension(aside);
@@ -249,26 +247,18 @@ fn first_fingerprint(image: Option<BlobReference>) -> Fingerprint {
 ///
 /// The copy is compared with the digest, so that damage on one disk cannot change the outcome of an entry.
 fn copy((blob, from): (BlobReference, &Path), to: &Path) -> Result<(), InstallError> {
-    let copy = || -> io::Result<Digest> {
+    let copy = || {
         let mut source = File::open(from)?;
-        let mut target = File::options().read(true).write(true).create_new(true).open(to)?;
+        let mut target = File::create_new(to)?;
         while io::copy(&mut source.by_ref().take(SYNC_BYTES), &mut target)? == SYNC_BYTES {
             target.sync_data()?;
         }
-        target.rewind()?;
-        let (mut hasher, mut piece) = (Hasher::new(), vec![0; PIECE_BYTES]);
-        loop {
-            match target.read(&mut piece)? {
-                0 => return Ok(hasher.finish()),
-                length => hasher.update(&piece[..length]),
-            }
-        }
+        checksum::seal(to, to, &blob.digest)
     };
-    match copy() {
-        Ok(digest) if digest == blob.digest => Ok(()),
-        Ok(_) => Err(InstallError::Damaged(blob)),
-        Err(error) => Err(InstallError::Io(to.to_owned(), error)),
-    }
+    copy().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => InstallError::Damaged(blob),
+        _ => InstallError::Io(to.to_owned(), error),
+    })
 }
 
 /// Writes to the copy of an uploaded file. It is rejected if that fails because of its content: damage that the check
@@ -286,7 +276,8 @@ fn write(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) ->
     let (connection, guard) = connection::open_unfinished(path)?;
     guard.set(Mode::Internal);
     connection.execute_batch("BEGIN IMMEDIATE")?;
-    work(&connection)?;
+    let written = work(&connection);
+    checksum::check(&connection).and(written)?;
     connection.execute_batch("COMMIT")?;
     connection.close().map_err(|(_, error)| InstallError::Sqlite(error))?;
     let log = log_path(path);
@@ -294,9 +285,5 @@ fn write(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) ->
         let error = io::Error::other("the write-ahead log of an uploaded file could not be folded into it");
         return Err(InstallError::Io(log, error));
     }
-    File::options()
-        .write(true)
-        .open(path)
-        .and_then(|file| file.write_all_at(&[2, 2], connection::WAL_MARKS.start as u64))
-        .map_err(|error| InstallError::Io(path.to_owned(), error))
+    connection::set_wal_mode(path).map_err(|error| InstallError::Io(path.to_owned(), error))
 }

@@ -246,6 +246,8 @@ fn advance(database: &mut Database, slot: Slot, code: &str, change: &str) -> rus
         schema = if database.id == DatabaseId::catalogue() { None } else { Some(database.schema_text()?) };
         database.reload_schema()?;
     }
+    // Every outcome passes here, so none can depend on a read error that SQLite has ignored or disguised.
+    d3b_sqlite::checksum::check(&database.connection)?;
     let previous = database.state.fingerprint;
     let fingerprint = database.recorder.finish(previous, slot, code, change, schema.as_deref());
     assert!(database.state.slot < slot, "a database at slot {} applies the entry {slot}", database.state.slot);

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use d3b::api::ByteSize;
 use d3b::{Answer, Code, DatabaseId, Operation, Rejection, StatementResult};
-use d3b_sqlite::connection;
 use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::rejection::rejection;
+use d3b_sqlite::{checksum, connection};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::limits::Limit;
 
@@ -59,6 +59,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     let result = StatementResult { counters: entry.counters, ..StatementResult::default() };
     let conclusion = apply::conclude(&mut copy, entry, Ok(Answer::Results(vec![result])), "")?;
     copy.commit()?;
+    checksum::check(&database.connection)?;
     if Backup::new(&copy.connection, &mut database.connection)?.step(-1)? != StepResult::Done {
         return Err(rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY), None).into());
     }
@@ -128,6 +129,6 @@ struct CompactFile(PathBuf);
 
 impl Drop for CompactFile {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
+        checksum::discard(&self.0);
     }
 }

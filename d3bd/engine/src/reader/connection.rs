@@ -6,8 +6,8 @@ use d3b::{DatabaseId, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::{Guard, Mode};
 use d3b_sqlite::limits::{self, Limited};
-use d3b_sqlite::missing;
 use d3b_sqlite::prepare::{Admission, OWN, prepare_single};
+use d3b_sqlite::{checksum, missing};
 use rusqlite::limits::Limit;
 use rusqlite::{CachedStatement, Connection, Statement, ffi};
 
@@ -53,6 +53,11 @@ impl ReadConnection {
     pub fn connection(&self) -> &Connection {
         self.guard.set(Mode::Internal);
         &self.connection
+    }
+
+    /// See [`checksum::check`].
+    pub fn check(&self) -> rusqlite::Result<()> {
+        checksum::check(&self.connection)
     }
 
     /// Prepares a statement of d3b's own, or takes it from the cache.
@@ -128,7 +133,7 @@ impl ReadConnection {
         self.guard.set_frozen(false);
         self.connection.progress_handler(0, None::<fn() -> bool>).ok()?;
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before).ok()?;
-        self.connection.is_autocommit().then(|| result.ok())
+        (self.connection.is_autocommit() && self.check().is_ok()).then(|| result.ok())
     }
 
     /// Runs a read in one transaction, so that it sees the database as of one moment.

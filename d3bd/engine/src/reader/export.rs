@@ -1,11 +1,10 @@
 //! Copies databases for users.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use d3b::{Code, Rejection};
+use d3b_sqlite::checksum::VerifiedFile;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::text::quoted_name;
 use d3b_sqlite::{functions, indexes, vfs};
@@ -85,36 +84,33 @@ fn strip(copy: &Connection) -> rusqlite::Result<()> {
 /// The header of the file has the number of the first trunk page, and the count of free pages. A trunk page has the
 /// number of the next trunk page, the count of its leaves, and their numbers.
 fn erase_free_pages(path: &Path) -> io::Result<()> {
-    let file = File::options().read(true).write(true).open(path)?;
+    let file = VerifiedFile::open(path)?;
     let number = |bytes: &[u8], at: usize| -> io::Result<u64> {
         let bytes = bytes.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
         Ok(u32::from_be_bytes(bytes.ok_or(io::ErrorKind::InvalidData)?).into())
     };
-    let mut header = [0; 100];
-    file.read_exact_at(&mut header, 0)?;
-    let page_size = match u16::from_be_bytes([header[16], header[17]]) {
-        1 => 65_536,
-        size => usize::from(size),
-    };
+    let page_size = file.page_bytes();
+    let mut header = vec![0; page_size];
+    file.read_pages(&mut header, 0)?;
     let place =
         |page: u64| Ok::<u64, io::Error>(page.checked_sub(1).ok_or(io::ErrorKind::InvalidData)? * page_size as u64);
     let (mut next, mut left) = (number(&header, 32)?, number(&header, 36)?);
     let (mut trunk, zeros) = (vec![0; page_size], vec![0; page_size]);
     while next != 0 && left > 0 {
         let at = place(next)?;
-        file.read_exact_at(&mut trunk, at)?;
+        file.read_pages(&mut trunk, at)?;
         let leaves = number(&trunk, 4)?;
         let mut end = 8;
         for _ in 0..leaves {
-            file.write_all_at(&zeros, place(number(&trunk, end)?)?)?;
+            file.write_page(&zeros, place(number(&trunk, end)?)?)?;
             end += 4;
         }
         trunk[end..].fill(0);
-        file.write_all_at(&trunk, at)?;
+        file.write_page(&trunk, at)?;
         next = number(&trunk, 0)?;
         left = left.saturating_sub(1 + leaves);
     }
-    Ok(())
+    file.flush()
 }
 
 fn unwritten_file(error: &io::Error) -> Rejection {

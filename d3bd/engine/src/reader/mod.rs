@@ -415,7 +415,8 @@ impl Readers {
             }
         };
         let mut lease = self.shared.pool.take(id, deadline).inspect_err(note)?;
-        let result = match read(lease.connection()) {
+        let result = read(lease.connection());
+        let result = match lease.connection().check().map_err(OperationError::Failed).and(result) {
             Ok(value) => Ok(value),
             Err(OperationError::Rejected(rejection)) => Err(rejection),
             // The lease closes the connection.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Rejection};
-use d3b_sqlite::error::sqlite_error;
+use d3b_sqlite::error::{describe, is_damage, sqlite_error};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
 
@@ -243,7 +243,7 @@ impl Drop for Lease<'_> {
 /// The answer to a client whose read failed on this replica.
 pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
     let code = match sqlite_error(error).map(|error| error.code) {
-        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => return fenced_rejection(&error.to_string()),
+        _ if is_damage(error) => return fenced_rejection(&describe(error)),
         Some(ErrorCode::DiskFull) => Code::DiskFull,
         Some(ErrorCode::DatabaseBusy) => Code::Overloaded,
         Some(ErrorCode::OperationInterrupted) => return timed_out(),

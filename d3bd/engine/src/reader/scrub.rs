@@ -10,9 +10,9 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use d3b::{DatabaseId, Slot};
-use d3b_sqlite::error::{is_damage, sqlite_error};
-use d3b_sqlite::missing;
+use d3b_sqlite::error::{describe, is_damage, sqlite_error};
 use d3b_sqlite::text::quoted_name;
+use d3b_sqlite::{checksum, missing};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};
 use xxhash_rust::xxh3::Xxh3;
@@ -116,6 +116,10 @@ impl PinnedSnapshot {
                 }
                 found => complained.set(found),
             }
+            // The check does not read free pages, but a backup does.
+            if connection.query_row("PRAGMA freelist_count", [], |row| row.get::<_, u32>(0))? > 0 {
+                checksum::read_all_pages(connection)?;
+            }
             Ok(match digest(connection, &mut |bytes| pace.read(bytes))? {
                 Some(digest) => Scrubbed::Sound { slot, chain, digest },
                 None => Scrubbed::Unread("reading was ended".to_owned()),
@@ -124,7 +128,7 @@ impl PinnedSnapshot {
         let scrubbed = read().unwrap_or_else(|error| {
             let interrupted = sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::OperationInterrupted);
             if is_damage(&error) && !interrupted {
-                Scrubbed::Broken { slot, problem: error.to_string() }
+                Scrubbed::Broken { slot, problem: describe(&error) }
             } else {
                 Scrubbed::Unread(error.to_string())
             }

@@ -14,7 +14,6 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ use d3b::{DatabaseId, DatabaseName, Slot};
 use d3b_sqlite::error::is_damage;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
-use d3b_sqlite::{connection, vfs};
+use d3b_sqlite::{checksum, connection, vfs};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 
@@ -356,7 +355,7 @@ impl FileCopy<'_> {
         vfs::register();
         // The file stays open to the end, because closing it would release SQLite's locks on it.
         let file = File::options().read(true).write(true).create_new(true).open(self.to)?;
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut target = Connection::open_with_flags_and_vfs(self.to, flags, vfs::VFS)?;
         // An incomplete copy is never read, so it needs no journal. This function syncs it.
         target.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-2048")?;
@@ -368,13 +367,14 @@ impl FileCopy<'_> {
             target.execute_batch(&format!("PRAGMA schema_version={version}"))?;
         }
         let damage = find_damage(&target)?;
+        checksum::check(&target)?;
         if let Some(damage) = damage.clone().filter(|_| !self.accepts_damaged) {
             return Err(CopyError::Database(DatabaseError::Damaged(damage)));
         }
         finish(&target)?;
         target.close().map_err(|(_, error)| error)?;
         // Otherwise its first writer would have to wait for all readers, to convert it.
-        file.write_all_at(&[2, 2], connection::WAL_MARKS.start as u64)?;
+        connection::set_wal_mode(self.to)?;
         file.sync_all()?;
         if log_path(self.to).exists() {
             return Err(io::Error::other("the copy has a write-ahead log beside it").into());

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b::entry::ChosenEntry;
 use d3b::{DatabaseId, DatabaseName, Slot, command};
-use d3b_sqlite::connection;
 use d3b_sqlite::guard::Mode;
+use d3b_sqlite::{checksum, connection};
 
 use super::Scheduler;
 use super::record::QueuedEntry;
@@ -219,7 +219,7 @@ impl Replay {
         connection.close().map_err(|(_, error)| error)?;
         File::open(&copy)?.sync_all()?;
         let finished = copy.with_extension(FINISHED);
-        fs::rename(&copy, &finished)?;
+        checksum::rename(&copy, &finished)?;
         self.scratch.ancestors().take(2).try_for_each(sync_directory)?;
         Ok(finished)
     }
@@ -248,8 +248,13 @@ pub(crate) fn recover(directory: &Path) -> io::Result<()> {
             let file = file?;
             let original = directory.join(file.file_name()).with_extension("sqlite3");
             if file.path().extension().is_some_and(|extension| extension == FINISHED) && !original.exists() {
-                install::remove(&original)?;
-                fs::rename(file.path(), &original)?;
+                if checksum::path(&file.path()).exists() {
+                    install::remove(&original)?;
+                    checksum::rename(&file.path(), &original)?;
+                } else {
+                    // Its checksums are already in place.
+                    fs::rename(file.path(), &original)?;
+                }
                 sync_directory(directory)?;
             }
         }

@@ -36,7 +36,7 @@ fn eventful(lab: &mut Lab) {
 pub(super) fn content(lab: &Lab) -> Vec<String> {
     let mut all = Vec::new();
     for file in lab.file_names() {
-        let connection = rusqlite::Connection::open(lab.databases().join(&file)).unwrap();
+        let connection = open_file(lab.databases().join(&file));
         let mut tables: Vec<String> = connection
             .prepare("SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name")
             .unwrap()
@@ -163,7 +163,7 @@ fn databases_may_be_ahead_of_the_catalogue_and_behind_it() {
                 let entry = entry.unwrap();
                 fs::copy(entry.path(), mixed.join(entry.file_name())).unwrap();
             }
-            for suffix in ["", "-wal", "-shm"] {
+            for suffix in ["", "-wal", "-shm", "-sums"] {
                 let file = format!("{catalogue}{suffix}");
                 let _ = fs::remove_file(mixed.join(&file));
                 if other.join(&file).exists() {

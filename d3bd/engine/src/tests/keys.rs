@@ -11,7 +11,7 @@ const ROW: &[&str] = &["INSERT INTO t DEFAULT VALUES"];
 /// How many keys the database of an operation stores.
 fn keys_kept(lab: &Lab, applied: &Applied) -> i64 {
     let path = crate::database::path(&lab.databases(), applied.database.unwrap());
-    let connection = rusqlite::Connection::open(path).unwrap();
+    let connection = open_file(path);
     connection.query_row("SELECT count(*) FROM sqlite_d3b_requests", [], |row| row.get(0)).unwrap()
 }
 

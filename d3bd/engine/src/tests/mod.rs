@@ -4,6 +4,7 @@ mod alter_column;
 mod catalogue;
 mod changes;
 mod check;
+mod checksums;
 mod commit;
 mod crash;
 mod damaged;
@@ -396,11 +397,17 @@ impl Lab {
         let mut names: Vec<String> = fs::read_dir(self.databases())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-            .filter(|name| !["-wal", "-shm", ".tmp"].iter().any(|end| name.ends_with(end)))
+            .filter(|name| !["-wal", "-shm", "-sums", ".tmp"].iter().any(|end| name.ends_with(end)))
             .collect();
         names.sort();
         names
     }
+}
+
+/// Opens a file of the engine. A plain connection would not update its checksums.
+pub(crate) fn open_file(path: impl AsRef<Path>) -> rusqlite::Connection {
+    d3b_sqlite::vfs::register();
+    rusqlite::Connection::open_with_flags_and_vfs(path, Default::default(), d3b_sqlite::vfs::VFS).unwrap()
 }
 
 /// A directory on a file system in memory, if the machine has one. On a disk, many tests would spend most of their time

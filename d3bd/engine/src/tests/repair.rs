@@ -7,7 +7,7 @@ use super::*;
 fn spoil_index(lab: &mut Lab) {
     let (_, path) = shop_path(lab);
     lab.engine = None;
-    let connection = rusqlite::Connection::open(&path).unwrap();
+    let connection = open_file(&path);
     connection
         .execute_batch(
             "PRAGMA writable_schema = ON;

@@ -205,7 +205,7 @@ fn a_restore_survives_a_crash() {
         crashed.engine = None;
         for index in &keep {
             let file: &String = &installed[*index];
-            for suffix in ["", "-wal"] {
+            for suffix in ["", "-wal", "-sums"] {
                 let name = format!("{file}{suffix}");
                 if whole.databases().join(&name).exists() {
                     fs::copy(whole.databases().join(&name), crashed.databases().join(&name)).unwrap();

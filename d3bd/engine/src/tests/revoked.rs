@@ -202,7 +202,7 @@ fn entries_that_are_applied_again_are_judged_as_before() {
     let (fingerprints, shop) = (lab.fingerprints(), applied[0].database.unwrap());
 
     lab.engine = None;
-    for end in ["", "-wal", "-shm"] {
+    for end in ["", "-wal", "-shm", "-sums"] {
         let file = format!("{shop}.sqlite3{end}");
         let _ = fs::remove_file(lab.databases().join(&file));
         if earlier.path().join(&file).exists() {

@@ -52,12 +52,20 @@ pub(super) fn shop_path(lab: &mut Lab) -> (DatabaseId, PathBuf) {
     (id, database::path(&lab.databases(), id))
 }
 
-/// Changes the file of a database while the engine is stopped.
+/// Like [`corrupt_file`], but updates the checksums, as if a bug or bad memory had written the wrong bytes.
 pub(super) fn change_file(lab: &mut Lab, id: DatabaseId, change: impl FnOnce(&mut Vec<u8>)) {
+    corrupt_file(lab, id, change);
+    lab.engine = None;
+    crate::checksum::seal_unverified(&database::path(&lab.databases(), id)).unwrap();
+    lab.restart();
+}
+
+/// Changes the file of a database while the engine is stopped.
+pub(super) fn corrupt_file(lab: &mut Lab, id: DatabaseId, change: impl FnOnce(&mut Vec<u8>)) {
     let path = database::path(&lab.databases(), id);
     lab.engine = None;
     // The content of the write-ahead log would hide the change.
-    let connection = rusqlite::Connection::open(&path).unwrap();
+    let connection = open_file(&path);
     connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     drop(connection);
     let mut bytes = fs::read(&path).unwrap();

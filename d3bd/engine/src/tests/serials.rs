@@ -5,7 +5,7 @@ use super::*;
 /// How many rows the database has that say which requests were executed.
 fn stored(lab: &mut Lab) -> i64 {
     let file = lab.file_names().into_iter().find(|name| !name.contains(&DatabaseId::catalogue().to_string())).unwrap();
-    let connection = rusqlite::Connection::open(lab.databases().join(file)).unwrap();
+    let connection = open_file(lab.databases().join(file));
     connection.query_row("SELECT count(*) FROM sqlite_d3b_requests", [], |row| row.get(0)).unwrap()
 }
 

@@ -87,7 +87,7 @@ fn take_over(taken: &TakenSnapshot, log: &Lab) -> Lab {
 /// The schema versions of all files. SQL can read them.
 fn schema_versions(lab: &Lab) -> Vec<i64> {
     let version = |file: &String| {
-        let connection = rusqlite::Connection::open(lab.databases().join(file)).unwrap();
+        let connection = open_file(lab.databases().join(file));
         connection.query_row("PRAGMA schema_version", [], |row| row.get(0)).unwrap()
     };
     lab.file_names().iter().map(version).collect()
@@ -169,7 +169,7 @@ fn the_log_may_go_on_between_any_two_steps() {
 }
 
 #[test]
-fn each_copy_is_one_file() {
+fn each_copy_is_one_file_and_its_checksums() {
     let reference = reference();
     let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
     lab.pull(20);
@@ -182,6 +182,7 @@ fn each_copy_is_one_file() {
     let names: Vec<String> = fs::read_dir(taken.directory.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .filter(|name| !name.ends_with("-sums"))
         .collect();
     assert_eq!(names.len(), taken.copies.len());
     assert!(names.iter().all(|name| name.ends_with(".sqlite3")), "{names:?}");

@@ -143,7 +143,7 @@ fn replay_skips_repetitions_from_before_the_checkpoint() {
 
 #[test]
 fn a_wal_that_is_truncated_after_its_checkpoint_is_ignored() {
-    let (mut lab, id, path) = filled();
+    let (mut lab, _, path) = filled();
     // These are after the stored watermark, and only the last one changes the page of `late`.
     lab.one(sql("shop", &["CREATE TABLE late(n)", "INSERT INTO late VALUES(0)"]));
     (0..3 * ROWS).for_each(|_| drop(lab.one(sql("shop", INSERT))));
@@ -151,7 +151,6 @@ fn a_wal_that_is_truncated_after_its_checkpoint_is_ignored() {
     lab.engine().readers().fold_log(&name("shop")).unwrap();
     crash(&mut lab, &path, truncate_wal);
     lab.catch_up(100);
-    replay(&mut lab, id, 1).unwrap();
     assert_eq!(lab.value("shop", "SELECT n FROM late"), Value::Integer(1));
     check_healed(&mut lab, 4 * ROWS);
 }

@@ -10,6 +10,7 @@ use d3b::{
     BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode, Operation, Outcome,
     Problem, Slot, Statement, StatementResult,
 };
+use d3b_engine::checksum::VerifiedFile;
 use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
 use d3b_engine::reader::{ChangesPage, DatabasePage};
 use futures_util::Stream;
@@ -17,11 +18,15 @@ use futures_util::Stream;
 use super::reads::run_cancellable;
 use super::running::StatementKind;
 use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, about, holding, place};
+use crate::copies::Temporary;
 use crate::error::io_problem;
 use crate::shares::Share;
 
 /// About how many bytes of changes are read at once.
 const PAGE_BYTES: usize = 1 << 20;
+
+/// How many bytes of a download are read and verified at once; a multiple of every page size.
+const EXPORT_PIECE_BYTES: u64 = 256 << 10;
 
 /// How long the check of an uploaded database may take. It may wait as long before it begins.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(1800);
@@ -152,14 +157,12 @@ impl DatabaseApi<'_> {
             .on_database(db, options, move |readers, db, token| {
                 let size = readers.describe().database(db).map_err(|rejection| about(db, rejection))?.size;
                 blobs.room().and_then(|room| room.for_file(size)).map_err(io_problem)?;
-                let directory = blobs.temporary_directory();
-                let copy = tempfile::Builder::new().prefix("export-").tempfile_in(directory).map_err(io_problem)?;
+                let copy = Temporary::new(&blobs);
                 let slot = readers.progress().committed(db);
-                let suspended_indexes =
-                    readers.export(db, copy.path(), token).map_err(|rejection| about(db, rejection))?;
+                let suspended_indexes = readers.export(db, &copy.0, token).map_err(|rejection| about(db, rejection))?;
                 // The file is deleted when `copy` is dropped. The open handle keeps its bytes until the download ends.
-                let file = std::fs::File::open(copy.path()).map_err(io_problem)?;
-                let size = file.metadata().map_err(io_problem)?.len();
+                let file = VerifiedFile::open(&copy.0).map_err(io_problem)?;
+                let size = file.size();
                 Ok(ExportedFile { file, size, slot, suspended_indexes, place })
             })
             .await
@@ -323,8 +326,7 @@ pub struct Recorded {
 /// A copy of a database that is sent to a client. The file is already unlinked, so its space is free once it is closed.
 #[derive(Debug)]
 pub struct ExportedFile {
-    /// Open at its first byte.
-    file: std::fs::File,
+    file: VerifiedFile,
     /// In bytes.
     pub size: u64,
     /// The copy contains every entry up to this slot.
@@ -337,7 +339,18 @@ pub struct ExportedFile {
 impl ExportedFile {
     /// The bytes of the copy.
     pub fn into_stream(self) -> impl Stream<Item = std::io::Result<Bytes>> + Send {
-        holding(self.place, crate::blobs::file_stream(self.file, 0, self.size))
+        let next = |(file, offset): (VerifiedFile, u64)| async move {
+            if offset >= file.size() {
+                return Ok(None);
+            }
+            let read = move || {
+                let mut piece = vec![0; (file.size() - offset).min(EXPORT_PIECE_BYTES) as usize];
+                file.read_pages(&mut piece, offset)?;
+                Ok(Some((piece.into(), (file, offset + EXPORT_PIECE_BYTES))))
+            };
+            crate::blocking::blocking(read).await?
+        };
+        holding(self.place, futures_util::stream::try_unfold((self.file, 0), next))
     }
 }
 

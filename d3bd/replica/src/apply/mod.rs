@@ -479,6 +479,9 @@ impl Applier {
 
     fn upkeep(&mut self) -> Result<(), Failure> {
         self.parts.engine.retry(&self.parts.blobs);
+        for (database, problem) in self.parts.engine.take_corrupt() {
+            self.parts.engine.set_damaged(database, problem)?;
+        }
         while let Ok(order) = self.parts.orders.try_recv() {
             match order {
                 EngineOrder::StopServing { database, problem } => self.parts.engine.set_damaged(database, problem)?,

@@ -10,7 +10,7 @@ use d3b::entry::ChosenEntry;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
 use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Problem, Slot};
 use d3b_engine::snapshot::leave_out;
-use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_restorable};
+use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_restorable, checksum};
 use d3b_paxos::types::{Payload, Record};
 
 use super::{Unpacked, records};
@@ -264,7 +264,7 @@ impl Collecting<'_> {
             let unchanged = known.filter(|_| copied.as_ref().is_ok_and(|copied| !copied.written));
             let working = self.unpacked.databases().join(format!("{id}.sqlite3"));
             if unchanged.is_some() {
-                std::fs::rename(&working, &path).map_err(io_problem)?;
+                checksum::rename(&working, &path).map_err(io_problem)?;
             }
             let problem = match copied {
                 Ok(_) => match check_restorable(&path, one.id()) {
@@ -273,10 +273,11 @@ impl Collecting<'_> {
                             .map_err(|error| damaged(&error.to_string()))?;
                         let file = match unchanged {
                             Some(known) => self.keep(known.file.into()),
-                            None => self.import(&path)?,
+                            None => self.add(self.store.import_database(&path, &mut |_| Ok(())))?,
                         };
                         // They only take room now.
-                        let _ = [&path, &working].map(std::fs::remove_file);
+                        checksum::discard(&path);
+                        checksum::discard(&working);
                         databases.push(RestoredDatabase { id: one.id(), name: one.name().clone(), file });
                         continue;
                     }
@@ -295,7 +296,7 @@ impl Collecting<'_> {
         if !ids.is_empty() {
             leave_out(&path, &ids).map_err(|error| damaged(&error.to_string()))?;
         }
-        let catalogue = self.import(&path)?;
+        let catalogue = self.add(self.store.import_database(&path, &mut |_| Ok(())))?;
         let media: Vec<BlobReference> = media.into_values().collect();
         for reference in &media {
             let path = self.unpacked.path(&reference.digest).ok_or_else(|| {
@@ -339,7 +340,11 @@ impl Collecting<'_> {
     }
 
     fn import(&mut self, path: &Path) -> Result<BlobReference, Problem> {
-        let (reference, kept) = self.store.import(path, &mut |_| Ok(())).map_err(io_problem)?;
+        self.add(self.store.import(path, &mut |_| Ok(())))
+    }
+
+    fn add(&mut self, imported: std::io::Result<(BlobReference, Kept)>) -> Result<BlobReference, Problem> {
+        let (reference, kept) = imported.map_err(io_problem)?;
         self.kept.push(kept);
         Ok(reference)
     }

@@ -15,7 +15,7 @@ use d3b_engine::snapshot::Copied;
 use super::records;
 use crate::blobs::{BlobStore, Kept};
 use crate::copies::{self, Temporary};
-use crate::disk::hash_file;
+use crate::disk::hash_database;
 use crate::entry_files::blobs_of;
 use crate::error::io_problem;
 use crate::log::{LogError, LogReader};
@@ -231,7 +231,7 @@ fn copy_one(
     let mut media = Vec::new();
     d3b_engine::media_of_file(&to.0, &mut |reference| media.push(reference))
         .map_err(|error| fenced(format!("the media files of {} cannot be listed: {error}", copied.name)))?;
-    let hasher = File::open(&to.0).and_then(|file| hash_file(&file, &mut |_| pace(0))).map_err(io_problem)?;
+    let hasher = hash_database(&to.0, &mut |_| pace(0)).map_err(io_problem)?;
     let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
     let (name, id) = (copied.name.to_string(), copied.id.to_string());
     let database =

@@ -41,6 +41,7 @@ impl Unpacked {
         let mut unpacker = Unpacker::new(directory.path(), store, None);
         let header = archive::read(from, &mut unpacker).map_err(archive_problem)?;
         let Unpacker { log, blobs, .. } = unpacker;
+        seal_databases(directory.path(), &header)?;
         let (last, taken_ms) = (header.slot, taken_ms(&header));
         Ok(Unpacked {
             directory,
@@ -85,6 +86,7 @@ impl Unpacked {
             let (from, room) = (path(&database.file.sha256)?, store.room().map_err(io_problem)?);
             room.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_problem)?;
         }
+        seal_databases(directory.path(), &header)?;
         let (last, blobs) = (header.slot, BTreeSet::new());
         Ok(Unpacked { directory, store: store.clone(), header, last, taken_ms: 0, log, blobs, voided, staged })
     }
@@ -134,6 +136,15 @@ fn make_directory(store: &BlobStore) -> io::Result<tempfile::TempDir> {
         std::fs::create_dir(directory.path().join(name))?;
     }
     Ok(directory)
+}
+
+/// Gives the unpacked databases their page checksums.
+fn seal_databases(directory: &Path, header: &Header) -> Result<(), Problem> {
+    for database in &header.databases {
+        let path = directory.join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
+        d3b_engine::checksum::seal(&path, &path, &database.file.sha256).map_err(io_problem)?;
+    }
+    Ok(())
 }
 
 fn taken_ms(header: &Header) -> u64 {

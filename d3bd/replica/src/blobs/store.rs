@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use d3b::{BlobReference, Digest};
+use d3b::{BlobReference, Digest, Hasher};
 
 use super::MediaBucket;
 use super::forward::{self, Forwarder, Forwarding, Travelling};
 use super::partial::Partial;
 use super::sound::{FileStamp, Sound};
-use crate::disk::{Room, hash_file, if_exists, sync_directory};
+use crate::disk::{Room, hash_database, hash_file, if_exists, sync_directory};
 
 /// The directory for files that are being written.
 const TEMPORARY: &str = "tmp";
@@ -355,8 +355,20 @@ impl BlobStore {
         path: &Path,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(BlobReference, Kept)> {
+        self.import_hashed(path, hash_file(&File::open(path)?, pace)?)
+    }
+
+    /// Like [`BlobStore::import`] for a copy of a database, whose page checksums are verified. Its checksum file stays.
+    pub(crate) fn import_database(
+        &self,
+        path: &Path,
+        pace: &mut dyn FnMut(u64) -> io::Result<()>,
+    ) -> io::Result<(BlobReference, Kept)> {
+        self.import_hashed(path, hash_database(path, pace)?)
+    }
+
+    fn import_hashed(&self, path: &Path, hasher: Hasher) -> io::Result<(BlobReference, Kept)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let hasher = hash_file(&file, pace)?;
         let size = hasher.length();
         let digest = hasher.finish();
         let kept = self.keep(&digest);

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use d3b::{BlobReference, Digest};
+use d3b_engine::checksum;
 
 use super::{Manifest, ManifestDatabase, ManifestError, remove_directory, sync_directory, write_whole};
 use crate::blobs::BlobStore;
@@ -90,8 +91,8 @@ impl Staging {
         let Ok(manifest) = read_manifest(other) else { return Ok(()) };
         for database in manifest.databases.iter().filter(|database| self.manifest.databases.contains(database)) {
             let from = file(other, database);
-            if from.exists() && !file(&self.path, database).exists() {
-                std::fs::rename(from, file(&self.path, database))?;
+            if is_staged(&from) && !file(&self.path, database).exists() {
+                checksum::rename(&from, &file(&self.path, database))?;
             }
         }
         sync_directory(&self.path.join(DATABASES))
@@ -119,10 +120,17 @@ impl Staging {
             let to = file(&self.path, database);
             let failed = |source| StagingError::Io { path: to.clone(), source };
             let Some(from) = blobs.path(digest) else { continue };
-            let found = std::fs::metadata(from).map_err(failed)?.len();
+            let found = std::fs::metadata(&from).map_err(failed)?.len();
             if found != database.file.size {
                 return Err(StagingError::Size { database: Box::new(database.clone()), found });
             }
+            // The checksums come first: a staged file counts as complete.
+            checksum::seal(&from, &to, digest).and_then(|()| checksum::sync(&to)).map_err(|error| {
+                if error.kind() == io::ErrorKind::InvalidData {
+                    blobs.set_aside(digest);
+                }
+                failed(error)
+            })?;
             blobs.take_out(digest, &to).map_err(failed)?;
         }
         Ok(())
@@ -151,6 +159,11 @@ impl Staging {
 
 fn file(staging: &Path, database: &ManifestDatabase) -> PathBuf {
     staging.join(DATABASES).join(format!("{}.sqlite3", database.id))
+}
+
+/// A crash during [`checksum::rename`] leaves a database file without its checksums.
+fn is_staged(file: &Path) -> bool {
+    file.exists() && checksum::path(file).exists()
 }
 
 /// Reads the manifest in the directory of a snapshot.

@@ -66,7 +66,7 @@ pub fn make_snapshot(
     let mut add = |copied: Copied, to: Temporary, pace: Pace<'_>| -> Result<(), TakeError> {
         let Copied { id, name, slot, fingerprint, written, .. } = copied;
         let (file, keep) = if written {
-            blobs.import(&to.0, pace).map_err(TakeError::Blobs)?
+            blobs.import_database(&to.0, pace).map_err(TakeError::Blobs)?
         } else {
             let file = known[&(id, slot)];
             (file, blobs.keep(&file.digest))

@@ -177,7 +177,7 @@ fn names(directory: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(directory).unwrap();
     let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     // A thread may still be deleting the temporary ones. Only a large disk has a spare.
-    names.retain(|name| !["-wal", "-shm", ".tmp", "spare"].iter().any(|end| name.ends_with(end)));
+    names.retain(|name| !["-wal", "-shm", "-sums", ".tmp", "spare"].iter().any(|end| name.ends_with(end)));
     names.sort();
     names
 }
@@ -187,7 +187,8 @@ fn state(data: &Path) -> Vec<String> {
     let databases = data.join("databases");
     let mut all = Vec::new();
     for name in names(&databases) {
-        let connection = rusqlite::Connection::open(databases.join(&name)).unwrap();
+        let connection =
+            rusqlite::Connection::open_with_flags_and_vfs(databases.join(&name), Default::default(), c"d3b").unwrap();
         let row = |sql: &str| -> String {
             connection.query_row(sql, [], |row| row.get(0)).unwrap_or_else(|error| error.to_string())
         };

@@ -153,7 +153,7 @@ impl Branch {
         if vfs::take_full() {
             return Answered { result: Err(too_large()), open: false };
         }
-        match outcome {
+        match d3b_sqlite::checksum::check(self.database.parts().0).and(outcome) {
             Ok(result) if self.database.has_ended() => Answered { result, open: false },
             Ok(result) => {
                 step.answer = transaction::digest(&result, shown);

@@ -39,6 +39,11 @@ impl Pages {
         Ok(Pages { snapshot, written: HashMap::new(), page_size, count })
     }
 
+    /// Whether a read of the snapshot has found a checksum mismatch.
+    pub fn is_corrupt(&self) -> bool {
+        d3b_sqlite::checksum::check(&self.snapshot).is_err()
+    }
+
     /// The length of the database, in bytes.
     pub fn size(&self) -> usize {
         self.count as usize * self.page_size

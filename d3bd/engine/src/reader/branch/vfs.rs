@@ -5,6 +5,7 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::mem::size_of;
 use std::sync::{Once, OnceLock};
 
+use d3b_sqlite::checksum::FILE_CONTROL_STATUS;
 use d3b_sqlite::vfs;
 use rusqlite::ffi;
 
@@ -145,6 +146,7 @@ unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length:
             out.fill(0);
             ffi::SQLITE_IOERR_SHORT_READ
         }
+        Err(_) if pages.is_corrupt() => ffi::SQLITE_IOERR_DATA,
         Err(_) => ffi::SQLITE_IOERR_READ,
     }
 }
@@ -188,7 +190,11 @@ unsafe extern "C" fn check_reserved_lock(_: *mut ffi::sqlite3_file, is_locked: *
     ffi::SQLITE_OK
 }
 
-unsafe extern "C" fn file_control(_: *mut ffi::sqlite3_file, _: c_int, _: *mut c_void) -> c_int {
+unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int, _: *mut c_void) -> c_int {
+    // SAFETY: `open` has opened the file.
+    if operation == FILE_CONTROL_STATUS && unsafe { pages(file) }.is_corrupt() {
+        return ffi::SQLITE_IOERR_DATA;
+    }
     ffi::SQLITE_NOTFOUND
 }
 

@@ -104,11 +104,10 @@ impl Oracle {
     fn check_content(&self, making: &Making<'_>) -> Result<(), String> {
         let catalogue = format!("{}.sqlite3", DatabaseId::catalogue());
         for (name, file) in &self.files {
-            let id: String = Connection::open(making.lab.databases().join(&catalogue))
-                .unwrap()
+            let id: String = crate::tests::open_file(making.lab.databases().join(&catalogue))
                 .query_row("SELECT id FROM tables WHERE name = ?", [name.as_str()], |row| row.get(0))
                 .unwrap();
-            let engines = Connection::open(making.lab.databases().join(format!("{id}.sqlite3"))).unwrap();
+            let engines = crate::tests::open_file(making.lab.databases().join(format!("{id}.sqlite3")));
             same_lines(&visible(&engines), &visible(&open(file)))
                 .map_err(|problem| format!("database {name}: {problem}"))?;
         }

@@ -1,0 +1,103 @@
+//! A checksum mismatch is a local failure: never a wrong value, an outcome, or part of a copy.
+
+use std::time::{Duration, Instant};
+
+use super::scrub::{corrupt_file, shop_path};
+use super::*;
+use crate::reader::CancelToken;
+
+const SCHEMA: &[&str] = &[
+    "CREATE TABLE t(x)",
+    "CREATE INDEX i ON t(x)",
+    "INSERT INTO t VALUES('one'), ('two')",
+    "CREATE VIRTUAL TABLE f4 USING fts4(x)",
+    "CREATE VIRTUAL TABLE f5 USING fts5(x)",
+    "CREATE VIRTUAL TABLE r USING rtree(a, b, c)",
+    "INSERT INTO f4 SELECT x FROM t",
+    "INSERT INTO f5 SELECT x FROM t",
+    "INSERT INTO r VALUES(1, 2, 3)",
+    "ANALYZE",
+];
+
+const USES: &[&str] = &[
+    "INSERT INTO t SELECT x FROM f4 WHERE f4 MATCH 'one' RETURNING x",
+    "INSERT INTO t SELECT x FROM f5 WHERE f5 MATCH 'two' RETURNING x",
+    "INSERT INTO t SELECT a FROM r WHERE b < 5 RETURNING x",
+    "INSERT INTO f4(f4) VALUES('integrity-check')",
+    "INSERT INTO f5(f5) VALUES('integrity-check')",
+    "VACUUM",
+];
+
+fn lab() -> (Lab, DatabaseId, usize) {
+    let mut lab = Lab::in_memory(Options::default());
+    lab.one(create("shop"));
+    SCHEMA.iter().for_each(|text| drop(results(&lab.one(sql("shop", &[text])))));
+    lab.engine().checkpoint().unwrap();
+    let (id, _) = shop_path(&mut lab);
+    let mut pages = 0;
+    corrupt_file(&mut lab, id, |bytes| pages = bytes.len() / 4096);
+    (lab, id, pages)
+}
+
+#[test]
+fn a_flip_in_any_page_takes_the_database_out_of_service_and_changes_no_outcome() {
+    let (mut intact, _, pages) = lab();
+    let expected: Vec<_> = USES.iter().map(|text| intact.one(sql("shop", &[text])).outcome).collect();
+    for page in 0..pages {
+        let (mut lab, id, _) = lab();
+        corrupt_file(&mut lab, id, |bytes| bytes[page * 4096 + 4095] ^= 1);
+        USES.iter().for_each(|text| lab.append(sql("shop", &[text])));
+        for (applied, expected) in lab.catch_up(1).iter().zip(&expected) {
+            if applied.outcome != *expected {
+                check_code(applied, Code::DatabaseFenced);
+            }
+        }
+        assert!(lab.engine().damaged().contains_key(&id), "page {page}");
+    }
+}
+
+#[test]
+fn a_flip_in_any_page_is_in_no_copy_and_is_reported() {
+    let (mut lab, id, pages) = lab();
+    let token = CancelToken::until(Instant::now() + Duration::from_secs(600));
+    let copies = directory_in_memory();
+    for page in 0..pages {
+        corrupt_file(&mut lab, id, |bytes| bytes[page * 4096 + 4095] ^= 1);
+        let readers = lab.engine().readers();
+        let refused = readers.export(&name("shop"), &copies.path().join(format!("export-{page}")), &token);
+        assert_eq!(refused.unwrap_err().code, Code::DatabaseFenced, "page {page}");
+        let copied = readers.copy_database(id, Slot::ZERO, &copies.path().join(page.to_string()), &mut |_| Ok(()));
+        assert!(matches!(copied, Err(crate::SnapshotError::Damaged { .. })), "page {page}: {copied:?}");
+        assert_eq!(lab.engine().take_corrupt(), [(id, format!("checksum mismatch in page {}", page + 1))]);
+        drop(readers);
+        lab.engine = None;
+        let path = crate::database::path(&lab.databases(), id);
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[page * 4096 + 4095] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        lab.restart();
+    }
+}
+
+#[test]
+fn uploads_of_every_page_size_are_covered() {
+    for page_bytes in [512, 1_024, 8_192, 65_536] {
+        let mut lab = Lab::in_memory(Options::default());
+        let sql_of_file = "PRAGMA auto_vacuum=FULL; CREATE TABLE t(x); INSERT INTO t VALUES('precious')";
+        let blob = lab.blob(&database_file(&format!("PRAGMA page_size={page_bytes}; {sql_of_file}")));
+        lab.one(upload("shop", Some(blob), InsertMode::CreateOnly));
+        for text in ["INSERT INTO t VALUES(zeroblob(200000))", "DELETE FROM t WHERE rowid = 2", "VACUUM"] {
+            results(&lab.one(sql("shop", &[text])));
+        }
+        let (id, _) = shop_path(&mut lab);
+        let token = CancelToken::until(Instant::now() + Duration::from_secs(600));
+        let download = lab.directory.path().join("download");
+        lab.engine().readers().export(&name("shop"), &download, &token).unwrap();
+        crate::checksum::VerifiedFile::open(&download).unwrap().read_all(&mut |_| Ok(())).unwrap();
+        corrupt_file(&mut lab, id, |bytes| {
+            let at = bytes.windows(8).position(|window| window == b"precious").unwrap();
+            bytes[at] ^= 32;
+        });
+        check_code(&lab.one(sql("shop", &["INSERT INTO t SELECT x FROM t"])), Code::DatabaseFenced);
+    }
+}

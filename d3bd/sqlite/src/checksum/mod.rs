@@ -1,0 +1,197 @@
+//! Page checksums. The VFS verifies every page that SQLite reads from a database file or its WAL. A mismatch fails the read with
+//! `SQLITE_IOERR_DATA`, which no content of a database can cause, and is reported to [`take_corrupt`].
+//!
+//! * **The database file** stays an ordinary SQLite file of any page size. Its checksums are in a second file, see [`path`]. If
+//!   that is missing or corrupt, the database is corrupt.
+//! * **Crash safety.** Only checkpoints write to a database in WAL mode. The checksum file is synced with the database file, and until
+//!   then SQLite reads the affected pages from the WAL, also after a crash.
+//! * **WAL frames** are compared with checksums kept in memory, or else with SQLite's own frame checksum. The checksum file records
+//!   how many frames are synced, so that recovery cannot silently drop them.
+//! * **Copies** that SQLite writes get checksums as they are written. A file that arrives as a blob gets them from [`seal`], which
+//!   also checks its digest.
+//!
+//! Other programs do not update the checksums, so they must open these files read-only.
+
+mod reports;
+mod sums;
+#[cfg(test)]
+mod tests;
+mod verifier;
+
+use std::ffi::c_int;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use d3b::{Digest, Hasher};
+use rusqlite::{Connection, ffi};
+
+pub use reports::{Corruption, take_corrupt};
+pub use sums::path;
+use sums::{Sums, corrupt, is_page_size, read_padded};
+pub(crate) use verifier::{Checksums, Verifier};
+
+/// The `xFileControl` opcode behind [`check`]. SQLite reserves those below 100.
+pub const FILE_CONTROL_STATUS: c_int = 0xd3b;
+
+/// How many bytes are read at once; a multiple of every page size.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Call this before using a result of the connection. SQLite ignores some read errors, for example while it loads statistics, and
+/// turns others into rows or SQL errors.
+///
+/// # Errors
+/// `SQLITE_IOERR_DATA` if any read of this connection has found corruption.
+pub fn check(connection: &Connection) -> rusqlite::Result<()> {
+    // SAFETY: the handle is that of an open connection, and the opcode takes no argument.
+    let code = unsafe {
+        ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), FILE_CONTROL_STATUS, std::ptr::null_mut())
+    };
+    if code != ffi::SQLITE_IOERR_DATA {
+        return Ok(());
+    }
+    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some("checksum mismatch".to_owned())))
+}
+
+/// Reads and thereby verifies every page of a database, including free pages. Use a new connection, whose cache is empty.
+///
+/// # Errors
+/// A page is corrupt or cannot be read.
+pub fn read_all_pages(connection: &Connection) -> rusqlite::Result<()> {
+    connection.query_row("SELECT count(data) FROM sqlite_dbpage", [], |_| Ok(()))?;
+    check(connection)
+}
+
+/// Creates the checksum file for `database` from the file `source`, which is or will become that database. Not synced, see [`sync`].
+///
+/// # Errors
+/// `InvalidData` if `source` does not have this digest; I/O errors. No checksum file is left then.
+pub fn seal(source: &Path, database: &Path, digest: &Digest) -> io::Result<()> {
+    let mut hasher = Hasher::new();
+    let mut sealed = compute(source, database, &mut |bytes| hasher.update(bytes));
+    if sealed.is_ok() && hasher.finish() != *digest {
+        sealed = Err(corrupt(format!("{} does not have the SHA-256 digest {digest}", source.display())));
+    }
+    sealed.inspect_err(|_| _ = std::fs::remove_file(path(database)))
+}
+
+/// Accepts the current content of a closed database as correct. Only for a scratch copy that is never served, and for tests.
+///
+/// # Errors
+/// I/O errors.
+pub fn seal_unverified(database: &Path) -> io::Result<()> {
+    compute(database, database, &mut |_| {})
+}
+
+fn compute(source: &Path, database: &Path, inspect: &mut dyn FnMut(&[u8])) -> io::Result<()> {
+    let source = File::open(source)?;
+    let sums = Sums::create(database)?;
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut offset = 0;
+    let mut length = read_padded(&source, &mut buffer, 0)?;
+    // If the size is invalid, SQLite rejects the file.
+    let page_bytes = usize::from(buffer[16]) << 8 | usize::from(buffer[17]) << 16;
+    let page_bytes = if is_page_size(page_bytes) { page_bytes } else { 4_096 };
+    while length > 0 {
+        inspect(&buffer[..length]);
+        for page in buffer[..length.next_multiple_of(page_bytes)].chunks(page_bytes) {
+            sums.record(offset, page)?;
+            offset += page_bytes as u64;
+        }
+        length = read_padded(&source, &mut buffer, offset)?;
+    }
+    sums.flush()
+}
+
+/// Makes the checksum file of a closed database durable.
+///
+/// # Errors
+/// I/O errors.
+pub fn sync(database: &Path) -> io::Result<()> {
+    File::open(path(database))?.sync_all()
+}
+
+/// Renames a closed database that has no WAL, and syncs its checksums. These move first, so that the new name never exists without
+/// them. The caller syncs the directory.
+///
+/// # Errors
+/// I/O errors.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    std::fs::rename(path(from), path(to))?;
+    sync(to)?;
+    std::fs::rename(from, to)
+}
+
+/// Deletes a temporary database and its checksum file, as far as possible.
+pub fn discard(database: &Path) {
+    let _ = std::fs::remove_file(database);
+    let _ = std::fs::remove_file(path(database));
+}
+
+/// Verified access to a closed database that has no WAL, without SQLite. Corruption is an error of the kind `InvalidData`.
+#[derive(Debug)]
+pub struct VerifiedFile {
+    file: File,
+    sums: Sums,
+    length: u64,
+}
+
+impl VerifiedFile {
+    /// # Errors
+    /// The file cannot be opened, or its checksum file is missing or corrupt.
+    pub fn open(database: &Path) -> io::Result<VerifiedFile> {
+        let file = File::options().read(true).write(true).open(database)?;
+        Ok(VerifiedFile { length: file.metadata()?.len(), file, sums: Sums::open(database)? })
+    }
+
+    /// The size of the file in bytes when it was opened.
+    pub fn size(&self) -> u64 {
+        self.length
+    }
+
+    pub fn page_bytes(&self) -> usize {
+        self.sums.page_bytes()
+    }
+
+    /// Reads whole pages. `offset` is in bytes.
+    ///
+    /// # Errors
+    /// A page is corrupt or cannot be read.
+    pub fn read_pages(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        read_padded(&self.file, buffer, offset)?;
+        let first = offset / self.page_bytes() as u64;
+        (first..).zip(buffer.chunks(self.page_bytes())).try_for_each(|(page, bytes)| self.sums.verify(page, bytes))
+    }
+
+    /// Writes one page. `offset` is in bytes. Call [`VerifiedFile::flush`] after the last one.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn write_page(&self, page: &[u8], offset: u64) -> io::Result<()> {
+        self.sums.record(offset, page)?;
+        self.file.write_all_at(page, offset)
+    }
+
+    /// Writes the changed checksums, without a sync.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn flush(&self) -> io::Result<()> {
+        self.sums.flush()
+    }
+
+    /// Passes all bytes of the file to `visit`, in order.
+    ///
+    /// # Errors
+    /// Those of [`VerifiedFile::read_pages`] and of `visit`.
+    pub fn read_all(&self, visit: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        let mut buffer = vec![0; BUFFER_BYTES.min(self.length as usize)];
+        for offset in (0..self.length).step_by(BUFFER_BYTES) {
+            let buffer = &mut buffer[..(self.length - offset).min(BUFFER_BYTES as u64) as usize];
+            self.read_pages(buffer, offset)?;
+            visit(buffer)?;
+        }
+        Ok(())
+    }
+}

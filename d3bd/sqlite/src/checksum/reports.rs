@@ -1,0 +1,50 @@
+//! Collects the corruption that any connection of this process has found, so that the file's owner learns of it even if SQLite or
+//! the caller ignores the error.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use super::sums::lock;
+use crate::wal_index::FileIdentity;
+
+/// Further reports are dropped. The next read of the page repeats them.
+const REPORTS_MAX: usize = 1_024;
+
+static REPORTS: Mutex<BTreeMap<FileIdentity, Corruption>> = Mutex::new(BTreeMap::new());
+
+/// A corrupt database file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Corruption {
+    pub path: PathBuf,
+    pub problem: String,
+}
+
+fn identity(path: &Path) -> Option<FileIdentity> {
+    path.metadata().ok().map(|file| (file.dev(), file.ino()))
+}
+
+pub(super) fn report(file: FileIdentity, corruption: Corruption) {
+    let mut reports = lock(&REPORTS);
+    if reports.len() < REPORTS_MAX {
+        reports.entry(file).or_insert(corruption);
+    }
+}
+
+/// Takes the first report for each file in `directory` since the last call. Makes no system call if there are no reports.
+pub fn take_corrupt(directory: &Path) -> Vec<Corruption> {
+    let mut taken = Vec::new();
+    lock(&REPORTS).retain(|file, corruption| {
+        // The file may have been deleted or repaired since.
+        if identity(&corruption.path) != Some(*file) {
+            return false;
+        }
+        let is_wanted = corruption.path.parent().and_then(identity) == identity(directory);
+        if is_wanted {
+            taken.push(corruption.clone());
+        }
+        !is_wanted
+    });
+    taken
+}
