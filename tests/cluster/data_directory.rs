@@ -70,7 +70,8 @@ fn schemas(data: &Path) -> BTreeSet<String> {
     let files = databases.chain([data.join("log.sqlite3")]);
     let mut all = BTreeSet::new();
     for file in files.filter(|file| file.extension().is_some_and(|extension| extension == "sqlite3")) {
-        let connection = Connection::open(&file).expect("a database");
+        let connection =
+            Connection::open_with_flags(&file, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY).expect("a database");
         let mut select =
             connection.prepare("SELECT name || ': ' || coalesce(sql, '') FROM sqlite_schema").expect("SQL");
         all.extend(select.query_map([], |row| row.get(0)).expect("rows").map(|text| text.expect("a text")));

@@ -112,7 +112,7 @@ fn a_data_directory_that_is_foreign_or_in_use_is_refused() {
 
     let log = data_dir.join("log.sqlite3");
     let set_version = |version: &str| {
-        let connection = Connection::open(&log).expect("the log");
+        let connection = cluster.replica(1).open_log();
         let changed = connection.execute("UPDATE meta SET value = CAST(? AS BLOB) WHERE key = 'format'", [version]);
         assert_eq!(changed.expect("the log can be written"), 1);
     };
@@ -126,6 +126,7 @@ fn a_data_directory_that_is_foreign_or_in_use_is_refused() {
     std::fs::write(&log, b"this is not a log").expect("a file");
     refusal(on_directory(&cluster, 1, &data_dir));
     std::fs::write(&log, saved).expect("a file");
+    std::fs::remove_file(data_dir.join("log-corrupt")).expect("the corruption was recorded");
 
     // None of this has changed the replica.
     cluster.replica_mut(1).start_ready();

@@ -22,7 +22,11 @@ fn prepare() -> Cluster {
 /// The starts that a replica has noted on its disk.
 fn starts_known_to(cluster: &Cluster, id: u32) -> Vec<u8> {
     let log = cluster.replica(id).data_dir.join("log.sqlite3");
-    let connection = Connection::open_with_flags(log, OpenFlags::SQLITE_OPEN_READ_ONLY).expect("the log");
+    // The replica has locked the file, so this connection takes no locks.
+    let connection =
+        Connection::open_with_flags_and_vfs(log, OpenFlags::SQLITE_OPEN_READ_ONLY, c"unix-none").expect("the log");
+    connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("a setting");
+    connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE").expect("a setting");
     connection.query_row("SELECT value FROM meta WHERE key = 'starts'", [], |row| row.get(0)).expect("noted starts")
 }
 

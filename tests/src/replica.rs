@@ -304,9 +304,12 @@ impl TestReplica {
         files
     }
 
-    /// Opens its log. The replica must be down.
+    /// Opens its log. Edits get valid page checksums. The replica must be down.
     pub fn open_log(&self) -> Connection {
-        Connection::open(self.data_dir.join("log.sqlite3")).expect("a log")
+        d3b_engine::vfs::register();
+        let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
+        Connection::open_with_flags_and_vfs(self.data_dir.join("log.sqlite3"), flags, d3b_engine::vfs::VFS)
+            .expect("a log")
     }
 
     /// The file of the database with this id.

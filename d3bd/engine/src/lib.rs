@@ -29,12 +29,12 @@ use d3b::{Digest, ReplicaId};
 
 pub use catalogue::check::{CheckError, check_upload};
 pub use catalogue::install::{check_restorable, delete_file};
-pub use d3b_sqlite::checksum;
 pub use d3b_sqlite::limits::WRITTEN_BYTES_MAX;
 pub use d3b_sqlite::room::{Sizes, keep_free};
 pub use d3b_sqlite::time_slice::ThreadPriority;
+pub use d3b_sqlite::{checksum, error::is_checksum_mismatch, vfs};
 pub use database::changed_rows::{ChangedRow, ChangedTable, Changes};
-pub use database::files::Checkpoint;
+pub use database::files::{Checkpoint, checkpoint_all, find_catalogue_corruption, find_corruption};
 pub use database::fingerprint::Fingerprint;
 pub use database::media::media_of_file;
 pub use engine::Engine;

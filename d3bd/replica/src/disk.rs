@@ -74,6 +74,18 @@ pub(crate) fn hash_database(path: &Path, pace: &mut dyn FnMut(u64) -> io::Result
     Ok(hasher)
 }
 
+/// Appends a checksum to the content of a small file.
+pub(crate) fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.extend(format!(" {:016x}\n", xxhash_rust::xxh3::xxh3_64(&bytes)).bytes());
+    bytes
+}
+
+/// Undoes [`with_checksum`]; `None` if the bytes are corrupt.
+pub(crate) fn without_checksum(bytes: &[u8]) -> Option<&[u8]> {
+    let (content, _) = bytes.split_last_chunk::<18>()?;
+    (with_checksum(content.to_vec()) == bytes).then_some(content)
+}
+
 /// Removes a file durably, if it exists.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     if_exists(std::fs::remove_file(path))?.and(path.parent()).map_or(Ok(()), sync_directory)

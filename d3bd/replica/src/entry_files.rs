@@ -37,5 +37,9 @@ fn read_manifest(manifest: &BlobReference, blobs: &dyn Blobs) -> Option<RestoreM
         return None;
     }
     let bytes = std::fs::read(blobs.path(&manifest.digest)?).ok()?;
+    if d3b::Digest::of(&bytes) != manifest.digest {
+        blobs.set_aside(&manifest.digest);
+        return None;
+    }
     RestoreManifest::decode(&bytes).ok()
 }

@@ -20,6 +20,11 @@ pub enum ReplicaError {
     Log(#[from] LogError),
     #[error("the databases: {0}")]
     Engine(#[from] d3b_engine::Fatal),
+    #[error(
+        "the catalogue is corrupt: {problem} (hint: this replica has no peer and cannot replay its whole log; restore a backup, see \
+         d3b-recovery(7))"
+    )]
+    CorruptCatalogue { problem: String },
     #[error("the snapshot that was fetched: {0}")]
     Snapshot(#[from] snapshot::SnapshotInstallError),
     #[error("the blob store")]

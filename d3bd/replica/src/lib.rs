@@ -8,6 +8,7 @@ mod apply;
 mod backup;
 mod blobs;
 mod blocking;
+mod catalogue;
 mod copies;
 mod describe;
 mod disk;

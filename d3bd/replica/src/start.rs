@@ -60,6 +60,8 @@ const RELAYS_MAX: usize = 64;
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 /// How long a stopping leader waits before it repeats the hand-over.
 const HAND_OVER_AGAIN: Duration = Duration::from_millis(400);
+/// After this long, a stopping replica starts no more WAL checkpoints.
+const FINAL_CHECKPOINT_MAX: Duration = Duration::from_secs(1);
 /// How far log time may run ahead of the clocks of a majority, in milliseconds.
 const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 /// How often a running process takes a new start id. The other replicas recognise a copy of this replica's disk if it
@@ -87,6 +89,8 @@ pub struct OpenReplica {
     stop: Arc<Stop>,
     log: log::OpenLog,
     engine: Engine,
+    /// Why the engine is only a placeholder, if it is.
+    lost_catalogue: Option<String>,
     marks: Marks,
     stall: Option<Stall>,
     release_mark: ReleaseMark,
@@ -126,6 +130,13 @@ impl OpenReplica {
     /// The data directory is in use, belongs to another replica, or is damaged; the replica cannot listen on its
     /// address; or the cluster that it should join does not answer.
     pub fn open(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
+        log::corruption::check_marker(&given.data_dir)?;
+        let opened = OpenReplica::open_files(given);
+        log::corruption::check_reports(&given.data_dir)?;
+        opened
+    }
+
+    fn open_files(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
         let mut settings = given.clone();
         crate::join::prepare(&mut settings)?;
         let directory = |source| ReplicaError::Directory { path: given.data_dir.clone(), source };
@@ -146,9 +157,11 @@ impl OpenReplica {
             ..d3b_engine::Options::default()
         };
         let release_mark = crate::releases::open(&settings.data_dir).map_err(directory)?;
-        let mut engine = Engine::open(&settings.data_dir.join("databases"), options)?;
+        let blobs = BlobStore::open(&settings.data_dir.join("blobs")).map_err(ReplicaError::Blobs)?;
+        let (mut engine, lost_catalogue) =
+            crate::catalogue::open_engine(&settings.data_dir, options, &log, &blobs, release_mark)?;
         let reached = marks::reached(&settings.data_dir).map_err(directory)?;
-        check_end(&log, engine.newest_slot()?.max(reached))?;
+        check_end(&settings.data_dir, &log, engine.newest_slot()?.max(reached))?;
         let open_marks = || Marks::open(&settings.data_dir, engine.resume_after(), log.last);
         // On a full disk this small file takes some of the room that was kept for the log.
         let marks = open_marks().or_else(|error| {
@@ -158,7 +171,6 @@ impl OpenReplica {
         let marks = marks.map_err(directory)?;
         engine.set_possibly_applied(marks.deaths().possibly_applied());
         let stall = find_stall(&marks, &log.reader, &mut engine)?;
-        let blobs = BlobStore::open(&settings.data_dir.join("blobs")).map_err(ReplicaError::Blobs)?;
         let published =
             PublishedSnapshot::open(&settings.data_dir, &blobs, Instant::now()).map_err(ReplicaError::Blobs)?;
         // The directories for databases and blobs may be new.
@@ -166,7 +178,20 @@ impl OpenReplica {
         let peers = listen("peers", settings.peer_listen)?;
         settings.peer_listen = peers.local_addr().unwrap_or(settings.peer_listen);
         given.peer_listen = settings.peer_listen;
-        Ok(OpenReplica { settings, events, stop, log, engine, marks, stall, release_mark, blobs, published, peers })
+        Ok(OpenReplica {
+            settings,
+            events,
+            stop,
+            log,
+            engine,
+            lost_catalogue,
+            marks,
+            stall,
+            release_mark,
+            blobs,
+            published,
+            peers,
+        })
     }
 
     /// Starts the threads and connections of the replica.
@@ -174,8 +199,20 @@ impl OpenReplica {
     /// # Errors
     /// The log cannot be read, or the system refuses a thread.
     pub fn start(self, host: &Host<'_>) -> Result<RunningReplica, ReplicaError> {
-        let OpenReplica { settings, events, stop, log, engine, marks, stall, release_mark, blobs, published, peers } =
-            self;
+        let OpenReplica {
+            settings,
+            events,
+            stop,
+            log,
+            engine,
+            lost_catalogue,
+            marks,
+            stall,
+            release_mark,
+            blobs,
+            published,
+            peers,
+        } = self;
         let clock = Clock { started: Instant::now() };
         let log::OpenLog {
             log,
@@ -276,8 +313,10 @@ impl OpenReplica {
             repair: Repair {
                 quarantined: quarantine::read(&settings.data_dir)
                     .map_err(|source| ReplicaError::Directory { path: settings.data_dir.clone(), source })?
+                    .or(lost_catalogue.clone())
                     .or_else(|| quarantine::catalogue_regression(engine.resume_after(), base)),
-                auto: settings.repair_auto,
+                // A checksum mismatch proves that this replica is the one at fault.
+                auto: settings.repair_auto || lost_catalogue.is_some(),
             },
             stall,
         };
@@ -297,6 +336,8 @@ impl OpenReplica {
         let fullness = Arc::new(Fullness::new(log.waits()));
         let applier = ApplierParts {
             engine,
+            has_catalogue: lost_catalogue.is_none(),
+            data_dir: settings.data_dir.clone(),
             marks: Arc::clone(&marks),
             log: reader.clone(),
             blobs: blobs.clone(),
@@ -502,7 +543,11 @@ impl RunningReplica {
         }
         drop(applier);
         applier_thread.join().map_err(|_| ReplicaError::Poisoned("the applier panicked".to_owned()))?;
+        if stop.cause().is_none() && !stop.restart_requested() {
+            d3b_engine::checkpoint_all(&data_dir.join("databases"), Instant::now() + FINAL_CHECKPOINT_MAX);
+        }
         log.close();
+        log::corruption::check_reports(&data_dir)?;
         match stop.cause() {
             Some(cause) => Err(ReplicaError::Poisoned(cause)),
             // If it has a cluster now, the cluster has added it after all, and only the answer was lost.
@@ -576,14 +621,15 @@ fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Re
 /// Invariant: only entries that are durable in the log are applied. So a log that ends before `newest`, the newest entry
 /// that this replica has applied, proves the loss. The exception are databases from a snapshot, which may be ahead up to
 /// the slot `opened.snapshot_applied_max`.
-fn check_end(opened: &log::OpenLog, newest: Slot) -> Result<(), LogError> {
+fn check_end(data_dir: &Path, opened: &log::OpenLog, newest: Slot) -> Result<(), LogError> {
     if newest <= opened.last.max(opened.snapshot_applied_max) || newest.next() <= opened.base {
         return Ok(());
     }
-    Err(LogError::Damaged {
-        place: format!("after slot {}", opened.last),
-        problem: format!("this replica has applied slot {newest}, so acknowledged entries are lost"),
-    })
+    let problem = format!(
+        "it ends at slot {}, but this replica has applied slot {newest}, so acknowledged entries are lost",
+        opened.last
+    );
+    Err(log::corruption::record(data_dir, problem))
 }
 
 /// Finds the entry that ended earlier processes of this replica, if there is one. The last of them may have applied the

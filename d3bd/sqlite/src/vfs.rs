@@ -39,6 +39,9 @@ use crate::{has_low_limits, limits, room};
 /// The name of the VFS.
 pub const VFS: &CStr = c"d3b";
 
+/// The file name of the replica's log.
+pub const LOG_FILE: &str = "log.sqlite3";
+
 /// The beginning of 1970 in SQLite's unit: milliseconds since noon of November 24, 4714 BC (proleptic Gregorian
 /// calendar).
 const UNIX_EPOCH_JULIAN_MS: i64 = 210_866_760_000_000;
@@ -271,7 +274,7 @@ unsafe extern "C" fn open(
         note_full(code);
         if code == ffi::SQLITE_OK && !(*file).pMethods.is_null() {
             (*file).pMethods = watched((*file).pMethods, flags & TEMPORARY != 0);
-            let yields = flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !is_catalogue(name);
+            let yields = flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !may_use_reserve(name);
             state(file).write(FileState { connected: Connected::new(database, name, yields), role: Role::Unverified });
             match find_role(name, flags, database) {
                 Ok(role) => (*state(file)).role = role,
@@ -507,15 +510,15 @@ unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_in
     }
 }
 
-/// Whether a file is that of the catalogue, or its write-ahead log.
+/// Whether a file belongs to the catalogue or to the replica's log, for which [`room::kept_free`] is reserved.
 ///
 /// # Safety
 /// The name must be valid.
-unsafe fn is_catalogue(name: ffi::sqlite3_filename) -> bool {
+unsafe fn may_use_reserve(name: ffi::sqlite3_filename) -> bool {
     static ID: LazyLock<String> = LazyLock::new(|| d3b::DatabaseId::catalogue().to_string());
     // SAFETY: the caller guarantees this.
-    let name = unsafe { CStr::from_ptr(name) }.to_bytes();
-    name.windows(ID.len()).any(|part| part == ID.as_bytes())
+    let name = unsafe { path(name) }.file_name().unwrap_or_default().as_bytes();
+    name.starts_with(ID.as_bytes()) || name.starts_with(LOG_FILE.as_bytes())
 }
 
 /// Whether a database may write `length` bytes more, and still leave [`room::kept_free`].
@@ -541,7 +544,7 @@ fn note_full(code: c_int) -> c_int {
 
 /// Remembers whether the code of a read says that the operating system has failed it.
 fn note_read(code: c_int) -> c_int {
-    if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
+    if !matches!(code, ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ | ffi::SQLITE_IOERR_DATA) {
         READ_FAILED.set(true);
     }
     code

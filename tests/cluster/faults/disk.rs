@@ -410,7 +410,7 @@ fn flipped_bits_in_the_files_of_a_log_are_noticed_or_harmless() {
             cluster.replica_mut(victim).kill();
             let log = cluster.replica(victim).data_dir.join("log.sqlite3");
             let saved = save(&log);
-            // The database file, and its write-ahead log.
+            // The database file, its write-ahead log, or its checksums.
             let (file, bytes) = random.pick(&saved);
             for _ in 0..4 {
                 let (at, bit) = (random.below(written(bytes)), random.below(8) as u8);
@@ -435,6 +435,7 @@ fn flipped_bits_in_the_files_of_a_log_are_noticed_or_harmless() {
                 for beside in ["-wal", "-shm"] {
                     let _ = std::fs::remove_file(format!("{}{beside}", log.display()));
                 }
+                let _ = std::fs::remove_file(log.with_file_name("log-corrupt"));
                 saved.iter().for_each(|(path, bytes)| std::fs::write(path, bytes).expect("a file of the replica"));
                 cluster.replica_mut(victim).start();
             } else if cluster.replica_mut(victim).has_ended().is_some() {
@@ -517,9 +518,9 @@ fn a_write_through_a_replica_with_a_damaged_file_is_refused_or_its_outcome_unkno
     }
 }
 
-/// A database file and its write-ahead log, with their contents.
+/// A database file, its write-ahead log and its checksums, with their contents.
 fn save(database: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let beside = ["", "-wal"].map(|suffix| PathBuf::from(format!("{}{suffix}", database.display())));
+    let beside = ["", "-wal", "-sums"].map(|suffix| PathBuf::from(format!("{}{suffix}", database.display())));
     let read = beside.into_iter().filter_map(|path| Some((path.clone(), std::fs::read(&path).ok()?)));
     read.filter(|(_, bytes)| written(bytes) > 0).collect()
 }

@@ -5,10 +5,12 @@
 //! has another id.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
 use d3b::restore::{BYTES_MAX, RestoreManifest};
-use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Rejection, Slot};
+use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Digest, Rejection, Slot};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::error::OperationError;
 use rusqlite::Connection;
@@ -83,6 +85,10 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
         return refused(format!("the list of a backup's files has {} bytes", reference.size));
     }
     let bytes = std::fs::read(&path).map_err(|error| ApplyError::Install(InstallError::Io(path, error)))?;
+    if Digest::of(&bytes) != reference.digest {
+        blobs.set_aside(&reference.digest);
+        return Ok(Gathered::Missing(reference));
+    }
     let manifest = match RestoreManifest::decode(&bytes) {
         Ok(manifest) => manifest,
         Err(error) => return refused(error.to_string()),
@@ -94,6 +100,7 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
             None => return Ok(Gathered::Missing(file)),
         }
     }
+    let all = paths.clone();
     let mut paths = paths.into_iter();
     let (_, catalogue) = paths.next().expect("the catalogue is the first of the files");
     let databases: BTreeMap<_, _> = manifest.databases.iter().map(|database| database.id).zip(paths).collect();
@@ -101,10 +108,29 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
         return refused("the list of a backup's files names a database twice".to_owned());
     }
     let backup = LocalBackup { manifest, catalogue, databases };
-    match check(&backup) {
+    let checked = check(&backup);
+    // Local corruption must not decide the outcome. If all is accepted, only the catalogue is read without a later digest check.
+    for (file, path) in all.iter().take(if checked.is_ok() { 1 } else { all.len() }) {
+        let failed = |error| ApplyError::Install(InstallError::Io(path.clone(), error));
+        if digest_of(path).map_err(failed)? != file.digest {
+            blobs.set_aside(&file.digest);
+            return Ok(Gathered::Missing(*file));
+        }
+    }
+    match checked {
         Err(InstallError::Rejected(rejection)) => Ok(Gathered::Refused(rejection)),
         checked => checked.map(|()| Gathered::Complete(backup)).map_err(ApplyError::Install),
     }
+}
+
+fn digest_of(path: &Path) -> io::Result<Digest> {
+    let mut file = BufReader::with_capacity(256 << 10, File::open(path)?);
+    let mut hasher = d3b::Hasher::new();
+    while let length @ 1.. = file.fill_buf()?.len() {
+        hasher.update(file.buffer());
+        file.consume(length);
+    }
+    Ok(hasher.finish())
 }
 
 /// Checks all files before one is installed.

@@ -6,9 +6,6 @@
 //! spite of the savepoint: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK)`, the step limit, a full `sqlite_sequence`. Then
 //! the caller executes the earlier operations again, and stores the rejection after them (see [`Execution::Ended`]).
 
-use std::fs::File;
-use std::io::BufReader;
-
 use d3b::script::ScriptText;
 use d3b::{
     Answer, BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
@@ -57,7 +54,7 @@ pub(crate) struct Conclusion {
 pub(crate) fn execute(
     database: &mut Database,
     entry: Entry<'_>,
-    file: Option<BufReader<File>>,
+    file: Option<script::ScriptFile>,
 ) -> rusqlite::Result<Execution> {
     let execution = execute_operation(database, entry, file)?;
     if !database.guard.has_used_virtual() || matches!(execution, Execution::Ended(_)) {
@@ -80,7 +77,7 @@ pub(crate) fn execute(
 fn execute_operation(
     database: &mut Database,
     entry: Entry<'_>,
-    file: Option<BufReader<File>>,
+    file: Option<script::ScriptFile>,
 ) -> rusqlite::Result<Execution> {
     if let Some(conclusion) = conclude_by_key(database, entry)? {
         return Ok(Execution::Done(conclusion));

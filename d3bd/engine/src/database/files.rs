@@ -4,12 +4,13 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Digest, Rejection, Slot};
-use d3b_sqlite::error::{is_damage, is_full, sqlite_error};
-use d3b_sqlite::vfs;
+use d3b_sqlite::error::{describe, is_checksum_mismatch, is_damage, is_full, sqlite_error};
+use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
+use d3b_sqlite::{checksum, connection, vfs};
 use rusqlite::ErrorCode;
 
 use crate::database;
@@ -59,6 +60,37 @@ fn sync_database(path: &Path, is_open: bool) -> io::Result<()> {
         tracing::warn!(path = %path.display(), %error, "background WAL checkpoint failed");
     }
     if vfs::take_sync_failed() { Err(io::Error::other("fsync failed during a WAL checkpoint")) } else { Ok(()) }
+}
+
+/// Verifies the checksums of all pages of a database, and describes the first mismatch. Other errors are left to its next use.
+pub fn find_corruption(path: &Path) -> Option<String> {
+    let read = connection::open_reader(path).and_then(|(connection, guard)| {
+        guard.set(Mode::Internal);
+        checksum::read_all_pages(&connection)
+    });
+    // The reports have the details. Those about other databases are repeated by their next read.
+    let reports = checksum::take_corrupt(path.parent()?);
+    let report = reports.into_iter().find(|report| report.path.file_name() == path.file_name());
+    let error = read.err().filter(is_checksum_mismatch)?;
+    Some(report.map_or_else(|| describe(&error), |report| report.problem))
+}
+
+/// [`find_corruption`] for the catalogue in a directory of databases.
+pub fn find_catalogue_corruption(directory: &Path) -> Option<String> {
+    find_corruption(&database::path(directory, DatabaseId::catalogue()))
+}
+
+/// Checkpoints the WALs in a directory until a deadline. Call it after a clean shutdown. Otherwise any other program that reads a
+/// database would checkpoint it on close, without updating the checksums.
+pub fn checkpoint_all(directory: &Path, deadline: Instant) {
+    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    for file in files.take_while(|_| Instant::now() < deadline).map(|file| file.path()) {
+        if file.extension().is_some_and(|extension| extension == "sqlite3-wal")
+            && let Err(error) = fold_beside(&file.with_extension("sqlite3"), false)
+        {
+            tracing::warn!(path = %file.display(), %error, "final WAL checkpoint failed");
+        }
+    }
 }
 
 /// Makes renames and deletions in a directory durable.

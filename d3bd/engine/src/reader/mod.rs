@@ -186,6 +186,11 @@ impl Readers {
         self.shared.pool.serve_remains(id);
     }
 
+    /// Makes every read fail that needs the catalogue.
+    pub fn refuse_catalogue(&self, problem: &str) {
+        self.fence(DatabaseId::catalogue(), problem);
+    }
+
     /// Checks that this replica serves a database, if it exists.
     ///
     /// # Errors

@@ -13,7 +13,7 @@ fn a_commit_that_read_the_schema_succeeds_on_a_replica_with_other_page_numbers()
     let mut other = lab.replica(1);
     // Shifts the page numbers of later tables on one replica, as a repair may.
     other.engine = None;
-    let file = rusqlite::Connection::open(crate::database::path(&other.databases(), lab.id("shop"))).unwrap();
+    let file = open_file(crate::database::path(&other.databases(), lab.id("shop")));
     file.execute_batch("CREATE TABLE pad(x)").unwrap();
     file.execute_batch("PRAGMA writable_schema = ON; DELETE FROM sqlite_schema WHERE name = 'pad'").unwrap();
     drop(file);

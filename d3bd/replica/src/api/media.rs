@@ -88,9 +88,9 @@ impl MediaApi<'_> {
         if let Some(bucket) = parts.blobs.bucket() {
             bucket.known().entry(digest).and_modify(|copy| copy.used = Some(SystemTime::now()));
         }
-        match local {
-            Ok(file) => Ok(Either::Left(crate::blobs::blob_stream(&parts.blobs, file, blob, offset, length))),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+        match async { crate::blobs::blob_stream(&parts.blobs, local?, blob, offset, length).await }.await {
+            Ok(stream) => Ok(Either::Left(stream)),
+            Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData) => {
                 // The place that probably has the file is asked first. The bucket's error tells more.
                 let (peer, bucket) = (self.read_peer(blob, offset, length), self.read_bucket(blob, offset, length));
                 let stream = if parts.blobs.is_in_bucket(&digest) {

@@ -30,7 +30,7 @@ const TEMPORARY: &str = "applying.new";
 /// The file with the bits. Each of its numbers has them for a block of 32 slots, and in its upper half how often the
 /// file was filled before.
 const ANSWERED: &str = "answered";
-/// How many numbers that file has. A later block takes the place of an earlier one, whose entries then count as answered.
+/// How many numbers that file has, twice over: a flipped bit must not make an answered entry voidable. A later block takes the place of an earlier one, whose entries then count as answered.
 const BLOCKS: usize = 8 << 10;
 /// The number of bits of a slot in the mark. The others hold a checksum.
 const SLOT_BITS: u32 = 48;
@@ -77,12 +77,12 @@ impl Marks {
         let Left { mark, answered, deaths, reached } = read(data_dir)?;
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(data_dir.join(ANSWERED))?;
         // Written, so that no later store finds the disk full.
-        file.write_all(&vec![0; (8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize)])?;
+        file.write_all(&vec![0; (2 * 8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize)])?;
         let bits = MmapRaw::map_raw(&file)?;
         let was_answered = |slot: &Slot| {
-            let (cell, block, bit) = place(&bits, *slot);
-            let found = cell.load(Ordering::Relaxed);
-            found >> 32 > block || found >> 32 == block && found & bit != 0
+            let (cells, block, bit) = place(&bits, *slot);
+            let found = cells.map(|cell| cell.load(Ordering::Relaxed));
+            found.iter().any(|found| found >> 32 > block || found >> 32 == block && found & bit != 0)
         };
         let answered = mark.as_ref().map(|mark| *mark.start()).filter(was_answered).unwrap_or(answered);
         let deaths = deaths.after(Found { mark, answered, boot: boot(), durable, last });
@@ -135,8 +135,10 @@ impl Marks {
 
     /// Notes that an entry has a result, before any client learns it. Only one thread at a time calls this.
     pub(crate) fn set_answered(&self, slot: Slot) {
-        let (cell, block, bit) = place(&self.answered, slot);
-        cell.store(cell.load(Ordering::Relaxed).max(block << 32) | bit, Ordering::Release);
+        let (cells, block, bit) = place(&self.answered, slot);
+        for cell in cells {
+            cell.store(cell.load(Ordering::Relaxed).max(block << 32) | bit, Ordering::Release);
+        }
     }
 
     fn cells(&self) -> [&AtomicU64; 2] {
@@ -147,12 +149,14 @@ impl Marks {
     }
 }
 
-/// Where [`ANSWERED`] has a slot: the number in the file, its upper half, and the bit.
-fn place(answered: &MmapRaw, slot: Slot) -> (&AtomicU64, u64, u64) {
+/// Where [`ANSWERED`] has a slot: both copies of the number, its upper half, and the bit.
+fn place(answered: &MmapRaw, slot: Slot) -> ([&AtomicU64; 2], u64, u64) {
     let block = slot.0 / 32;
-    // SAFETY: a mapping begins at a page, and has at least `BLOCKS` numbers. Only these atomics touch them.
-    let cell = unsafe { AtomicU64::from_ptr(answered.as_mut_ptr().cast::<u64>().add(block as usize % BLOCKS)) };
-    (cell, block / BLOCKS as u64, 1 << (slot.0 % 32))
+    // SAFETY: a mapping begins at a page, and has at least `2 * BLOCKS` numbers. Only these atomics touch them.
+    let cell = |first| unsafe {
+        AtomicU64::from_ptr(answered.as_mut_ptr().cast::<u64>().add(first + block as usize % BLOCKS))
+    };
+    ([0, BLOCKS].map(cell), block / BLOCKS as u64, 1 << (slot.0 % 32))
 }
 
 /// Reads the file. A damaged part counts as empty.
@@ -171,6 +175,8 @@ fn read(data_dir: &Path) -> io::Result<Left> {
     let sum = bytes.get(MARK..MARK + SUM).and_then(|sum| sum.try_into().ok()).map(u64::from_le_bytes);
     let body = if sum == Some(xxh3_64(body)) { body } else { &[] };
     let (deaths, rest) = postcard::take_from_bytes(body).unwrap_or_default();
+    // Without the mark it is unknown what was answered. Empty deaths assume the worst, as after a power cut.
+    let deaths = if slot(0).and(slot(8)).is_some() { deaths } else { Deaths::default() };
     let reached: Slot = postcard::from_bytes(rest).unwrap_or_default();
     let reached = reached.max(mark.as_ref().map_or(answered, |mark| *mark.end()));
     Ok(Left { mark, answered, deaths, reached })
@@ -274,6 +280,25 @@ mod tests {
             let sealed = seal(Slot(slot));
             assert_eq!(unseal(sealed), Some(Slot(slot)));
             (0..64).for_each(|bit| assert_eq!(unseal(sealed ^ 1 << bit), None, "bit {bit} of {slot}"));
+        }
+    }
+
+    #[test]
+    fn a_flipped_bit_does_not_make_an_answered_entry_certain() {
+        for (file, at, mask) in [(FILE, 0, 1), (ANSWERED, 3, 1 << 6)] {
+            let directory = tempfile::tempdir().unwrap();
+            let first = Marks::open(directory.path(), Slot(3), Slot(20)).unwrap();
+            first.set(&(Slot(if file == FILE { 31 } else { 25 })..=Slot(31)));
+            if file == ANSWERED {
+                first.set_answered(Slot(30));
+            }
+            drop(first);
+            let mut bytes = std::fs::read(directory.path().join(file)).unwrap();
+            bytes[at] ^= mask;
+            std::fs::write(directory.path().join(file), bytes).unwrap();
+            let open = || Marks::open(directory.path(), Slot(3), Slot(31)).unwrap();
+            (0..2).for_each(|_| open().set(&(Slot(30)..=Slot(30))));
+            assert!(!open().deaths().stall().unwrap().certain, "{file}");
         }
     }
 

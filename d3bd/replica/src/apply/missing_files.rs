@@ -94,7 +94,7 @@ impl MissingFiles {
         let takes_role = has_role && !std::mem::replace(&mut self.had_role, has_role);
         // When this replica becomes a voter, an earlier result no longer counts. Only a search that begins after that
         // shows that no file is missing.
-        if prefetcher.has_forgotten() || takes_role {
+        if blobs.take_has_set_aside() | prefetcher.has_forgotten() || takes_role {
             self.doubt();
         }
         self.look_up |= !has_role;

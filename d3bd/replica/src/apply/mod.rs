@@ -132,6 +132,9 @@ impl ApplierWaker {
 /// The parts of the replica that the applier uses.
 pub(crate) struct ApplierParts {
     pub(crate) engine: Engine,
+    /// False if the engine is an empty placeholder, see [`crate::catalogue`].
+    pub(crate) has_catalogue: bool,
+    pub(crate) data_dir: PathBuf,
     pub(crate) marks: Arc<Marks>,
     pub(crate) log: LogReader,
     pub(crate) blobs: BlobStore,
@@ -186,6 +189,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         with_files: BTreeMap::new(),
         round: None,
         is_idle: true,
+        is_catalogue_corrupt: false,
         unmarked: None,
         fetching: None,
         told_damaged: BTreeSet::new(),
@@ -217,6 +221,7 @@ struct Applier {
     round: Option<Instant>,
     /// Whether no job is out, and the engine has none to give.
     is_idle: bool,
+    is_catalogue_corrupt: bool,
     /// A suspect that an earlier process has applied. It is not marked again.
     unmarked: Option<Slot>,
     /// Fetches the file for which the catalogue waits.
@@ -428,6 +433,14 @@ impl Applier {
         let ApplierParts { engine, marks, stop, .. } = &self.parts;
         self.stage = ApplierStage::Failed;
         engine.interrupt();
+        if self.is_catalogue_corrupt || engine.take_corrupt().iter().any(|(id, _)| *id == DatabaseId::catalogue()) {
+            marks.clear(engine.queued());
+            tracing::error!(cause = failure.cause, "the catalogue is corrupt; restarting to recover it");
+            if !stop.asked() {
+                stop.request_restart();
+            }
+            return;
+        }
         if !failure.is_full {
             return stop.fatal(failure.cause);
         }
@@ -479,8 +492,15 @@ impl Applier {
 
     fn upkeep(&mut self) -> Result<(), Failure> {
         self.parts.engine.retry(&self.parts.blobs);
+        crate::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
         for (database, problem) in self.parts.engine.take_corrupt() {
+            self.is_catalogue_corrupt |= database == DatabaseId::catalogue();
             self.parts.engine.set_damaged(database, problem)?;
+        }
+        // A single replica has no peer to ask, so stale reads get the pages that are still intact.
+        let ApplierParts { engine, status, .. } = &self.parts;
+        if !engine.damaged().is_empty() && status.borrow().members.len() == 1 {
+            engine.damaged().keys().for_each(|id| engine.readers().serve_remains(*id));
         }
         while let Ok(order) = self.parts.orders.try_recv() {
             match order {
@@ -520,7 +540,8 @@ impl Applier {
         if let Some(due) = parts.log.cut_due(parts.retain.bytes, parts.clock.now().clock_ms.saturating_sub(age_ms)) {
             parts.cut_at(due);
         }
-        if parts.engine.load().is_changing_catalogue {
+        // Without the catalogue, every blob would look unused.
+        if parts.engine.load().is_changing_catalogue || !parts.has_catalogue {
             return Ok(());
         }
         let has_role = parts.status.borrow().has_its_role(parts.process.replica);

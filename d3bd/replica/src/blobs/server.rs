@@ -58,7 +58,12 @@ pub async fn answer(
         Ok(Err(_)) | Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
     };
     let Some((from, length)) = range(&request, size) else { return status(StatusCode::RANGE_NOT_SATISFIABLE) };
-    let stream = blob_stream(&store, file, BlobReference { digest, size }, from, length);
+    let stream = match blob_stream(&store, file, BlobReference { digest, size }, from, length).await {
+        Ok(stream) => stream,
+        // It was set aside just now.
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => return status(StatusCode::NOT_FOUND),
+        Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
+    };
     let paced = stream.and_then(move |piece| {
         let wait = on_served(&digest).map_or(Duration::ZERO, |rate| rate.wait(piece.len() as u64, Instant::now()));
         async move {

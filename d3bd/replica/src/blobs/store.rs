@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +17,7 @@ use d3b::{BlobReference, Digest, Hasher};
 use super::MediaBucket;
 use super::forward::{self, Forwarder, Forwarding, Travelling};
 use super::partial::Partial;
-use super::sound::{FileStamp, Sound};
+use super::pieces::{PieceCache, PieceHasher};
 use crate::disk::{Room, hash_database, hash_file, if_exists, sync_directory};
 
 /// The directory for files that are being written.
@@ -40,7 +40,8 @@ struct StoreState {
     /// moved into its place, or gets a new modification time. Otherwise a blob that looks old could be removed right
     /// after an upload of it was acknowledged.
     kept: Mutex<BTreeMap<Digest, usize>>,
-    sound: Sound,
+    pieces: PieceCache,
+    has_set_aside: AtomicBool,
     travelling: Travelling,
     bucket: OnceLock<Arc<MediaBucket>>,
 }
@@ -99,7 +100,8 @@ impl BlobStore {
             temporary,
             next: AtomicU64::new(0),
             kept: Mutex::default(),
-            sound: Sound::default(),
+            pieces: PieceCache::default(),
+            has_set_aside: AtomicBool::new(false),
             travelling: Travelling::default(),
             bucket: OnceLock::new(),
         };
@@ -149,9 +151,13 @@ impl BlobStore {
         Room::of(&self.shared.directory)
     }
 
-    /// The blobs that need not be hashed again before they are sent.
-    pub(super) fn sound(&self) -> &Sound {
-        &self.shared.sound
+    pub(super) fn pieces(&self) -> &PieceCache {
+        &self.shared.pieces
+    }
+
+    /// Whether a corrupt blob was set aside since the last call.
+    pub(crate) fn take_has_set_aside(&self) -> bool {
+        self.shared.has_set_aside.swap(false, Ordering::Relaxed)
     }
 
     /// The uploads that travel between this replica and others.
@@ -211,13 +217,13 @@ impl BlobStore {
     /// Renames a blob whose bytes do not match its name, so that it counts as missing. The damaged file stays beside it
     /// for people to look at.
     pub(crate) fn set_aside(&self, digest: &Digest) {
-        self.sound().forget(digest);
         let place = self.place(digest);
         let aside = place.with_extension("damaged");
         let moved = {
             let _kept = self.shared.kept();
             std::fs::rename(&place, &aside)
         };
+        self.shared.has_set_aside.store(true, Ordering::Relaxed);
         tracing::error!(%digest, path = %aside.display(), ?moved, "a file on this disk is damaged and was set aside");
     }
 
@@ -239,16 +245,8 @@ impl BlobStore {
         digest: &Digest,
         pace: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> io::Result<(u64, bool)> {
-        let file = self.open_file(digest)?;
-        let identity = FileStamp::of(&file)?;
-        // The file counts as unchecked until all of it was read.
-        self.sound().forget(digest);
-        let hasher = hash_file(&file, pace)?;
-        let (length, sound) = (hasher.length(), hasher.finish() == *digest);
-        if sound {
-            self.sound().remember(*digest, identity);
-        }
-        Ok((length, sound))
+        let hashed = PieceHasher::of(&self.open_file(digest)?, pace)?;
+        Ok((hashed.length(), self.pieces().verify(digest, hashed).is_some()))
     }
 
     /// Restarts a blob's grace period, durably. False if the blob is not here.
@@ -342,8 +340,6 @@ impl BlobStore {
             let _kept = self.shared.kept();
             std::fs::rename(path, &place)?;
         }
-        // Taken after the rename, because that changes the file's ctime.
-        self.sound().remember(*digest, FileStamp::of(file)?);
         sync_directory(parent)
     }
 

@@ -40,6 +40,9 @@ pub(super) fn check(connection: &Connection, disk: DiskId, from: Slot, upto: Slo
         }
         Ok(None) => LogCheck::Sound { last, bytes },
         Ok(Some((slot, problem))) => LogCheck::Damaged { slot, problem: problem.to_owned() },
+        Err(error) if d3b_engine::is_checksum_mismatch(&error) => {
+            LogCheck::Damaged { slot: last.next(), problem: "page checksum mismatch".to_owned() }
+        }
         Err(error) => match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
                 LogCheck::Damaged { slot: last.next(), problem: error.to_string() }

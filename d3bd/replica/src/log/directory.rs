@@ -57,7 +57,7 @@ fn refuse_foreign(path: &Path) -> Result<(), LogError> {
     let failed = &io(path, "listing it");
     for entry in std::fs::read_dir(path).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
-        let temporary = name.starts_with(super::store::TEMPORARY);
+        let temporary = name.starts_with(super::store::TEMPORARY) || name == format!("{}-sums", super::store::FILE);
         if !OURS.contains(&name.as_str()) && !temporary {
             return Err(LogError::NotOurs { path: path.to_owned(), entry: name });
         }

@@ -1,7 +1,7 @@
 //! The durable Paxos log of a replica, and the lock on its data directory.
 //!
 //! `DATA/log.sqlite3` is a SQLite database in WAL mode with `synchronous=FULL`. SQLite's behaviour after a crash is
-//! tested better than ours could be, and anyone can read the file with standard tools. One thread writes the log, in
+//! tested better than ours could be. One thread writes the log, in
 //! one transaction for each batch that the core hands out; what arrives during a write becomes the core's next batch.
 //! Another thread runs checkpoints off the commit path, so that SQLite starts the WAL over and reuses its blocks.
 //!
@@ -9,6 +9,7 @@
 //! write requires one.
 
 mod check;
+pub(crate) mod corruption;
 mod directory;
 mod extent;
 mod preallocate;
@@ -35,7 +36,7 @@ pub use writer::Log;
 
 use directory::Directory;
 use reader::RecordCache;
-use store::Store;
+use store::{Access, Store};
 
 /// Proof that a batch, and every batch before it, is on disk.
 #[derive(Debug, PartialEq, Eq)]
@@ -117,6 +118,11 @@ pub enum LogError {
         place: String,
         problem: String,
     },
+    #[error(
+        "the log is corrupt: {problem} (hint: this replica must never vote again; replace it with a new ID and an empty data \
+         directory, see d3b-recovery(7))"
+    )]
+    Corrupt { problem: String },
     #[error("the log failed while {doing}: {message}")]
     Sqlite {
         doing: &'static str,
@@ -203,7 +209,7 @@ impl Locked {
             return Err(store::missing(base));
         }
         let cache = Arc::new(RecordCache::new(base, last));
-        let reader = LogReader::new(&path, Arc::clone(&cache))?;
+        let reader = LogReader::new(&path, Access::Verified, Arc::clone(&cache))?;
         let log = Log::start(store, lock, cache, on_durable)?;
         let covered = identity.configuration.as_ref().filter(|adopted| adopted.covered_by_log);
         let commit_durable = covered.map_or(Slot::ZERO, |adopted| adopted.configuration.slot);
@@ -227,13 +233,20 @@ impl Locked {
 /// # Errors
 /// The log is of another version, or cannot be read.
 pub fn replica_of(directory: &Path) -> Result<Option<ReplicaId>, LogError> {
-    if directory.join(store::FILE).exists() { store::replica_id(directory).map(Some) } else { Ok(None) }
+    if !directory.join(store::FILE).exists() {
+        return Ok(None);
+    }
+    // The log may be locked, so this read is not verified. If it fails, corruption is the more useful diagnosis.
+    store::replica_id(directory).map(Some).map_err(|error| match store::open_reader(directory, Access::Verified) {
+        Err(corrupt @ LogError::Corrupt { .. }) => corrupt,
+        _ => error,
+    })
 }
 
 /// Removes the log, so that the data directory counts as new. Only for a replica that has never belonged to a cluster.
 pub fn forget(directory: &Path) -> Result<(), LogError> {
-    // The log itself goes last: as long as it exists, the directory is recognised as a d3b directory.
-    for suffix in ["-wal", "-shm", ""] {
+    // A directory without a log may only contain its checksums.
+    for suffix in ["-wal", "-shm", "", "-sums"] {
         let path = directory.join(format!("{}{suffix}", store::FILE));
         crate::disk::remove_file(&path).map_err(io(&path, "removing it"))?;
     }
@@ -246,13 +259,16 @@ pub fn forget(directory: &Path) -> Result<(), LogError> {
 /// There is no log, it is of another version, or it cannot be read.
 pub fn open_offline(directory: &Path) -> Result<LogReader, LogError> {
     let (base, last) = store::ends_offline(directory)?;
-    LogReader::new(directory, Arc::new(RecordCache::new(base, last)))
+    LogReader::new(directory, Access::Unverified, Arc::new(RecordCache::new(base, last)))
 }
 
 /// Turns a SQLite error into a [`LogError`]; `doing` completes "the log failed while".
 fn sqlite(doing: &'static str) -> impl FnOnce(rusqlite::Error) -> LogError {
     move |error| match error.sqlite_error_code() {
         Some(rusqlite::ErrorCode::DiskFull) => LogError::Full { doing },
+        _ if d3b_engine::is_checksum_mismatch(&error) => {
+            LogError::Corrupt { problem: format!("checksum mismatch while {doing}") }
+        }
         _ => LogError::Sqlite { doing, message: error.to_string() },
     }
 }

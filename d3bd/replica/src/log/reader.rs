@@ -11,6 +11,7 @@ use d3b_paxos::{Storage, StorageError};
 use rusqlite::Connection;
 
 use super::extent::{Extent, RecordSize};
+use super::store::Access;
 use super::{LogCheck, LogError, check, store};
 
 /// How many bytes of the newest records are kept in memory.
@@ -141,14 +142,15 @@ impl Newest {
 /// the file.
 pub struct LogReader {
     directory: PathBuf,
+    access: Access,
     cache: Arc<RecordCache>,
     file: Mutex<Option<(Connection, DiskId)>>,
 }
 
 impl LogReader {
-    pub(super) fn new(directory: &Path, cache: Arc<RecordCache>) -> Result<LogReader, LogError> {
-        let file = store::open_reader(directory)?;
-        Ok(LogReader { directory: directory.to_owned(), cache, file: Mutex::new(Some(file)) })
+    pub(super) fn new(directory: &Path, access: Access, cache: Arc<RecordCache>) -> Result<LogReader, LogError> {
+        let file = store::open_reader(directory, access)?;
+        Ok(LogReader { directory: directory.to_owned(), access, cache, file: Mutex::new(Some(file)) })
     }
 
     /// The last durable slot; 0 if the log is empty.
@@ -211,7 +213,7 @@ impl LogReader {
         let mut file = self.file.lock().expect("no panic while held");
         let (connection, disk) = match &mut *file {
             Some(open) => open,
-            closed => closed.insert(store::open_reader(&self.directory)?),
+            closed => closed.insert(store::open_reader(&self.directory, self.access)?),
         };
         Ok(work(connection, *disk))
     }
@@ -224,7 +226,12 @@ impl LogReader {
 
 impl Clone for LogReader {
     fn clone(&self) -> LogReader {
-        LogReader { directory: self.directory.clone(), cache: Arc::clone(&self.cache), file: Mutex::new(None) }
+        LogReader {
+            directory: self.directory.clone(),
+            access: self.access,
+            cache: Arc::clone(&self.cache),
+            file: Mutex::new(None),
+        }
     }
 }
 

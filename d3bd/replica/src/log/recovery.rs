@@ -1,6 +1,6 @@
 //! The log of a replica that survives the permanent loss of its cluster's majority, and that shall go on alone.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use d3b::{ClusterId, ReplicaId, Slot};
 use d3b_paxos::Storage as _;
@@ -17,6 +17,7 @@ const READ_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub struct Survivor {
     _directory: Directory,
+    path: PathBuf,
     store: Store,
     reader: LogReader,
     pub replica: ReplicaId,
@@ -43,11 +44,21 @@ impl Survivor {
         }
         let locked = Directory::open(directory)?;
         let replica = store::replica_id(directory)?;
-        let store = Store::open(directory, replica, d3b::DiskId([0; 16]), false)?;
+        let store = Store::inspect(directory)?;
         let configuration = store.identity()?.configuration.ok_or_else(missing)?.configuration;
         let (base, last, snapshot_applied_max) = (store.base()?, store.last()?, store.snapshot_applied_max()?);
         let reader = open_offline(directory)?;
-        Ok(Survivor { _directory: locked, store, reader, replica, configuration, base, last, snapshot_applied_max })
+        Ok(Survivor {
+            _directory: locked,
+            path: directory.to_owned(),
+            store,
+            reader,
+            replica,
+            configuration,
+            base,
+            last,
+            snapshot_applied_max,
+        })
     }
 
     /// The log time of the last entry, in milliseconds since 1970; `None` if the log is empty.
@@ -113,9 +124,13 @@ impl Survivor {
     /// Makes a configuration this replica's own, durably. The promise and the records stay. A mark that the old members
     /// put on this disk because it is outdated is removed: it has no meaning without them.
     pub fn adopt(&mut self, configuration: &Configuration) -> Result<(), LogError> {
+        // The old identity is given up, so a log that has lost its end can be used again.
+        store::salvage(&self.path)?;
+        self.store = Store::open(&self.path, self.replica, self.store.disk(), false)?;
         let mut starts = self.store.identity()?.starts;
         starts.outdated = None;
         self.store.persist_configuration(configuration)?;
-        self.store.persist_starts(&starts)
+        self.store.persist_starts(&starts)?;
+        super::corruption::remove_marker(&self.path)
     }
 }

@@ -8,14 +8,18 @@
 //! `records` holds one row for each slot: the ballot at which the entry was accepted, the bytes of the entry (a version
 //! byte, then postcard), and a checksum. The checksum also covers the slot and the disk id, so that a row of another
 //! slot or disk is found as surely as a flipped bit.
+//!
+//! Page checksums ([`d3b_engine::checksum`]) cover the rest: the identity, the keys, the B-trees and the length of the WAL.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use d3b::{DiskId, ReplicaId, Slot};
+use d3b_engine::{checksum, vfs};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, Configuration, Entry, Record};
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension as _, params};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -25,7 +29,7 @@ use super::extent::{ROW_BYTES, RecordSize};
 use super::{LogError, io, preallocate, sqlite};
 
 /// The log's file in the data directory.
-pub(super) const FILE: &str = "log.sqlite3";
+pub(super) const FILE: &str = vfs::LOG_FILE;
 /// The name of the log's file while it is being formatted.
 pub(super) const TEMPORARY: &str = "log.sqlite3.new";
 /// The version of the data directory's format.
@@ -75,13 +79,18 @@ impl Store {
             format(directory, replica, fresh_disk)?;
         }
         let path = directory.join(FILE);
-        let connection =
-            Connection::open_with_flags(&path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(sqlite("opening it"))?;
+        let connection = connect(&path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(sqlite("opening it"))?;
         check_version(directory, &connection)?;
         check_replica(directory, &connection, replica)?;
         set_up(&connection)?;
         let disk = read_identity(&connection)?.disk;
         Ok(Store { path, connection, disk })
+    }
+
+    /// Opens the log for reading only, see [`Access::Unverified`].
+    pub(super) fn inspect(directory: &Path) -> Result<Store, LogError> {
+        let (connection, disk) = open_reader(directory, Access::Unverified)?;
+        Ok(Store { path: directory.join(FILE), connection, disk })
     }
 
     pub(super) fn identity(&self) -> Result<LogMeta, LogError> {
@@ -292,12 +301,15 @@ pub(super) fn checkpoint(connection: &Connection) -> Result<bool, LogError> {
 fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogError> {
     let failed = |doing| io(directory, doing);
     let temporary = directory.join(TEMPORARY);
-    for leftover in [&temporary, &directory.join(format!("{TEMPORARY}-journal"))] {
+    // The WAL of a deleted log must not be applied to the new one.
+    let leftovers = ["", "-journal", "-wal"].map(|suffix| format!("{TEMPORARY}{suffix}"));
+    for leftover in leftovers.into_iter().chain([format!("{FILE}-wal")]).map(|name| directory.join(name)) {
         if leftover.exists() {
             std::fs::remove_file(leftover).map_err(failed("removing a half-made log"))?;
         }
     }
-    let connection = Connection::open(&temporary).map_err(sqlite("making it"))?;
+    let connection = connect(&temporary, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE)
+        .map_err(sqlite("making it"))?;
     connection
         .execute_batch(
             "PRAGMA synchronous = FULL;
@@ -314,9 +326,10 @@ fn format(directory: &Path, replica: ReplicaId, disk: DiskId) -> Result<(), LogE
     ] {
         put(&connection, key, &value).map_err(sqlite("writing its identity"))?;
     }
+    set_up(&connection)?;
     connection.close().map_err(|(_, error)| sqlite("closing it")(error))?;
     std::fs::File::open(&temporary).and_then(|file| file.sync_all()).map_err(failed("syncing the log"))?;
-    std::fs::rename(&temporary, directory.join(FILE)).map_err(failed("moving the log into place"))?;
+    checksum::rename(&temporary, &directory.join(FILE)).map_err(failed("moving the log into place"))?;
     std::fs::File::open(directory).and_then(|file| file.sync_all()).map_err(failed("syncing it"))
 }
 
@@ -362,7 +375,7 @@ fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
 
 /// The replica that a log belongs to, whether or not that replica runs.
 pub(super) fn replica_id(directory: &Path) -> Result<ReplicaId, LogError> {
-    let (connection, _) = open_reader(directory)?;
+    let (connection, _) = open_reader(directory, Access::Unverified)?;
     let found = get_text(&connection, "replica").map_err(sqlite("reading its identity"))?.unwrap_or_default();
     found.parse().map_err(|_| LogError::Damaged {
         place: "in its replica id".to_owned(),
@@ -370,14 +383,57 @@ pub(super) fn replica_id(directory: &Path) -> Result<ReplicaId, LogError> {
     })
 }
 
+/// Opens a connection that verifies page checksums. It locks other processes out, and keeps the WAL index in memory, where the disk
+/// cannot corrupt it.
+pub(super) fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+    vfs::register();
+    Connection::open_with_flags_and_vfs(path, flags | OpenFlags::SQLITE_OPEN_EXRESCODE, vfs::VFS)
+}
+
+/// How a reader opens the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Verified,
+    /// Without locks and page checksums, so it works while the replica runs or if the log is corrupt. Records and state still have
+    /// their own checksums. It sees the log as of its first read, and may fail after a checkpoint of a running replica.
+    Unverified,
+}
+
+fn connect_unverified(path: &Path) -> rusqlite::Result<Connection> {
+    let connection = Connection::open_with_flags_and_vfs(path, OpenFlags::SQLITE_OPEN_READ_ONLY, c"unix-none")?;
+    // Without locks it would take itself for the last connection, and delete the WAL.
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;
+    Ok(connection)
+}
+
+/// Accepts what SQLite can still read of a closed log as its content, if the structure is intact, and computes new page checksums.
+pub(super) fn salvage(directory: &Path) -> Result<(), LogError> {
+    let path = directory.join(FILE);
+    let connection = Connection::open(&path).map_err(sqlite("salvaging it"))?;
+    let problem: String =
+        connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(sqlite("salvaging it"))?;
+    if problem != "ok" {
+        return Err(LogError::Corrupt { problem });
+    }
+    if !checkpoint(&connection)? {
+        return Err(LogError::Sqlite { doing: "salvaging it", message: "the WAL checkpoint is incomplete".to_owned() });
+    }
+    drop(connection);
+    checksum::seal_unverified(&path).and_then(|()| checksum::sync(&path)).map_err(io(&path, "salvaging it"))
+}
+
 /// Opens a connection for reading, and reads the disk id, which is part of every checksum.
-pub(super) fn open_reader(directory: &Path) -> Result<(Connection, DiskId), LogError> {
+pub(super) fn open_reader(directory: &Path, access: Access) -> Result<(Connection, DiskId), LogError> {
     let path = directory.join(FILE);
     if !path.exists() {
         return Err(LogError::Missing { path: directory.to_owned() });
     }
-    let connection = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)
-        .map_err(sqlite("opening it for reading"))?;
+    let connection = match access {
+        Access::Verified => connect(&path, OpenFlags::SQLITE_OPEN_READ_ONLY),
+        Access::Unverified => connect_unverified(&path),
+    };
+    let connection = connection.map_err(sqlite("opening it for reading"))?;
     connection.busy_timeout(std::time::Duration::from_secs(10)).map_err(sqlite("opening it for reading"))?;
     check_version(directory, &connection)?;
     let disk = read_identity(&connection)?.disk;
@@ -386,7 +442,7 @@ pub(super) fn open_reader(directory: &Path) -> Result<(Connection, DiskId), LogE
 
 /// The first and the last slot of a log, whether or not its replica runs.
 pub(super) fn ends_offline(directory: &Path) -> Result<(Slot, Slot), LogError> {
-    let (connection, disk) = open_reader(directory)?;
+    let (connection, disk) = open_reader(directory, Access::Unverified)?;
     Ok((base(&connection, disk)?, last(&connection)?))
 }
 

@@ -22,6 +22,11 @@ fn fails(path: &Path, replica: u32) -> String {
     open(path, ReplicaId(replica), DISK, Box::new(|_| {})).map(drop).unwrap_err().to_string()
 }
 
+/// Edits through this connection have valid page checksums.
+fn connect(directory: &Path) -> rusqlite::Connection {
+    store::connect(&directory.join(store::FILE), rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE).unwrap()
+}
+
 fn ballot(round: u64) -> Ballot {
     Ballot { round, replica: ReplicaId(1) }
 }
@@ -112,7 +117,7 @@ fn a_flipped_bit_is_damage_and_never_an_empty_slot() {
     let (opened, durable) = open_at(directory.path());
     write(&opened, &durable, batch(1, None, vec![record(1, 1, 10), record(2, 1, 10)]));
     opened.log.close();
-    let connection = rusqlite::Connection::open(directory.path().join(store::FILE)).unwrap();
+    let connection = connect(directory.path());
     for change in [
         "UPDATE records SET entry = zeroblob(length(entry)) WHERE slot = 2",
         "UPDATE records SET round = round + 1 WHERE slot = 2",
@@ -123,6 +128,43 @@ fn a_flipped_bit_is_damage_and_never_an_empty_slot() {
         let error = opened.reader.read(Slot(1), Slot(2), usize::MAX).unwrap_err();
         assert!(error.message.contains("damaged at slot 2"), "{}", error.message);
         opened.log.close();
+    }
+}
+
+/// SQLite takes a corrupt frame for the end of the WAL, and no database has applied anything that would show the loss.
+#[test]
+fn a_flip_in_the_wal_cannot_take_back_a_promise() {
+    let directory = tempfile::tempdir().unwrap();
+    let (opened, durable) = open_at(directory.path());
+    write(&opened, &durable, batch(1, Some(4), Vec::new()));
+    write(&opened, &durable, batch(2, Some(9), Vec::new()));
+    // The header, and the first and the last commit.
+    for at in [3, 32 + 24 + 100, 32 + 2 * (24 + 4_096) - 1] {
+        let killed = copy(directory.path());
+        let wal = killed.path().join("log.sqlite3-wal");
+        let mut bytes = std::fs::read(&wal).unwrap();
+        bytes[at] ^= 4;
+        std::fs::write(&wal, bytes).unwrap();
+        assert!(fails(killed.path(), 1).contains("the log is corrupt"), "byte {at}");
+    }
+}
+
+#[test]
+fn a_flip_in_a_key_or_in_the_identity_is_corruption() {
+    let directory = tempfile::tempdir().unwrap();
+    let (opened, durable) = open_at(directory.path());
+    write(&opened, &durable, batch(1, None, (1..=3).map(|slot| record(slot, 1, 10)).collect()));
+    opened.log.cut(Slot(2));
+    opened.log.close();
+    drop(opened.reader);
+    connect(directory.path()).execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+    let path = directory.path().join(store::FILE);
+    let intact = std::fs::read(&path).unwrap();
+    for text in ["base", "replica1", "format1"] {
+        let mut bytes = intact.clone();
+        bytes[intact.windows(text.len()).rposition(|window| window == text.as_bytes()).unwrap() + text.len() - 1] ^= 2;
+        std::fs::write(&path, bytes).unwrap();
+        assert!(fails(directory.path(), 1).contains("the log is corrupt"), "{text}");
     }
 }
 
@@ -140,7 +182,7 @@ fn a_directory_of_another_replica_version_or_program_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     open_at(directory.path()).0.log.close();
     assert!(fails(directory.path(), 2).contains("belongs to replica 1, and this is replica 2"));
-    let connection = rusqlite::Connection::open(directory.path().join(store::FILE)).unwrap();
+    let connection = connect(directory.path());
     connection.execute("UPDATE meta SET value = '7' WHERE key = 'format'", []).unwrap();
     drop(connection);
     assert!(fails(directory.path(), 1).contains("format version 7, and this build knows version 1"));
@@ -162,7 +204,7 @@ fn a_start_that_was_cut_short_is_begun_anew() {
 fn after_a_failed_write_nothing_is_written_any_more() {
     let directory = tempfile::tempdir().unwrap();
     let (opened, durable) = open_at(directory.path());
-    let connection = rusqlite::Connection::open(directory.path().join(store::FILE)).unwrap();
+    let connection = connect(directory.path());
     connection.execute_batch("DROP TABLE records").unwrap();
     opened.log.persist(batch(1, None, vec![record(1, 1, 1)]));
     assert!(durable.recv().unwrap().is_err());
@@ -221,7 +263,7 @@ fn a_record_that_is_missing_is_damage() {
         let (opened, durable) = open_at(directory.path());
         write(&opened, &durable, batch(1, None, (1..=4).map(|slot| record(slot, 1, 10)).collect()));
         opened.log.close();
-        let connection = rusqlite::Connection::open(directory.path().join(store::FILE)).unwrap();
+        let connection = connect(directory.path());
         connection.execute("DELETE FROM records WHERE slot = ?", [lost]).unwrap();
         let (opened, _) = open_at(directory.path());
         let error = opened.reader.read(Slot(from), Slot(4), usize::MAX).unwrap_err().to_string();
@@ -237,7 +279,7 @@ fn a_promise_that_is_read_wrong_is_damage() {
     write(&opened, &durable, batch(1, Some(4), Vec::new()));
     write(&opened, &durable, batch(2, Some(9), Vec::new()));
     opened.log.close();
-    let connection = rusqlite::Connection::open(directory.path().join(store::FILE)).unwrap();
+    let connection = connect(directory.path());
     let promised: Vec<u8> =
         connection.query_row("SELECT value FROM meta WHERE key = 'promised'", [], |row| row.get(0)).unwrap();
     let put = |value: &[u8]| connection.execute("UPDATE meta SET value = ? WHERE key = 'promised'", [value]).unwrap();
@@ -264,7 +306,7 @@ fn begin_at(path: &Path, beginning: &Beginning) -> bool {
 
 /// The slots of all rows in the file, also of those below the base.
 fn rows(path: &Path) -> Vec<u64> {
-    let connection = rusqlite::Connection::open(path.join(store::FILE)).unwrap();
+    let connection = connect(path);
     let mut select = connection.prepare("SELECT slot FROM records ORDER BY slot").unwrap();
     select.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
 }
@@ -306,7 +348,7 @@ fn a_log_that_was_cut_and_has_lost_its_first_record_is_damaged() {
     write(&opened, &durable, batch(1, None, (1..=10).map(|slot| record(slot, 1, 10)).collect()));
     opened.log.cut(Slot(10));
     opened.log.close();
-    let connection = rusqlite::Connection::open(directory.path().join(store::FILE)).unwrap();
+    let connection = connect(directory.path());
     connection.execute("DELETE FROM records WHERE slot = 10", []).unwrap();
     assert!(fails(directory.path(), 1).contains("damaged at slot 10: the record is missing"));
     connection.execute("UPDATE meta SET value = substr(value, 2) WHERE key = 'base'", []).unwrap();

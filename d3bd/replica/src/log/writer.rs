@@ -12,13 +12,13 @@ use d3b::Slot;
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::Configuration;
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::OpenFlags;
 
 use super::directory::Directory;
 use super::extent::Extent;
 use super::reader::RecordCache;
 use super::spare::Spare;
-use super::store::Store;
+use super::store::{Store, connect};
 use super::{Durable, LogError, OnDurable, io, sqlite};
 use crate::measure;
 
@@ -224,7 +224,13 @@ impl LogThread {
             let result = match request {
                 Ok(request) => self.handle(request, on_durable),
                 Err(TryRecvError::Empty) => Ok(()),
-                Err(TryRecvError::Disconnected) => return,
+                Err(TryRecvError::Disconnected) => {
+                    // Otherwise another program that opens the log would do this, and invalidate the checksums.
+                    if let Err(error) = self.store.finish_checkpoint() {
+                        tracing::warn!(%error, "final WAL checkpoint of the log failed");
+                    }
+                    return;
+                }
             };
             batches += 1;
             let outcome = match result {
@@ -319,8 +325,7 @@ fn survey(path: &Path, cache: &RecordCache, closed: &AtomicBool) {
 }
 
 fn sizes(path: &Path, base: Slot, last: Slot, closed: &AtomicBool) -> Result<Option<Extent>, LogError> {
-    let connection = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)
-        .map_err(sqlite("opening it for its size"))?;
+    let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY).map_err(sqlite("opening it for its size"))?;
     connection.busy_timeout(Duration::from_secs(10)).map_err(sqlite("opening it for its size"))?;
     let mut extent = Extent::default();
     let mut next = base;
@@ -340,7 +345,7 @@ fn sizes(path: &Path, base: Slot, last: Slot, closed: &AtomicBool) -> Result<Opt
 /// although the bytes were lost.
 fn checkpoint(path: &Path, bytes_max: u64, wal: &Wal, stopped: &Receiver<()>) -> Result<(), LogError> {
     let opening = || sqlite("opening it for checkpoints");
-    let connection = Connection::open(path).map_err(opening())?;
+    let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(opening())?;
     connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 0;").map_err(opening())?;
     connection.busy_timeout(Duration::from_secs(2)).map_err(opening())?;
     let spare = Spare::of(path.parent().unwrap_or(path));

@@ -108,7 +108,14 @@ impl Snapshotter {
         if !configuration.is_reader(to) {
             self.published.needed(Instant::now());
         }
-        if let Some((reference, manifest)) = self.published.current().filter(|(_, manifest)| manifest.slot > above) {
+        // A corrupt blob of the snapshot may have been set aside, and no peer has that one.
+        let is_complete = |(reference, manifest): &(BlobReference, Arc<Manifest>)| {
+            let mut files = manifest.databases.iter().map(|database| &database.file).chain([reference]);
+            files.all(|file| self.blobs.contains(&file.digest))
+        };
+        if let Some((reference, manifest)) =
+            self.published.current().filter(|(_, manifest)| manifest.slot > above).filter(is_complete)
+        {
             self.answer(to, Ok((manifest.slot, reference)));
             return Ok(());
         }

@@ -61,8 +61,13 @@ pub(super) fn install_by_steps(
     let mut installed = None;
     // The snapshot's databases are moved last. As long as they are here, all steps are repeated.
     if path.join(DATABASES).exists() {
-        let manifest =
-            read_manifest(&path).map_err(|source| SnapshotInstallError::Manifest { path: path.clone(), source })?;
+        let manifest = match read_manifest(&path) {
+            Err(ManifestError::Corrupt) => {
+                tracing::error!("the manifest of a fetched snapshot is corrupt; deleting the snapshot");
+                return clean(&data, &path, step).map(|()| None).map_err(failed);
+            }
+            read => read.map_err(|source| SnapshotInstallError::Manifest { path: path.clone(), source })?,
+        };
         step().map_err(failed)?;
         if log.begin_at(&manifest.beginning())? {
             // The old databases may be the reason of a quarantine. They are about to be replaced, so the quarantine

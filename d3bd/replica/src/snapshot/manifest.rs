@@ -55,6 +55,8 @@ pub enum ManifestError {
     /// Another version of d3b wrote the manifest.
     #[error("it has version {0}, and this build knows version {VERSION}")]
     Version(u8),
+    #[error("it is corrupt")]
+    Corrupt,
     #[error("it does not parse")]
     Malformed,
     /// The manifest breaks an invariant of [`Manifest`].
@@ -106,6 +108,10 @@ impl Manifest {
         let file = blobs.open_file(&reference.digest).map_err(|error| ManifestError::Unread(error.to_string()))?;
         let mut bytes = Vec::new();
         file.take(BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| ManifestError::Unread(error.to_string()))?;
+        if d3b::Digest::of(&bytes) != reference.digest {
+            blobs.set_aside(&reference.digest);
+            return Err(ManifestError::Corrupt);
+        }
         Manifest::decode(&bytes)
     }
 

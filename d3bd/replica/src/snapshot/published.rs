@@ -88,7 +88,8 @@ impl PublishedSnapshot {
     /// The file that names the snapshot cannot be read or removed.
     pub fn open(data_directory: &Path, blobs: &BlobStore, now: Instant) -> io::Result<PublishedSnapshot> {
         let path = data_directory.join(PUBLISHED);
-        let current = if_exists(std::fs::read_to_string(&path))?.and_then(|text| load(text.trim(), blobs, now));
+        let current =
+            if_exists(std::fs::read(&path))?.and_then(|text| load(str::from_utf8(&text).ok()?.trim(), blobs, now));
         let needed_at = current.is_some().then_some(now);
         let state = Mutex::new(PublishedState { current, needed_at, ..PublishedState::default() });
         let published = PublishedSnapshot { shared: Arc::new(SharedSnapshot { path, state }) };

@@ -8,6 +8,7 @@ use d3b_engine::checksum;
 
 use super::{Manifest, ManifestDatabase, ManifestError, remove_directory, sync_directory, write_whole};
 use crate::blobs::BlobStore;
+use crate::disk::{with_checksum, without_checksum};
 
 /// The directory in which snapshots are collected.
 const INCOMING: &str = "incoming";
@@ -75,8 +76,8 @@ impl Staging {
         for directory in [&self.path, incoming, &self.data_directory] {
             sync_directory(directory)?;
         }
-        if !self.path.join(MANIFEST).exists() {
-            write_whole(&self.path.join(MANIFEST), &self.manifest.encode())?;
+        if read_manifest(&self.path).is_err() {
+            write_whole(&self.path.join(MANIFEST), &with_checksum(self.manifest.encode()))?;
         }
         let entries = std::fs::read_dir(incoming)?.collect::<io::Result<Vec<_>>>()?;
         for other in entries.iter().map(std::fs::DirEntry::path).filter(|path| *path != self.path) {
@@ -169,5 +170,5 @@ fn is_staged(file: &Path) -> bool {
 /// Reads the manifest in the directory of a snapshot.
 pub(super) fn read_manifest(directory: &Path) -> Result<Manifest, ManifestError> {
     let bytes = std::fs::read(directory.join(MANIFEST)).map_err(|error| ManifestError::Unread(error.to_string()))?;
-    Manifest::decode(&bytes)
+    Manifest::decode(without_checksum(&bytes).ok_or(ManifestError::Corrupt)?)
 }

@@ -76,7 +76,7 @@ pub fn seal(source: &Path, database: &Path, digest: &Digest) -> io::Result<()> {
     sealed.inspect_err(|_| _ = std::fs::remove_file(path(database)))
 }
 
-/// Accepts the current content of a closed database as correct. Only for a scratch copy that is never served, and for tests.
+/// Accepts the current content of a closed database as correct. Only for scratch copies, disaster recovery and tests.
 ///
 /// # Errors
 /// I/O errors.

@@ -3,16 +3,16 @@
 //! Within the operation, statements mean what they mean on a connection of their own. A transaction of the script is a savepoint.
 //! Deferred foreign keys are checked wherever SQLite would commit. So none is violated when `PRAGMA foreign_keys` takes effect.
 
+mod file;
 mod literals;
 mod reserved;
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Seek as _};
+use std::io::BufRead;
 
 use d3b::script::{
     Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting, cascade_query, cascade_refusal,
 };
-use d3b::{BlobReference, Code, Hasher, Rejection, StatementResult, sql};
+use d3b::{BlobReference, Code, Rejection, StatementResult, sql};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::{self, result_bytes_max};
@@ -20,6 +20,7 @@ use d3b_sqlite::rejection::{check_written, deferred_violation, rejection};
 use d3b_sqlite::text::Kind;
 use rusqlite::ffi;
 
+pub(crate) use self::file::ScriptFile;
 use crate::Blobs;
 use crate::database::{Database, statement};
 use crate::error::InstallError;
@@ -30,21 +31,13 @@ const STATEMENT_STEPS: (u64, u64) = (20, 10_000);
 
 /// Opens the file of a script; `None` if this replica must fetch it first. The file is compared with its digest, so that damage on
 /// one disk cannot change the outcome.
-pub(crate) fn open(blob: BlobReference, blobs: &dyn Blobs) -> Result<Option<BufReader<File>>, InstallError> {
+pub(crate) fn open(blob: BlobReference, blobs: &dyn Blobs) -> Result<Option<ScriptFile>, InstallError> {
     let Some(path) = blobs.path(&blob.digest) else { return Ok(None) };
-    let checked = || {
-        let (mut file, mut hasher) = (BufReader::with_capacity(256 << 10, File::open(&path)?), Hasher::new());
-        while let length @ 1.. = file.fill_buf()?.len() {
-            hasher.update(file.buffer());
-            file.consume(length);
-        }
-        if hasher.finish() != blob.digest {
-            blobs.set_aside(&blob.digest);
-            return Ok(None);
-        }
-        file.rewind().map(|()| Some(file))
-    };
-    checked().map_err(|error: io::Error| InstallError::Io(path.clone(), error))
+    let file = ScriptFile::open(&path, &blob.digest).map_err(|error| InstallError::Io(path, error))?;
+    if file.is_none() {
+        blobs.set_aside(&blob.digest);
+    }
+    Ok(file)
 }
 
 /// Runs a script of `size` bytes. Returns the results that have columns, and then one that sums up the other statements. The
