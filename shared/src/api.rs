@@ -602,12 +602,12 @@ pub struct Restore {
     /// Databases that were not restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<LeftOut>,
-    /// Databases that were restored from a copy that the backup marks as damaged. Their rows may be wrong.
+    /// Databases that were restored from a copy that the backup marks as corrupt. Their rows may be wrong.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unverified: Vec<LeftOut>,
 }
 
-/// A damaged database in a backup or a restore.
+/// A corrupt database in a backup or a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeftOut {
     /// The id of the database.

@@ -311,7 +311,7 @@ fn a_copy_from_before_a_repair_is_neither_reused_nor_trusted() {
     ctl(&cluster, 0, &format!("restore {url} --db db --as new"));
     assert_eq!(rows(&cluster, "new"), "right");
     let said = ctl(&cluster, 9, &format!("restore {url} --db db --as old --to-slot {before_repair}"));
-    assert!(said.contains("restored from a damaged copy"), "{said}");
+    assert!(said.contains("restored from a corrupt copy"), "{said}");
 }
 
 #[test]

@@ -174,7 +174,7 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     let advice = "an account whose name exists in this cluster is not restored, nor are tokens that depend on it";
     report_credentials("skipped", &restored.skipped, advice);
     for api::LeftOut { name, problem, .. } in &restored.unverified {
-        print_error(&format!("database {name} was restored from a damaged copy: {problem}"));
+        print_error(&format!("database {name} was restored from a corrupt copy: {problem}"));
     }
     report_left_out(&restored.left_out)?;
     check_no_damaged_copies(restored.unverified.len())
@@ -184,7 +184,7 @@ fn check_no_damaged_copies(count: usize) -> Result<(), CliError> {
     if count == 0 {
         return Ok(());
     }
-    let cause = format!("damaged copies, whose rows may be wrong: {count}");
+    let cause = format!("corrupt copies, whose rows may be wrong: {count}");
     Err(Exit::Integrity.with_hint(cause, "see A DATABASE IS DAMAGED in d3b-recovery(7)"))
 }
 

@@ -82,10 +82,6 @@ impl Engine {
         let (id, io, sqlite) = (DatabaseId::catalogue(), file_failed(Slot::ZERO, directory), failed(Slot::ZERO));
         std::fs::create_dir_all(directory).and_then(|()| install::clean(directory)).map_err(io)?;
         replay::recover(directory).map_err(io)?;
-        if watermarks::is_catalogue_wal_outdated(&database::path(directory, id)) {
-            tracing::warn!("discarding the catalogue's WAL: it is truncated, and the main file is newer");
-            files::remove_wal(&database::path(directory, id)).map_err(io)?;
-        }
         install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
         let catalogue = Database::open(&database::path(directory, id), id)
             .map_err(|error| database_failed(error, Slot::ZERO, id))?;
@@ -370,7 +366,7 @@ impl Engine {
     pub fn end_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<Slot, Fatal> {
         checkpoint.run();
         checkpoint.synced.transpose()?;
-        self.readers.watermarks.end_sync();
+        self.readers.watermarks.end_sync(&checkpoint.unsynced);
         self.dirty.retain(|_, number| *number > checkpoint.number);
         checkpoint.unsynced.into_iter().for_each(|id| self.scheduler.set_unsynced(id));
         let is_synced = self.scheduler.failures.unsynced.is_empty();
@@ -557,8 +553,8 @@ impl Engine {
         self.store_mark(self.durable).map(|_| ())
     }
 
-    /// Fences the databases whose files a reader has found to have lost committed entries. Returns all databases that are fenced for
-    /// that reason.
+    /// Fences the databases whose files a reader has found to have lost committed entries. Returns all fenced databases that a
+    /// replay may heal.
     ///
     /// # Errors
     /// Those of [`Engine::set_damaged`].
@@ -571,7 +567,7 @@ impl Engine {
                 self.set_damaged(id, problem)?;
             }
         }
-        Ok(self.damaged().iter().filter(|(_, problem)| watermarks::is_regression(problem)).map(|(id, _)| *id).collect())
+        Ok(self.damaged().iter().filter(|(_, problem)| watermarks::is_replayable(problem)).map(|(id, _)| *id).collect())
     }
 
     /// Like [`Engine::begin_repair`], for a database from [`Engine::fence_regressed`] whose copy is made from this replica's log.

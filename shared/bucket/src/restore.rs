@@ -38,7 +38,7 @@ impl Inventory {
         })
     }
 
-    /// Reads a snapshot. A copy is marked as damaged if the newest snapshot has other rows at the same slot: then it was taken before a
+    /// Reads a snapshot. A copy is marked as corrupt if the newest snapshot has other rows at the same slot: then it was taken before a
     /// repair.
     fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, Problem> {
         let mut list = self.repository.read_snapshot(name)?;

@@ -115,12 +115,6 @@ pub(crate) fn without_file(directory: &Path, mut databases: Vec<DatabaseId>) -> 
     Ok(databases)
 }
 
-/// Deletes the WAL of a database that is not open.
-pub(crate) fn remove_wal(path: &Path) -> io::Result<()> {
-    std::fs::remove_file(log_path(path))?;
-    path.parent().map_or(Ok(()), sync_directory)
-}
-
 /// How many databases [`newest_slot`] reads at most. A process that was killed may have left any number of them with a log.
 const NEWEST_READ_MAX: usize = 64;
 

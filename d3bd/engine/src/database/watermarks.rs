@@ -15,9 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use d3b::{DatabaseId, Slot};
 use d3b_sqlite::connection;
 use d3b_sqlite::guard::{Guard, Mode};
-use d3b_sqlite::wal_index::log_path;
 use foldhash::HashMap;
-use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::database::fingerprint::Fingerprint;
@@ -34,6 +32,12 @@ const REGRESSED: &str = "its file has lost committed entries";
 /// Whether a database was fenced because its file has regressed.
 pub(crate) fn is_regression(problem: &str) -> bool {
     problem.starts_with(REGRESSED)
+}
+
+/// Whether a replay may heal a database that was fenced for this reason. Corruption in the WAL leaves the main file as an older
+/// state. A replay must not end any other fence, because it would reproduce whatever is wrong.
+pub(crate) fn is_replayable(problem: &str) -> bool {
+    [REGRESSED, "checksum mismatch", "the WAL has lost"].iter().any(|prefix| problem.starts_with(prefix))
 }
 
 /// A committed state of a database.
@@ -131,9 +135,7 @@ impl Watermarks {
         if let Some(known) = known(&self.lock()) {
             return Ok(known);
         }
-        // WAL frames after the stored watermark may already have been checkpointed into the main file.
-        let checkpointed = main_file_state(&self.path(id), id).map(Watermark::from);
-        let loaded = checkpointed.into_iter().chain(self.load(id)?).max_by_key(|watermark| watermark.slot);
+        let loaded = self.load(id)?;
         let mut table = self.lock();
         Ok(known(&table).unwrap_or_else(|| {
             table.cache(id, loaded);
@@ -197,9 +199,10 @@ impl Watermarks {
         table.syncing = databases.filter_map(|id| Some((id, *table.unsaved.get(&id)?))).collect();
     }
 
-    /// The checkpoint has synced them.
-    pub fn end_sync(&self) {
+    /// The checkpoint has synced all of them except `failed`.
+    pub fn end_sync(&self, failed: &[DatabaseId]) {
         let Table { syncing, synced, .. } = &mut *self.lock();
+        syncing.retain(|id, _| !failed.contains(id));
         synced.append(syncing);
     }
 
@@ -232,31 +235,4 @@ impl Table {
         }
         self.cached.insert(id, watermark);
     }
-}
-
-fn has_wal(path: &Path) -> bool {
-    log_path(path).metadata().is_ok_and(|wal| wal.len() > 0)
-}
-
-/// The state in the main file of a database that has a WAL, ignoring the WAL. `None` if it cannot be read, which is normal after a
-/// partial checkpoint.
-pub(crate) fn main_file_state(path: &Path, id: DatabaseId) -> Option<State> {
-    let connection = has_wal(path).then(|| connection::open_immutable(path))?.ok()?;
-    database::read_state(&connection, id).ok()
-}
-
-/// Whether the catalogue's WAL recovers to an older state than its main file has. Every checkpoint copies the whole WAL into the main
-/// file, so the surviving frames of a truncated WAL would mix old pages with new ones. The catalogue must not be open.
-pub(crate) fn is_catalogue_wal_outdated(path: &Path) -> bool {
-    let position = |connection: Connection| {
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        let sql = "SELECT state.slot, mark.slot FROM sqlite_d3b_state AS state, sqlite_d3b_mark AS mark";
-        connection.query_row(sql, [], |row| Ok((row.get::<_, u64>(0)?, row.get::<_, u64>(1)?)))
-    };
-    let compare = || -> rusqlite::Result<bool> {
-        let main_file = position(connection::open_immutable(path)?)?;
-        let (connection, _guard) = connection::open_reader(path)?;
-        Ok(position(connection)? < main_file)
-    };
-    has_wal(path) && compare().unwrap_or(false)
 }

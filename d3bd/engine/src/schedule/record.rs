@@ -157,6 +157,8 @@ impl DatabaseRecord {
     /// Closes the database, and rejects the entries that have no result yet.
     pub fn reject_all(&mut self, rejection: &Rejection) -> impl Iterator<Item = Applied> {
         self.bytes = 0;
+        // A checkpoint that stops at a corrupt frame would leave a main file from which no replay can start.
+        self.backlog.database.take().into_iter().for_each(|database| database.close_quickly());
         let entries = std::mem::take(&mut self.backlog).entries.into_iter().filter(|entry| entry.effect.is_none());
         entries.map(|entry| match entry.task {
             // The catalogue has committed the change.

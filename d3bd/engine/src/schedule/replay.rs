@@ -1,4 +1,4 @@
-//! Rebuilds a [regressed](crate::database::watermarks) database from this replica's log.
+//! Rebuilds a [regressed](crate::database::watermarks) database, or one with a corrupt WAL, from this replica's log.
 //!
 //! A replay is a repair whose copy is made locally: it copies what is left of the database into a scratch directory, applies the
 //! database's entries to that copy with a private scheduler, and hands the result to
@@ -14,8 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b::entry::ChosenEntry;
 use d3b::{DatabaseId, DatabaseName, Slot, command};
+use d3b_sqlite::error::is_damage;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::{checksum, connection};
+use rusqlite::Connection;
 
 use super::Scheduler;
 use super::record::QueuedEntry;
@@ -24,7 +26,8 @@ use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, install};
 use crate::database::files::sync_directory;
-use crate::database::watermarks::{Watermark, main_file_state};
+use crate::database::fingerprint::Fingerprint;
+use crate::database::watermarks::Watermark;
 use crate::database::{self, State};
 use crate::error::{DatabaseError, Fatal};
 use crate::reader::Readers;
@@ -108,8 +111,10 @@ impl Replay {
         if scheduler.record(DatabaseId::catalogue()).is_some_and(|record| record.first().is_some()) {
             return Ok(None);
         }
-        let name = catalogue::live_name(&router.catalogue, id)?;
-        let (Some(name), Some(watermark)) = (name, scheduler.readers.watermarks.get(id)?) else { return Ok(None) };
+        let Some(name) = catalogue::live_name(&router.catalogue, id)? else { return Ok(None) };
+        // Without a watermark, no checkpoint has covered a write to the database.
+        let unwritten = Watermark { slot: Slot::ZERO, fingerprint: Fingerprint([0; 16]) };
+        let watermark = scheduler.readers.watermarks.get(id)?.unwrap_or(unwritten);
         let fenced_at = catalogue::fenced_at(&router.catalogue, id)?.unwrap_or(durable);
         let scratch = scheduler.directory.join(format!("{SCRATCH}{}", REPLAYS.fetch_add(1, Ordering::Relaxed)));
         let options = Options { open_entries_max: 0, defers_on: None, ..scheduler.options };
@@ -143,21 +148,34 @@ impl Replay {
         if log_base > after.next() || !self.serials.knows_after(after) || !self.revoked.knows_after(after) {
             return Err(ReplayError::Compacted(after));
         }
-        let (mut source, guard) = connection::open_reader(&self.original)?;
-        guard.set(Mode::Internal);
-        let recovered = database::read_state(&source, self.id)?;
-        if main_file_state(&self.original, self.id).is_some_and(|main_file| main_file.slot > recovered.slot) {
-            // The WAL was checkpointed before it was truncated. Its surviving frames would mix old pages with new ones.
-            source = connection::open_immutable(&self.original)?;
-        }
+        fs::create_dir(&self.scratch)?;
+        let with_wal =
+            connection::open_reader(&self.original).map_err(ReplayError::from).and_then(|(source, guard)| {
+                guard.set(Mode::Internal);
+                self.copy(&source, log_base, pace)
+            });
+        with_wal.or_else(|error| {
+            let is_corrupt = match &error {
+                ReplayError::Sqlite(error) => is_damage(error),
+                other => matches!(other, ReplayError::Corrupt(_) | ReplayError::Copy(SnapshotError::Damaged { .. })),
+            };
+            if !is_corrupt {
+                return Err(error);
+            }
+            // If the corruption is in the WAL, the main file still has the state of its last checkpoint.
+            checksum::discard(&database::path(&self.scratch, self.id));
+            self.copy(&connection::open_immutable(&self.original)?, log_base, pace)
+        })
+    }
+
+    fn copy(&mut self, source: &Connection, log_base: Slot, pace: Pace<'_>) -> Result<Slot, ReplayError> {
         source.execute_batch("BEGIN")?;
-        let state @ State { slot, .. } = database::read_state(&source, self.id)?;
+        let state @ State { slot, .. } = database::read_state(source, self.id)?;
         self.is_verified = slot > self.watermark.slot || Watermark::from(state) == self.watermark;
         if !self.is_verified && log_base > self.watermark.slot {
             return Err(ReplayError::Compacted(slot));
         }
-        fs::create_dir(&self.scratch)?;
-        snapshot::copy_connection(&source, self.id, &self.name, &database::path(&self.scratch, self.id), pace)?;
+        snapshot::copy_connection(source, self.id, &self.name, &database::path(&self.scratch, self.id), pace)?;
         Ok(slot.next().max(log_base))
     }
 

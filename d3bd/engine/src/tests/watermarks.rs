@@ -156,6 +156,20 @@ fn a_wal_that_is_truncated_after_its_checkpoint_is_ignored() {
 }
 
 #[test]
+fn a_wal_frame_that_is_corrupted_while_running_is_replayed() {
+    let (mut lab, id, path) = filled();
+    let mut wal = fs::read(log_path(&path)).unwrap();
+    *wal.last_mut().unwrap() ^= 1;
+    fs::write(log_path(&path), wal).unwrap();
+    check_unreadable(&mut lab);
+    for (id, problem) in lab.engine().take_corrupt() {
+        lab.engine().set_damaged(id, problem).unwrap();
+    }
+    replay(&mut lab, id, 1).unwrap();
+    check_healed(&mut lab, ROWS);
+}
+
+#[test]
 fn a_regression_is_detected_when_a_closed_database_is_reopened() {
     for by_writer in [false, true] {
         let (mut lab, id, path) = filled();

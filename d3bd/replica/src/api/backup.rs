@@ -158,7 +158,7 @@ pub struct RestoreAnswer {
     pub revived: CredentialList,
     /// The backup's credentials that were not restored.
     pub skipped: CredentialList,
-    /// Databases that were restored from a copy that the backup marks as damaged.
+    /// Databases that were restored from a copy that the backup marks as corrupt.
     pub unverified: Vec<LeftOut>,
 }
 

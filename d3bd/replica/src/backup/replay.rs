@@ -39,7 +39,7 @@ pub(crate) struct RestoredFiles {
     pub(crate) accounts: Arc<Accounts>,
     /// Databases that cannot be restored.
     pub(crate) left_out: Vec<LeftOut>,
-    /// Databases that are restored from a copy that the backup marks as damaged.
+    /// Databases that are restored from a copy that the backup marks as corrupt.
     pub(crate) unverified: Vec<LeftOut>,
     /// Protects the manifest and every file from garbage collection.
     pub(crate) kept: Vec<Kept>,
