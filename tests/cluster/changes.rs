@@ -181,7 +181,8 @@ fn an_entry_that_is_sent_in_pieces_is_complete() {
         "WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s LIMIT 250) INSERT INTO t(n) SELECT n FROM s";
     replica.run("shop", fill);
     let to = replica.try_sql("shop", "INSERT INTO t(n) VALUES(251)", json!([])).expect(200).slot();
-    let text = replica.get(&format!("/v1/db/shop/changes?from={from}&to={to}")).expect(200).text();
+    let body = replica.get(&format!("/v1/db/shop/changes?from={from}&to={to}")).expect(200).body;
+    let text = String::from_utf8(body).expect("text");
     let mut lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!(lines.pop().expect("a last line")["end"], true);
     let rows: Vec<Value> = lines.iter().map(|line| line["new"]["n"].clone()).collect();

@@ -343,7 +343,7 @@ impl Episode<'_> {
             return Err(unexpected(&response));
         }
         let mut has_ended = false;
-        for line in response.text().lines() {
+        for line in String::from_utf8_lossy(&response.body).lines() {
             let line: Value = serde_json::from_str(line).unwrap_or_default();
             has_ended = line["end"] == true;
             is_complete &= !matches!(line["op"].as_str(), Some("schema" | "left-out"));
