@@ -267,7 +267,7 @@ mod tests {
             (Operation::Transaction(transaction), true),
             (Operation::KeepChanges { db: db.clone(), keep: true }, true),
             (Operation::Script { db: db.clone(), text: crate::script::ScriptText::Inline(Vec::new()) }, true),
-            (Operation::Catalogue(CatalogueChange::Delete { name: db.clone() }), false),
+            (Operation::Catalogue(CatalogueChange::Delete { name: db.clone(), discard_keys: false }), false),
             (Operation::Access(AccessChange::DeleteAccount { name: AccountName::new("ada").unwrap() }), false),
         ];
         for (operation, has_database) in operations {

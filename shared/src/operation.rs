@@ -113,6 +113,9 @@ pub enum CatalogueChange {
     Delete {
         /// The name of the database.
         name: DatabaseName,
+        /// Whether its idempotency keys are discarded instead of being passed to the next database with this name. Set if the
+        /// database is out of service, because its keys may be unreadable on every replica.
+        discard_keys: bool,
     },
     /// Uploads a database by the original API: the client sends the `INSERT INTO tables ...` itself. The statement must
     /// change exactly one row, whose `fileid` is `file_id`. Otherwise it is rolled back: `bad-request`.
@@ -283,7 +286,7 @@ impl Operation {
         match self {
             Operation::Catalogue(
                 CatalogueChange::Upload { name, .. }
-                | CatalogueChange::Delete { name }
+                | CatalogueChange::Delete { name, .. }
                 | CatalogueChange::RestoreDatabase { name, .. },
             ) => name.clone(),
             _ => self.database(),

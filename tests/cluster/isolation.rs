@@ -1,7 +1,7 @@
 //! Failures and slow work of one database leave the process and all other databases alone.
 
-use d3b::Code;
 use d3b::api::LogPage;
+use d3b::{Code, Digest};
 use d3b_tests::{Cluster, ClusterOptions, wait_for, wait_until};
 use serde_json::json;
 
@@ -73,6 +73,35 @@ fn only_its_database_waits_for_an_operator_while_a_replica_is_down() {
     let output = cluster.d3bctl_at(&[1, 2]).args(["log", "void", &slot.to_string(), "--yes"]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     check_all_serve(&mut cluster, 0);
+}
+
+#[test]
+fn an_unreadable_database_keeps_its_media_and_is_dropped_rather_than_replaced() {
+    let mut cluster = Cluster::with(ClusterOptions::replicas(1).flag("--blob-grace", "1s"));
+    ["shop", "other"].iter().for_each(|db| cluster.create(db));
+    let replica = cluster.replica(1);
+    replica.put("/v1/db/shop/media/photo", b"precious").expect(201);
+    let id = replica.databases().into_iter().find(|info| info.name == "shop").unwrap().id;
+    let file = replica.database_file(&id);
+    cluster.replica_mut(1).stop();
+    let _ = std::fs::remove_file(format!("{}-wal", file.display()));
+    std::fs::write(&file, [0xa5; 8192]).unwrap();
+    cluster.replica_mut(1).start_ready();
+    let replica = cluster.replica(1);
+    // The first one is the search for missing files, and the last one shows that a sweep has ended.
+    wait_until("two sweeps have run", || {
+        replica.said().matches("the media of a database cannot be listed").count() > 2
+    });
+    assert!(replica.blob(&Digest::of(b"precious")).exists());
+
+    wait_until("it is out of service", || {
+        replica.try_sql("shop", "CREATE TABLE t(x)", json!([]));
+        !replica.cluster_info().damaged.is_empty()
+    });
+    let refusal = replica.put("/v1/db/shop/file", b"").expect_problem(Code::DatabaseFenced);
+    assert!(refusal.hint.unwrap().contains("drop the database"));
+    replica.delete("/v1/db/shop").expect(200);
+    cluster.create_with("shop", "t(x)");
 }
 
 #[test]

@@ -420,7 +420,7 @@ impl StandInData {
                 let replaced = self.database.replace(owner.parse().unwrap_or(0)).is_some();
                 Ok(Answer::Catalogue { id: DatabaseId::derive(name, ""), name: name.clone(), replaced })
             }
-            Operation::Catalogue(CatalogueChange::Delete { name }) => match self.database.take() {
+            Operation::Catalogue(CatalogueChange::Delete { name, .. }) => match self.database.take() {
                 Some(_) => {
                     Ok(Answer::Catalogue { id: DatabaseId::derive(name, ""), name: name.clone(), replaced: false })
                 }

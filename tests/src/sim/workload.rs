@@ -140,7 +140,7 @@ pub fn operation(register: Register, action: RegisterAction, token: u64, files: 
             mode: InsertMode::Replace,
         }),
         (Register::Database, RegisterAction::Delete) => {
-            Operation::Catalogue(CatalogueChange::Delete { name: name(TEMPORARY) })
+            Operation::Catalogue(CatalogueChange::Delete { name: name(TEMPORARY), discard_keys: false })
         }
         (Register::SetUp(step), RegisterAction::Write(_)) => set_up(step),
         (Register::Accounts, _)

@@ -4,6 +4,9 @@
 //! [`FileTask`] in a queue of its own, after the previous database with that name has applied its entries. So only requests for
 //! that name wait for it. The client gets its response when the task has finished.
 //!
+//! If building a file crashes every replica, the cluster voids the entry although the catalogue has committed it. The new
+//! database then keeps the contents of the one that it replaces, or stays empty.
+//!
 //! Tasks are idempotent, and are derived from the catalogue's history, so recovery simply runs them again.
 
 use std::path::Path;
@@ -15,11 +18,12 @@ use rusqlite::Connection;
 
 use super::install::{self, Plan};
 use crate::Blobs;
-use crate::database::inheritance::{self, KeyExport, KeyRow};
+use crate::database::inheritance::{self, ExportStatus, KeyExport, UnappliedWrite};
 use crate::database::watermarks::Watermarks;
 use crate::database::{changes, media};
 use crate::entry::Entry;
 use crate::error::{DatabaseError, InstallError};
+use crate::reader::snapshot::{self, SnapshotError};
 
 pub(crate) struct FileTask {
     pub name: DatabaseName,
@@ -27,6 +31,7 @@ pub(crate) struct FileTask {
     pub result: Applied,
     pub inheritance: Inheritance,
     pub kind: TaskKind,
+    pub is_voided: bool,
 }
 
 pub(crate) enum TaskKind {
@@ -40,8 +45,7 @@ pub(crate) enum TaskKind {
 #[derive(Debug, Clone)]
 pub(crate) struct Inheritance {
     pub source: InheritanceSource,
-    /// The keys of entries that the previous database failed to apply on this replica. Other replicas may have applied them.
-    pub unapplied: Vec<KeyRow>,
+    pub unapplied: Vec<UnappliedWrite>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,28 +91,30 @@ impl FileTask {
         };
         // After a failure the export starts over, which only stores some keys twice.
         let mut current = match export.take() {
+            Some(current) if current.is_finished() => return Ok(TaskProgress::Finished),
             Some(current) => current,
-            None => {
-                let source = match &self.inheritance.source {
-                    InheritanceSource::DroppedKeys => None,
-                    InheritanceSource::Database(source) => Some(open(watermarks, *source)?),
-                    InheritanceSource::Lost(problem) => return Err(unusable_source(problem)),
-                };
-                Box::new(KeyExport::new(source, self.inheritance.unapplied.clone(), entry)?)
-            }
+            None => Box::new(match (&entry.keyed.operation, &self.inheritance.source) {
+                (Operation::Catalogue(CatalogueChange::Delete { discard_keys: true, .. }), _) => {
+                    KeyExport::empty(ExportStatus::Discarded, entry)
+                }
+                _ if self.is_voided => KeyExport::empty(ExportStatus::Discarded, entry),
+                (_, InheritanceSource::Lost(problem)) => return Err(unusable_source(problem)),
+                (_, InheritanceSource::DroppedKeys) => KeyExport::new(None, &self.inheritance.unapplied, entry)?,
+                (_, InheritanceSource::Database(source)) => {
+                    KeyExport::new(Some(open(watermarks, *source)?), &self.inheritance.unapplied, entry)?
+                }
+            }),
         };
-        if !current.read_batch()? {
-            return Ok(TaskProgress::Finished);
-        }
+        current.read_batch()?;
         *export = Some(current);
         Ok(TaskProgress::HasKeys)
     }
 
-    /// Takes the keys that wait to be stored in the catalogue.
-    pub fn take_keys(&mut self) -> Option<Vec<KeyRow>> {
+    /// The export of a drop, once it has started.
+    pub fn export(&mut self) -> Option<&mut KeyExport> {
         match &mut self.kind {
-            TaskKind::Drop(Some(export)) => export.batch.take(),
-            TaskKind::Drop(None) | TaskKind::Create => None,
+            TaskKind::Drop(export) => export.as_deref_mut(),
+            TaskKind::Create => None,
         }
     }
 
@@ -131,19 +137,39 @@ impl FileTask {
             InheritanceSource::Database(source) => open(watermarks, source)?,
             _ => open(watermarks, DatabaseId::catalogue())?,
         };
+        let is_replacement = self.inheritance.source != InheritanceSource::DroppedKeys;
+        let is_restore = matches!(operation, Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
+        if !is_replacement && !is_restore && inheritance::lacks_dropped_keys(&from, &self.name, entry)? {
+            return Err(unusable_source(
+                "its idempotency keys were lost; if no peer repairs this, drop the database again",
+            ));
+        }
+        if self.is_voided && is_replacement {
+            let copy_pages = |to: &Path| self.copy_source(&from, id, to);
+            return install::install_unchanged(directory, id, entry.slot, copy_pages).map(|()| TaskProgress::Finished);
+        }
         let inherit = |to: &Connection| self.inherit(&from, entry, to);
         let plan = Plan { directory, id, created: entry.slot, image: None, inherit: &inherit };
         // A zero-length upload is an empty database. It may replace a large one, so it must fit on a full disk.
-        let Some(blob) = operation.blob().filter(|blob| blob.size > 0) else {
+        let Some(blob) = operation.blob().filter(|blob| blob.size > 0 && !self.is_voided) else {
             return room::using_reserve(|| plan.install()).map(|()| TaskProgress::Finished);
         };
         let Some(path) = blobs.path(&blob.digest) else { return Ok(TaskProgress::NeedsBlob(blob)) };
-        if matches!(operation, Operation::Catalogue(CatalogueChange::RestoreDatabase { .. })) {
+        if is_restore {
             install::install_copy(directory, id, entry.slot, (blob, &path))?;
         } else {
             Plan { image: Some((blob, &path)), ..plan }.install()?;
         }
         Ok(TaskProgress::Finished)
+    }
+
+    fn copy_source(&self, from: &Connection, id: DatabaseId, to: &Path) -> Result<(), InstallError> {
+        from.execute_batch("BEGIN")?;
+        snapshot::copy_connection(from, id, &self.name, to, &mut |_| Ok(())).map_err(|error| match error {
+            SnapshotError::Sqlite { source, .. } => InstallError::Sqlite(source),
+            SnapshotError::Io { path, source } => InstallError::Io(path, source),
+            other => unusable_source(&other.to_string()),
+        })
     }
 
     /// `from` is a connection to the source of the inheritance.
@@ -155,7 +181,7 @@ impl FileTask {
             changes::inherit(from, to, entry.slot)?;
             media::inherit(from, to)?;
         }
-        inheritance::add_keys(&self.inheritance.unapplied, to)
+        inheritance::add_unapplied(&self.inheritance.unapplied, to, entry.slot)
     }
 }
 

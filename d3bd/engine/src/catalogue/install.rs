@@ -104,6 +104,23 @@ pub(crate) fn install_copy(
     })
 }
 
+/// Creates a database with the contents of the one that it replaces, unless the file exists. `copy_pages` writes a copy of that one.
+pub(crate) fn install_unchanged(
+    directory: &Path,
+    id: DatabaseId,
+    created: Slot,
+    copy_pages: impl FnOnce(&Path) -> Result<(), InstallError>,
+) -> Result<(), InstallError> {
+    install(directory, id, |building| {
+        copy_pages(building)?;
+        write(building, |connection| {
+            let sql = "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, slot = ?2";
+            connection.execute(sql, params![id.to_string(), created.0])?;
+            changes::restart(connection, created)
+        })
+    })
+}
+
 /// Checks that a database's file in a backup can be restored: that every replica will accept it, and can write to it. May change
 /// the file, but not what is in it.
 ///

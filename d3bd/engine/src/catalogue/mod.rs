@@ -263,7 +263,7 @@ pub(crate) fn change(
             record_made(catalogue, name, id, replaced, slot)?;
             Ok(Changed { id, name: name.clone(), replaced, result: None })
         }
-        CatalogueChange::Delete { name } => {
+        CatalogueChange::Delete { name, .. } => {
             check_reserved(name)?;
             let Some(id) = live(catalogue, name)? else {
                 return Err(not_found(name).into());

@@ -92,7 +92,13 @@ pub(crate) fn store(database: &Database, entry: Entry<'_>, changes: &Changes) ->
 /// Makes a database that replaces another one keep its changes, too, if the other one did.
 pub(crate) fn inherit(from: &Connection, to: &Connection, created: Slot) -> rusqlite::Result<()> {
     let keeps_changes = from.prepare("SELECT 1 FROM sqlite_d3b_changes")?.exists([])?;
-    if keeps_changes { to.execute(ADD_FIRST, [created.0]).map(|_| ()) } else { Ok(()) }
+    set_kept_in_new(to, keeps_changes, created)
+}
+
+/// Sets whether a database that is being created keeps its changes.
+pub(crate) fn set_kept_in_new(database: &Connection, keep: bool, created: Slot) -> rusqlite::Result<()> {
+    database.execute("DELETE FROM sqlite_d3b_changes", [])?;
+    if keep { database.execute(ADD_FIRST, [created.0]).map(drop) } else { Ok(()) }
 }
 
 /// Drops the changes in a restored database, because their slots are those of another log. It keeps the ones that come.

@@ -5,14 +5,16 @@
 //!
 //! Both must work on a full disk. So the write budget in the entry, which is the same on every replica, limits what is carried
 //! over: stored results are left out first, then the oldest keys.
+//!
+//! Each drop ends with a marker row that says whether this replica has all keys, see [`ExportStatus`].
 
 use d3b::command::REPLICAS_KEY;
-use d3b::{Code, DatabaseName, Slot};
+use d3b::{Code, DatabaseName, MediaChange, Operation, Slot};
 use rusqlite::{Connection, Row, params};
 
-use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests::{self, KEPT_MS};
+use crate::database::{Database, changes, media};
 use crate::entry::Entry;
 use crate::planted::{self, Planted};
 
@@ -27,6 +29,9 @@ const KEY_OVERHEAD_BYTES: u64 = 256;
 
 /// Keys and results may always take this many bytes. They come from the space reserved for the log and the catalogue.
 const INHERITED_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
+
+/// The key of a marker row. No client can use it.
+const MARKER: &str = "\ndrop";
 
 const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
                       VALUES(?, ?, ?, ?, ?, ?, ?)";
@@ -47,7 +52,7 @@ impl KeyRow {
     const COLUMNS: &str = "slot, key, request, time_ms, code, fingerprint";
 
     /// The key of an entry whose outcome this replica does not know.
-    pub fn unapplied(entry: Entry<'_>) -> KeyRow {
+    fn of(entry: Entry<'_>) -> KeyRow {
         KeyRow {
             slot: entry.slot.0.cast_signed(),
             key: entry.keyed.key.as_str().to_owned(),
@@ -69,10 +74,93 @@ impl KeyRow {
         })
     }
 
-    fn insert(&self, statement: &mut rusqlite::Statement<'_>, answer: &[u8]) -> rusqlite::Result<()> {
+    /// Returns whether a row was inserted.
+    fn insert(&self, statement: &mut rusqlite::Statement<'_>, answer: &[u8]) -> rusqlite::Result<bool> {
         let KeyRow { slot, key, request, time_ms, code, fingerprint } = self;
-        statement.execute(params![slot, key, request, time_ms, code, answer, fingerprint]).map(drop)
+        statement.execute(params![slot, key, request, time_ms, code, answer, fingerprint]).map(|rows| rows > 0)
     }
+}
+
+/// A keyed write that a database failed to apply on this replica before it was replaced or dropped. Other replicas may have
+/// applied it.
+#[derive(Debug, Clone)]
+pub(crate) struct UnappliedWrite {
+    key: KeyRow,
+    effect: InheritedEffect,
+}
+
+/// What a write changes of the state that a replacement inherits.
+#[derive(Debug, Clone)]
+enum InheritedEffect {
+    None,
+    Media(MediaChange),
+    KeepChanges(bool),
+    /// A media change that depends on the success of SQL statements.
+    Unknown,
+}
+
+impl UnappliedWrite {
+    pub fn new(entry: Entry<'_>, is_voided: bool) -> UnappliedWrite {
+        let effect = match &entry.keyed.operation {
+            _ if is_voided => InheritedEffect::None,
+            Operation::Sql { media: Some(change), statements, .. } if statements.is_empty() => {
+                InheritedEffect::Media(change.clone())
+            }
+            Operation::Sql { media: Some(_), .. } => InheritedEffect::Unknown,
+            Operation::KeepChanges { keep, .. } => InheritedEffect::KeepChanges(*keep),
+            _ => InheritedEffect::None,
+        };
+        UnappliedWrite { key: KeyRow::of(entry), effect }
+    }
+
+    /// Whether a replacement can be built without applying the write.
+    pub fn is_predictable(&self) -> bool {
+        !matches!(self.effect, InheritedEffect::Unknown)
+    }
+}
+
+/// How the keys of a dropped database were saved on this replica.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ExportStatus {
+    Complete,
+    /// A local failure lost some keys. The next database with the name must come from a peer, or this replica could execute a
+    /// retried request that the others recognize as a duplicate.
+    Incomplete,
+    /// The drop told every replica to discard the keys.
+    Discarded,
+}
+
+impl ExportStatus {
+    fn name(self) -> &'static str {
+        match self {
+            ExportStatus::Complete => "complete",
+            ExportStatus::Incomplete => "incomplete",
+            ExportStatus::Discarded => "discarded",
+        }
+    }
+}
+
+/// The slot of the last drop of a name before `entry` that ended with a status, unless its keys have expired.
+fn last_drop(
+    catalogue: &Connection,
+    name: &DatabaseName,
+    status: ExportStatus,
+    entry: Entry<'_>,
+) -> rusqlite::Result<Option<i64>> {
+    let sql = "SELECT max(slot) FROM sqlite_d3b_dropped_requests \
+               WHERE name = ? AND slot < ? AND time_ms >= ? AND key = ? AND code = ?";
+    let arguments = params![name.as_str(), entry.slot.0, entry.time_ms.saturating_sub(KEPT_MS), MARKER, status.name()];
+    catalogue.query_row(sql, arguments, |row| row.get(0))
+}
+
+/// Whether this replica lacks keys that the database which `entry` creates must inherit.
+pub(crate) fn lacks_dropped_keys(
+    catalogue: &Connection,
+    name: &DatabaseName,
+    entry: Entry<'_>,
+) -> rusqlite::Result<bool> {
+    let last = |status| last_drop(catalogue, name, status, entry);
+    Ok(last(ExportStatus::Incomplete)? > last(ExportStatus::Complete)?.max(last(ExportStatus::Discarded)?))
 }
 
 /// Which rows fit into an entry's write budget: those with a greater slot.
@@ -135,46 +223,82 @@ pub(crate) fn copy_dropped_keys(
 ) -> rusqlite::Result<()> {
     // Replicas delete expired rows at different times, so those must not be visible here.
     let sql = format!(
-        "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot < ? AND time_ms >= ? ORDER BY slot",
+        "SELECT {} FROM sqlite_d3b_dropped_requests WHERE name = ? AND slot > ? AND slot < ? AND time_ms >= ? AND key <> ? \
+         ORDER BY slot",
         KeyRow::COLUMNS
     );
     let mut read = catalogue.prepare(&sql)?;
     let mut write = to.prepare(&format!("INSERT OR REPLACE {INSERT}"))?;
     let dropped = requests::dropped_answer();
-    let arguments = params![name.as_str(), entry.slot.0, entry.time_ms.saturating_sub(KEPT_MS)];
-    read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped))
+    let after = last_drop(catalogue, name, ExportStatus::Discarded, entry)?.unwrap_or(i64::MIN);
+    let arguments = params![name.as_str(), after, entry.slot.0, entry.time_ms.saturating_sub(KEPT_MS), MARKER];
+    read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped).map(drop))
 }
 
-/// Adds keys to a new database, unless it has them.
-pub(crate) fn add_keys(keys: &[KeyRow], to: &Connection) -> rusqlite::Result<()> {
-    let mut write = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
-    keys.iter().try_for_each(|key| key.insert(&mut write, &requests::dropped_answer()))
+/// Adds the keys and the inherited effects of unapplied writes to the database that is created at a slot.
+pub(crate) fn add_unapplied(writes: &[UnappliedWrite], to: &Connection, created: Slot) -> rusqlite::Result<()> {
+    let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
+    for UnappliedWrite { key, effect } in writes {
+        // A write whose key is known was a duplicate.
+        if !key.insert(&mut insert, &requests::dropped_answer())? {
+            continue;
+        }
+        match effect {
+            InheritedEffect::Media(change) => _ = media::apply_to(to, change, requests::slot_of(key.slot))?,
+            InheritedEffect::KeepChanges(keep) => changes::set_kept_in_new(to, *keep, created)?,
+            InheritedEffect::None | InheritedEffect::Unknown => {}
+        }
+    }
+    Ok(())
 }
 
-/// Reads the keys of a dropped database in batches.
+/// Reads the keys of a dropped database in batches. The last batch is the marker row.
 pub(crate) struct KeyExport {
     /// `None` once all of its keys have been read.
     source: Option<Connection>,
     /// The slot of the last row that was read.
     after: i64,
     unapplied: Vec<KeyRow>,
-    drop_slot: Slot,
-    drop_time_ms: u64,
+    marker: KeyRow,
+    is_finished: bool,
     /// The keys that were read last, until the engine takes them.
     pub batch: Option<Vec<KeyRow>>,
 }
 
 impl KeyExport {
-    pub fn new(source: Option<Connection>, unapplied: Vec<KeyRow>, drop: Entry<'_>) -> rusqlite::Result<KeyExport> {
+    pub fn new(
+        source: Option<Connection>,
+        unapplied: &[UnappliedWrite],
+        drop: Entry<'_>,
+    ) -> rusqlite::Result<KeyExport> {
         let after = match &source {
             Some(source) => Cutoffs::find(source, drop)?.keys_after,
             None => i64::MIN,
         };
-        Ok(KeyExport { source, after, unapplied, drop_slot: drop.slot, drop_time_ms: drop.time_ms, batch: None })
+        let unapplied = unapplied.iter().map(|write| write.key.clone()).collect();
+        Ok(KeyExport { source, after, unapplied, ..KeyExport::empty(ExportStatus::Complete, drop) })
     }
 
-    /// Reads the next batch, without expired and obsolete keys. Returns false if there are no more keys.
-    pub fn read_batch(&mut self) -> rusqlite::Result<bool> {
+    /// An export that only has its marker row.
+    pub fn empty(status: ExportStatus, drop: Entry<'_>) -> KeyExport {
+        let marker = KeyRow { key: MARKER.to_owned(), code: status.name().to_owned(), ..KeyRow::of(drop) };
+        KeyExport { source: None, after: i64::MIN, unapplied: Vec::new(), marker, is_finished: false, batch: None }
+    }
+
+    /// Whether the last batch was the marker row.
+    pub fn is_finished(&self) -> bool {
+        self.is_finished
+    }
+
+    /// Skips the remaining keys, and marks the export as incomplete.
+    pub fn give_up(&mut self) {
+        self.source = None;
+        self.unapplied.clear();
+        ExportStatus::Incomplete.name().clone_into(&mut self.marker.code);
+    }
+
+    /// Reads the next batch, without expired and obsolete keys.
+    pub fn read_batch(&mut self) -> rusqlite::Result<()> {
         let mut keys = Vec::new();
         if let Some(source) = &self.source {
             let sql =
@@ -182,26 +306,29 @@ impl KeyExport {
             let mut read = source.prepare(&sql)?;
             keys = read.query_map(params![self.after, BATCH_KEYS], KeyRow::read)?.collect::<rusqlite::Result<_>>()?;
         }
-        match keys.last() {
-            Some(last) => self.after = last.slot,
-            None if self.unapplied.is_empty() => return Ok(false),
-            None => {
-                self.source = None;
-                keys = self.unapplied.split_off(self.unapplied.len().saturating_sub(BATCH_KEYS));
-            }
+        if let Some(last) = keys.last() {
+            self.after = last.slot;
+        } else {
+            self.source = None;
+            keys = self.unapplied.split_off(self.unapplied.len().saturating_sub(BATCH_KEYS));
         }
-        let recent = self.drop_slot.0.saturating_sub(REPLICAS_KEY_SLOTS).cast_signed();
-        let expired_before_ms = self.drop_time_ms.saturating_sub(KEPT_MS);
+        if keys.is_empty() {
+            keys.push(self.marker.clone());
+            self.is_finished = true;
+        }
+        let recent = self.marker.slot.saturating_sub_unsigned(REPLICAS_KEY_SLOTS).max(0);
+        let expired_before_ms = self.marker.time_ms.saturating_sub(KEPT_MS);
         keys.retain(|row| {
             row.time_ms >= expired_before_ms && (row.slot > recent || !row.key.starts_with(REPLICAS_KEY))
         });
         self.batch = Some(keys);
-        Ok(true)
+        Ok(())
     }
 }
 
 /// Stores keys of a dropped database in the catalogue's open transaction, and deletes some keys that had expired by the log time
-/// `time_ms`. It deletes more than it adds, so expired keys do not accumulate.
+/// `time_ms`. It deletes more than it adds, so expired keys do not accumulate. Existing rows win, so recovery cannot
+/// downgrade a complete export whose source file has been deleted since.
 pub(crate) fn store_dropped_keys(
     catalogue: &Database,
     name: &DatabaseName,

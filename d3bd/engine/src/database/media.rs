@@ -4,6 +4,7 @@ use std::path::Path;
 
 use d3b::{BlobReference, Code, Digest, FileId, MediaChange, Rejection, Slot};
 use d3b_sqlite::connection::open_immutable;
+use d3b_sqlite::guard::Mode;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, params};
 
@@ -11,6 +12,16 @@ use crate::database::Database;
 
 /// Applies a change of media to its database. Returns the rejection, if it is refused.
 pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> rusqlite::Result<Option<Rejection>> {
+    database.guard.set(Mode::Internal);
+    apply_to(&database.connection, change, slot)
+}
+
+/// [`apply`] for a connection that may write d3b's own tables.
+pub(crate) fn apply_to(
+    connection: &Connection,
+    change: &MediaChange,
+    slot: Slot,
+) -> rusqlite::Result<Option<Rejection>> {
     match change {
         MediaChange::Upload { file_id, blob, media_type } => {
             // SQLite cannot store a larger size. No file has it, and a false size must not stop the replica.
@@ -19,12 +30,19 @@ pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> ru
             };
             let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_media(file_id, sha256, size, type, slot) \
                        VALUES(?, ?, ?, ?, ?)";
-            database.own(sql)?.execute(params![file_id.as_str(), blob.digest.0, size, media_type, slot.0])?;
+            connection.prepare_cached(sql)?.execute(params![
+                file_id.as_str(),
+                blob.digest.0,
+                size,
+                media_type,
+                slot.0
+            ])?;
             Ok(None)
         }
         MediaChange::Delete { file_id } => {
-            let deleted =
-                database.own("/*d3b*/DELETE FROM sqlite_d3b_media WHERE file_id = ?")?.execute([file_id.as_str()])?;
+            let deleted = connection
+                .prepare_cached("/*d3b*/DELETE FROM sqlite_d3b_media WHERE file_id = ?")?
+                .execute([file_id.as_str()])?;
             Ok((deleted == 0).then(|| not_found(file_id)))
         }
     }

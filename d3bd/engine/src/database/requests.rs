@@ -258,6 +258,13 @@ pub(crate) fn store(
         .map(|_| ())
 }
 
+/// Replaces the stored outcome of an entry, in the open transaction.
+pub(crate) fn overwrite(database: &Database, entry: Entry<'_>, outcome: &Outcome) -> rusqlite::Result<()> {
+    let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET code = ?, answer = ? WHERE slot = ?";
+    let answer = encode_answer(entry.keyed.operation.subject(), outcome);
+    database.own(sql)?.execute(params![code(outcome), answer, entry.slot.0]).map(drop)
+}
+
 /// Removes a few of the oldest keys that are expired, but never the newest expired one. Log time rises along the log,
 /// so the oldest keys have the lowest slots.
 fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {

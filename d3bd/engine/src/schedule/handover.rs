@@ -1,17 +1,17 @@
 //! Orders each [`FileTask`] after the entries of the previous database with the same name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::entry::Applied;
-use d3b::{CatalogueChange, DatabaseId, DatabaseName, Operation, Slot};
+use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot};
 use d3b_sqlite::error::is_full;
 
 use super::Scheduler;
 use super::record::{DatabaseRecord, QueuedEntry, RecordState};
 use crate::catalogue;
 use crate::catalogue::file_task::{FileTask, Inheritance, InheritanceSource, TaskKind};
-use crate::database::Database;
-use crate::database::inheritance::{self, KeyRow};
+use crate::database::inheritance::{self, UnappliedWrite};
+use crate::database::{Database, requests};
 use crate::planted::{self, Planted};
 
 /// The unfinished file tasks, by the slot of their catalogue change.
@@ -62,9 +62,22 @@ impl Handovers {
             time_ms: entry.time_ms,
         };
         let source = ended.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
+        let mut result = result.clone();
+        if entry.voided && !handover.is_drop {
+            let rejection = Rejection::new(
+                Code::Voided,
+                "installing the file crashed every replica, so the cluster voided it",
+            )
+            .with_hint(
+                "the database keeps its previous contents, or is empty if it is new; do not send the file again",
+            );
+            let outcome = result.outcome.insert(Err(rejection));
+            catalogue.write_locally(|| requests::overwrite(catalogue, entry.entry(), outcome))?;
+        }
         entry.task = Some(Box::new(FileTask {
             name,
-            result: result.clone(),
+            result,
+            is_voided: entry.voided,
             inheritance: Inheritance { source, unapplied: Vec::new() },
             kind: if handover.is_drop { TaskKind::Drop(None) } else { TaskKind::Create },
         }));
@@ -93,12 +106,17 @@ impl Handovers {
         finished.iter().for_each(|slot| drop(self.0.remove(slot)));
         // Log time never decreases, so no unfinished task needs a key that had expired by then.
         let oldest_ms = self.0.first_key_value().map_or(0, |(_, oldest)| oldest.time_ms);
-        for handover in self.0.values_mut() {
+        // Nothing depends on the media of a database that a later task drops.
+        let mut dropped_later = BTreeSet::new();
+        for handover in self.0.values_mut().rev() {
+            if handover.is_drop {
+                dropped_later.insert(handover.name.clone());
+            }
             if !scheduler.has_state(handover.queue, RecordState::Waiting) {
                 continue;
             }
             if !handover.is_started {
-                handover.is_started = handover.start(scheduler);
+                handover.is_started = handover.start(dropped_later.contains(&handover.name), scheduler);
             } else if !scheduler.load().is_changing_catalogue {
                 handover.store_keys(catalogue, oldest_ms, scheduler)?;
             }
@@ -138,7 +156,7 @@ impl Handover {
     }
 
     /// Lets the task run once its predecessor has applied its entries, or cannot apply them. Returns whether it may run.
-    fn start(&self, scheduler: &mut Scheduler) -> bool {
+    fn start(&self, is_dropped_later: bool, scheduler: &mut Scheduler) -> bool {
         let mut inheritance = None;
         if let Some(predecessor) = self.predecessor.filter(|_| !planted::breaks(Planted::ReplacedBeforeItsEntries)) {
             let state = scheduler.record(predecessor).map(|record| record.state);
@@ -148,7 +166,10 @@ impl Handover {
             match scheduler.record(predecessor).filter(|record| record.first().is_some()) {
                 // The replacement or drop may be the operator's way to fix the failure, so it cannot wait for a retry.
                 Some(record) if record.state == RecordState::Suspended => {
-                    inheritance = Some(self.inherit_unapplied(predecessor, record));
+                    inheritance = self.inherit_unapplied(predecessor, record, is_dropped_later, scheduler);
+                    if inheritance.is_none() {
+                        return false;
+                    }
                     scheduler.change(predecessor, |record| record.state = RecordState::Abandoned);
                 }
                 Some(record) => {
@@ -171,44 +192,55 @@ impl Handover {
         true
     }
 
-    /// What a predecessor leaves behind whose queue is abandoned.
-    fn inherit_unapplied(&self, id: DatabaseId, record: &DatabaseRecord) -> Inheritance {
+    /// What a predecessor leaves behind if its queue is abandoned; `None` if that is only known once the queue has been applied.
+    fn inherit_unapplied(
+        &self,
+        id: DatabaseId,
+        record: &DatabaseRecord,
+        is_dropped_later: bool,
+        scheduler: &Scheduler,
+    ) -> Option<Inheritance> {
+        let own_task = scheduler.record(self.queue).and_then(|own| own.backlog.next()?.task.as_deref());
+        // A voided replacement keeps all rows.
+        let mut is_predictable = own_task.is_none_or(|task| !task.is_voided);
         let mut inheritance = Inheritance { source: InheritanceSource::Database(id), unapplied: Vec::new() };
         for queued in &record.backlog.entries {
             let entry = queued.entry();
-            let is_inherited_state =
-                matches!(queued.operation(), Operation::Sql { media: Some(_), .. } | Operation::KeepChanges { .. });
-            let is_restore =
-                matches!(queued.operation(), Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
-            if (is_inherited_state || is_restore) && !self.is_drop {
-                let problem = format!("it failed to apply slot {}, which may have changed its media", entry.slot);
-                return Inheritance { source: InheritanceSource::Lost(problem), unapplied: Vec::new() };
-            } else if let Some(task) = &queued.task {
+            if let Some(task) = &queued.task {
                 // The predecessor was never built.
                 inheritance = task.inheritance.clone();
+                is_predictable &=
+                    !matches!(queued.operation(), Operation::Catalogue(CatalogueChange::RestoreDatabase { .. }));
             } else if !entry.has_serial
                 && queued.refusal.is_none()
                 && !matches!(queued.operation(), Operation::Compare { .. })
             {
-                inheritance.unapplied.push(KeyRow::unapplied(entry));
+                let write = UnappliedWrite::new(entry, queued.voided);
+                is_predictable &= write.is_predictable();
+                inheritance.unapplied.push(write);
             }
         }
-        inheritance
+        (is_predictable || is_dropped_later).then_some(inheritance)
     }
 
     fn store_keys(&self, catalogue: &Database, oldest_ms: u64, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
-        let keys = self.resume(scheduler, FileTask::take_keys).unwrap_or_default();
-        let store =
-            || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, &self.name, &keys, oldest_ms));
-        // After a checkpoint the WAL restarts, and reuses the space that it already has.
-        let retry = |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
-        match store().or_else(retry) {
-            Err(error) if is_full(&error) => {
-                tracing::warn!(name = %self.name, "no free space to keep idempotency keys of a dropped database");
-                Ok(())
+        self.resume(scheduler, |task| {
+            let export = task.export().expect("only an export waits after its task has started");
+            let keys = export.batch.take().unwrap_or_default();
+            let store =
+                || catalogue.write_locally(|| inheritance::store_dropped_keys(catalogue, &self.name, &keys, oldest_ms));
+            // After a checkpoint the WAL restarts, and reuses the space that it already has.
+            let retry =
+                |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
+            match store().or_else(retry) {
+                Err(error) if is_full(&error) && !export.is_finished() => {
+                    tracing::warn!(name = %self.name, "no free space to keep idempotency keys of a dropped database");
+                    export.give_up();
+                    Ok(())
+                }
+                stored => stored,
             }
-            stored => stored,
-        }
+        })
     }
 
     /// Updates the waiting task and schedules its next job.

@@ -17,6 +17,7 @@ use crate::catalogue::change::CatalogueWork;
 use crate::catalogue::file_task::{TaskKind, TaskProgress};
 use crate::database::apply::{self, Execution};
 use crate::database::files::fenced_rejection;
+use crate::database::inheritance::{ExportStatus, KeyExport};
 use crate::database::{self, Database, requests, script, vacuum};
 use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
 use crate::planted::{self, Planted};
@@ -271,7 +272,7 @@ impl Job {
         database.begin()?;
         let execution = if let Some(rejection) = &queued.rollback {
             Execution::Done(apply::conclude(database, entry, Err((**rejection).clone()), "")?)
-        } else if queued.voided {
+        } else if queued.voided && !queued.is_voided_by_task() {
             apply::reject_voided(database, entry)?
         } else if let Some(refusal) = queued.refusal {
             Execution::Done(apply::refuse(database, entry, refusal.into())?)
@@ -338,14 +339,11 @@ impl Job {
     fn step_task(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
         let queued = &mut self.backlog.entries[0];
         let mut task = queued.task.take().expect("the caller has checked this");
+        let watermarks = &self.readers.watermarks;
         let progress = contain(|| {
-            if queued.voided && !database::path(&self.directory, self.id).exists() {
-                let problem = format!("slot {}, which created it, was voided", queued.slot);
-                return Err(ApplyError::Install(InstallError::Unusable(problem)));
-            }
-            let watermarks = &self.readers.watermarks;
             task.run(&self.directory, watermarks, self.id, queued.entry(), blobs).map_err(ApplyError::Install)
         });
+        let incomplete = KeyExport::empty(ExportStatus::Incomplete, queued.entry());
         let task = queued.task.insert(task);
         match progress {
             Ok(TaskProgress::Finished) => {}
@@ -363,6 +361,8 @@ impl Job {
                     return Err(error);
                 }
                 tracing::warn!(name = %task.name, %error, "idempotency keys of a dropped database are lost on this replica");
+                task.kind = TaskKind::Drop(Some(Box::new(incomplete)));
+                return Ok(true);
             }
             Err(error) => {
                 if let ApplyError::Install(InstallError::Rejected(rejection)) = &error {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::{Applied, ChosenEntry, WriteBudget};
-use d3b::{BlobReference, Client, Command, DatabaseId, DatabaseName, Operation, Rejection, Slot};
+use d3b::{BlobReference, CatalogueChange, Client, Command, DatabaseId, DatabaseName, Operation, Rejection, Slot};
 use d3b_sqlite::text::Kind;
 use d3b_sqlite::time_slice::TimeSlice;
 
@@ -240,6 +240,15 @@ impl QueuedEntry {
             rollback: None,
             effect: None,
         })
+    }
+
+    /// Whether voiding it only affects its file task. The catalogue has committed such a change on the replicas that the task
+    /// crashed, so all others must commit it too.
+    pub fn is_voided_by_task(&self) -> bool {
+        matches!(
+            self.operation(),
+            Operation::Catalogue(CatalogueChange::Upload { .. } | CatalogueChange::RestoreDatabase { .. })
+        )
     }
 
     /// A copy of a catalogue change, to carry its file task.

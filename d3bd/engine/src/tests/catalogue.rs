@@ -123,7 +123,7 @@ fn an_upload_that_bypassed_its_check_only_affects_its_own_database() {
         check_code(&lab.one(upload("shop", Some(blob), InsertMode::Replace)), Code::DatabaseFenced);
         check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseFenced);
         results(&lab.one(sql("other", &["SELECT 1"])));
-        made(&lab.one(delete("shop")));
+        made(&lab.one(discard("shop")));
         assert_eq!(lab.file_names().len(), 2);
     }
 }

@@ -233,7 +233,11 @@ fn a_damaged_database_is_fenced_and_the_others_go_on() {
     check_code(&lab.one(sql("broken", &["SELECT 1"])), Code::DatabaseFenced);
     lab.one(upload("broken", None, InsertMode::Replace));
     check_code(&lab.one(sql("broken", &["SELECT 1"])), Code::DatabaseFenced);
+    // Peers may have keys that this replica has lost.
     lab.one(delete("broken"));
+    lab.one(create("broken"));
+    check_code(&lab.one(sql("broken", &["SELECT 1"])), Code::DatabaseFenced);
+    lab.one(discard("broken"));
     lab.engine().checkpoint().unwrap();
     lab.one(create("broken"));
     results(&lab.one(sql("broken", &["SELECT 1"])));

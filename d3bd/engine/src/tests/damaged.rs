@@ -48,7 +48,7 @@ fn upload_and_use(files: impl Iterator<Item = Vec<u8>>) -> usize {
         if crate::tests::check_upload(&lab.files.0[&blob.digest], &token).is_ok() {
             lab.append(upload("shop", Some(blob), InsertMode::Replace));
             USES.iter().for_each(|text| lab.append(sql("shop", &[text])));
-            lab.append(delete("shop"));
+            lab.append(discard("shop"));
         }
     }
     let applied = lab.catch_up(1_000);

@@ -492,8 +492,13 @@ pub(crate) fn create(database: &str) -> Operation {
     upload(database, None, InsertMode::CreateOnly)
 }
 
+/// Drops a database as a replica does on which it is out of service.
+pub(crate) fn discard(database: &str) -> Operation {
+    Operation::Catalogue(CatalogueChange::Delete { name: name(database), discard_keys: true })
+}
+
 pub(crate) fn delete(database: &str) -> Operation {
-    Operation::Catalogue(CatalogueChange::Delete { name: name(database) })
+    Operation::Catalogue(CatalogueChange::Delete { name: name(database), discard_keys: false })
 }
 
 #[track_caller]

@@ -1,8 +1,6 @@
 //! Entries that the cluster has voided, and [`crate::Engine::has_applied`].
 
-use d3b::{Code, Slot, Value};
-
-use super::{Lab, check_code, create, sql};
+use super::*;
 
 const INSERT: &str = "INSERT INTO t VALUES(2)";
 
@@ -54,4 +52,25 @@ fn a_database_knows_whether_it_has_applied_an_entry() {
     lab.restart();
     assert_eq!(lab.engine().applied(), Slot::ZERO);
     assert_eq!([2, 3, 4].map(|slot| has_applied(&mut lab, slot)), [true, true, true]);
+}
+
+#[test]
+fn a_replacement_that_is_voided_after_the_catalogue_committed_it_keeps_the_old_rows() {
+    let mut lab = Lab::with_tables(Options::default(), ["shop", "other"]);
+    results(&lab.one(sql("shop", &["INSERT INTO t VALUES('precious')"])));
+    let image = lab.blob(&database_file("CREATE TABLE u(x)"));
+    let replace = upload("shop", Some(image), InsertMode::Replace);
+    lab.append_keyed("once", replace.clone());
+    // The process dies while it builds the file.
+    lab.slow = Some(DatabaseId::derive(&name("shop"), "once\x006"));
+    assert_eq!(lab.pull(1).applied, []);
+    lab.restart();
+    let entry = lab.log[5].clone();
+    assert!(!lab.engine().has_applied(&entry.borrow()).unwrap());
+    lab.log[5].voided = true;
+    check_code(lab.catch_up(100).last().unwrap(), Code::Voided);
+    check_code(&lab.one_keyed("once", replace), Code::Voided);
+    lab.engine().checkpoint().unwrap();
+    assert_eq!(lab.value("shop", "SELECT x FROM t"), Value::Text("precious".to_owned()));
+    assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
 }

@@ -240,6 +240,15 @@ impl DatabaseApi<'_> {
             Some(blob) => self.check_file(blob, options).await.map_err(|problem| problem.with_db(name.as_str()))?,
             None => options,
         };
+        if mode == InsertMode::Replace {
+            // A replacement inherits the media and the idempotency keys of the old database, so it must be able to read them.
+            let hint = "to start over, drop the database, which also deletes its media, and upload the file again";
+            let explain = |problem: Problem| match problem.code {
+                Code::DatabaseFenced => problem.with_hint(hint),
+                _ => problem,
+            };
+            self.handle.check_served(&name, options.deadline).await.map_err(explain)?;
+        }
         let file_id = file_id(&name);
         let change = CatalogueChange::Upload { name, owner, file_id, blob, mode };
         self.handle.write(Operation::Catalogue(change), options).await
@@ -251,7 +260,9 @@ impl DatabaseApi<'_> {
     /// `db-not-found`, or the cluster cannot answer.
     pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteAnswer, Problem> {
         refuse_catalogue(&name)?;
-        self.handle.write(Operation::Catalogue(CatalogueChange::Delete { name }), options).await
+        // The request would have been relayed if another replica served the database.
+        let discard_keys = !self.handle.relay().serves(Some(&name)).await;
+        self.handle.write(Operation::Catalogue(CatalogueChange::Delete { name, discard_keys }), options).await
     }
 
     /// Executes a raw client's `INSERT INTO tables ...`, which comes with a database file.

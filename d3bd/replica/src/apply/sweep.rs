@@ -57,6 +57,8 @@ pub(super) struct Sweep {
     seen: Option<Slot>,
     /// The time that the sweep has taken so far.
     took: Duration,
+    /// [`Engine::media_unlisted`] when the sweep began.
+    unlisted: u64,
     census: Option<CensusRequest>,
 }
 
@@ -66,8 +68,6 @@ struct CensusRequest {
     reply: mpsc::Sender<Census>,
     size_min: u64,
     large: HashMap<Digest, u64>,
-    /// [`Engine::media_unlisted`] when the sweep began.
-    unlisted: u64,
 }
 
 impl Sweep {
@@ -161,10 +161,18 @@ impl ApplierParts {
         let began_at = self.engine.applied();
         let census = self.blobs.bucket().and_then(|bucket| {
             let (reply, size_min) = (bucket.census().take()?, bucket.settings.size_min);
-            Some(CensusRequest { reply, size_min, large: HashMap::new(), unlisted: self.engine.media_unlisted() })
+            Some(CensusRequest { reply, size_min, large: HashMap::new() })
         });
-        let sweep =
-            Sweep { referenced, created_after: None, after: None, began_at, seen: None, took: Duration::ZERO, census };
+        let sweep = Sweep {
+            referenced,
+            created_after: None,
+            after: None,
+            began_at,
+            seen: None,
+            took: Duration::ZERO,
+            unlisted: self.engine.media_unlisted(),
+            census,
+        };
         Ok(Some(sweep).filter(|_| !is_empty))
     }
 
@@ -172,7 +180,13 @@ impl ApplierParts {
     fn delete_unused(&mut self, sweep: &mut Sweep) -> Result<bool, Failure> {
         let Some(files) = self.files_of_entries()? else { return Ok(false) };
         sweep.referenced.extend(&files);
-        match self.blobs.collect(&|digest| sweep.referenced.contains(digest), self.grace, SystemTime::now()) {
+        // A database that could not be read may refer to any blob, and this replica may have the only copy.
+        let is_complete = sweep.unlisted == self.engine.media_unlisted();
+        match self.blobs.collect(
+            &|digest| !is_complete || sweep.referenced.contains(digest),
+            self.grace,
+            SystemTime::now(),
+        ) {
             Ok(collected) if collected.count > 0 => {
                 tracing::info!(
                     files = collected.count,
@@ -183,8 +197,8 @@ impl ApplierParts {
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "unused files could not be deleted"),
         }
-        if let Some(CensusRequest { reply, large, unlisted, .. }) = sweep.census.take() {
-            let referenced = (unlisted == self.engine.media_unlisted()).then(|| std::mem::take(&mut sweep.referenced));
+        if let Some(CensusRequest { reply, large, .. }) = sweep.census.take() {
+            let referenced = is_complete.then(|| std::mem::take(&mut sweep.referenced));
             drop(reply.send(Census { large, of_entries: files, referenced }));
         }
         Ok(true)

@@ -306,6 +306,43 @@ fn a_failing_database_can_be_replaced_or_dropped_and_its_keys_stay_used() {
     }
 }
 
+fn upload_media(id: &str, statements: &[&str]) -> Operation {
+    let blob = BlobReference { digest: Digest::of(id.as_bytes()), size: 1 };
+    with_media(sql("busy", statements), MediaChange::Upload { file_id: file_id(id), blob, media_type: String::new() })
+}
+
+#[test]
+fn a_replacement_inherits_the_media_changes_that_a_failing_database_did_not_apply() {
+    let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+    let busy = lab.id("busy");
+    lab.one(upload_media("old", &[]));
+    lab.append(with_media(sql("busy", &[]), MediaChange::Delete { file_id: file_id("old") }));
+    lab.append(upload_media("new", &[]));
+    lab.append(Operation::KeepChanges { db: name("busy"), keep: true });
+    lab.append(upload("busy", None, InsertMode::Replace));
+    made(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
+    let inherited = |lab: &mut Lab| {
+        let mut rows = settled_content(lab);
+        rows.retain(|row| row.contains(" sqlite_d3b_media ") || row.contains(" sqlite_d3b_changes "));
+        rows
+    };
+    let expected = inherited(&mut lab.replica(100));
+    assert_eq!(expected.len(), 2);
+    assert_eq!(inherited(&mut lab), expected);
+}
+
+#[test]
+fn a_replacement_waits_for_a_media_change_that_depends_on_sql_but_a_drop_does_not() {
+    let mut lab = Lab::with_tables(Options::default(), ["busy", "shop"]);
+    let busy = lab.id("busy");
+    lab.append(upload_media("new", &["INSERT INTO t VALUES(1)"]));
+    lab.append(upload("busy", None, InsertMode::Replace));
+    assert_eq!(apply_with_fault(&mut lab, busy, Fault::DiskFull), []);
+    lab.append(delete("busy"));
+    made(apply_with_fault(&mut lab, busy, Fault::DiskFull).last().unwrap());
+    assert_eq!(lab.engine().checkpoint().unwrap(), Slot(7));
+}
+
 #[test]
 fn a_drop_frees_space_while_another_database_waits_for_it() {
     let mut lab = Lab::with_tables(Options::default(), ["large", "shop"]);

@@ -76,7 +76,7 @@ impl Oracle {
     fn follow(&mut self, change: &CatalogueChange, files: &Files) {
         let (name, blob) = match change {
             CatalogueChange::Upload { name, blob, .. } => (name.clone(), *blob),
-            CatalogueChange::Delete { name } => {
+            CatalogueChange::Delete { name, .. } => {
                 self.files.remove(name);
                 return;
             }
