@@ -646,14 +646,6 @@ impl Engine {
 
     // Media.
 
-    /// Calls `visit` with every media file of the existing databases, once for each row that refers to it.
-    ///
-    /// # Errors
-    /// A database cannot be read, and its file is not damaged.
-    pub fn media(&self, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
-        self.media_in_part(None, None, &|| false, visit).map(|_| ())
-    }
-
     /// How often [`Engine::media_in_part`] has left out a database that it could not read.
     pub fn media_unlisted(&self) -> u64 {
         self.media_unlisted.get()

@@ -344,7 +344,10 @@ impl Machine for Real {
             return Ok(digests.clone());
         }
         let mut digests = Vec::new();
-        self.engine.borrow().media(&mut |file| digests.push(file.digest)).map_err(|fatal| fatal.to_string())?;
+        self.engine
+            .borrow()
+            .media_in_part(None, None, &|| false, &mut |file| digests.push(file.digest))
+            .map_err(|fatal| fatal.to_string())?;
         *self.referenced.borrow_mut() = Some((applied, digests.clone()));
         Ok(digests)
     }

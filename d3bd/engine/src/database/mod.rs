@@ -305,6 +305,7 @@ impl Database {
         if self.guard.has_preempted() {
             return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None));
         }
+        forget_foreign_syncs(self.id);
         let keys_late = planted::breaks(Planted::KeysOutsideTransaction);
         if keys_late {
             self.guard.set(Mode::Internal);
@@ -333,6 +334,7 @@ impl Database {
 
     /// Writes what belongs to this replica and to no entry, in a transaction of its own.
     pub fn write_locally(&self, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+        forget_foreign_syncs(self.id);
         self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
         if let Err(error) = write().and_then(|()| self.run_own("/*d3b*/COMMIT")) {
             if !self.connection.is_autocommit() {
@@ -580,6 +582,13 @@ impl Database {
         } else {
             "PRAGMA defer_foreign_keys=OFF"
         })
+    }
+}
+
+/// The catalogue's thread also closes other databases. A sync that failed then left their WAL in place, and must not fail the catalogue.
+fn forget_foreign_syncs(committing: DatabaseId) {
+    if committing == DatabaseId::catalogue() {
+        let _ = vfs::take_sync_failed();
     }
 }
 

@@ -83,19 +83,19 @@ impl Readers {
             Err(DatabaseError::Damaged(problem)) if is_regression(&problem) => Scrubbed::Unread(problem),
             Err(DatabaseError::Damaged(problem)) => {
                 let problem = complaint::shorten(&problem);
-                self.set_complaint(id, Some((Cause::Structure, problem.clone())));
+                set_complaint(self, id, Some((Cause::Structure, problem.clone())));
                 Scrubbed::Broken { slot: Slot::ZERO, problem }
             }
             Err(DatabaseError::Failed(error)) => Scrubbed::Unread(error.to_string()),
         }
     }
+}
 
-    fn set_complaint(&self, id: DatabaseId, found: Option<(Cause, String)>) {
-        // The catalogue names the database. If it cannot be read, the next round tries again.
-        let name = found.as_ref().and_then(|_| self.name_of(id).ok().flatten());
-        let complaint = found.map(|(cause, problem)| complaint::describe((cause, &problem)));
-        self.complaints().set(id, name.zip(complaint));
-    }
+fn set_complaint(readers: &Readers, id: DatabaseId, found: Option<(Cause, String)>) {
+    // The catalogue names the database. If it cannot be read, the next round tries again.
+    let name = found.as_ref().and_then(|_| readers.name_of(id).ok().flatten());
+    let complaint = found.map(|(cause, problem)| complaint::describe((cause, &problem)));
+    readers.complaints().set(id, name.zip(complaint));
 }
 
 impl PinnedSnapshot {
@@ -142,11 +142,11 @@ impl PinnedSnapshot {
             return Scrubbed::Unread("a database was fenced meanwhile".to_owned());
         }
         match &scrubbed {
-            Scrubbed::Sound { .. } => readers.set_complaint(id, complained.take()),
+            Scrubbed::Sound { .. } => set_complaint(readers, id, complained.take()),
             Scrubbed::Broken { problem, .. } => {
                 let known = complained.take().filter(|(cause, _)| *cause >= Cause::Index);
                 let found = known.unwrap_or_else(|| (Cause::Structure, problem.clone()));
-                readers.set_complaint(id, Some(found));
+                set_complaint(readers, id, Some(found));
             }
             Scrubbed::Unread(_) => {}
         }

@@ -139,10 +139,10 @@ impl Job {
     ///
     /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
+        // The flag is thread-local. If it is set now, it is about another database, which this thread has closed.
+        let _ = vfs::take_sync_failed();
         let done = contain(|| self.try_run(blobs));
         let kind = done.as_ref().err().map(ApplyError::kind);
-        // The flag is thread-local, and must not be left for the next job.
-        self.has_failed_sync = vfs::take_sync_failed() || kind == Some(FailureKind::Sync);
         // A module of SQLite may report an interrupt as any error.
         self.is_preempted = self.slice.has_preempted();
         if self.is_preempted {
@@ -154,6 +154,7 @@ impl Job {
             self.failure = Some(JobFailure { error, entry: self.executing });
             self.roll_back();
         }
+        self.has_failed_sync = vfs::take_sync_failed() || kind == Some(FailureKind::Sync);
     }
 
     fn try_run(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {

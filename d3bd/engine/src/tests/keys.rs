@@ -186,7 +186,7 @@ fn a_database_that_replaces_another_inherits_its_media() {
         assert_eq!(readers.describe().media(&name("shop"), &file_id("cat")).unwrap(), before);
     }
     let mut named = Vec::new();
-    lab.engine().media(&mut |file| named.push(file.digest)).unwrap();
+    lab.engine().media_in_part(None, None, &|| false, &mut |file| named.push(file.digest)).unwrap();
     assert_eq!(named, [picture.digest], "the file is kept");
 
     // A dropped database loses its media.

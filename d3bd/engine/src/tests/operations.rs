@@ -207,11 +207,13 @@ fn media_changes_with_the_sql_or_not_at_all() {
     check_code(&applied, Code::MediaNotFound);
     assert_eq!(count(&mut lab), Value::Integer(1));
     let mut found = Vec::new();
-    lab.engine().media(&mut |file| found.push(file.digest)).unwrap();
+    lab.engine().media_in_part(None, None, &|| false, &mut |file| found.push(file.digest)).unwrap();
     assert_eq!(found, [blob.digest]);
     let cat = MediaChange::Delete { file_id: file_id("cat") };
     results(&lab.one(with_media(sql("shop", &["DELETE FROM t"]), cat)));
-    lab.engine().media(&mut |file| panic!("{file:?} is referred to by nothing")).unwrap();
+    lab.engine()
+        .media_in_part(None, None, &|| false, &mut |file| panic!("{file:?} is referred to by nothing"))
+        .unwrap();
     let huge = BlobReference { digest: blob.digest, size: u64::MAX };
     let change = MediaChange::Upload { file_id: file_id("cat"), blob: huge, media_type: String::new() };
     check_code(&lab.one(with_media(sql("shop", &[]), change)), Code::TooLarge);

@@ -103,7 +103,7 @@ fn the_search_for_unused_files_sees_all_references() {
     lab.append(with_media(sql("shop", &["INSERT INTO t VALUES(1)"]), change));
     results(&lab.pull(1).applied[0]);
     let mut found = Vec::new();
-    lab.engine().media(&mut |file| found.push(file.digest)).unwrap();
+    lab.engine().media_in_part(None, None, &|| false, &mut |file| found.push(file.digest)).unwrap();
     assert_eq!(found, [blob.digest]);
 }
 

@@ -73,7 +73,7 @@ fn a_restored_backup_has_all_rows_and_keys() {
     }
     check_code(&lab.one(sql("gone", &["SELECT 1"])), Code::DatabaseNotFound);
     let mut media = Vec::new();
-    lab.engine().media(&mut |reference| media.push(reference.digest)).unwrap();
+    lab.engine().media_in_part(None, None, &|| false, &mut |reference| media.push(reference.digest)).unwrap();
     assert_eq!(media, [Digest::of(b"cat")]);
     // The key of the restore itself is stored too.
     assert_eq!(lab.one_keyed("the restore", restore(manifest)).executed_at, Slot(1));

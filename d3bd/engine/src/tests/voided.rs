@@ -30,7 +30,8 @@ fn a_voided_entry_is_rejected_and_changes_nothing() {
         applied[1..].iter().for_each(|applied| check_code(applied, Code::Voided));
         assert_eq!(applied[3].executed_at, refused);
         assert_eq!(lab.value("shop", "SELECT group_concat(x) FROM t"), Value::Text("1".to_owned()));
-        assert!(lab.one(create("other")).outcome.is_some_and(|outcome| outcome.is_ok()), "the name is free");
+        // Another replica's catalogue may have committed the entry before it was voided, so the database exists.
+        assert_eq!(lab.value("other", "SELECT count(*) FROM sqlite_schema"), Value::Integer(0));
         lab.fingerprints()
     };
     assert_eq!(apply(1), apply(10));
