@@ -485,8 +485,8 @@ fn a_published_snapshot_with_a_missing_file_is_withdrawn() {
     let published = PublishedSnapshot::open(source.path(), &blobs, Instant::now()).unwrap();
     assert!(published.current().is_none() && !source.path().join("snapshot").exists());
     std::fs::write(source.path().join("snapshot"), b"\xff\n\n junk 7").unwrap();
-    // Bytes that are not UTF-8 are damage, which must not stay unnoticed.
-    assert!(PublishedSnapshot::open(source.path(), &blobs, Instant::now()).is_err());
+    // A flipped bit may make it invalid UTF-8, which must not keep the replica from starting.
+    assert!(PublishedSnapshot::open(source.path(), &blobs, Instant::now()).unwrap().current().is_none());
     std::fs::write(source.path().join("snapshot"), b"junk 7").unwrap();
     assert!(PublishedSnapshot::open(source.path(), &blobs, Instant::now()).unwrap().current().is_none());
 }
