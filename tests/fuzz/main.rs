@@ -154,7 +154,7 @@ fn main() -> ExitCode {
         println!("{count:>9} {what}");
     }
     println!(
-        "seed {seed}: peak memory {} of {} MiB; another database was answered within {} ms",
+        "seed {seed}: peak memory {} of {} MiB; another database responded within {} ms",
         health.memory_peak >> 20,
         cli.memory,
         findings.longest_ms.load(Ordering::Relaxed),
@@ -226,7 +226,7 @@ fn run_round(
                 findings.fail(problem);
             }
             if findings.longest_ms.load(Ordering::Relaxed) > 1_000 * cli.patience {
-                findings.fail(format!("another database had no answer for {} s", cli.patience));
+                findings.fail(format!("another database did not respond for {} s", cli.patience));
             }
             findings.stop.fetch_or(Instant::now() >= until, Ordering::Relaxed);
         }

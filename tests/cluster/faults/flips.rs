@@ -25,7 +25,7 @@ fn rows(count: u64) -> String {
     (0..count).map(row).collect()
 }
 
-/// What the clients were told.
+/// The results that clients received.
 #[derive(Clone)]
 struct Acknowledged {
     busy_rows: u64,

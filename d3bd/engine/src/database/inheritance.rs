@@ -126,7 +126,7 @@ pub(crate) enum ExportStatus {
     /// A local failure lost some keys. The next database with the name must come from a peer, or this replica could execute a
     /// retried request that the others recognize as a duplicate.
     Incomplete,
-    /// The drop told every replica to discard the keys.
+    /// The drop discards the keys on every replica.
     Discarded,
 }
 
@@ -153,7 +153,7 @@ fn last_drop(
     catalogue.query_row(sql, arguments, |row| row.get(0))
 }
 
-/// Whether this replica lacks keys that the database which `entry` creates must inherit.
+/// Whether this replica is missing keys that the database which `entry` creates must inherit.
 pub(crate) fn lacks_dropped_keys(
     catalogue: &Connection,
     name: &DatabaseName,

@@ -175,7 +175,7 @@ impl SnapshotSource {
     }
 
     /// Also computes [`Copied::digest`], even if no copy is written. Slot and fingerprint only identify the history of a database,
-    /// so they do not tell a copy from before a repair from one after it.
+    /// so they do not distinguish a copy from before a repair from one after it.
     pub fn compute_digests(&mut self) {
         self.computes_digests = true;
     }

@@ -42,7 +42,7 @@ impl FailureHistory {
         self.backoff.as_ref().is_none_or(RoomRetry::is_due)
     }
 
-    /// A database that only lacks free space stays in service: its requests wait, or fail with `disk-full`.
+    /// A database that is only out of disk space stays in service: its requests wait, or fail with `disk-full`.
     pub fn is_out_of_service(&self) -> bool {
         self.is_persistent() && self.kind != FailureKind::DiskFull
     }
@@ -57,7 +57,7 @@ impl FailureHistory {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Promise {
     pub database: DatabaseId,
-    /// Peers may only be told about a durable promise.
+    /// Only a durable promise may be reported to peers.
     pub is_durable: bool,
 }
 

@@ -326,7 +326,7 @@ impl Scheduler {
         self.jobs += 1;
         let (used, now_ms, answered) = (self.jobs, self.now_ms, job.results.last().map(|last| last.slot));
         for mut applied in job.results {
-            // The damage may have been found while the job ran. The result of a file task is that of the catalogue.
+            // The corruption may have been found while the job ran. The result of a file task is that of the catalogue.
             if let Some(problem) = self.fenced.get(&id).filter(|_| applied.database == Some(id)) {
                 (applied.outcome, applied.fingerprint) = (Some(Err(fenced_rejection(problem))), None);
             }
@@ -375,7 +375,7 @@ impl Scheduler {
             return Ok(RecordState::Idle);
         }
         let poison = history.culprit().filter(|_| kind == FailureKind::Unexpected);
-        // An entry has an effect if its client may have been told the outcome.
+        // An entry has an effect if its client may have received the outcome.
         let is_unacknowledged = |slot: &Slot| {
             *slot > self.failures.possibly_applied
                 && job.backlog.entries.iter().any(|entry| entry.slot == *slot && entry.effect.is_none())

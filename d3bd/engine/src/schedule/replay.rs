@@ -4,7 +4,7 @@
 //! database's entries to that copy with a private scheduler, and hands the result to
 //! [`Engine::end_repair`](crate::Engine::end_repair). The original is untouched until then.
 //!
-//! The log may begin after the slot of the file. The fingerprint covers every entry, so reaching the watermark's fingerprint proves
+//! The log may start after the slot of the file. The fingerprint covers every entry, so reaching the watermark's fingerprint proves
 //! that none was missing up to there.
 
 use std::fs::{self, File};

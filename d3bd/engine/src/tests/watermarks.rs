@@ -41,7 +41,7 @@ fn delete_wal(path: &Path) {
     fs::remove_file(log_path(path)).unwrap();
 }
 
-/// Replays a database from a log that begins at `base`.
+/// Replays a database from a log that starts at `base`.
 pub(super) fn replay(lab: &mut Lab, id: DatabaseId, base: u64) -> Result<(), ReplayError> {
     assert_eq!(lab.engine().fence_regressed().unwrap(), [id]);
     let mut replay = lab.engine().begin_replay(id).unwrap().unwrap();

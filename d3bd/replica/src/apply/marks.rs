@@ -30,7 +30,7 @@ const TEMPORARY: &str = "applying.new";
 /// The file with the bits. Each of its numbers has them for a block of 32 slots, and in its upper half how often the
 /// file was filled before.
 const ANSWERED: &str = "answered";
-/// How many numbers that file has, twice over: a flipped bit must not make an answered entry voidable. A later block takes the place of an earlier one, whose entries then count as answered.
+/// How many numbers that file has, twice over: a flipped bit must not make an acknowledged entry voidable. A later block takes the place of an earlier one, whose entries then count as answered.
 const BLOCKS: usize = 8 << 10;
 /// The number of bits of a slot in the mark. The others hold a checksum.
 const SLOT_BITS: u32 = 48;
@@ -175,7 +175,7 @@ fn read(data_dir: &Path) -> io::Result<Left> {
     let sum = bytes.get(MARK..MARK + SUM).and_then(|sum| sum.try_into().ok()).map(u64::from_le_bytes);
     let body = if sum == Some(xxh3_64(body)) { body } else { &[] };
     let (deaths, rest) = postcard::take_from_bytes(body).unwrap_or_default();
-    // Without the mark it is unknown what was answered. Empty deaths assume the worst, as after a power cut.
+    // Without the mark it is unknown what was acknowledged. Empty deaths assume the worst, as after a power cut.
     let deaths = if slot(0).and(slot(8)).is_some() { deaths } else { Deaths::default() };
     let reached: Slot = postcard::from_bytes(rest).unwrap_or_default();
     let reached = reached.max(mark.as_ref().map_or(answered, |mark| *mark.end()));

@@ -75,7 +75,7 @@ pub(crate) enum Work {
     Look,
 }
 
-/// A decision of the driver that the engine must carry out. Unlike an [`ApplierRequest`], it is never refused.
+/// A decision of the driver that the engine must execute. Unlike an [`ApplierRequest`], it is never refused.
 #[derive(Debug)]
 pub(crate) enum EngineOrder {
     StopServing { database: DatabaseId, problem: String },

@@ -57,7 +57,7 @@ pub(super) struct Sweep {
     seen: Option<Slot>,
     /// The time that the sweep has taken so far.
     took: Duration,
-    /// [`Engine::media_unlisted`] when the sweep began.
+    /// [`Engine::media_unlisted`] when the sweep started.
     unlisted: u64,
     census: Option<CensusRequest>,
 }
