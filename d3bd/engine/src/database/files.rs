@@ -101,7 +101,7 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
 /// The answer of this replica for a fenced database.
 pub(crate) fn fenced_rejection(problem: &str) -> Rejection {
     Rejection::new(Code::DatabaseFenced, format!("the database is out of service on this replica: {problem}"))
-        .with_hint("try another replica; if none serves it, see d3b-recovery(7)")
+        .with_hint("try another replica; if none serves it, level=stale may read what is intact; see d3b-recovery(7)")
 }
 
 /// Those of some databases that have no file.
