@@ -61,6 +61,7 @@ fn refuses(cluster: &Cluster, id: u32, request: &Value) -> bool {
 fn says_why(status: ExitStatus, said: &str) -> bool {
     match status.code() {
         Some(code) => code != 0 && said.contains("ERROR") && said.contains("error: "),
-        None => said.contains("memory allocation of"),
+        // The second message comes from a thread that is starting (Rust 1.95).
+        None => said.contains("memory allocation of") || said.contains("failed to allocate an alternative stack"),
     }
 }
