@@ -23,7 +23,7 @@ const PROCESSES_MAX: usize = 64;
 const RANGES_MAX: usize = 32 * 1024;
 
 /// How many repetitions up to the durable mark are remembered, for the replay of a single database.
-const REPETITIONS_KEPT: usize = 1024;
+pub(crate) const REPETITIONS_KEPT: usize = 1024;
 
 /// The serials that an engine has taken in.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]

@@ -438,7 +438,10 @@ pub(crate) fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
-        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+        // Another thread deletes the files of dropped databases.
+        if let Err(error) = fs::copy(entry.path(), to.join(entry.file_name())) {
+            assert!(!entry.path().exists(), "{error}");
+        }
     }
 }
 

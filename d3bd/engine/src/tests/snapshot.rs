@@ -115,8 +115,11 @@ fn a_write_that_was_repeated_during_a_snapshot_is_executed_once() {
     lab.catch_up(10);
     let taken = take(&mut lab, &mut |boundary, lab| {
         if boundary == 0 {
-            lab.append_numbered(1, 1, insert.clone());
-            lab.catch_up(10);
+            // The checkpoint forgets the first of these.
+            for _ in 0..=crate::catalogue::serials::REPETITIONS_KEPT {
+                lab.append_numbered(1, 1, insert.clone());
+            }
+            lab.catch_up(1000);
             lab.engine().checkpoint().unwrap();
         }
     });

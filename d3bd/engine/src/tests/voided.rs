@@ -31,7 +31,10 @@ fn a_voided_entry_is_rejected_and_changes_nothing() {
         assert_eq!(applied[3].executed_at, refused);
         assert_eq!(lab.value("shop", "SELECT group_concat(x) FROM t"), Value::Text("1".to_owned()));
         // Another replica's catalogue may have committed the entry before it was voided, so the database exists.
-        assert_eq!(lab.value("other", "SELECT count(*) FROM sqlite_schema"), Value::Integer(0));
+        assert_eq!(
+            lab.value("other", "SELECT count(*) FROM sqlite_schema WHERE name NOT LIKE 'sqlite%'"),
+            Value::Integer(0)
+        );
         lab.fingerprints()
     };
     assert_eq!(apply(1), apply(10));

@@ -270,11 +270,8 @@ impl Generator {
         self.send(making, upload(database, Some(blob), mode));
     }
 
-    /// A file of plain SQLite with other settings, and sometimes a file that is no database.
+    /// A file of plain SQLite with other settings. It is valid, because uploads are checked before they are proposed.
     fn file(&mut self) -> Vec<u8> {
-        if self.dice.one_in(8) {
-            return b"no database".to_vec();
-        }
         let mut script =
             self.dice.one_of(&["", "", "PRAGMA page_size = 1024;", "PRAGMA auto_vacuum = FULL;"]).to_owned();
         script += "CREATE TABLE t0(a INTEGER PRIMARY KEY, b TEXT UNIQUE, c);

@@ -145,6 +145,8 @@ fn open(path: &std::path::Path) -> Connection {
     ] {
         connection.set_db_config(setting, value).unwrap();
     }
+    // d3b allows the functions of full-text search in views and triggers.
+    d3b_sqlite::functions::register(&connection).unwrap();
     connection.execute_batch("PRAGMA synchronous = OFF").unwrap();
     connection
 }
