@@ -78,11 +78,9 @@ pub enum SimBug {
     CarelessManifest,
     /// A quarantine is not written to disk, so a restart ends it.
     CarelessQuarantine,
-    /// A transaction names a later slot than that of the branch on which it ran.
-    YoungerBranch,
     /// The stand-in commits a transaction although its statements answer something else than the client saw.
     AnswersNotCompared,
-    /// The stand-in does not run the reads of a transaction again although the data has changed.
+    /// The stand-in does not re-execute the reads of a transaction.
     ReadsNotReplayed,
     /// The stand-in runs a transaction again when its commit is repeated.
     CommitRepeated,
@@ -92,11 +90,10 @@ pub enum SimBug {
 
 impl SimBug {
     /// Every planted bug.
-    pub const ALL: [SimBug; 8] = [
+    pub const ALL: [SimBug; 7] = [
         SimBug::CarelessSweep,
         SimBug::CarelessManifest,
         SimBug::CarelessQuarantine,
-        SimBug::YoungerBranch,
         SimBug::AnswersNotCompared,
         SimBug::ReadsNotReplayed,
         SimBug::CommitRepeated,

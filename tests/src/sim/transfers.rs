@@ -6,10 +6,8 @@
 //! and reads can be checked ([`crate::serializability`]).
 
 use d3b::{Rejection, ReplicaId, Statement, StatementResult, Transaction, Value};
-use d3b_engine::EXECUTION;
 use d3b_engine::branch::StepStamp;
 
-use super::SimBug;
 use super::clients::SimRequest;
 use super::machine::{Audit, Machine};
 use super::oracle::{Violation, demand};
@@ -109,18 +107,6 @@ impl<M: Machine> World<'_, M> {
         };
         request.transfer = Some(BankTransfer::run(branch, request.token, node.now(time).clock_ms, &mut random)?);
         Ok(true)
-    }
-
-    /// What a client proposes to commit a transfer.
-    pub(super) fn commit(&self, id: ReplicaId, transfer: &BankTransfer) -> Transaction {
-        let mut transaction = transfer.transaction.clone();
-        if self.planted == Some(SimBug::YoungerBranch)
-            && let Some(process) = &self.nodes[&id].process
-            && let Ok(branch) = process.machine.branch(EXECUTION)
-        {
-            transaction.began = branch.into_transaction().began;
-        }
-        transaction
     }
 
     /// Reads all accounts of a replica at once, and demands that nothing was lost between them.

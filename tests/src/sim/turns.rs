@@ -86,7 +86,7 @@ impl<M: Machine> World<'_, M> {
         let time = self.time;
         let relays = self.relays(id);
         let floor = self.oracle.told();
-        let transaction = request.transfer.as_ref().map(|transfer| self.commit(id, transfer));
+        let transaction = request.transfer.as_ref().map(|transfer| transfer.transaction.clone());
         let node = self.nodes.get_mut(&id).expect("a replica of this world");
         let now = node.now(time);
         let Some(process) = node.process.as_mut().filter(|_| !relays) else {
