@@ -166,11 +166,12 @@ static int d3bIntegrityCheck(D3B_CHECK_PARAMETERS){
 /*
 ** A failed statement keeps what it has changed, or SQLite undoes that, and does not tell which. SQLite calls
 ** sqlite3VdbeCloseStatement at one place, with eStatementOp. There the macro reports that the changes are undone.
+** Without a statement journal (iStatement) nothing is undone, see findings/sqlite-failed-delete-keeps-changes.sh.
 */
 void d3b_undone(void);
 #define sqlite3VdbeCloseStatement(vdbe, operation) sqlite3VdbeCloseStatementOfSqlite(vdbe, d3b_close_##operation)
 #define d3b_close_int int
-#define d3b_close_eStatementOp (eStatementOp==SAVEPOINT_ROLLBACK ? d3b_undone() : (void)0, eStatementOp)
+#define d3b_close_eStatementOp (eStatementOp==SAVEPOINT_ROLLBACK && p->iStatement ? d3b_undone() : (void)0, eStatementOp)
 
 /*
 ** SQL functions. SQLite's tables of functions use a name without parentheses, and the definition has parentheses. So a

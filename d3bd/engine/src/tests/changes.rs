@@ -79,6 +79,10 @@ fn changes_that_a_transaction_has_undone_are_left_out() {
         "CREATE TRIGGER after AFTER UPDATE ON p BEGIN INSERT INTO log VALUES(new.s); END",
         "INSERT INTO p VALUES(1, 'a'), (2, 'b')",
         "INSERT INTO c VALUES(1)",
+        "CREATE TABLE code(id TEXT PRIMARY KEY)",
+        "CREATE TABLE coded(code INT REFERENCES code ON DELETE SET NULL)",
+        "INSERT INTO code VALUES('03'), ('3')",
+        "INSERT INTO coded VALUES(3)",
     ];
     results(&lab.one(sql("shop", &setup)));
     let began = keep(&mut lab, true).slot;
@@ -100,6 +104,11 @@ fn changes_that_a_transaction_has_undone_are_left_out() {
         ("INSERT INTO p VALUES(5, 'a') ON CONFLICT(s) DO UPDATE SET id = 2", vec![]),
         ("REPLACE INTO p VALUES(1, 'bad')", vec![]),
         ("DELETE FROM p", vec![]),
+        // It fails, but SQLite has no statement journal to undo it with.
+        (
+            "DELETE FROM code WHERE id = '03'",
+            vec![r#"code: - [Text("03")] + []"#.to_owned(), "coded: - [Integer(3)] + [Null]".to_owned()],
+        ),
     ] {
         let branch = lab.engine().readers().branch(&name("shop"), true, d3b::Counters::default(), EXECUTION);
         let mut branch = branch.unwrap();
