@@ -282,6 +282,9 @@ impl Episode<'_> {
                 self.findings.count("transactions: timed out");
                 return Ok(false);
             };
+            if self.is_disk_full("statements in transactions", &response) {
+                return Ok(false);
+            }
             let expected = self.oracle.run(sql).map(|rows| vec![rows]);
             self.check_outcome("statements in transactions", &response, &expected)?;
             if !self.oracle.in_transaction() {
