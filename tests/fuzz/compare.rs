@@ -165,12 +165,15 @@ impl Episode<'_> {
         body: &str,
     ) -> Result<TestResponse, End> {
         let (began, mut is_retry) = (Instant::now(), false);
+        let is_read = key.is_none() && !path.ends_with("/commit");
         loop {
             let response = self.attempt(replica, method, path, key, body);
             let cause = response.as_ref().map_or_else(|| "no response".to_owned(), code);
             match response {
-                // An earlier attempt may still take effect.
-                Some(_) if is_retry && cause == "disk-full" => return Err(End::Abandoned("dropped on a full disk")),
+                // An earlier attempt of a write may still take effect. A read fails if the replica cannot catch up.
+                Some(_) if (is_retry || is_read) && cause == "disk-full" => {
+                    return Err(End::Abandoned("dropped on a full disk"));
+                }
                 Some(response) if !is_transient(&response) => return Ok(response),
                 _ if self.findings.has_failed() => return Err(End::Abandoned("interrupted")),
                 // A database that has filled the disk waits for free space, which only dropping it makes.
