@@ -84,7 +84,15 @@ pub(crate) fn prepare(
         blobs.push(reference.into());
     }
     let mut elsewhere = Vec::new();
-    let first = scan(context, Slot(header.from), Slot(header.slot), |reference| {
+    let first = scan(context, Slot(header.from), Slot(header.slot), |slot, reference| {
+        // A restore applies the entries after `from`, whose files may not have reached this replica yet. If no peer has one, it
+        // was deleted again.
+        if slot.0 > header.from && !context.blobs.contains(&reference.digest) {
+            kept.push(context.blobs.keep(&reference.digest));
+            if let Err(error) = fetch(reference) {
+                tracing::warn!(digest = %reference.digest, error, "a file of a recent entry is missing from the backup");
+            }
+        }
         if media.insert(reference.digest, reference.size).is_none() {
             kept.push(context.blobs.keep(&reference.digest));
             if context.blobs.contains(&reference.digest) {
@@ -244,7 +252,7 @@ fn scan(
     context: &BackupContext<'_>,
     from: Slot,
     slot: Slot,
-    mut named: impl FnMut(BlobReference),
+    mut named: impl FnMut(Slot, BlobReference),
 ) -> Result<Slot, Problem> {
     let mut first = context.log.base().max(Slot(1)).min(from.next());
     let mut next = first;
@@ -260,7 +268,7 @@ fn scan(
             Err(error) => return Err(internal(format!("the log cannot be read: {error}"))),
         };
         for record in &records {
-            blobs_of(record, context.blobs).into_iter().for_each(|(_, reference)| named(reference));
+            blobs_of(record, context.blobs).into_iter().for_each(|(_, reference)| named(record.slot, reference));
         }
         let Some(last) = records.last() else {
             return Err(internal(format!("the log does not have slot {next}")));
