@@ -253,7 +253,8 @@ fn the_driver_decides_and_does_not_act() {
 
 /// The paths with `::` in a piece of code. `a::{b, c::{d, e}}` is `a::b`, `a::c::d` and `a::c::e`.
 fn paths(code: &str) -> Vec<String> {
-    let (mut paths, mut word) = (Vec::new(), String::new());
+    let mut paths = Vec::new();
+    let mut word = String::new();
     // What stands before each open brace.
     let mut prefixes = vec![String::new()];
     for c in code.chars() {

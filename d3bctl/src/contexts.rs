@@ -70,10 +70,12 @@ pub fn complete(globals: &Globals) -> Result<Globals, CliError> {
     }
     globals.ca = given(&globals.ca).or(context.ca);
     if given(&globals.cert).is_none() {
-        (globals.cert, globals.key) = (context.cert, given(&globals.key).or(context.key));
+        globals.cert = context.cert;
+        globals.key = given(&globals.key).or(context.key);
     }
     if !globals.has_credentials() {
-        (globals.token_file, globals.as_account) = (context.token_file, context.account);
+        globals.token_file = context.token_file;
+        globals.as_account = context.account;
     }
     Ok(globals)
 }

@@ -122,7 +122,8 @@ pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints
 fn other_login(endpoints: &[Endpoint]) -> Option<String> {
     let logins = Logins::load().ok()?.all;
     let login = logins.iter().find(|login| endpoints.iter().any(|it| login.has(it))).or(logins.first())?;
-    let (own, other) = (login.endpoints.join(","), endpoints.iter().find(|endpoint| !login.has(endpoint))?);
+    let own = login.endpoints.join(",");
+    let other = endpoints.iter().find(|endpoint| !login.has(endpoint))?;
     Some(format!("your login is for {own}, and is not sent to {other}; run d3bctl login with these endpoints"))
 }
 

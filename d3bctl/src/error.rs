@@ -114,7 +114,8 @@ impl CliError {
     }
 
     pub fn no_such_table(schema: &crate::cli::TableArguments) -> CliError {
-        let (db, table) = (&schema.db, schema.table.as_deref().unwrap_or_default());
+        let db = &schema.db;
+        let table = schema.table.as_deref().unwrap_or_default();
         let hint = "leave out TABLE to see the whole schema";
         Exit::NotFound.with_hint(format!("the database {db} has no table or view {table}"), hint)
     }

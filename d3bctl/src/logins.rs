@@ -90,7 +90,9 @@ mod tests {
 
     fn login(cluster: &str, hosts: &str, account: &str, token: &str) -> SavedLogin {
         let endpoints = endpoints(hosts).iter().map(ToString::to_string).collect();
-        let (cluster, account, token) = (cluster.to_owned(), account.to_owned(), token.to_owned());
+        let cluster = cluster.to_owned();
+        let account = account.to_owned();
+        let token = token.to_owned();
         SavedLogin { cluster, endpoints, account, token, token_id: None, expires: None }
     }
 

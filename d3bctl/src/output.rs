@@ -53,7 +53,8 @@ pub struct SheetStyle {
 
 impl Default for SheetStyle {
     fn default() -> SheetStyle {
-        let (layout, records) = (TableLayout::Aligned, Records::Never);
+        let layout = TableLayout::Aligned;
+        let records = Records::Never;
         SheetStyle { color: false, headers: true, width: None, column_widths: Vec::new(), layout, records, null: None }
     }
 }

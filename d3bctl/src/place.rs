@@ -62,7 +62,8 @@ impl<'a> Text<'a> {
         let before = format!("{}{}", if cut > 0 { "..." } else { "" }, clean(&before[cut..]));
         let after = if shown.len() < rest.len() { "..." } else { "" };
         let number = self.line(place.start).to_string();
-        let (margin, space) = (" ".repeat(number.len()), " ".repeat(before.width()));
+        let margin = " ".repeat(number.len());
+        let space = " ".repeat(before.width());
         format!("  {number} | {before}{}{after}\n  {margin} | {space}{}", clean(&shown), "^".repeat(marked))
     }
 }

@@ -112,7 +112,9 @@ impl Settings {
 
 /// Reads the files with certificates.
 fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), CliError> {
-    let (ca, certificate, key) = (given(&globals.ca), given(&globals.cert), given(&globals.key));
+    let ca = given(&globals.ca);
+    let certificate = given(&globals.cert);
+    let key = given(&globals.key);
     if key.is_some() && certificate.is_none() {
         return Err(usage("--key belongs to --cert; the key of a backup is --key-file"));
     }

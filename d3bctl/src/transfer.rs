@@ -28,8 +28,8 @@ pub fn is_standard_stream(path: &Path) -> bool {
 
 /// The default target of a download. Only a file that the user has named is replaced, so it must not exist.
 pub fn default_target(path: PathBuf) -> Result<PathBuf, CliError> {
-    let (cause, hint) =
-        (format!("{} exists already", path.display()), "to replace the file, name it on the command line");
+    let cause = format!("{} exists already", path.display());
+    let hint = "to replace the file, name it on the command line";
     if path.exists() { Err(Exit::Conflict.with_hint(cause, hint)) } else { Ok(path) }
 }
 

@@ -197,7 +197,8 @@ impl FileArguments {
 
     /// Writes a certificate and its key. Nothing is written if one of the files exists already.
     fn write(&self, name: &str, certificate: &str, key: &KeyPair) -> Result<String, CertError> {
-        let (certificate_path, key_path) = (self.path(name, "crt"), self.path(name, "key"));
+        let certificate_path = self.path(name, "crt");
+        let key_path = self.path(name, "key");
         if !self.force
             && let Some(path) = [&certificate_path, &key_path].into_iter().find(|path| path.exists())
         {

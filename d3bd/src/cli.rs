@@ -76,7 +76,9 @@ pub fn command() -> clap::Command {
 /// Moves the words that name the command before all options, where clap expects them. `words` begins with the program.
 pub fn command_first(mut words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let root = command();
-    let (mut named, mut names, mut options) = (&root, Vec::from_iter(words.next()), Vec::new());
+    let mut named = &root;
+    let mut names = Vec::from_iter(words.next());
+    let mut options = Vec::new();
     while let Some(word) = words.next() {
         if let Some(inner) = named.find_subcommand(&word) {
             named = inner;

@@ -404,7 +404,8 @@ impl Merged {
     }
 
     fn media(&self) -> Result<Option<d3b_replica::MediaSettings>, ConfigError> {
-        let (size_min, keep) = (self.parse("media.size_min", parse_size)?, self.parse("media.keep", parse_duration)?);
+        let size_min = self.parse("media.size_min", parse_size)?;
+        let keep = self.parse("media.keep", parse_duration)?;
         let cache_bytes_max = self.parse("media.cache_max", parse_rate)?;
         let signed_urls = self.parse("media.signed_urls", parse_duration_or_none)?;
         let keys = ["media.url", "media.endpoint", "media.region", "media.credentials_file", "media.key_file"];

@@ -46,7 +46,8 @@ fn refused(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonError {
 
 /// Runs a replica until a signal comes or the replica must end.
 pub fn run(settings: &DaemonSettings) -> Result<(), DaemonError> {
-    let (mut settings, mut signals) = (settings.clone(), None);
+    let mut settings = settings.clone();
+    let mut signals = None;
     if settings.replica.cluster_key.is_none() && settings.replica.peer_tls.is_none() {
         use_default_key(&mut settings.replica)?;
     }
@@ -100,7 +101,8 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     let served = runtime.block_on(serve(settings, &replica, listener, signals));
     let ended = replica.stop();
     runtime.shutdown_timeout(Duration::from_secs(1));
-    let (cause, ended) = (served?, ended?);
+    let cause = served?;
+    let ended = ended?;
     Ok(if cause == StopCause::Signal { ReplicaEnd::Stopped } else { ended })
 }
 

@@ -121,7 +121,8 @@ impl Printer {
     fn start(mut output: impl Write + Send + 'static) -> io::Result<Printer> {
         let (lines, waiting) = sync_channel::<LogLine>(WAITING_MAX);
         let printer = Printer { lines, is_stuck: Arc::default(), left_out: Arc::default() };
-        let (is_stuck, left_out) = (Arc::clone(&printer.is_stuck), Arc::clone(&printer.left_out));
+        let is_stuck = Arc::clone(&printer.is_stuck);
+        let left_out = Arc::clone(&printer.left_out);
         let print_all = move || {
             for line in waiting {
                 // The output may be closed. The lines that are kept in memory do not need it.

@@ -27,7 +27,8 @@ fn generated() -> String {
     man.render_options_section(&mut page).unwrap();
     // Each section repeats the definition of the apostrophe; once is enough. And an empty date must be there.
     let page = String::from_utf8(page).unwrap().replace("8  d3b", "8 \"\" d3b");
-    let (preamble, apostrophe) = (2, page.lines().take(2).collect::<Vec<_>>());
+    let preamble = 2;
+    let apostrophe = page.lines().take(2).collect::<Vec<_>>();
     let lines = page.lines().enumerate().filter(|(n, line)| *n < preamble || !apostrophe.contains(line));
     let mut page: String = lines.map(|(_, line)| format!("{line}\n")).collect();
     page.push_str(".SH COMMANDS\n");

@@ -344,7 +344,8 @@ mod tests {
 
     #[test]
     fn rights_are_for_some_databases_or_all() {
-        let (shop, blog) = (DatabaseName::new("shop").unwrap(), DatabaseName::new("blog").unwrap());
+        let shop = DatabaseName::new("shop").unwrap();
+        let blog = DatabaseName::new("blog").unwrap();
         let some = Rights { role: Role::Writer, databases: vec![shop.clone()] };
         assert!(some.include(Role::Reader, &shop) && some.include(Role::Writer, &shop));
         assert!(!some.include(Role::Admin, &shop) && !some.include(Role::Reader, &blog));

@@ -279,7 +279,8 @@ impl EndpointAttempt<'_> {
 
     /// Decides whether an answer is good, a final problem, or a reason for another attempt.
     fn judge(&mut self, request: &Request, response: Response, wait: Duration) -> Result<Response, AttemptError> {
-        let (endpoint, status) = (self.endpoint, response.status());
+        let endpoint = self.endpoint;
+        let status = response.status();
         if status < 400 {
             return Ok(response);
         }
@@ -302,11 +303,13 @@ impl EndpointAttempt<'_> {
             }
             None => return Err(AttemptError::Final(ClientError::Foreign { endpoint: endpoint.clone(), status })),
         };
-        let (code, problem) = (problem.code, Box::new(problem));
+        let code = problem.code;
+        let problem = Box::new(problem);
         if code.retry() == Retry::Never {
             return Err(AttemptError::Final(ClientError::Problem { endpoint: endpoint.clone(), problem }));
         }
-        let (sent, again) = (code == Code::OutcomeUnknown, code.retry() == Retry::Later);
+        let sent = code == Code::OutcomeUnknown;
+        let again = code.retry() == Retry::Later;
         let lost = FailedAttempt::lost(problem.detail.clone());
         Err(AttemptError::Failed(FailedAttempt { sent, again, problem: Some(problem), ..lost }))
     }

@@ -303,7 +303,8 @@ mod tests {
             shown: Shown::ALL,
             answer: AnswerDigest([0; 16]),
         };
-        let (db, counters) = (DatabaseName::new("shop").unwrap(), Counters::default());
+        let db = DatabaseName::new("shop").unwrap();
+        let counters = Counters::default();
         let steps = vec![step(7), step(300), step(299)];
         let operation = Operation::Transaction(Transaction { db, began: Slot(7), foreign_keys: true, counters, steps });
         let transaction = Command { keyed: KeyedOperation { operation, ..command().keyed }, ..command() };

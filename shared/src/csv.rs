@@ -55,7 +55,10 @@ impl<R: BufRead> Reader<R> {
     pub fn record(&mut self) -> Result<Option<CsvRecord>, Unreadable> {
         let first = self.line + 1;
         let fail = |line, problem: String| Err(Unreadable { line, problem });
-        let (mut fields, mut field, mut place, mut size) = (Vec::new(), Vec::new(), FieldPlace::Start, 0);
+        let mut fields = Vec::new();
+        let mut field = Vec::new();
+        let mut place = FieldPlace::Start;
+        let mut size = 0;
         let mut line = Vec::new();
         loop {
             line.clear();

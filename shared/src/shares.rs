@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn one_client_gets_half_and_the_next_one_gets_some() {
-        let (mut free, mut shares) = (64, Vec::new());
+        let mut free = 64;
+        let mut shares = Vec::new();
         while free > 0 {
             let mut held = 0;
             while may_take(held, 1, free) {

@@ -48,7 +48,8 @@ impl<'a> SqlToken<'a> {
             TokenKind::Word => Some(self.text.to_owned()),
             TokenKind::Quoted => {
                 let mut inner = self.text.chars();
-                let (open, close) = (inner.next()?, inner.next_back()?);
+                let open = inner.next()?;
+                let close = inner.next_back()?;
                 let inner = inner.as_str();
                 if open == '[' {
                     Some(inner.to_owned())
@@ -233,7 +234,8 @@ fn statement(sql: &str) -> (usize, bool) {
     let mut length = 0;
     let mut head = StatementHead::Start;
     // The body of a trigger ends with `; END`.
-    let (mut after_semicolon, mut after_end) = (false, false);
+    let mut after_semicolon = false;
+    let mut after_end = false;
     for token in tokens(sql) {
         match token.kind {
             TokenKind::Space => {}

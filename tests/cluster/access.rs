@@ -77,7 +77,8 @@ impl Guarded {
 
     /// Creates an empty database.
     pub(crate) fn create(&self, token: &str, db: &str) -> TestResponse {
-        let (url, token) = (self.cluster.replica(1).url(&format!("/v1/db/{db}/file")), format!("Bearer {token}"));
+        let url = self.cluster.replica(1).url(&format!("/v1/db/{db}/file"));
+        let token = format!("Bearer {token}");
         self.cluster.http.send("PUT", &url, &[("authorization", &token)], SendBody::none())
     }
 
@@ -191,7 +192,8 @@ fn no_door_lets_a_reader_write() {
 #[test]
 fn a_database_belongs_to_the_account_that_creates_it() {
     let guarded = Guarded::new(1);
-    let (ann, bob) = (guarded.account("ann", "writer", &[]), guarded.account("bob", "writer", &[]));
+    let ann = guarded.account("ann", "writer", &[]);
+    let bob = guarded.account("bob", "writer", &[]);
     let put = |token: &str| guarded.send(1, token, "PUT", "/v1/db/notes/file", &Value::Null);
     // The body is the text null, which is no database, so an empty one is sent.
     put(&ann).expect_problem(Code::NotADatabase);
@@ -264,7 +266,8 @@ fn a_change_holds_on_all_replicas_at_once() {
 #[test]
 fn a_replica_that_lags_lets_nobody_in_who_has_lost_the_right() {
     let guarded = Guarded::new(3);
-    let (lagging, other) = (3, 2);
+    let lagging = 3;
+    let other = 2;
     let replica = guarded.cluster.replica(lagging);
     let count = "SELECT count(*) FROM orders";
     let before = guarded.sql(&guarded.root, "shop", count).expect(200).rows();
@@ -312,8 +315,8 @@ fn a_database_leaves_nothing_to_the_next_one_with_its_name() {
     let guarded = Guarded::new(1);
     let ann = guarded.account("ann", "writer", &["shop"]);
     let url = guarded.cluster.replica(1).url("/v1/db/shop/query");
-    let (authorization, insert) =
-        (format!("Bearer {ann}"), "INSERT INTO orders(user, total) VALUES(1, ?) RETURNING total");
+    let authorization = format!("Bearer {ann}");
+    let insert = "INSERT INTO orders(user, total) VALUES(1, ?) RETURNING total";
     let headers =
         [("authorization", &*authorization), ("content-type", "application/json"), ("idempotency-key", "order-1")];
     let order = json!({"sql": insert, "args": [4111]}).to_string();
@@ -351,7 +354,8 @@ fn the_catalogue_is_for_admins() {
 #[test]
 fn a_browser_logs_in_with_a_cookie_and_guessing_is_slow() {
     let guarded = Guarded::new(1);
-    let (http, replica) = (&guarded.cluster.http, guarded.cluster.replica(1));
+    let http = &guarded.cluster.http;
+    let replica = guarded.cluster.replica(1);
     let url = replica.url("/v1/session");
     let login = |password: &str| replica.post("/v1/session", &json!({"account": "root", "password": password}));
     let answer = login(PASSWORD).expect(200);
@@ -431,7 +435,8 @@ fn a_trusted_proxy_tells_who_its_clients_are() {
     guarded.account("ann", "writer", &[]);
     let send = |client: &str, password: &str| {
         let basic = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, format!("ann:{password}"));
-        let (basic, url) = (format!("Basic {basic}"), guarded.cluster.replica(1).url("/v1/db/shop/query"));
+        let basic = format!("Basic {basic}");
+        let url = guarded.cluster.replica(1).url("/v1/db/shop/query");
         let headers = [("authorization", &*basic), ("x-forwarded-for", client), ("content-type", "application/json")];
         let insert = json!({"sql": "INSERT INTO orders(user, total) VALUES(1, 1)"}).to_string();
         guarded.cluster.http.send("POST", &url, &headers, insert.as_bytes()).status
@@ -449,7 +454,8 @@ fn a_trusted_proxy_tells_who_its_clients_are() {
 #[test]
 fn people_see_and_cancel_their_own_requests() {
     let guarded = Guarded::with(ClusterOptions::replicas(1).environment(PAUSE));
-    let (ann, bob) = (guarded.account("ann", "writer", &[]), guarded.account("bob", "writer", &[]));
+    let ann = guarded.account("ann", "writer", &[]);
+    let bob = guarded.account("bob", "writer", &[]);
     let list = |token: &str| guarded.get(token, "/v1/requests").expect(200).json::<RequestList>().requests;
     let begun: Value = guarded.send(1, &ann, "POST", "/v1/db/shop/transactions", &json!({})).expect(201).json();
     let transaction = format!("&transaction={}", begun["transaction"].as_str().expect("an id"));

@@ -57,7 +57,8 @@ fn a_replica_syncs_its_databases_and_cuts_its_log_on_request() {
 /// An operator who has a problem runs `d3bctl status` first.
 #[test]
 fn status_tells_separate_clusters_and_missing_credentials() {
-    let (cluster, other) = (Cluster::with(ClusterOptions::replicas(1)), Cluster::with(ClusterOptions::replicas(1)));
+    let cluster = Cluster::with(ClusterOptions::replicas(1));
+    let other = Cluster::with(ClusterOptions::replicas(1));
     let both = format!("{},{}", cluster.replica(1).url(""), other.replica(1).url(""));
     let status = || {
         let output = d3bctl(cluster.directory()).args(["-e", &both, "status"]).output().expect("d3bctl can be run");

@@ -80,7 +80,9 @@ fn what_was_acknowledged_before_a_backup_began_is_in_it() {
     let acknowledged: Mutex<Vec<i64>> = Mutex::default();
     let (before, path) = std::thread::scope(|scope| {
         for writer in 0..3_i64 {
-            let (cluster, stop, acknowledged) = (&cluster, &stop, &acknowledged);
+            let cluster = &cluster;
+            let stop = &stop;
+            let acknowledged = &acknowledged;
             scope.spawn(move || {
                 for number in 0.. {
                     if stop.load(Ordering::Relaxed) {

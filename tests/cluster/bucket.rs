@@ -74,8 +74,10 @@ fn rows(cluster: &Cluster, db: &str) -> String {
 
 #[test]
 fn the_moment_before_a_mistake_comes_back_although_the_uploader_has_died() {
-    let (shelf, film) = (Shelf::new(), Noise::new(5, 9 << 20).bytes());
-    let (url, key) = (shelf.url(), shelf.0.path().join("key").display().to_string());
+    let shelf = Shelf::new();
+    let film = Noise::new(5, 9 << 20).bytes();
+    let url = shelf.url();
+    let key = shelf.0.path().join("key").display().to_string();
     fs::write(&key, "5a".repeat(32)).expect("the key can be written");
     let mut cluster = Cluster::with(shelf.options(3).flag("--backup-key-file", &key));
     cluster.create_with("db", "t(x)");
@@ -131,7 +133,8 @@ fn the_moment_before_a_mistake_comes_back_although_the_uploader_has_died() {
 #[test]
 fn commands_that_would_do_something_else_are_refused() {
     let shelf = Shelf::new();
-    let (cluster, url) = (Cluster::with(shelf.options(1)), shelf.url());
+    let cluster = Cluster::with(shelf.options(1));
+    let url = shelf.url();
     wait_for_backup(&cluster, |backup| backup.slot.is_some());
     for (line, hint) in [
         // The cluster would use its own key, and the operator would trust a wrong copy.
@@ -149,7 +152,8 @@ fn commands_that_would_do_something_else_are_refused() {
 #[test]
 fn gaps_and_damage_are_refused_and_an_interrupted_restore_goes_on() {
     let shelf = Shelf::new();
-    let (cluster, url) = (Cluster::with(shelf.options(1)), shelf.url());
+    let cluster = Cluster::with(shelf.options(1));
+    let url = shelf.url();
     cluster.create_with("db", "t(x)");
     let first = write(&cluster, "INSERT INTO t VALUES(1)");
     write(&cluster, "INSERT INTO t VALUES(2)");
@@ -157,7 +161,8 @@ fn gaps_and_damage_are_refused_and_an_interrupted_restore_goes_on() {
     cluster.replica(1).put("/v1/db/db/media/a", b"the last file").expect(201);
     write(&cluster, "INSERT INTO t VALUES(3)");
     drop(cluster);
-    let (fresh, aside) = (Cluster::with(ClusterOptions::replicas(1)), shelf.0.path().join("aside"));
+    let fresh = Cluster::with(ClusterOptions::replicas(1));
+    let aside = shelf.0.path().join("aside");
     fs::rename(&middle, &aside).expect("it can be moved");
     for command in ["restore", "backup verify"] {
         assert!(ctl(&fresh, 9, &format!("{command} {url}")).contains(&format!("--to-slot {first}")));
@@ -180,7 +185,8 @@ fn gaps_and_damage_are_refused_and_an_interrupted_restore_goes_on() {
 #[test]
 fn the_log_waits_for_a_store_that_is_away() {
     let shelf = Shelf::new();
-    let (cluster, aside) = (Cluster::with(shelf.options(3)), shelf.0.path().join("aside"));
+    let cluster = Cluster::with(shelf.options(3));
+    let aside = shelf.0.path().join("aside");
     cluster.create_with("db", "t(x)");
     write(&cluster, "INSERT INTO t VALUES(1)");
     fs::rename(shelf.path(), &aside).and_then(|()| fs::write(shelf.path(), "")).expect("it can be replaced");
@@ -254,7 +260,8 @@ fn a_snapshot_with_a_damaged_copy_is_reported_and_an_older_one_is_restored() {
     wait_for_backup(&cluster, |backup| backup.slot.is_some());
     write(&cluster, "INSERT INTO t VALUES(1)");
     // Without its snapshot, the leader takes the next one at once.
-    let (older, moved) = (shelf.objects("/snapshots/").remove(0), shelf.0.path().join("aside"));
+    let older = shelf.objects("/snapshots/").remove(0);
+    let moved = shelf.0.path().join("aside");
     fs::rename(&older, &moved).expect("it can be moved");
     damage_table(&mut cluster);
     let names_it = |backup: &BackupStatus| backup.problem.as_ref().is_some_and(|it| it.contains("damaged database db"));
@@ -331,7 +338,8 @@ fn a_disputed_database_is_backed_up_as_damaged() {
 #[test]
 fn a_cluster_that_has_lost_its_databases_does_not_get_those_of_its_predecessor() {
     let shelf = Shelf::new();
-    let (old, restore) = (Cluster::with(shelf.options(1)), format!("restore {}", shelf.url()));
+    let old = Cluster::with(shelf.options(1));
+    let restore = format!("restore {}", shelf.url());
     old.create_with("db", "t(x)");
     write(&old, "INSERT INTO t VALUES(1)");
     drop(old);
@@ -351,7 +359,8 @@ fn a_cluster_that_has_lost_its_databases_does_not_get_those_of_its_predecessor()
 
 #[test]
 fn a_time_that_a_late_backup_lacks_is_refused() {
-    let (shelf, elsewhere) = (Shelf::new(), Shelf::new());
+    let shelf = Shelf::new();
+    let elsewhere = Shelf::new();
     let mut cluster = Cluster::with(ClusterOptions::replicas(1).environment(("D3BD_BACKUP_URL", &shelf.url())));
     cluster.create_with("db", "t(x)");
     let last = write(&cluster, "INSERT INTO t VALUES(1)");
@@ -369,7 +378,8 @@ fn a_time_that_a_late_backup_lacks_is_refused() {
 
 #[test]
 fn nothing_is_stored_below_a_share_that_is_not_mounted() {
-    let (backups, media) = (Shelf::new(), Shelf::new());
+    let backups = Shelf::new();
+    let media = Shelf::new();
     for shelf in [&backups, &media] {
         fs::remove_dir(shelf.path()).expect("it is empty");
     }
@@ -384,7 +394,8 @@ fn nothing_is_stored_below_a_share_that_is_not_mounted() {
 fn only_admins_learn_where_the_backups_are_and_why_they_fail() {
     let shelf = Shelf::new();
     fs::remove_dir(shelf.path()).expect("it is empty");
-    let (guarded, path) = (Guarded::with(shelf.options(1)), shelf.path().display().to_string());
+    let guarded = Guarded::with(shelf.options(1));
+    let path = shelf.path().display().to_string();
     let status = |token: &str| guarded.get(token, "/v1/cluster").expect(200).json::<d3b::api::ClusterInfo>().backup;
     assert!(wait_for("a problem", || status(&guarded.root)?.problem).contains(&path));
     let told = status(&guarded.account("ann", "reader", &["shop"])).expect("a status");

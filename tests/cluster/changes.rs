@@ -22,7 +22,8 @@ fn nothing_is_missing_when_the_leader_dies() {
     let mut watch = command.stdout(Stdio::piped()).spawn().expect("d3bctl");
     let seen: Arc<Mutex<Vec<Value>>> = Arc::default();
     let reader = {
-        let (seen, out) = (Arc::clone(&seen), BufReader::new(watch.stdout.take().expect("it is piped")));
+        let seen = Arc::clone(&seen);
+        let out = BufReader::new(watch.stdout.take().expect("it is piped"));
         std::thread::spawn(move || {
             for line in out.lines() {
                 let line = serde_json::from_str(&line.expect("text")).expect("each line is JSON");

@@ -47,7 +47,8 @@ fn a_paused_leader_gives_no_stale_answer() {
             let reads: Vec<_> = (0..8)
                 .map(|_| {
                     let connected = connected.clone();
-                    let (http, url) = (Http::new(), replica.url(""));
+                    let http = Http::new();
+                    let url = replica.url("");
                     scope.spawn(move || {
                         connected.send(()).expect("the test waits");
                         read(&http, &url)
@@ -90,12 +91,18 @@ fn reads_never_go_back_while_leaders_come_and_go() {
     let mut cluster = Cluster::start();
     make_register(&cluster);
     let endpoints = cluster.endpoints();
-    let (stop, floor) = (AtomicBool::new(false), AtomicI64::new(0));
-    let (reads, made) = (AtomicI64::new(0), std::sync::Mutex::new(BTreeSet::new()));
+    let stop = AtomicBool::new(false);
+    let floor = AtomicI64::new(0);
+    let reads = AtomicI64::new(0);
+    let made = std::sync::Mutex::new(BTreeSet::new());
     std::thread::scope(|scope| {
         let stopping = SetOnDrop(&stop);
         for worker in 0..3 {
-            let (stop, floor, reads, made, endpoints) = (&stop, &floor, &reads, &made, &endpoints);
+            let stop = &stop;
+            let floor = &floor;
+            let reads = &reads;
+            let made = &made;
+            let endpoints = &endpoints;
             scope.spawn(move || {
                 let http = Http::persistent(Duration::from_secs(15));
                 while !stop.load(Ordering::Acquire) {
@@ -119,7 +126,8 @@ fn reads_never_go_back_while_leaders_come_and_go() {
             });
         }
         let wait_for_more = |count: i64| {
-            let (made_now, read_now) = (floor.load(Ordering::Acquire), reads.load(Ordering::Acquire));
+            let made_now = floor.load(Ordering::Acquire);
+            let read_now = reads.load(Ordering::Acquire);
             wait_until("reads and increments go on", || {
                 floor.load(Ordering::Acquire) >= made_now + count && reads.load(Ordering::Acquire) >= read_now + count
             });
@@ -161,7 +169,8 @@ fn requests_with_one_key_are_executed_once() {
     let answers: Vec<Value> = std::thread::scope(|scope| {
         let requests: Vec<_> = (0..12)
             .map(|n| {
-                let (send, url) = (&send, url(&cluster, n % 3 + 1));
+                let send = &send;
+                let url = url(&cluster, n % 3 + 1);
                 scope.spawn(move || send(url, "tea").expect(200).json::<Value>())
             })
             .collect();

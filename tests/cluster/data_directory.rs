@@ -51,7 +51,8 @@ fn seen(cluster: &Cluster) -> Value {
     // Each start adds a noop, and a newer build raises the execution version.
     log.retain(|entry| entry[0] != "noop" && entry[0] != "configuration");
     let slot = |entry: Option<&Vec<Value>>| entry.and_then(|entry| entry[1].as_u64()).expect("an entry of the log");
-    let (first, last) = (slot(log.iter().find(|entry| entry[0] == "changes")) + 1, slot(log.last()));
+    let first = slot(log.iter().find(|entry| entry[0] == "changes")) + 1;
+    let last = slot(log.last());
     let changes = get(&format!("/v1/db/shop/changes?from={first}&to={last}")).text();
     json!({
         "databases": fields(&databases["databases"], &["name", "id", "slot", "created", "fingerprint", "media"]),

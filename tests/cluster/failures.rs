@@ -66,7 +66,8 @@ fn a_write_without_a_key_outlives_the_leader() {
             let (begun, begins) = std::sync::mpsc::channel();
             let writers: Vec<_> = (0..8)
                 .map(|writer| {
-                    let (begun, url) = (begun.clone(), &urls[writer % urls.len()]);
+                    let begun = begun.clone();
+                    let url = &urls[writer % urls.len()];
                     scope.spawn(move || {
                         let http = Http::new();
                         let insert = json!({"sql": "INSERT INTO orders DEFAULT VALUES"});

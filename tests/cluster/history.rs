@@ -7,7 +7,8 @@ use d3b_tests::{Cluster, wait_for, wait_until};
 #[test]
 fn every_replica_has_the_history_of_all_also_after_one_has_died_and_restarted() {
     let mut cluster = Cluster::start();
-    let (leader, busy) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let busy = cluster.follower();
     cluster.replica(busy).put("/v1/db/shop/file", b"").expect(201);
     cluster.replica(busy).run("shop", "CREATE TABLE t(x)");
     for _ in 0..3 {

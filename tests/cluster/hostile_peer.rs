@@ -369,7 +369,8 @@ fn idle_connections_do_not_keep_replicas_out() {
     let mut cluster = cluster_with_key(directory.path());
     cluster.create("shop");
     let others: Vec<SocketAddr> = [1, 2].into_iter().map(|id| peer_address(&cluster, id)).collect();
-    let (stop, crowded) = (AtomicBool::new(false), AtomicBool::new(false));
+    let stop = AtomicBool::new(false);
+    let crowded = AtomicBool::new(false);
     std::thread::scope(|scope| {
         // More connections than the replicas accept. When one is closed, a new one follows.
         scope.spawn(|| {

@@ -103,7 +103,8 @@ fn followers_and_other_requests_share_a_connection() {
         assert!(pieces.any(|piece| String::from_utf8_lossy(&piece.unwrap()).contains("news")));
     }
 
-    let (path, film) = ("/v1/db/shop/media/film", (0..3_000_000_u32).map(|n| (n % 251) as u8).collect::<Vec<_>>());
+    let path = "/v1/db/shop/media/film";
+    let film = (0..3_000_000_u32).map(|n| (n % 251) as u8).collect::<Vec<_>>();
     assert_eq!(client.ask("PUT", path, &film).status(), 201);
     assert!(*client.ask("GET", path, b"").body() == film);
     for (path, length) in [(path, film.len()), ("/version", client.ask("GET", "/version", b"").body().len())] {
@@ -132,7 +133,8 @@ fn a_reset_stream_ends_its_read() {
 #[test]
 fn a_body_that_is_given_up_is_not_carried_out() {
     let server = SecureReplica::start(ClusterOptions::replicas(1));
-    let (replica, client) = (server.cluster.replica(1), server.connect(WINDOW));
+    let replica = server.cluster.replica(1);
+    let client = server.connect(WINDOW);
     let begin = |method, path| {
         let request = Request::builder().method(method).uri(replica.url(path)).body(()).unwrap();
         server.runtime.block_on(client.sender.clone().ready()).unwrap().send_request(request, false).unwrap()
@@ -153,7 +155,8 @@ fn streams_take_the_places_of_connections_until_their_client_counts_as_gone() {
     allow_files(4 * 4_096);
     let options = ClusterOptions::replicas(1).flag("--keep-alive", "5s").flag("--connections-max", "4096");
     let server = SecureReplica::start(options.environment(PAUSE));
-    let (idle, mixed) = (server.connect(WINDOW), server.connect(0));
+    let idle = server.connect(WINDOW);
+    let mixed = server.connect(0);
     let _read = mixed.send("POST", "/v1/db/shop/query?timeout=600s", json!({ "sql": LASTING }).to_string().as_bytes());
     let _paused = server.runtime.block_on(mixed.send("GET", "/livez", b"")).unwrap();
     // These clients take the heads of their answers, and no byte of a body.

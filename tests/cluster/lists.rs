@@ -56,7 +56,8 @@ fn pages_of_the_log_are_bounded_in_bytes_and_leave_nothing_out() {
     assert_eq!(short.iter().filter(|entry| entry.shortened).count(), 5);
     assert_eq!(short.last().map(|script| script.counts.as_slice()), Some(&[1, 500, 1][..]));
     for (direction, first) in [("from", 1), ("before", u64::MAX)] {
-        let (mut next, mut slots) = (Some(first), Vec::new());
+        let mut next = Some(first);
+        let mut slots = Vec::new();
         while let Some(bound) = next {
             let answer = replica.get(&format!("/v1/log?full=true&args=true&{direction}={bound}")).expect(200);
             let page: LogPage = answer.json();

@@ -14,7 +14,8 @@ const PASSWORD: &str = "correct horse battery\n";
 #[test]
 fn a_login_lasts_until_its_token_ends_and_stays_with_its_cluster() {
     let mut cluster = one_replica();
-    let (directory, endpoint) = (cluster.directory().to_owned(), cluster.replica(1).url(""));
+    let directory = cluster.directory().to_owned();
+    let endpoint = cluster.replica(1).url("");
     let file = directory.join("no-configuration/d3b/logins.toml");
     // Runs a command, which must end with this code and say this text.
     let check = |line: &str, input: &str, code: i32, expected: &str| {

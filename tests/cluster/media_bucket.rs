@@ -51,7 +51,8 @@ fn key_file(shelf: &Shelf) -> String {
 
 /// Uploads and deletes a file, and waits until the leader has deleted its object.
 fn wait_for_collection(cluster: &Cluster, shelf: &Shelf) {
-    let (before, path) = (shelf.objects(""), "/v1/db/db/media/other");
+    let before = shelf.objects("");
+    let path = "/v1/db/db/media/other";
     cluster.replica(1).put(path, &film(9)).expect(201);
     let object = shelf.objects("").into_iter().find(|it| !before.contains(it)).expect("it is in the bucket");
     cluster.replica(1).delete(path).expect(200);
@@ -64,7 +65,8 @@ fn tombstone(object: &Path) -> PathBuf {
 
 #[test]
 fn old_and_new_replicas_serve_a_file_that_only_the_bucket_has() {
-    let (shelf, film) = (Shelf::new(), film(1));
+    let shelf = Shelf::new();
+    let film = film(1);
     let mut cluster =
         with_film(options(3).flag("--media-url", &shelf.url()).flag("--media-key-file", &key_file(&shelf)));
     let objects = shelf.objects("");
@@ -120,7 +122,9 @@ fn a_disk_keeps_its_file_until_a_sound_copy_without_a_tombstone_is_there() {
 
 #[test]
 fn older_files_move_and_outlive_a_wrong_key_and_a_recovery() {
-    let (shelf, mut cluster, digest) = (Shelf::new(), with_film(options(1)), Digest::of(&film(1)));
+    let shelf = Shelf::new();
+    let mut cluster = with_film(options(1));
+    let digest = Digest::of(&film(1));
     restart(&mut cluster, "D3BD_MEDIA_URL", &shelf.url());
     wait_until_evicted(&cluster, &film(1));
     restart(&mut cluster, "D3BD_MEDIA_KEY_FILE", &key_file(&shelf));
@@ -147,7 +151,8 @@ fn older_files_move_and_outlive_a_wrong_key_and_a_recovery() {
 fn the_cache_holds_what_was_read_last() {
     let shelf = Shelf::new();
     let cluster = with_film(options(1).flag("--media-url", &shelf.url()).flag("--media-cache-max", "6MiB"));
-    let (replica, digest) = (cluster.replica(1), Digest::of(&film(1)));
+    let replica = cluster.replica(1);
+    let digest = Digest::of(&film(1));
     wait_for_collection(&cluster, &shelf);
     assert!(replica.blob(&digest).exists());
     replica.put("/v1/db/db/media/next", &film(2)).expect(201);
@@ -159,7 +164,8 @@ fn the_cache_holds_what_was_read_last() {
 
 #[test]
 fn backups_have_the_files_of_the_bucket_and_wait_while_it_is_away() {
-    let (shelf, backups) = (Shelf::new(), Shelf::new());
+    let shelf = Shelf::new();
+    let backups = Shelf::new();
     let mut cluster = with_film(options(1).flag("--media-url", &shelf.url()));
     wait_until_evicted(&cluster, &film(1));
     let [archive, aside, link] = ["archive", "aside", "link"].map(|name| shelf.path().with_file_name(name));

@@ -158,7 +158,8 @@ fn a_snapshot_shows_its_progress_and_keeps_its_rate() {
         ClusterOptions::default().flag("--log-retain-bytes", "1MiB").flag("--snapshot-bytes-per-second", "1MiB");
     let mut cluster = Cluster::with(options);
     cluster.create("shop");
-    let (leader, away) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let away = cluster.follower();
     cluster.replica(leader).run("shop", "CREATE TABLE t(x)");
     cluster.replica_mut(away).kill();
     let first = cluster.replica(leader);

@@ -37,10 +37,14 @@ fn schema_changes_through_all_replicas_give_the_answers_of_a_local_sqlite() {
 /// A random statement. There are only a few names, so that statements use what others have created, changed or dropped.
 fn statement_of(random: &mut Random) -> String {
     let mut one_of = |texts: &[&'static str]| texts[random.below(texts.len() as u64) as usize];
-    let (table, other) = (one_of(&["t", "u"]), one_of(&["t", "u", "v"]));
+    let table = one_of(&["t", "u"]);
+    let other = one_of(&["t", "u", "v"]);
     let (column, second) = one_of(&["a b", "b c", "c a", "a d", "d b"]).split_once(' ').expect("two columns");
-    let (index, trigger, view) = (one_of(&["i", "j"]), one_of(&["g", "h"]), one_of(&["w", "x"]));
-    let (exists, missing) = (one_of(&["", "IF EXISTS "]), one_of(&["", "IF NOT EXISTS "]));
+    let index = one_of(&["i", "j"]);
+    let trigger = one_of(&["g", "h"]);
+    let view = one_of(&["w", "x"]);
+    let exists = one_of(&["", "IF EXISTS "]);
+    let missing = one_of(&["", "IF NOT EXISTS "]);
     let value = one_of(&["1", "2", "'x'", "NULL"]);
     match random.below(26) {
         0 | 1 => format!("CREATE TABLE {missing}{table}({column}, {second} DEFAULT 7)"),

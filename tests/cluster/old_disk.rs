@@ -42,7 +42,8 @@ fn write_without_third(cluster: &mut Cluster) {
 
 /// Restarts a replica on the old copy of its directory.
 fn start_on_copy(cluster: &mut Cluster, id: u32) {
-    let (data, yesterday) = (cluster.replica(id).data_dir.clone(), cluster.directory().join("yesterday"));
+    let data = cluster.replica(id).data_dir.clone();
+    let yesterday = cluster.directory().join("yesterday");
     cluster.replica_mut(id).kill();
     std::fs::remove_dir_all(&data).expect("the data directory");
     copy(&yesterday, &data);

@@ -21,7 +21,8 @@ fn a_reader_serves_clients_and_the_voters_go_on_without_it() {
     let mut cluster = Cluster::with(options);
     cluster.create_with("shop", "t(x)");
     let id = cluster.join_reader();
-    let (voter, reader) = (cluster.replica(1), cluster.replica(id));
+    let voter = cluster.replica(1);
+    let reader = cluster.replica(id);
     reader.run("shop", "INSERT INTO t VALUES('through the reader')");
     reader.put("/v1/db/shop/media/cat", b"cat").expect(201);
     voter.run("shop", "INSERT INTO t VALUES('through a voter')");

@@ -267,7 +267,9 @@ fn a_busy_database_is_compared_at_a_slot_that_the_log_names() {
     std::thread::scope(|scope| {
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(120);
         for _ in 0..2 {
-            let (http, writer, is_busy) = (&http, &writer, &is_busy);
+            let http = &http;
+            let writer = &writer;
+            let is_busy = &is_busy;
             scope.spawn(move || {
                 while is_busy.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
                     http.post(writer, &json!({"sql": "INSERT INTO big VALUES(1)"}));

@@ -140,7 +140,8 @@ fn dumps_of_sqlite3_and_of_d3b_load() {
         include_str!("../fixtures/scripts/sqlite3-3.40.1.sql"),
         include_str!("../fixtures/scripts/sqlite3-3.53.4-after-vacuum.sql"),
     ] {
-        let (expected, mut text) = (in_sqlite(text).0, text.to_owned());
+        let expected = in_sqlite(text).0;
+        let mut text = text.to_owned();
         for command in [&["shell", "shop"][..], &["query", "shop", "-"]] {
             reset(&cluster, "VACUUM");
             ctl(&cluster, 0, command, &text);
@@ -206,7 +207,8 @@ fn a_program_can_talk_to_the_shell() {
     let mut command = cluster.d3bctl();
     command.args(["-o", "ndjson", "shell", "shop"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut shell = command.spawn().unwrap();
-    let (mut input, mut output) = (shell.stdin.take().unwrap(), BufReader::new(shell.stdout.take().unwrap()).lines());
+    let mut input = shell.stdin.take().unwrap();
+    let mut output = BufReader::new(shell.stdout.take().unwrap()).lines();
     writeln!(input, "INSERT INTO t VALUES(40);").unwrap();
     wait_until("the row is there", || cluster.replica(1).value("shop", "SELECT count(*) FROM t") == 1);
     writeln!(input, "BEGIN; INSERT INTO t VALUES(2); SELECT sum(x) FROM t;").unwrap();

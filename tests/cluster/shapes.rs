@@ -73,7 +73,8 @@ fn each_request_may_go_to_another_replica() {
     let mut client = ShapeClient::new("table=t&where=n%3C%241&params%5B1%5D=3");
     let mut parts = 0;
     while !client.position.contains("_0&") {
-        let (asked, replica) = (client.next_path(""), cluster.replica(1 + parts % 3));
+        let asked = client.next_path("");
+        let replica = cluster.replica(1 + parts % 3);
         let part = client.ask(replica, "");
         assert!(part.header("cache-control").is_some_and(|kept| kept.starts_with("public, max-age=")));
         let tag = [("if-none-match", part.header("etag").expect("a part has a tag"))];

@@ -338,7 +338,8 @@ struct Terminal {
 
 impl Terminal {
     fn start(mut command: Command, home: &Path) -> Terminal {
-        let (mut master, mut slave) = (-1, -1);
+        let mut master = -1;
+        let mut slave = -1;
         let size = libc::winsize { ws_row: 24, ws_col: 60, ws_xpixel: 0, ws_ypixel: 0 };
         // SAFETY: openpty writes two descriptors, which nothing else owns, and reads the size.
         let (keyboard, terminal) = unsafe {
@@ -350,7 +351,8 @@ impl Terminal {
         command.env("TERM", "xterm").env("XDG_STATE_HOME", home).env("NO_COLOR", "1").env("PAGER", "sed 's/^/paged /'");
         let shell = ChildProcess::spawn(command.stdin(end()).stdout(end()).stderr(end()));
         let screen = Arc::new(Mutex::new(String::new()));
-        let (mut output, text) = (keyboard.try_clone().expect("a descriptor"), Arc::clone(&screen));
+        let mut output = keyboard.try_clone().expect("a descriptor");
+        let text = Arc::clone(&screen);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(read @ 1..) = output.read(&mut buffer) {

@@ -51,14 +51,15 @@ impl TestWebhook {
 
     fn listen(manner: Manner, tls: Option<Arc<ServerConfig>>) -> TestWebhook {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let (scheme, port) =
-            (if tls.is_some() { "https" } else { "http" }, listener.local_addr().expect("its port").port());
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let port = listener.local_addr().expect("its port").port();
         let url = format!("{scheme}://localhost:{port}/hook");
         let hook = TestWebhook { url, manner: Arc::new(Mutex::new(manner)), requests: Arc::default() };
         let listening = hook.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (hook, tls) = (listening.clone(), tls.clone());
+                let hook = listening.clone();
+                let tls = tls.clone();
                 std::thread::spawn(move || match tls {
                     None => hook.serve(stream),
                     Some(tls) => hook.serve(StreamOwned::new(ServerConnection::new(tls).expect("TLS"), stream)),
@@ -149,15 +150,16 @@ fn shop(replicas: u32) -> Cluster {
 
 fn insert(cluster: &Cluster, n: u64) -> u64 {
     let writer = cluster.live()[n as usize % cluster.live().len()];
-    let (url, body) =
-        (cluster.replica(writer).url("/v1/db/shop/query"), json!({ "sql": "INSERT INTO t(n) VALUES(?)", "args": [n] }));
+    let url = cluster.replica(writer).url("/v1/db/shop/query");
+    let body = json!({ "sql": "INSERT INTO t(n) VALUES(?)", "args": [n] });
     let attempt = || cluster.http.try_post(&url, Some(&format!("row {n}")), &body).ok();
     wait_for("the row is written", || attempt().filter(|answer| answer.status == 200)).slot()
 }
 
 #[test]
 fn another_replica_goes_on_when_the_sender_is_killed() {
-    let (mut cluster, hook) = (shop(3), TestWebhook::new(Manner::Takes));
+    let mut cluster = shop(3);
+    let hook = TestWebhook::new(Manner::Takes);
     let id = add(&cluster, &hook.url, &[]);
     let slots: Vec<u64> = (1..=40).map(|n| insert(&cluster, n)).collect();
     wait_for_sink(&cluster, id, |sink| sink.next > slots[39]);
@@ -170,7 +172,8 @@ fn another_replica_goes_on_when_the_sender_is_killed() {
     hook.turn(Manner::Hangs);
     (61..=80).for_each(|n| _ = insert(&cluster, n));
     wait_until("a request hangs", || hook.requests().iter().any(|request| request.manner == Manner::Hangs));
-    let (before, leader) = (hook.lines().len(), cluster.leader());
+    let before = hook.lines().len();
+    let leader = cluster.leader();
     hook.turn(Manner::Takes);
     cluster.replica_mut(leader).kill();
     (81..=100).for_each(|n| _ = insert(&cluster, n));
@@ -234,7 +237,9 @@ fn busy_sinks_take_turns_if_there_are_too_few_connections() {
 
 #[test]
 fn a_sink_writes_to_the_log_only_when_its_database_has_changed() {
-    let (cluster, quiet, busy) = (shop(1), TestWebhook::new(Manner::Takes), TestWebhook::new(Manner::Takes));
+    let cluster = shop(1);
+    let quiet = TestWebhook::new(Manner::Takes);
+    let busy = TestWebhook::new(Manner::Takes);
     let replica = cluster.replica(1);
     cluster.create_with("other", "t(n)");
     let idle: SinkChanged = replica.post("/v1/db/other/sinks", &json!({ "url": quiet.url })).expect(201).json();
@@ -249,7 +254,8 @@ fn a_sink_writes_to_the_log_only_when_its_database_has_changed() {
 
 #[test]
 fn a_receiver_is_told_what_it_misses() {
-    let (cluster, hook) = (shop(1), TestWebhook::new(Manner::Takes));
+    let cluster = shop(1);
+    let hook = TestWebhook::new(Manner::Takes);
     let replica = cluster.replica(1);
     add(&cluster, &hook.url, &[]);
     replica.delete("/v1/db/shop/changes").expect_problem(Code::Precondition);
@@ -284,15 +290,19 @@ fn a_receiver_is_told_what_it_misses() {
 
 #[test]
 fn requests_are_encrypted_and_signed_and_the_secrets_are_never_shown() {
-    let (cluster, authority) = (shop(1), Authority::new());
+    let cluster = shop(1);
+    let authority = Authority::new();
     let replica = cluster.replica(1);
     let node = TlsIdentity::read(&authority.path("node.crt"), &authority.path("node.key")).expect("a certificate");
     let tls = ServerConfig::builder_with_provider(d3b::tls::provider()).with_protocol_versions(rustls::ALL_VERSIONS);
     let tls = tls.expect("TLS").with_no_client_auth().with_single_cert(node.chain, node.key).expect("a key");
     let hook = TestWebhook::listen(Manner::Takes, Some(Arc::new(tls)));
-    let (secret, ca) = (authority.path("secret"), authority.path("ca.crt"));
+    let secret = authority.path("secret");
+    let ca = authority.path("ca.crt");
     std::fs::write(&secret, format!("whsec_{}\n", "hush".repeat(8))).expect("a file");
-    let (secret, ca, url) = (secret.display().to_string(), ca.display().to_string(), format!("{}?key=hush", hook.url));
+    let secret = secret.display().to_string();
+    let ca = ca.display().to_string();
+    let url = format!("{}?key=hush", hook.url);
     let flags = ["--format", "debezium", "--header", "Authorization: Bearer hush", "--secret-file", &secret];
     let distrustful = add(&cluster, &url, &flags);
     add(&cluster, &url, &[&flags[..], &["--receiver-ca", &ca]].concat());

@@ -109,7 +109,8 @@ fn check_success(command: &mut Command) {
 
 #[test]
 fn clients_and_replicas_need_a_certificate_of_the_cluster() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let stranger = Authority::new();
     let mut options = ClusterOptions { tls: Some(authority.client()), ..ClusterOptions::default() };
     for prefix in ["tls", "peer-tls"] {
         options.flags.extend(authority.flags(prefix));
@@ -123,7 +124,9 @@ fn clients_and_replicas_need_a_certificate_of_the_cluster() {
     cluster.replica(1).put("/v1/db/shop/media/large", &file).expect(201);
     cluster.ids().iter().for_each(|id| cluster.replica(*id).wait_for_blob(&Digest::of(&file)));
 
-    let (ca, certificate, key) = (authority.path("ca.crt"), authority.path("client.crt"), authority.path("client.key"));
+    let ca = authority.path("ca.crt");
+    let certificate = authority.path("client.crt");
+    let key = authority.path("client.key");
     let with_certificates = || {
         let mut command = cluster.d3bctl();
         command.env("D3B_CA", &ca).env("D3B_CERT", &certificate).env("D3B_KEY", &key);
@@ -134,7 +137,8 @@ fn clients_and_replicas_need_a_certificate_of_the_cluster() {
     let status = String::from_utf8_lossy(&status.stdout).into_owned();
     assert_eq!(status.matches("has certificates until").count(), 3, "{status}");
 
-    let (url, ca) = (cluster.replica(1).url(""), ca.display().to_string());
+    let url = cluster.replica(1).url("");
+    let ca = ca.display().to_string();
     let directory = cluster.directory();
     check_complaint(directory, &["-e", &url, "list"], &["CA that is not trusted", "--ca"]);
     check_complaint(directory, &["-e", &url, "--ca", &ca, "list"], &["demands a certificate", "--cert"]);
@@ -173,7 +177,8 @@ fn certificates_are_replaced_while_connections_go_on() {
         let _ = open.read(&mut [0; 4_096]).expect("the rest");
     };
     ask();
-    let (url, ca) = (replica.url(""), authority.path("ca.crt").display().to_string());
+    let url = replica.url("");
+    let ca = authority.path("ca.crt").display().to_string();
     let list = ["-e", &url, "--ca", &ca, "list"];
     check_success(d3bctl(cluster.directory()).args(list));
     let reload = |expected: &[&str]| {

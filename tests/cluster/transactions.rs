@@ -89,10 +89,13 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
     cluster.replica(1).run("shop", "INSERT INTO accounts VALUES(0, 100), (1, 100), (2, 100), (3, 100)");
     cluster.replica(1).run("shop", "CREATE TABLE ledger(id TEXT PRIMARY KEY)");
     let urls: Vec<String> = cluster.ids().iter().map(|id| cluster.replica(*id).url("")).collect();
-    let (stop, committed) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let committed = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for worker in 0..6_u64 {
-            let (urls, stop, committed) = (&urls, &stop, &committed);
+            let urls = &urls;
+            let stop = &stop;
+            let committed = &committed;
             scope.spawn(move || {
                 let http = Http::persistent(Duration::from_secs(20));
                 for round in worker.. {
@@ -122,7 +125,8 @@ fn money_is_neither_lost_nor_made_while_leaders_die() {
 
     /// Moves money in one transaction. Returns `None` if that certainly has not happened.
     fn transfer(http: &Http, urls: &[String], url: &str, round: u64) -> Option<()> {
-        let (from, to) = (round % ACCOUNTS, (round / ACCOUNTS + 1 + round) % ACCOUNTS);
+        let from = round % ACCOUNTS;
+        let to = (round / ACCOUNTS + 1 + round) % ACCOUNTS;
         let client = TransactionClient::begin(http, url)?;
         let total = client.value(url, "SELECT sum(money) FROM accounts", json!([]))?;
         assert_eq!(total, TOTAL, "a transaction sees a state that never was");
@@ -152,10 +156,13 @@ fn inserts_of_many_clients_all_commit() {
     cluster.create_with("shop", "orders(id INTEGER PRIMARY KEY, x)");
     cluster.replica(1).run("shop", "CREATE TABLE birds(name)");
     let urls: Vec<String> = cluster.ids().iter().map(|id| cluster.replica(*id).url("")).collect();
-    let (left, begin) = (AtomicU64::new(CLIENTS as u64), Barrier::new(CLIENTS));
+    let left = AtomicU64::new(CLIENTS as u64);
+    let begin = Barrier::new(CLIENTS);
     std::thread::scope(|scope| {
         for worker in 0..CLIENTS {
-            let (urls, left, begin) = (&urls, &left, &begin);
+            let urls = &urls;
+            let left = &left;
+            let begin = &begin;
             scope.spawn(move || {
                 let http = Http::persistent(Duration::from_secs(60));
                 let url = &urls[worker % urls.len()];

@@ -96,7 +96,8 @@ fn pages_hosts_and_rights_are_checked() {
     let guarded = Guarded::with(options);
     let replica = guarded.cluster.replica(1);
     let reader = guarded.account("reader", "reader", &["shop"]);
-    let (bearer, cookie) = (format!("Bearer {reader}"), format!("d3b_session={reader}"));
+    let bearer = format!("Bearer {reader}");
+    let cookie = format!("d3b_session={reader}");
     let page = ("origin", "https://app.example");
     for (path, headers, token, expected) in [
         ("/v1/db/shop", &[][..], "", Ok("UNAUTHORIZED")),

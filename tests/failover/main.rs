@@ -155,7 +155,8 @@ fn under_load(
     let work = TimedLoad { inner: inserts(turn, event), acknowledged: Arc::clone(&acknowledged) };
     // The flag `stop` ends it.
     let plan = LoadPlan { warm_up: Duration::ZERO, duration: Duration::from_secs(86_400), ..plan(CLIENTS) };
-    let (at, stop) = (targets(cluster), AtomicBool::new(false));
+    let at = targets(cluster);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let load = scope.spawn(|| run(&plan, &at, vec![work], &stop, |_| ()).expect("a load can be run"));
         let gap = {

@@ -66,7 +66,8 @@ struct Episode<'a> {
 pub fn run(seed: u64, endpoints: &[String], findings: &FuzzFindings) {
     let mut random = Random::new(seed);
     let workload = Workload::new(random.fork());
-    let (name, http) = (format!("seed-{seed}"), Http::persistent(2 * ATTEMPT));
+    let name = format!("seed-{seed}");
+    let http = Http::persistent(2 * ATTEMPT);
     let mut episode = Episode { name, endpoints, findings, http, random, oracle: Oracle::new(), keys: 0, disk_full: 0 };
     let ended = match episode.play(workload) {
         Err(End::Abandoned(cause)) => Ok(cause),
@@ -85,11 +86,13 @@ impl Episode<'_> {
         if !self.compare(&workload.schema())? {
             return Err(End::Abandoned("dropped on a full disk"));
         }
-        let (mut feed, mut shape) = (None, None);
+        let mut feed = None;
+        let mut shape = None;
         if self.random.percent(80) {
             let next = self.set_up("/changes")?.slot() + 1;
             feed = Some(FeedCopy { next, rows: self.expected_tables() });
-            let (table, below) = (*self.random.pick(&TABLES), self.random.between(5, 20));
+            let table = *self.random.pick(&TABLES);
+            let below = self.random.between(5, 20);
             shape = Some(ShapeCopy { table, below, position: "offset=-1".to_owned(), rows: BTreeMap::new() });
         }
         for sent in 1..=REQUESTS {
@@ -164,7 +167,8 @@ impl Episode<'_> {
         key: Option<&str>,
         body: &str,
     ) -> Result<TestResponse, End> {
-        let (began, mut is_retry) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut is_retry = false;
         let is_read = key.is_none() && !path.ends_with("/commit");
         loop {
             let response = self.attempt(replica, method, path, key, body);
@@ -280,7 +284,8 @@ impl Episode<'_> {
         // On a slow machine, a statement or the whole transaction may time out.
         let is_lost = |response: &TestResponse| is_transient(response) || code(response) == "transaction-not-found";
         for sql in statements {
-            let (path, body) = (format!("/query?transaction={id}"), json!({ "sql": sql }).to_string());
+            let path = format!("/query?transaction={id}");
+            let body = json!({ "sql": sql }).to_string();
             let Some(response) = self.attempt(replica, "POST", &path, None, &body).filter(|it| !is_lost(it)) else {
                 self.findings.count("transactions: timed out");
                 return Ok(false);
@@ -321,13 +326,15 @@ impl Episode<'_> {
         parts.push("SELECT 'wide', count(*), sum(id), sum(v) FROM wide".to_owned());
         parts.push("SELECT 'ballast', count(*), sum(id), sum(length(bytes)) FROM ballast".to_owned());
         let query = parts.join(" UNION ALL ");
-        let (expected, mut fingerprints) = (self.expected_rows(&query), BTreeMap::new());
+        let expected = self.expected_rows(&query);
+        let mut fingerprints = BTreeMap::new();
         for replica in 0..self.endpoints.len() {
             let response = self.send(replica, "POST", "/query", None, &json!({ "sql": query }).to_string())?;
             let Value::Array(rows) = body(&response)?["rows"].take() else { return Err(unexpected(&response)) };
             check_rows(&format!("replica {}", replica + 1), rows, &expected)?;
             let mut info = body(&self.send(replica, "GET", "?level=linearizable", None, "")?)?;
-            let (slot, fingerprint) = (info["slot"].as_u64().expect("a slot"), info["fingerprint"].take());
+            let slot = info["slot"].as_u64().expect("a slot");
+            let fingerprint = info["fingerprint"].take();
             if *fingerprints.entry(slot).or_insert_with(|| fingerprint.clone()) != fingerprint {
                 return Err(End::Failure(format!("the replicas have different fingerprints at slot {slot}")));
             }
@@ -379,7 +386,8 @@ impl Episode<'_> {
             let response = self.get(&format!("/shape?table={table}&where=v%3C{below}&{}", shape.position))?;
             if response.status == 409 && response.text().contains("must-refetch") {
                 self.findings.count("resyncs: shape");
-                (shape.position, shape.rows) = ("offset=-1".to_owned(), BTreeMap::new());
+                shape.position = "offset=-1".to_owned();
+                shape.rows = BTreeMap::new();
                 continue;
             }
             for message in body(&response)?.as_array().into_iter().flatten() {

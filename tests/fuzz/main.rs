@@ -140,7 +140,8 @@ fn main() -> ExitCode {
     }
     cli.programs.as_deref().into_iter().for_each(d3b_tests::build::use_programs_in);
     let (mut cluster, _disks) = start(&cli);
-    let (findings, seeds) = (FuzzFindings::default(), AtomicU64::new(seed));
+    let findings = FuzzFindings::default();
+    let seeds = AtomicU64::new(seed);
     let mut health = Health::new(&cluster, cli.memory << 20);
     let began = Instant::now();
     let until = began + Duration::from_secs(60 * cli.minutes);

@@ -52,7 +52,8 @@ impl Workload {
         let parent = self.pick(&TABLES);
         self.parents.insert(table, parent);
         let actions = ["NO ACTION", "NO ACTION", "NO ACTION", "CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT"];
-        let (on_delete, on_update) = (self.pick(&actions), self.pick(&actions));
+        let on_delete = self.pick(&actions);
+        let on_update = self.pick(&actions);
         let deferred = if self.random.percent(70) { "DEFERRABLE INITIALLY DEFERRED" } else { "" };
         let constraint = self.pick(&[
             "",
@@ -71,8 +72,11 @@ impl Workload {
     }
 
     fn create_trigger(&mut self) -> String {
-        let (name, table, other) = (self.random.below(4), self.pick(&TABLES), self.pick(&TABLES));
-        let (time, event) = (self.pick(&["BEFORE", "AFTER", "AFTER"]), self.pick(&["INSERT", "UPDATE", "DELETE"]));
+        let name = self.random.below(4);
+        let table = self.pick(&TABLES);
+        let other = self.pick(&TABLES);
+        let time = self.pick(&["BEFORE", "AFTER", "AFTER"]);
+        let event = self.pick(&["INSERT", "UPDATE", "DELETE"]);
         let row = if event == "DELETE" { "old" } else { "new" };
         let body = match self.random.below(5) {
             0 => format!("INSERT OR IGNORE INTO {other} VALUES(coalesce({row}.r, 1), NULL, NULL)"),
@@ -111,7 +115,8 @@ impl Workload {
             4 => format!("INSERT {or} INTO {table} VALUES {}, {}{returning}", self.row(), self.row()),
             5 => format!("INSERT INTO {table} VALUES {} ON CONFLICT(id) DO UPDATE SET r = excluded.r", self.row()),
             6 | 7 => {
-                let (column, value) = (self.pick(&["id", "r", "r", "v"]), self.key());
+                let column = self.pick(&["id", "r", "r", "v"]);
+                let value = self.key();
                 format!("UPDATE {or} {table} SET {column} = {value} WHERE {filter}{returning}")
             }
             8..=10 => format!("DELETE FROM {table} WHERE {filter}{returning}"),
@@ -121,7 +126,9 @@ impl Workload {
 
     /// What deferred foreign keys are for: a child row, and then its parent.
     fn child_then_parent(&mut self) -> [String; 2] {
-        let (child, id, key) = (self.pick(&TABLES), self.key(), self.key());
+        let child = self.pick(&TABLES);
+        let id = self.key();
+        let key = self.key();
         [
             format!("INSERT OR REPLACE INTO {child} VALUES ({id}, {key}, NULL)"),
             format!("INSERT OR IGNORE INTO {} VALUES ({key}, NULL, NULL)", self.parents[child]),
@@ -130,7 +137,8 @@ impl Workload {
 
     /// The statements of one transaction.
     fn statements(&mut self, with_savepoints: bool) -> Vec<String> {
-        let (mut statements, mut depth) = (Vec::new(), 0);
+        let mut statements = Vec::new();
+        let mut depth = 0;
         for _ in 0..self.random.between(1, 5) {
             match self.random.below(24) {
                 0..=2 => statements.push(DEFER.to_owned()),

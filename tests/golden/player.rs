@@ -211,8 +211,11 @@ impl ScenePlayer {
     }
 
     fn restart(&mut self, id: ReplicaId, applied: Option<Slot>) -> Checked {
-        let (node, notes) = (self.cluster.node(id), self.notes.entry(id).or_default());
-        let (promised, last, applied) = (node.log().promised(), node.log().last(), applied.unwrap_or(node.applied));
+        let node = self.cluster.node(id);
+        let notes = self.notes.entry(id).or_default();
+        let promised = node.log().promised();
+        let last = node.log().last();
+        let applied = applied.unwrap_or(node.applied);
         notes.starts += 1;
         notes.sent = 0;
         notes.confirmed.clear();
@@ -510,7 +513,9 @@ impl ScenePlayer {
     /// Prints a change of the role, the leader or the promise.
     fn print_role(&mut self, id: ReplicaId) -> Checked {
         let status = self.status(id)?;
-        let (role, leader, promised) = (status.role, status.leader, status.promised);
+        let role = status.role;
+        let leader = status.leader;
+        let promised = status.promised;
         let before = self.notes(id).printed.replace((role, leader, promised)).expect("it has started");
         if before == (role, leader, promised) {
             return Ok(());

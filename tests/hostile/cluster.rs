@@ -182,7 +182,8 @@ impl DriverCluster {
                 }
             }
             Effect::Apply { range, .. } => {
-                let (first, last) = (*range.start(), *range.end());
+                let first = *range.start();
+                let last = *range.end();
                 let records = node.disk.log.read(first, last, usize::MAX).expect("a log in memory");
                 assert_eq!(records.len() as u64, last.0 + 1 - first.0, "what is applied is on the disk");
                 assert_eq!(first, node.applied_upto.next(), "slots are applied in order");
@@ -266,7 +267,8 @@ impl DriverCluster {
     /// Sends a client's write to a replica.
     pub fn write(&mut self, at: ReplicaId, command: Bytes) {
         self.next_ticket += 1;
-        let (ticket, deadline) = (Ticket(self.next_ticket), Ticks(self.ticks + 5_000));
+        let ticket = Ticket(self.next_ticket);
+        let deadline = Ticks(self.ticks + 5_000);
         self.event(at, Event::Write(WriteRequest { ticket, command, blob: None, deadline }));
     }
 

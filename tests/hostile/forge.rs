@@ -201,7 +201,8 @@ impl Forge {
         match self.random.below(12) {
             0 => Message::PreVote { round: self.round(), commit: self.slot(), nonce: self.number() },
             1 => {
-                let (granted, promised) = (self.random.percent(50), self.ballot(from));
+                let granted = self.random.percent(50);
+                let promised = self.ballot(from);
                 Message::PreVoteReply { nonce: self.number(), granted, promised, commit: self.slot() }
             }
             2 => Message::Prepare { ballot, from: self.slot() },
@@ -209,19 +210,24 @@ impl Forge {
                 let start = self.slot();
                 let records = self.records(start);
                 let next = self.random.percent(50).then(|| self.slot());
-                let (commit, log_start, clock_ms) = (self.slot(), self.slot(), self.number());
+                let commit = self.slot();
+                let log_start = self.slot();
+                let clock_ms = self.number();
                 Message::Promise { ballot, commit, log_start, from: start, records, next, clock_ms }
             }
             4 => Message::PromiseMore { ballot, from: self.slot() },
             5 | 6 => {
                 let count = self.count();
                 let entries = (0..count).map(|_| self.entry()).collect();
-                let (start, commit, round) = (self.slot(), self.slot(), self.number());
+                let start = self.slot();
+                let commit = self.slot();
+                let round = self.number();
                 let time = LogTime { reached_ms: self.number(), clock_ms: CLOCK_MS };
                 Message::Accept { ballot, start, entries, commit, round, time }
             }
             7 => {
-                let (upto, applied) = (self.slot(), self.slot());
+                let upto = self.slot();
+                let applied = self.slot();
                 Message::Accepted { ballot, upto, round: self.number(), clock_ms: self.number(), applied }
             }
             8 => Message::Nack { ballot, promised: self.ballot(from), want: self.slot(), round: self.number() },

@@ -209,7 +209,8 @@ impl ModelState {
 
     /// The state after an action. `None` if the action changes nothing.
     pub fn after(&self, scene: &Scene, action: Action) -> Option<ModelState> {
-        let (mut state, id) = (self.clone(), action.replica());
+        let mut state = self.clone();
+        let id = action.replica();
         match state.act(scene, id, action) {
             Ok(false) => return None,
             Ok(true) if scene.late => {}
@@ -257,8 +258,8 @@ impl ModelState {
                 self.cluster.step(id, Input::Transfer(Some(target)))?;
             }
             Action::Change(_) => {
-                let (change, last) =
-                    (scene.changes[usize::from(self.past.changes)].clone(), self.core(id).status().last);
+                let change = scene.changes[usize::from(self.past.changes)].clone();
+                let last = self.core(id).status().last;
                 self.past.changes += 1;
                 self.cluster.step(id, Input::Reconfigure { id: ProposalId(0), change })?;
                 if self.core(id).status().last == last {
@@ -380,7 +381,8 @@ impl ModelState {
 
     /// Starts a replica on a disk that remembers the starts `own`, and tells all others. Returns whether it may vote.
     fn tell_start(&mut self, scene: &Scene, id: ReplicaId, mut own: OwnStarts) -> bool {
-        let (disk_id, others) = (self.cluster.node(id).disk, self.others(id).collect::<Vec<_>>());
+        let disk_id = self.cluster.node(id).disk;
+        let others = self.others(id).collect::<Vec<_>>();
         // A start id is used once.
         own.begin(StartId(u64::from(self.past.crashes) << 8 | u64::from(self.past.old_disks)));
         let mut hear = |other: &ReplicaId| {

@@ -52,7 +52,8 @@ pub fn accepted(ballot: Ballot, upto: u64, round: u64) -> Message {
 
 /// A promise in a single chunk.
 pub fn promise(ballot: Ballot, commit: u64, from: u64, records: Vec<Record>) -> Message {
-    let (commit, from) = (Slot(commit), Slot(from));
+    let commit = Slot(commit);
+    let from = Slot(from);
     Message::Promise { ballot, commit, log_start: Slot(1), from, records, next: None, clock_ms: CLOCK_MS }
 }
 
@@ -96,7 +97,8 @@ impl One {
 
     pub fn envelope(&self, from: u32, message: Message) -> Envelope {
         let configuration = self.replica.configuration();
-        let (cluster, epoch) = (configuration.cluster, configuration.epoch);
+        let cluster = configuration.cluster;
+        let epoch = configuration.epoch;
         Envelope { cluster, epoch, from: ReplicaId(from), to: ReplicaId(1), message }
     }
 
@@ -160,7 +162,8 @@ impl One {
         });
         let nonce = nonce.expect("it asks for pre-votes");
         for peer in 2..=self.count / 2 + 1 {
-            let (promised, commit) = (Ballot::ZERO, Slot(0));
+            let promised = Ballot::ZERO;
+            let commit = Slot(0);
             self.hear(peer, Message::PreVoteReply { nonce, granted: true, promised, commit });
         }
         assert_eq!(self.role(), Role::Candidate);

@@ -10,7 +10,8 @@ use crate::schedule::RandomSchedule;
 /// Does one random thing.
 fn disturb(world: &mut RandomSchedule) -> Checked {
     let ids = world.cluster.ids();
-    let (id, other) = (*world.random.pick(&ids), *world.random.pick(&ids));
+    let id = *world.random.pick(&ids);
+    let other = *world.random.pick(&ids);
     let leader = world.cluster.leader().unwrap_or(id);
     // Some time without new faults, in which the others get ahead of a replica that is down, paused or cut off.
     if world.random.percent(2) {
@@ -150,7 +151,8 @@ fn chosen_seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
 
 #[track_caller]
 fn check(count: u32, seeds: std::ops::Range<u64>, steps: usize) {
-    let (mut commands, mut violations) = (0, Vec::new());
+    let mut commands = 0;
+    let mut violations = Vec::new();
     for seed in chosen_seeds(seeds) {
         let wipes = count > 2 && seed % 4 == 0;
         match run(&mut RandomSchedule::new(count, seed), steps, wipes) {

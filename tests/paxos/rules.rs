@@ -67,7 +67,9 @@ fn pre_votes_change_nothing_and_do_not_count_as_votes() {
 
     let ballot = one.campaign();
     one.settle();
-    let (granted, promised, commit) = (true, Ballot::ZERO, Slot(0));
+    let granted = true;
+    let promised = Ballot::ZERO;
+    let commit = Slot(0);
     for peer in [2, 3] {
         one.hear(peer, Message::PreVoteReply { nonce: 5, granted, promised, commit });
     }
@@ -155,7 +157,8 @@ fn a_leftover_with_an_earlier_log_time_is_not_proposed_again() {
         record.entry.stamp.time_ms = time_ms;
         record
     };
-    let (old, new) = (ballot(5, 2), ballot(6, 3));
+    let old = ballot(5, 2);
+    let new = ballot(6, 3);
     let records = vec![
         dated(1, old, "a", 100),
         dated(2, new, "b", 300),
@@ -176,7 +179,9 @@ fn a_candidate_behind_a_log_that_was_cut_does_not_lead() {
     let mut one = One::new(3);
     let ballot = one.campaign();
     one.settle();
-    let (commit, log_start, from) = (Slot(9), Slot(7), Slot(7));
+    let commit = Slot(9);
+    let log_start = Slot(7);
+    let from = Slot(7);
     one.hear(2, Message::Promise { ballot, commit, log_start, from, records: vec![], next: None, clock_ms: 0 });
     assert_eq!(one.role(), Role::Follower);
 }
@@ -265,14 +270,16 @@ fn records_behind_the_run_stay() {
 fn duplicate_and_late_messages_change_nothing() {
     // Fault 19 of docs/faults.md.
     let mut one = One::new(3);
-    let (old, new) = (ballot(1, 2), ballot(2, 3));
+    let old = ballot(1, 2);
+    let new = ballot(2, 3);
     one.hear(2, accept(old, 1, &["a", "b"], 0, 1));
     one.settle();
     one.hear(3, Message::Prepare { ballot: new, from: Slot(1) });
     one.settle();
     one.hear(3, accept(new, 1, &["A", "B"], 2, 1));
     one.settle();
-    let (before, log) = (one.replica.status(), format!("{:?}", one.replica.storage()));
+    let before = one.replica.status();
+    let log = format!("{:?}", one.replica.storage());
     one.hear(3, accept(new, 1, &["A", "B"], 2, 1));
     one.hear(3, accept(new, 1, &["A"], 0, 1));
     one.hear(3, Message::Prepare { ballot: new, from: Slot(1) });

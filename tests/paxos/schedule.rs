@@ -67,7 +67,8 @@ impl RandomSchedule {
             cluster.node_mut(id).clock_ms +=
                 if random.percent(20) { random.below(7_200_000) } else { random.below(10) };
         }
-        let (loss, doubling) = (random.below(4) * 7, random.below(3) * 8);
+        let loss = random.below(4) * 7;
+        let doubling = random.below(3) * 8;
         RandomSchedule {
             random,
             cluster,
@@ -332,7 +333,8 @@ impl RandomSchedule {
 
     /// Ends all faults: the network is reliable, and every replica runs.
     pub fn heal(&mut self) -> Checked {
-        (self.loss, self.doubling) = (0, 0);
+        self.loss = 0;
+        self.doubling = 0;
         self.blocked.clear();
         self.paused.clear();
         for id in self.cluster.ids() {

@@ -19,13 +19,18 @@ fn options(engine: MachineKind) -> RunOptions {
 
 #[track_caller]
 fn check(options: RunOptions, seeds: Range<u64>) {
-    let (mut answered, mut chosen, mut committed, mut conflicts) = (0, 0, 0, 0);
+    let mut answered = 0;
+    let mut chosen = 0;
+    let mut committed = 0;
+    let mut conflicts = 0;
     let mut compared = 0;
     for seed in seeds {
         let report = run(seed, options).unwrap_or_else(|failure| panic!("{failure}"));
         compared += report.copies_compared;
-        (answered, chosen) = (answered + report.answered, chosen + report.chosen);
-        (committed, conflicts) = (committed + report.committed, conflicts + report.conflicts);
+        answered = answered + report.answered;
+        chosen = chosen + report.chosen;
+        committed = committed + report.committed;
+        conflicts = conflicts + report.conflicts;
     }
     println!(
         "{chosen} slots chosen, {answered} operations answered, {committed} transactions committed, {conflicts} conflicts"
@@ -59,10 +64,12 @@ fn fixed_seeds_with_readers() {
 fn fixed_seeds_with_updates_of_sqlite() {
     for (engine, seeds) in [(MachineKind::StandIn, 0..60), (MachineKind::Real, 0..6)] {
         let options = RunOptions { scale: Scale::Releases, ..options(engine) };
-        let (mut switches, mut copies) = (0, 0);
+        let mut switches = 0;
+        let mut copies = 0;
         for seed in seeds {
             let report = run(seed, options).unwrap_or_else(|failure| panic!("{engine:?}: {failure}"));
-            (switches, copies) = (switches + report.switches, copies + report.repaired + report.rebuilt);
+            switches = switches + report.switches;
+            copies = copies + report.repaired + report.rebuilt;
         }
         println!("{engine:?}: {switches} switches, {copies} copies");
         assert!(switches > 0 && copies > 0, "such runs check nothing");

@@ -135,7 +135,8 @@ impl Cluster {
             let mut flags = common.clone();
             flags.extend(["--peer-listen".to_owned(), peer.to_string()]);
             flags.extend(options.flags.iter().cloned());
-            let (host, tls) = (options.host(*id).cloned(), options.tls.clone());
+            let host = options.host(*id).cloned();
+            let tls = options.tls.clone();
             let mut replica = TestReplica::new(*id, *http, flags, host, tls, directory.path());
             options.environment.iter().for_each(|(name, value)| replica.set_environment(name, value));
             (*id, replica)

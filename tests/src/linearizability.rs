@@ -354,7 +354,8 @@ mod tests {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
-        let (mut right, mut wrong) = (0, 0);
+        let mut right = 0;
+        let mut wrong = 0;
         for _ in 0..20_000 {
             let history: Vec<RegisterOperation> = (0..6)
                 .map(|_| {

@@ -191,7 +191,8 @@ impl LogOracle {
 
 fn check_rising<'a>(chosen: impl Iterator<Item = (&'a Slot, &'a Entry)> + Clone) -> Checked {
     for ((slot, entry), (next, later)) in chosen.clone().zip(chosen.skip(1)) {
-        let (time, later) = (entry.stamp.time_ms, later.stamp.time_ms);
+        let time = entry.stamp.time_ms;
+        let later = later.stamp.time_ms;
         let rises = *next != slot.next() || later > time;
         demand(rises, || format!("slot {next} is dated {later}, and slot {slot} before it {time}"))?;
     }

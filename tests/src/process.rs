@@ -139,7 +139,8 @@ pub fn connections(pid: u32) -> Vec<SocketAddr> {
     let table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp")).expect("the process is there");
     let parse = |line: &str| -> Option<SocketAddr> {
         let mut words = line.split_whitespace().skip(2);
-        let (remote, state) = (words.next()?, words.next()?);
+        let remote = words.next()?;
+        let state = words.next()?;
         let (address, port) = remote.split_once(':')?;
         // The kernel prints the address as a number in native byte order.
         let address = Ipv4Addr::from(u32::from_str_radix(address, 16).ok()?.to_ne_bytes());

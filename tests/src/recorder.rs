@@ -98,7 +98,9 @@ impl HistoryRecorder {
             cluster.create_with(&db, "registers(name INTEGER PRIMARY KEY, value INTEGER NOT NULL)");
             cluster.replica(cluster.live()[0]).run(&db, "CREATE TABLE tokens(token INTEGER NOT NULL)");
         }
-        let (began, endpoints, seed) = (Instant::now(), cluster.endpoints(), random.word());
+        let began = Instant::now();
+        let endpoints = cluster.endpoints();
+        let seed = random.word();
         let shared = Arc::new(Recording { began, endpoints, keys, seed });
         let clients = Workers::start((0..CLIENTS).map(|number| {
             let client = RecordingClient::new(number, Arc::clone(&shared));
@@ -317,7 +319,8 @@ impl RecordingClient {
         self.changes += 1;
         let token = (self.number + 1) * 1_000_000 + self.changes;
         let noise = Noise::new(self.random.word(), self.random.below(MEDIA_MAX));
-        let (digest, bytes) = (noise.clone().digest(), noise.bytes());
+        let digest = noise.clone().digest();
+        let bytes = noise.bytes();
         let name = format!("file-{token}");
         let path = format!("/v1/db/{}/media/{name}?timeout=1s", database(0));
         let key = self.key(token);
@@ -475,7 +478,8 @@ impl RecordedHistory {
         for (name, digest) in &self.notes.media {
             let answer = replica.get(&format!("/v1/db/{}/media/{name}", database(0)));
             if answer.status != 200 || Digest::of(&answer.body) != *digest {
-                let (status, length) = (answer.status, answer.body.len());
+                let status = answer.status;
+                let length = answer.body.len();
                 return Err(format!("replica {}: {name} is answered with {status}, {length} bytes", replica.id));
             }
         }

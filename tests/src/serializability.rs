@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn what_happens_in_order_is_serializable() {
         assert!(check(&[]).is_ok());
-        let (first, second) = (transaction(0, 1, &[(1, 0), (2, 0)], &[1, 2]), transaction(2, 3, &[(1, 1)], &[1]));
+        let first = transaction(0, 1, &[(1, 0), (2, 0)], &[1, 2]);
+        let second = transaction(2, 3, &[(1, 1)], &[1]);
         assert!(check(&[first, second, transaction(4, 5, &[(1, 2), (2, 1)], &[])]).is_ok());
     }
 

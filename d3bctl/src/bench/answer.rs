@@ -161,7 +161,10 @@ impl Incoming {
 
     /// Prepares for the next answer.
     pub(super) fn clear(&mut self) {
-        (self.filled, self.head, self.next_chunk, self.complete) = (0, None, 0, false);
+        self.filled = 0;
+        self.head = None;
+        self.next_chunk = 0;
+        self.complete = false;
         self.chunks.clear();
     }
 }

@@ -167,7 +167,8 @@ impl D3b {
     fn write_body(&mut self, client: usize) {
         let number = self.number_of(client);
         let SentOperation { kind, numbers, .. } = &self.clients[client].operation;
-        let (body, text) = (&mut self.body, &self.text);
+        let body = &mut self.body;
+        let text = &self.text;
         body.clear();
         let first = numbers.start;
         let insert = |body: &mut Vec<u8>, row: u64| {
@@ -260,7 +261,9 @@ impl Workload for D3b {
         let number = self.number_of(client);
         let SentOperation { kind, database, numbers } = &self.clients[client].operation;
         let Spec { databases, run, parameters, headers, .. } = &*self.spec;
-        let (db, first, length) = (&databases[*database], numbers.start, self.body.len());
+        let db = &databases[*database];
+        let first = numbers.start;
+        let length = self.body.len();
         let json = "content-type: application/json\r\n";
         let written = match kind {
             Insert | Update | Read => {

@@ -90,7 +90,8 @@ pub fn run<W: Workload>(
         let mut first = 0;
         let mut threads = Vec::new();
         for (work, clients) in works.into_iter().zip(shares(plan.clients, plan.threads)) {
-            let (shared, sender) = (&shared, sender.clone());
+            let shared = &shared;
+            let sender = sender.clone();
             threads.push(scope.spawn(move || {
                 // When all threads have dropped their senders, the receiver below gets an error.
                 let _sender = sender;

@@ -275,7 +275,8 @@ fn moment(parts: &[Measure], second: usize) -> Moment {
     for (value, count) in parts.iter().filter_map(|part| part.past_seconds.get(second)).flatten() {
         latency.0.saturating_record_n(*value, *count);
     }
-    let (p50_us, p99_us) = (latency.quantile(0.5), latency.quantile(0.99));
+    let p50_us = latency.quantile(0.5);
+    let p99_us = latency.quantile(0.99);
     Moment { second, done: latency.count(), p50_us, p99_us, max_us: latency.max() }
 }
 

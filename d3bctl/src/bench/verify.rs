@@ -94,7 +94,8 @@ fn updated(given: Given, ledger: &Ledger, found: &FoundContents, problems: &mut 
     if found.rows != given.rows {
         problems.push(format!("{} rows were there to be changed, and {} are there", given.rows, found.rows));
     }
-    let (least, most) = (ledger.updated.count, ledger.updated.count + ledger.updated_unknown);
+    let least = ledger.updated.count;
+    let most = ledger.updated.count + ledger.updated_unknown;
     if !(least..=most).contains(&found.updated.count) {
         let unknown = ledger.updated_unknown;
         let there = found.updated.count;
@@ -145,7 +146,8 @@ mod tests {
 
     fn file(id: &str) -> MediaInfo {
         let bytes = content(id, GIVEN.media_size);
-        let (size, sha256) = (bytes.len() as u64, Digest::of(&bytes).to_string());
+        let size = bytes.len() as u64;
+        let sha256 = Digest::of(&bytes).to_string();
         MediaInfo { file_id: id.to_owned(), size, sha256, r#type: String::new(), slot: 1 }
     }
 
@@ -173,7 +175,8 @@ mod tests {
 
     #[track_caller]
     fn check<R>(change: impl FnOnce(&mut Ledger, &mut FoundContents) -> R, problem: &str) {
-        let (mut ledger, mut found) = (ledger(), found());
+        let mut ledger = ledger();
+        let mut found = found();
         change(&mut ledger, &mut found);
         let problems = compare(GIVEN, &ledger, &found);
         if problem.is_empty() {

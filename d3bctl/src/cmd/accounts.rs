@@ -56,7 +56,8 @@ pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut 
 pub(super) fn set_rights(arguments: &AccountRights, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let AccountRights { name, role, databases } = arguments;
     let session = &reauthenticate(session)?;
-    let (role, databases) = (Some(role_of(*role)), Some(names(databases)?));
+    let role = Some(role_of(*role));
+    let databases = Some(names(databases)?);
     let body = AccountChanges { role, databases, ..AccountChanges::default() };
     let sent = send(Request::new(Method::PATCH, &["v1", "accounts", name]), &body, session)?;
     report(sent, &format!("the rights of {name} were changed"), output)

@@ -90,7 +90,8 @@ fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
     let from: &mut dyn Read =
         if is_standard_stream(file) { &mut io::stdin() } else { &mut std::fs::File::open(file).map_err(at(file))? };
     let header = read_archive(from, "verifying", file, session)?;
-    let (summary, first) = (summary(&header), header.slot_min());
+    let summary = summary(&header);
+    let first = header.slot_min();
     session.note(&format!("{}: no damage; {summary}; can be restored to slot {first} and later", file.display()));
     report_damage(&header)?;
     check_no_damaged_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())

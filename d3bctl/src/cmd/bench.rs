@@ -212,7 +212,8 @@ fn measure(
     stop: &std::sync::atomic::AtomicBool,
     session: &Session,
 ) -> Result<(LoadOutcome, Vec<Ledger>), CliError> {
-    let (clients, threads) = (arguments.clients as usize, arguments.threads.min(arguments.clients) as usize);
+    let clients = arguments.clients as usize;
+    let threads = arguments.threads.min(arguments.clients) as usize;
     allow_files(clients);
     let plan = LoadPlan {
         clients,

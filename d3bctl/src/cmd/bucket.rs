@@ -243,13 +243,16 @@ impl Stager<'_> {
     fn send(&self, plan: &RestorePlan) -> Result<Digest, CliError> {
         let mut header = plan.snapshot.header.clone();
         let progress = Indicator::items(&self.session.settings, "copying the log", plan.slot - header.from);
-        let (mut log, mut records, mut first) = (Vec::new(), Vec::new(), header.from + 1);
+        let mut log = Vec::new();
+        let mut records = Vec::new();
+        let mut first = header.from + 1;
         let files = plan.read_log(|last, entry| {
             records.extend_from_slice(&entry.bytes);
             progress.add(1);
             if records.len() >= LOG_BYTES || last == plan.slot {
                 log.push((LogRange { first, last }, self.put_bytes(archive::log_part(last + 1 - first, &records))?));
-                (first, records) = (last + 1, Vec::new());
+                first = last + 1;
+                records = Vec::new();
             }
             Ok::<(), CliError>(())
         })?;
@@ -258,7 +261,8 @@ impl Stager<'_> {
         let progress = Indicator::bytes(&self.session.settings, "copying the files", Some(bytes));
         self.repository.each(&files, |file| {
             let content = || {
-                let (mut bytes, directory) = (Vec::new(), std::env::temp_dir());
+                let mut bytes = Vec::new();
+                let directory = std::env::temp_dir();
                 let mut spool =
                     (file.blob.size > MEMORY_BYTES_MAX).then(tempfile::tempfile).transpose().map_err(at(&directory))?;
                 plan.read_file(file, |part| {
@@ -271,7 +275,8 @@ impl Stager<'_> {
             };
             self.put(file.blob.digest, content).map(|is_new| progress.add(if is_new { 0 } else { file.blob.size }))
         })?;
-        (header.slot, header.blobs) = (plan.slot, files.iter().map(|file| file.blob.into()).collect());
+        header.slot = plan.slot;
+        header.blobs = files.iter().map(|file| file.blob.into()).collect();
         self.put_bytes(json(&StagedRestore { header, log, voided: plan.voided.clone() }))
     }
 

@@ -81,7 +81,9 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
         remarks.map(|remark| format!("replica {} {remark}", replica.id)).collect()
     });
     let relaying = cluster.replicas.iter().filter(|replica| replica.relays).map(|replica| {
-        let (id, own, counts) = (replica.id, replica.sqlite.as_deref().unwrap_or_default(), &cluster.sqlite);
+        let id = replica.id;
+        let own = replica.sqlite.as_deref().unwrap_or_default();
+        let counts = &cluster.sqlite;
         let reason =
             if own == counts { "its databases are not compared yet".to_owned() } else { format!("{counts} counts") };
         format!("replica {id} has SQLite {own} and relays its requests: {reason}")

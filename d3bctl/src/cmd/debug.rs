@@ -87,7 +87,9 @@ fn without_values(mut page: LogPage) -> LogPage {
         for sql in &mut entry.sql {
             *sql = d3b::sql::without_values(sql, STATEMENT_BYTES_MAX);
         }
-        (entry.key, entry.account, entry.address) = (None, None, None);
+        entry.key = None;
+        entry.account = None;
+        entry.address = None;
     }
     page
 }

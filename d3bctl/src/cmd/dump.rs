@@ -115,7 +115,8 @@ impl DumpPlan {
         for (index, table) in self.tables.iter().enumerate() {
             // With the plus, a value takes no affinity from the column of another table.
             let columns: Vec<String> = table.columns.iter().map(|column| format!("+{}", quoted_name(column))).collect();
-            let (columns, padding) = (columns.join(","), padding(table.columns.len()));
+            let columns = columns.join(",");
+            let padding = padding(table.columns.len());
             // NOT INDEXED keeps the order of the rowids.
             let name = quoted_name(&table.name);
             queries.push(format!("SELECT {}, {columns}{padding} FROM {name} NOT INDEXED", index + 1));
@@ -364,7 +365,8 @@ fn exact(real: f64) -> String {
     let power = exponent.max(1) - 1075 + i32::try_from(zeros).unwrap_or_default();
     let sign = if real < 0.0 { "-" } else { "" };
     let mut sql = format!("{sign}{}*1.0", mantissa >> zeros);
-    let (operator, mut left) = (if power < 0 { '/' } else { '*' }, power.unsigned_abs());
+    let operator = if power < 0 { '/' } else { '*' };
+    let mut left = power.unsigned_abs();
     while left > 0 {
         let step = left.min(POWER);
         sql.push_str(&format!("{operator}{}", 1_u64 << step));

@@ -43,7 +43,9 @@ impl<'a> LineFollower<'a> {
     /// Notes that no more lines come before this slot.
     pub fn skip_to(&mut self, slot: u64) {
         if slot != self.slot {
-            (self.slot, self.returned, self.received) = (slot, 0, 0);
+            self.slot = slot;
+            self.returned = 0;
+            self.received = 0;
         }
     }
 
@@ -56,7 +58,8 @@ impl<'a> LineFollower<'a> {
             }
             let Some(reader) = &mut self.reader else {
                 let response = self.session.send(&self.request.clone().parameter("from", self.slot))?;
-                (self.reader, self.received) = (Some(BufReader::new(response)), 0);
+                self.reader = Some(BufReader::new(response));
+                self.received = 0;
                 continue;
             };
             let mut line = String::new();

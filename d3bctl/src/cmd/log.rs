@@ -51,7 +51,8 @@ fn what(entry: &LogEntryInfo, alike_max: usize, single_max: usize) -> String {
         (Some(_), None) if entry.counts.iter().any(|count| *count > 1) => d3b::shortened(sql, single_max),
         (_, None) => sql.to_owned(),
     };
-    let (mut parts, mut first) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut first = 0;
     for alike in entry.sql.chunk_by(|one, next| one == next) {
         parts.extend(alike.iter().zip(first..).take(alike_max).map(|(sql, index)| statement(index, sql)));
         if alike.len() > alike_max {
@@ -87,7 +88,9 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
     let request = select(session.local(&["v1", "log"]), filter).optional("since", since.as_ref());
     let request = request.optional("group", groups.then_some("true")).probing("livez");
     let direction = if from.is_some() { "from" } else { "before" };
-    let (mut bound, mut found, mut sparse_pages) = (from.or(*before), Vec::new(), 0);
+    let mut bound = from.or(*before);
+    let mut found = Vec::new();
+    let mut sparse_pages = 0;
     // A replica searches only a part of the log at once.
     let mut page = loop {
         let request = request.clone().parameter("limit", limit - found.len() as u64).optional(direction, bound);

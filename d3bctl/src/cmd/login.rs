@@ -122,7 +122,8 @@ fn advise(session: &Session) {
 }
 
 fn log_out(local: bool, anonymous: &Session, output: &mut Output) -> Result<(), CliError> {
-    let (endpoints, account) = (&anonymous.settings.endpoints, anonymous.settings.flags.account());
+    let endpoints = &anonymous.settings.endpoints;
+    let account = anonymous.settings.flags.account();
     let logins = Logins::load()?;
     let Some(login) = logins.find(endpoints, account.as_deref()) else {
         let account = account.map(|account| format!(" as {account}")).unwrap_or_default();

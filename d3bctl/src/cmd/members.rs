@@ -40,7 +40,8 @@ pub(super) fn add(
     let Some(cluster) = send_change(request.json(&new), session)? else { return Ok(()) };
     // If the replica was a member already, the cluster did not note which member it replaces.
     let noted = |old: &u32| cluster.replicas.iter().any(|it| it.id == id && it.replaces == Some(*old));
-    let (removed_by_leader, removed_here) = (replaces.filter(noted), replaces.filter(|old| !noted(old)));
+    let removed_by_leader = replaces.filter(noted);
+    let removed_here = replaces.filter(|old| !noted(old));
     let mut joined = wait_until_it_serves(id, removed_by_leader, cluster, session)?;
     if let Some(old) = removed_here {
         joined = send_change(removal(old), session)?.unwrap_or(joined);

@@ -115,7 +115,9 @@ fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliErro
 
 /// The length of a file without the part that undoes it.
 fn length_of_up(file: &InputFile) -> io::Result<u64> {
-    let (mut lines, mut length, mut down) = (BufReader::new(file.rewound()?), 0, None);
+    let mut lines = BufReader::new(file.rewound()?);
+    let mut length = 0;
+    let mut down = None;
     loop {
         let mut line = Vec::new();
         let read = lines.by_ref().take(64).read_until(b'\n', &mut line)?;

@@ -46,7 +46,8 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
         None => given.to_owned(),
     };
     let args = if query.text { json(&query.args) } else { arguments(&query.args, query.args_json.as_deref())? };
-    let (text, statements) = (Text::new(&sql), sql::statements(&sql).collect::<Vec<_>>());
+    let text = Text::new(&sql);
+    let statements = sql::statements(&sql).collect::<Vec<_>>();
     if statements.len() > 1 {
         if !query.args.is_empty() || query.args_json.is_some() {
             return Err(usage(format!("values belong to one statement, but the text has {}", statements.len())));
@@ -291,7 +292,8 @@ pub(super) fn show_results(
         output.end(&mut sheet)?;
         output.flush()?;
         let rows = result.rows.len() as u64;
-        let (rows_affected, last_insert_rowid) = (result.rows_affected, result.last_insert_rowid);
+        let rows_affected = result.rows_affected;
+        let last_insert_rowid = result.last_insert_rowid;
         let end = ResultEnd { end: true, rows, rows_affected, last_insert_rowid, slot: answer.slot };
         session.note(&summary(&end, true, session.settings.flags.verbose));
     }

@@ -65,7 +65,8 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
         Ok(cluster) => cluster,
         Err(error) => {
             let is_refusal = error.problem().is_some();
-            let (problem, refusal) = (Some(cause(&error)), is_refusal.then_some(error));
+            let problem = Some(cause(&error));
+            let refusal = is_refusal.then_some(error);
             return EndpointStatus { reachable: is_refusal, problem, refusal, ..status };
         }
     };

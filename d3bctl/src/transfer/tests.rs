@@ -67,7 +67,8 @@ fn a_download_that_breaks_off_leaves_nothing() {
 #[test]
 fn a_link_stays_a_link() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, link) = (directory.path().join("target"), directory.path().join("link"));
+    let path = directory.path().join("target");
+    let link = directory.path().join("link");
     std::fs::write(&path, b"old").unwrap();
     std::os::unix::fs::symlink(&path, &link).unwrap();
     download(&link, answer("", CONTENT.len(), CONTENT), expected()).unwrap();

@@ -56,7 +56,8 @@ pub(crate) struct Snapshots<'a, S, D> {
 impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Asks a peer for a snapshot, unless a catch-up is under way that serves as well.
     pub(super) fn begin_catch_up(&mut self, from: ReplicaId, rebuild: bool) {
-        let (from, now) = (self.local.releases.giver(from), self.local.now.ticks);
+        let from = self.local.releases.giver(from);
+        let now = self.local.now.ticks;
         let ask_at = Ticks(now.0 + ASK_INTERVAL.0);
         // A catch-up that is under way for missing records does not serve a rebuild: its snapshot may be refused as too
         // old.
@@ -154,7 +155,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             tracing::warn!(peer = %from, %slot, base = %quarantine.base, "a snapshot ends before the log begins");
             return self.fail_rebuild();
         }
-        (catch_up.manifest, catch_up.vouched) = (Some(manifest.digest), vouched);
+        catch_up.manifest = Some(manifest.digest);
+        catch_up.vouched = vouched;
         catch_up.deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
         self.local.effects.push(Effect::FetchSnapshot { from, manifest });
     }
@@ -185,7 +187,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     fn pause_catch_up(&mut self) {
         let until = Ticks(self.local.now.ticks.0 + RETRY_INTERVAL.0);
         if let Some(catch_up) = &mut self.catch_up {
-            (catch_up.deadline, catch_up.ask_at) = (until, until);
+            catch_up.deadline = until;
+            catch_up.ask_at = until;
         }
     }
 

@@ -61,7 +61,8 @@ impl Deaths {
     pub fn after(mut self, found: Found) -> Deaths {
         let Found { mark, answered, boot, durable, last } = found;
         if boot.is_none() || self.boot != boot {
-            (self.boot, self.forgotten) = (boot, last);
+            self.boot = boot;
+            self.forgotten = last;
         }
         self.forgotten = self.forgotten.max(answered);
         self.suspects = self.suspects.filter(|(_, end)| *end > durable);

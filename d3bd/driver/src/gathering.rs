@@ -39,7 +39,8 @@ mod tests {
     /// Lets the engine take what it was given, and a slot be chosen. Returns the last slot that the engine is given then.
     fn choose(driver: &mut Driver<Empty, Written>, slot: u64, at: u64) -> Option<u64> {
         let Stage::Active(active) = &mut driver.local.stage else { panic!("it takes part") };
-        (active.taken, active.to_apply) = (active.handed, Some(active.handed.next()..=Slot(slot)));
+        active.taken = active.handed;
+        active.to_apply = Some(active.handed.next()..=Slot(slot));
         driver.decide(now(at)).unwrap().into_iter().find_map(|effect| match effect {
             Effect::Apply { range, .. } => Some(range.end().0),
             _ => None,

@@ -40,7 +40,8 @@ impl Leadership {
     /// Takes the leader and the ballot from the core. Returns true if either is new: then writes that the old leader
     /// was given may be lost.
     pub(crate) fn update<S: Storage>(&mut self, core: &Replica<S>, me: ReplicaId, now: Ticks) -> bool {
-        let (leader, ballot) = (core.leader(), core.promised());
+        let leader = core.leader();
+        let ballot = core.promised();
         if leader == Some(me) {
             self.heard_at = Some(now);
         }
@@ -58,7 +59,8 @@ impl Leadership {
             None if self.leader.is_some() => tracing::info!(%ballot, "has no leader"),
             Some(_) | None => {}
         }
-        (self.leader, self.ballot) = (leader, ballot);
+        self.leader = leader;
+        self.ballot = ballot;
         self.since = leader.map(|_| now);
         self.catching_up = None;
         changed

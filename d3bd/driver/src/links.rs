@@ -75,8 +75,10 @@ impl PeerLinks {
 
     /// What is wrong between this replica and a peer. Members owe messages only to a replica that `takes_part`.
     pub(crate) fn problem(&self, peer: ReplicaId, takes_part: bool, now: Ticks) -> Option<LinkProblem> {
-        let (me, link) = (self.me, self.links.get(&peer)?);
-        let (address, cause) = (&link.address, link.failure.as_deref().unwrap_or_default());
+        let me = self.me;
+        let link = self.links.get(&peer)?;
+        let address = &link.address;
+        let cause = link.failure.as_deref().unwrap_or_default();
         let tell = |moved: ReplicaId, other: ReplicaId| {
             format!(
                 "if replica {moved} has moved, put its address into peer.replicas on replica {other} and restart that"

@@ -174,7 +174,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             return self.local.check_void(configuration, *slot);
         }
         let reachable = next.voters().filter(|id| *id == self.local.me() || self.local.is_reachable(*id)).count();
-        let (voters, needed) = (next.voters().count(), next.majority());
+        let voters = next.voters().count();
+        let needed = next.majority();
         // Adding a learner does not change who votes.
         let votes_change = !matches!(change, Change::Add { .. } | Change::Execution { .. });
         if votes_change && reachable < needed {
@@ -202,7 +203,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// On the leader: makes the next change that follows from the configuration, if any.
     pub(super) fn look_after_members(&mut self) -> Result<(), StorageError> {
         let Stage::Active(active) = &self.local.stage else { return Ok(()) };
-        let (replica, status) = (&active.core, active.core.status());
+        let replica = &active.core;
+        let status = active.core.status();
         if status.role != d3b_paxos::Role::Leader || !status.barrier_chosen || status.changing {
             return Ok(());
         }
@@ -225,7 +227,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     fn next_change(&self, replica: &Replica<S>) -> Option<Change> {
-        let (configuration, status) = (replica.configuration(), replica.status());
+        let configuration = replica.configuration();
+        let status = replica.status();
         if let Some(void) = self.local.next_void(replica) {
             return Some(void);
         }
@@ -297,7 +300,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             let join = |configuration: &Configuration| {
                 configuration.voters().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
             };
-            let (voters, before) = (join(&configuration), join(&before));
+            let voters = join(&configuration);
+            let before = join(&before);
             tracing::info!(epoch = configuration.epoch.0, voters, before, "the configuration has changed");
         }
         self.local.peers.retain_members(&configuration);

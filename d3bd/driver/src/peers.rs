@@ -58,7 +58,8 @@ impl Peers {
     /// was stalled.
     pub(crate) fn lose(&mut self, id: ReplicaId) {
         let peer = self.entry(id);
-        (peer.heard_at, peer.stall) = (None, None);
+        peer.heard_at = None;
+        peer.stall = None;
         peer.failed = None;
     }
 
@@ -74,7 +75,8 @@ impl Peers {
     /// Notes the last slot that a replica has applied.
     pub(crate) fn gossip(&mut self, from: ReplicaId, applied: Slot, now: Ticks) {
         let peer = self.entry(from);
-        (peer.applied, peer.gossiped_at) = (Some(applied), Some(now));
+        peer.applied = Some(applied);
+        peer.gossiped_at = Some(now);
         self.note_held(from, applied);
     }
 

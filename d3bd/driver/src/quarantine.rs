@@ -155,7 +155,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             return self.local.send_to_members(|_| true, &message);
         }
         self.judge_broken();
-        let (chains, contents) = (self.fingerprints.chains.tell(), self.fingerprints.contents.tell());
+        let chains = self.fingerprints.chains.tell();
+        let contents = self.fingerprints.contents.tell();
         // A reader compares its sums with those of the voters, and tells none. What is wrong there concerns no other replica.
         let (fingerprints, mut digests) =
             if self.local.is_reader(self.local.me()) { Default::default() } else { (chains.clone(), contents.clone()) };
@@ -280,7 +281,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     pub(super) fn quarantine(&mut self, reason: String) {
         let Some(core) = self.local.core() else { return };
         tracing::error!(reason, "this replica is quarantined: it votes and answers no more (see d3b-recovery(7))");
-        let (configuration, base) = (core.configuration().clone(), core.status().base);
+        let configuration = core.configuration().clone();
+        let base = core.status().base;
         self.local.effects.push(Effect::PersistQuarantine(reason.clone()));
         self.local.end_active(Stage::Quarantined(Box::new(Quarantine { reason, configuration, base })));
         self.rebuild_by_itself();
@@ -504,7 +506,8 @@ pub(super) mod tests {
 
     #[test]
     fn a_broken_database_leaves_service_only_while_another_replica_has_it_whole() {
-        let (before, later) = (PLACE_SLOT.previous(), PLACE_SLOT.next());
+        let before = PLACE_SLOT.previous();
+        let later = PLACE_SLOT.next();
         assert!(!stops_serving(&[]));
         assert!(stops_serving(&[(2, PLACE_SLOT, [3; 16])]));
         assert!(stops_serving(&[(2, PLACE_SLOT, BROKEN), (3, later, [3; 16])]));
@@ -607,7 +610,9 @@ pub(super) mod tests {
     fn a_snapshot_that_ends_before_the_log_begins_is_not_fetched() {
         let check = |slot: u64, fetched: bool| {
             let mut start = start(3, Repair { quarantined: Some("it differs".to_owned()), auto: true });
-            (start.base, start.last, start.applied) = (Slot(10), Slot(12), Slot(12));
+            start.base = Slot(10);
+            start.last = Slot(12);
+            start.applied = Slot(12);
             let mut driver: Driver<Empty, Written> = Driver::new(start, Empty, now(0)).unwrap();
             let reference = d3b::BlobReference { digest: d3b::Digest([1; 32]), size: 1 };
             let message = PeerMessage::SnapshotReady {

@@ -199,7 +199,8 @@ impl Releases {
         if leader == Some(self.me) {
             self.pause_for = self.switch.as_ref().filter(|switch| now < switch.until).map(|switch| switch.release);
         } else {
-            (self.pause_for, self.switch) = (leader.and_then(|id| self.standing_of(id)?.pause_for), None);
+            self.pause_for = leader.and_then(|id| self.standing_of(id)?.pause_for);
+            self.switch = None;
             self.reader_pace = None;
         }
         if self.mark.doubts && self.next_deadline().is_none_or(|at| at <= now) {
@@ -218,13 +219,16 @@ impl Releases {
         } else if self.is_witness() && (self.own != release || self.mark.exact.max(self.applied) < since) {
             tracing::warn!(own = %self.own, counts = %release, "SQLite is being updated: other replicas answer for this one");
             self.exact = self.mark.exact.max(self.applied);
-            (self.mark.exact, self.mark.doubts) = (self.exact, true);
+            self.mark.exact = self.exact;
+            self.mark.doubts = true;
         }
     }
 
     fn end_doubts(&mut self, exact: Slot) {
         tracing::info!(release = %self.own, "the SQLite of this replica counts, and it answers its clients");
-        (self.mark.exact, self.mark.doubts, self.comparison) = (exact, false, None);
+        self.mark.exact = exact;
+        self.mark.doubts = false;
+        self.comparison = None;
     }
 
     fn store<D>(&mut self, effects: &mut Vec<Effect<D>>) {
@@ -262,7 +266,8 @@ impl Releases {
 
     /// Notes which databases the applied entries have changed.
     pub(crate) fn note_applied(&mut self, report: &ApplyReport) {
-        (self.applied, self.executed) = (report.applied, self.executed.max(report.executed));
+        self.applied = report.applied;
+        self.executed = self.executed.max(report.executed);
         let (Some(comparison), Some(counting)) = (&mut self.comparison, self.counting) else { return };
         for &(database, slot, _) in &report.fingerprints {
             if slot > self.mark.exact && (self.own != counting.release || slot <= counting.since) {
@@ -376,7 +381,8 @@ impl Releases {
     pub(crate) fn begin_install<D>(&mut self, vouched: Option<Release>, effects: &mut Vec<Effect<D>>) {
         if vouched != Some(self.own) {
             self.mark = ReleaseMark { release: None, exact: Slot::ZERO, doubts: true };
-            (self.exact, self.comparison) = (Slot::ZERO, None);
+            self.exact = Slot::ZERO;
+            self.comparison = None;
             self.store(effects);
         }
     }

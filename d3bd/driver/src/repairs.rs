@@ -133,7 +133,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
 
     pub(super) fn handle_repaired(&mut self, database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure>) {
         let Some((_, from)) = self.repairs.under_way.take_if(|(under_way, _)| *under_way == database) else { return };
-        let (now, me) = (self.local.now.ticks, self.local.me());
+        let now = self.local.now.ticks;
+        let me = self.local.me();
         let voters: Vec<ReplicaId> =
             self.local.core().map(|core| core.configuration().voters().collect()).unwrap_or_default();
         match (result, self.repairs.damaged.get_mut(&database)) {
@@ -149,7 +150,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                 let first = if self.local.releases.is_witness() { PAUSE.0 } else { PAUSE_IN_UPDATE };
                 let pause = (first.0 << attempts.failed.min(16)).min(PAUSE.1.0);
                 attempts.next_at = Some(Ticks(now.0 + pause));
-                (attempts.failed, attempts.is_stuck) = (attempts.failed + 1, false);
+                attempts.failed = attempts.failed + 1;
+                attempts.is_stuck = false;
                 if matches!(failure, RepairFailure::Damaged(_)) {
                     attempts.damaged_on.insert(from);
                     if voters.iter().all(|id| *id == me || attempts.damaged_on.contains(id)) {

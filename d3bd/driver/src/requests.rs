@@ -22,7 +22,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
     // Writes.
 
     pub(crate) fn begin_write(&mut self, request: WriteRequest) {
-        let (ticket, blob) = (request.ticket, request.blob);
+        let ticket = request.ticket;
+        let blob = request.blob;
         let unanswering =
             self.local.unanswering().or((!self.local.releases.is_witness()).then_some(Unavailable::Release));
         let added = match (&mut self.local.stage, unanswering) {
@@ -78,7 +79,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
     }
 
     fn propose_now(&mut self, source: Source, command: Bytes) -> Result<(), StorageError> {
-        let (budget, earliest_ms) = (self.local.budget_of(&command), d3b::command::earliest_ms(&command));
+        let budget = self.local.budget_of(&command);
+        let earliest_ms = d3b::command::earliest_ms(&command);
         let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
         let id = active.next_proposal();
         active.proposals.insert(id, source);
@@ -149,7 +151,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
 
     /// Gives the waiting requests for turns to the leader, if there is one.
     pub(crate) fn route_turns(&mut self) {
-        let (me, now) = (self.local.me(), self.local.now.ticks);
+        let me = self.local.me();
+        let now = self.local.now.ticks;
         let Stage::Active(active) = &mut self.local.stage else { return };
         let Some(leader) = active.leadership.leader.filter(|_| active.turn_requests.has_unsent()) else { return };
         for (ticket, turn, patience_ms) in active.turn_requests.take_unsent(now) {
@@ -164,7 +167,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
 
     /// The leader queues a transaction. Another replica ignores it: the sender will ask the next leader.
     pub(crate) fn queue_turn(&mut self, (from, ticket): (ReplicaId, Ticket), turn: Turn, patience_ms: u64) {
-        let (me, until) = (self.local.me(), Ticks(self.local.now.ticks.0.saturating_add(patience_ms)));
+        let me = self.local.me();
+        let until = Ticks(self.local.now.ticks.0.saturating_add(patience_ms));
         let Stage::Active(active) = &mut self.local.stage else { return };
         if active.leadership.leader == Some(me) && !active.turns.ask((from, ticket), turn, until) {
             self.answer_turn((from, ticket), None);
@@ -173,7 +177,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
 
     /// Ends the turns whose time is over, proposes the writes that waited for them, and gives the next turns.
     pub(crate) fn run_turns(&mut self) -> Result<(), StorageError> {
-        let (me, now) = (self.local.me(), self.local.now.ticks);
+        let me = self.local.me();
+        let now = self.local.now.ticks;
         #[cfg(feature = "planted-bugs")]
         let ends = !self.local.breaks(crate::Planted::TurnsWithoutEnd);
         #[cfg(not(feature = "planted-bugs"))]

@@ -150,7 +150,8 @@ impl Retention {
         self.media.retain(|slot, _| *slot > after);
         if after >= self.durable {
             self.needed_to_apply.clear();
-            (self.after, self.upto) = (self.durable, self.durable);
+            self.after = self.durable;
+            self.upto = self.durable;
             return Ok(true);
         }
         if after < self.after || after > self.upto {

@@ -178,7 +178,8 @@ mod tests {
     /// The driver of replica 1 of three. It has applied everything before [`SLOT`], and is stalled there.
     fn stalled(voided: &[Slot]) -> Driver<Empty, Written> {
         let mut start = start(3, Repair::default());
-        (start.applied, start.last) = (SLOT.previous(), Slot(9));
+        start.applied = SLOT.previous();
+        start.last = Slot(9);
         start.stall = Some(Stall { slot: SLOT, certain: true });
         let configuration = start.configuration.take().expect("it is formed");
         start.configuration = Some(voided.iter().fold(configuration, void));

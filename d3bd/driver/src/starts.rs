@@ -143,14 +143,16 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     /// Takes another start when the last one is old. Members that know an earlier start of this process still count, so
     /// the replica goes on voting.
     pub(super) fn renew_start(&mut self) {
-        let (now, lifetime) = (self.local.now.ticks.0, self.local.start.start_lifetime.0);
+        let now = self.local.now.ticks.0;
+        let lifetime = self.local.start.start_lifetime.0;
         let is_old = |current: &CurrentStart| current.votes && now >= current.began.0 + lifetime;
         if !self.starts.current.as_ref().is_some_and(is_old) {
             return;
         }
         let id = self.take_start();
         if let Some(current) = &mut self.starts.current {
-            (current.id, current.began) = (id, self.local.now.ticks);
+            current.id = id;
+            current.began = self.local.now.ticks;
             current.newest_noted_by.clear();
         }
     }
@@ -183,7 +185,8 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         }
         let Stage::Active(active) = &self.local.stage else { return };
         let configuration = self.starts.asked_of(active.core.configuration());
-        let (disk, epoch) = (self.local.start.settings.disk, configuration.epoch);
+        let disk = self.local.start.settings.disk;
+        let epoch = configuration.epoch;
         let message = PeerMessage::start(StartMessage::Started { disk, starts: own.clone(), epoch });
         let me = self.local.start.settings.id;
         for to in configuration.members.keys().filter(|id| **id != me && !current.newest_noted_by.contains(id)) {
@@ -196,7 +199,8 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     /// The only voter waits as well: its disk may be a copy from before the others joined, and then their leader tells
     /// it of them. A cluster that was founded by this process has no such copies.
     pub(super) fn review_start(&mut self) -> Result<(), StorageError> {
-        let (me, now) = (self.local.me(), self.local.now.ticks);
+        let me = self.local.me();
+        let now = self.local.now.ticks;
         let Some(core) = self.local.core() else { return Ok(()) };
         let configuration = self.starts.asked_of(core.configuration()).clone();
         let Some(current) = &mut self.starts.current else { return Ok(()) };
@@ -211,7 +215,8 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
         if votes == current.votes {
             return Ok(());
         }
-        (current.votes, current.has_voted) = (votes, true);
+        current.votes = votes;
+        current.has_voted = true;
         self.local.step(Input::Vote(votes))
     }
 
@@ -406,7 +411,8 @@ mod tests {
             round,
             time: LogTime::default(),
         };
-        let (cluster, epoch) = (configuration.cluster, configuration.epoch);
+        let cluster = configuration.cluster;
+        let epoch = configuration.epoch;
         PeerMessage::Paxos(Envelope { cluster, epoch, from: ReplicaId(2), to: ReplicaId(1), message })
     }
 

@@ -276,7 +276,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// The outline of [`Driver::status`], at less cost.
     #[must_use]
     pub fn outline(&self) -> Outline {
-        let (ballot, start_known) = (self.local.start.promised, !self.starts.is_waiting());
+        let ballot = self.local.start.promised;
+        let start_known = !self.starts.is_waiting();
         let takes_requests = self.local.releases.standing().takes_requests();
         let fixed = |phase| Outline { phase, leader: None, ballot, epoch: Epoch(0), start_known, takes_requests };
         match &self.local.stage {
@@ -372,7 +373,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         status.last = core.last;
         status.base = core.base;
         let members = configuration.members.iter().map(|(id, member)| {
-            let (votes, replaces, disk) = (member.votes, member.replaces, Some(member.disk));
+            let votes = member.votes;
+            let replaces = member.replaces;
+            let disk = Some(member.disk);
             let member = MemberStatus { votes, replaces, disk, ..self.member(*id, &member.peer) };
             // Followers acknowledge to the leader more often than they gossip.
             let acknowledged = core.peers.get(id).map(|peer| peer.applied).filter(|slot| *slot > Slot::ZERO);

@@ -108,7 +108,8 @@ impl Turns {
             queue.holder = None;
             return Some((source, command));
         }
-        let (count, bytes) = (self.held.0 + 1, self.held.1 + command.len());
+        let count = self.held.0 + 1;
+        let bytes = self.held.1 + command.len();
         if count > HELD_MAX.0 || bytes > HELD_MAX.1 {
             return Some((source, command));
         }
@@ -170,7 +171,8 @@ impl Turns {
     /// Gives the next turns. [`Turns::release`] comes before, so that the transactions see the writes that were held back.
     pub(crate) fn grant(&mut self, now: Ticks) -> Vec<Asker> {
         let mut granted = Vec::new();
-        let (waiting, losses) = (&mut self.waiting, &self.losses);
+        let waiting = &mut self.waiting;
+        let losses = &self.losses;
         self.queues.retain(|_, queue| {
             if queue.holder.is_none() {
                 let before = queue.waiting.len();
@@ -319,7 +321,8 @@ mod tests {
 
     /// The transaction `key` of a client.
     fn turn(client: u8, key: &str) -> Turn {
-        let (db, key) = (name("shop"), IdempotencyKey::new(key).unwrap());
+        let db = name("shop");
+        let key = IdempotencyKey::new(key).unwrap();
         Turn { db, key, client: Client::Address([10, 0, 0, client].into()) }
     }
 

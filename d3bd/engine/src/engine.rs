@@ -79,7 +79,9 @@ impl Engine {
     /// # Errors
     /// The directory or the catalogue cannot be created, opened or read.
     pub fn open(directory: &Path, options: Options) -> Result<Engine, Fatal> {
-        let (id, io, sqlite) = (DatabaseId::catalogue(), file_failed(Slot::ZERO, directory), failed(Slot::ZERO));
+        let id = DatabaseId::catalogue();
+        let io = file_failed(Slot::ZERO, directory);
+        let sqlite = failed(Slot::ZERO);
         std::fs::create_dir_all(directory).and_then(|()| install::clean(directory)).map_err(io)?;
         replay::recover(directory).map_err(io)?;
         install::install_catalogue(directory).map_err(|error| install_failed(error, Slot::ZERO, id))?;
@@ -178,7 +180,8 @@ impl Engine {
                 return Err(Fatal::Execution { slot, execution, newest: self.execution });
             }
             self.router.route(&entry, &mut self.scheduler).map_err(failed(slot))?;
-            (self.queued, count) = (slot, count + 1);
+            self.queued = slot;
+            count = count + 1;
         }
         self.readers.progress().set_queued(self.queued);
         Ok(count)

@@ -466,7 +466,8 @@ impl<S: Storage> Acceptor<S> {
     }
 
     fn accepted(&self, upto: Slot, header: &ReplyHeader) -> Message {
-        let (clock_ms, applied) = (header.clock_ms, header.applied);
+        let clock_ms = header.clock_ms;
+        let applied = header.applied;
         Message::Accepted { ballot: self.run_ballot, upto, round: self.round, clock_ms, applied }
     }
 

@@ -88,7 +88,8 @@ fn merge(merged: &mut Vec<Record>, from: Slot, records: Vec<Record>, lowest: boo
 
 impl PreCandidate {
     fn ask<S: Storage>(&self, common: &mut Common<S>) {
-        let (round, commit) = (common.next_round(), common.acceptor.commit());
+        let round = common.next_round();
+        let commit = common.acceptor.commit();
         for id in common.voters() {
             common.send(id, Message::PreVote { round, commit, nonce: self.nonce });
         }

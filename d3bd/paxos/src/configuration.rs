@@ -224,7 +224,8 @@ impl Configuration {
     /// Whether a cluster can have this configuration. Peers and disks may send others.
     #[must_use]
     pub fn is_sane(&self) -> bool {
-        let (voters, without_readers) = (self.voters().count(), self.without_readers().count());
+        let voters = self.voters().count();
+        let without_readers = self.without_readers().count();
         (1..=REPLICAS_MAX).contains(&voters)
             && without_readers <= MEMBERS_MAX
             && self.members.len() - without_readers <= READERS_MAX

@@ -119,7 +119,8 @@ impl<S: Storage> Replica<S> {
         let promised = self.common.acceptor.promised();
         let ballot = request.ballot;
         if self.common.acceptor.refuses(ballot) {
-            let (want, round) = (self.common.acceptor.upto().next(), request.round);
+            let want = self.common.acceptor.upto().next();
+            let round = request.round;
             self.common.send(from, Message::Nack { ballot, promised, want, round });
             return;
         }
@@ -138,7 +139,8 @@ impl<S: Storage> Replica<S> {
         self.common.log_time.0 = Some((time, self.common.now.ticks));
         let CoreSettings { inflight_bytes_max, message_bytes_max, .. } = self.common.settings;
         if let Err(want) = self.common.acceptor.accept(request, inflight_bytes_max.saturating_add(message_bytes_max)) {
-            let (promised, round) = (self.common.acceptor.promised(), self.common.acceptor.round());
+            let promised = self.common.acceptor.promised();
+            let round = self.common.acceptor.round();
             self.common.send(from, Message::Nack { ballot, promised, want, round });
         }
     }
@@ -147,7 +149,8 @@ impl<S: Storage> Replica<S> {
     pub(crate) fn on_prepare(&mut self, from: ReplicaId, ballot: Ballot, start: Slot) {
         let promised = self.common.acceptor.promised();
         if ballot < promised {
-            let (want, round) = (self.common.acceptor.upto().next(), 0);
+            let want = self.common.acceptor.upto().next();
+            let round = 0;
             self.common.send(from, Message::Nack { ballot, promised, want, round });
             return;
         }

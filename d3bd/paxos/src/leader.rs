@@ -107,7 +107,8 @@ impl Leader {
                 // The rest was left by a leader that others have overtaken: see "Log time" in lib.rs.
                 break;
             }
-            (before, leader.time_ms) = (record.ballot, leader.time_ms.max(time_ms));
+            before = record.ballot;
+            leader.time_ms = leader.time_ms.max(time_ms);
             leader.append(common, record.entry);
             if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsAfterConfiguration) {
                 // The slots after a configuration are governed by that configuration. No quorum of this one has chosen
@@ -252,7 +253,8 @@ impl Leader {
         let slot = common.acceptor.upto().next();
         self.time_ms = self.next_time(common);
         let words = [slot.0, self.ballot.round, u64::from(self.ballot.replica.0)];
-        let (seed, execution) = (mix(seed, &words), common.configuration.execution);
+        let seed = mix(seed, &words);
+        let execution = common.configuration.execution;
         let stamp = Stamp { time_ms: self.time_ms, seed, execution, budget };
         self.append(common, Entry { stamp, payload })
     }
@@ -293,8 +295,10 @@ impl Leader {
     /// A follower has made entries durable, or acknowledges a heartbeat.
     pub(crate) fn on_accepted<S: Storage>(&mut self, common: &mut Common<S>, from: ReplicaId, message: &Message) {
         let Message::Accepted { ballot, upto, round, clock_ms, applied } = *message else { return };
-        let (now, last) = (common.now.ticks, common.acceptor.upto());
-        let (own_round, needed) = (self.round, common.majority() - 1);
+        let now = common.now.ticks;
+        let last = common.acceptor.upto();
+        let own_round = self.round;
+        let needed = common.majority() - 1;
         let Some(peer) = self.peer_of(from, ballot) else { return };
         if upto > last || round > own_round {
             common.dropped.0 += 1;
@@ -476,7 +480,8 @@ impl Leader {
         let send_to_all = std::mem::take(&mut self.send_to_all);
         let Leader { ballot, chosen: commit, round, .. } = *self;
         let time = self.log_time(common);
-        let (base, last) = (common.acceptor.base(), common.acceptor.upto());
+        let base = common.acceptor.base();
+        let last = common.acceptor.upto();
         for (id, peer) in &mut self.peers {
             let mut sent = false;
             if peer.next < base {
@@ -496,7 +501,8 @@ impl Leader {
             let news = peer.flow == Flow::Streaming && peer.commit_told < commit && peer.next > last;
             let asked = send_to_all || (ask_few && self.read_quorum.voters.contains(id));
             if !sent && (asked || news) {
-                let (start, entries) = (peer.next, Vec::new());
+                let start = peer.next;
+                let entries = Vec::new();
                 common.send(*id, Message::Accept { ballot, start, entries, commit, round, time });
                 sent = true;
             }
@@ -546,8 +552,10 @@ impl<S: Storage> Replica<S> {
                     // another replica leads, the pre-vote fails.
                     return self.start_pre_vote();
                 }
-                let (base, last) = (self.common.acceptor.base(), self.common.acceptor.upto());
-                let (now, own_round) = (self.common.now.ticks, leader.round);
+                let base = self.common.acceptor.base();
+                let last = self.common.acceptor.upto();
+                let now = self.common.now.ticks;
+                let own_round = leader.round;
                 let Some(peer) = leader.peer_of(from, ballot) else { return Ok(()) };
                 if want > last.next() || round > own_round {
                     self.common.dropped.0 += 1;

@@ -423,13 +423,16 @@ impl<S: Storage> Replica<S> {
     #[must_use]
     pub fn status(&self) -> Status {
         let acceptor = &self.common.acceptor;
-        let (mut barrier_chosen, mut transferring, mut peers) = (false, false, BTreeMap::new());
+        let mut barrier_chosen = false;
+        let mut transferring = false;
+        let mut peers = BTreeMap::new();
         let (role, last) = match &self.state {
             RoleState::Follower(_) => (Role::Follower, acceptor.last()),
             RoleState::PreCandidate(_) => (Role::PreCandidate, acceptor.last()),
             RoleState::Candidate(_) => (Role::Candidate, acceptor.last()),
             RoleState::Leader(leader) => {
-                (barrier_chosen, transferring) = (leader.barrier_chosen(), leader.transferring());
+                barrier_chosen = leader.barrier_chosen();
+                transferring = leader.transferring();
                 peers = leader.peer_status(&self.common);
                 (Role::Leader, acceptor.upto())
             }

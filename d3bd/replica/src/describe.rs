@@ -82,7 +82,8 @@ impl EntryForm {
             for (args, _) in entry.args.iter_mut().zip(&entry.counts).filter(|(_, count)| **count > 1) {
                 *args = serde_json::Value::Null;
             }
-            (entry.shortened, entry.statements) = (true, Some(statements.len() as u64));
+            entry.shortened = true;
+            entry.statements = Some(statements.len() as u64);
         }
         if entry.args.iter().all(|args| args.is_null() || args.as_array().is_some_and(Vec::is_empty)) {
             entry.args.clear();
@@ -177,7 +178,8 @@ fn describe_configuration(configuration: &Configuration) -> String {
         let members = configuration.members.iter().filter(|(_, it)| (it.votes, it.is_reader()) == (votes, reads));
         members.map(|(id, _)| id.to_string()).collect::<Vec<_>>().join(", ")
     };
-    let (learners, readers) = (join(false, false), join(false, true));
+    let learners = join(false, false);
+    let readers = join(false, true);
     let reading = if readers.is_empty() { String::new() } else { format!("; readers {readers}") };
     let learning = if learners.is_empty() { String::new() } else { format!("; learning {learners}") };
     let Configuration { epoch, execution, .. } = configuration;
@@ -232,7 +234,8 @@ fn describe_command(command: Command, entry: &mut LogEntryInfo) -> Vec<Statement
             }
         }
     };
-    (entry.kind, entry.change) = (kind.to_owned(), change);
+    entry.kind = kind.to_owned();
+    entry.change = change;
     statements
 }
 

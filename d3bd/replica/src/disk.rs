@@ -146,7 +146,8 @@ impl Room {
         let sizes = sizes.unwrap_or(Sizes { largest: used, growth: 0 });
         let left = |kept: u64| self.available.saturating_sub(sizes.growth + of_log + kept);
         let reserve = self.reserve();
-        let (writes, deletions) = (left(reserve / 2), left(reserve / 4));
+        let writes = left(reserve / 2);
+        let deletions = left(reserve / 4);
         let room = DiskRoom { writes, deletions, database: sizes.largest, waits };
         (self.total > 0).then_some(room)
     }

@@ -118,7 +118,9 @@ pub(crate) fn ask(
     stop: &Arc<Stop>,
 ) -> Result<(), ReplicaError> {
     let Some(url) = settings.join.clone() else { return Ok(()) };
-    let (client, id, stop) = (client(&url, settings)?, settings.id, Arc::clone(stop));
+    let client = client(&url, settings)?;
+    let id = settings.id;
+    let stop = Arc::clone(stop);
     let may_change_id = !settings.id_given;
     let add = AddReplica { id: id.0, disk: disk.to_string(), peer, replaces: None };
     let work = move || {

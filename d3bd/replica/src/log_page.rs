@@ -63,8 +63,10 @@ impl LogView {
     /// # Errors
     /// `slot-compacted` if the range begins below the log base, `internal` if the log cannot be read.
     pub fn page(&self, query: &LogQuery, select: &dyn Fn(&mut LogEntryInfo) -> bool) -> Result<LogPage, Problem> {
-        let (base, last) = (self.log.base(), self.log.last());
-        let (entries, created) = (Vec::new(), HashMap::new());
+        let base = self.log.base();
+        let last = self.log.last();
+        let entries = Vec::new();
+        let created = HashMap::new();
         let mut search = LogSearch { view: self, query, select, entries, page_bytes: 0, searched_bytes: 0, created };
         let next = match query.range {
             PageAnchor::From(from) | PageAnchor::AppliedFrom(from) if from < base => return Err(compacted(from, base)),
@@ -122,7 +124,8 @@ impl LogView {
         }
         entry.state = "applied".to_owned();
         if let Some((code, fingerprint)) = keeper.and_then(|db| self.readers.describe().outcome_at(&db, slot).ok()?) {
-            (entry.outcome, entry.fingerprint) = (Some(code), Some(fingerprint.to_string()));
+            entry.outcome = Some(code);
+            entry.fingerprint = Some(fingerprint.to_string());
         }
     }
 }

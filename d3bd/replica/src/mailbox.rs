@@ -343,7 +343,8 @@ mod tests {
         const CLIENTS: u64 = 4;
         const REQUESTS: u64 = 5_000;
         let (mailbox, begun, work) = rounds();
-        let (over, count) = (Arc::new(AtomicBool::new(false)), Arc::clone(&work.calls));
+        let over = Arc::new(AtomicBool::new(false));
+        let count = Arc::clone(&work.calls);
         let is_over = Arc::clone(&over);
         let thread = mailbox.start("mailbox", work, move || is_over.load(Ordering::Relaxed)).unwrap();
         let ends = mailbox.clone();

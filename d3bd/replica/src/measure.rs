@@ -104,7 +104,8 @@ fn percentile_99(buckets: &[u64]) -> u64 {
         if (1..=*count).contains(&rank) {
             return lower + (upper - lower) * rank / count;
         }
-        (rank, lower) = (rank.saturating_sub(*count), upper);
+        rank = rank.saturating_sub(*count);
+        lower = upper;
     }
     lower
 }

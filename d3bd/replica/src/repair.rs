@@ -160,7 +160,8 @@ impl Repairer {
         let _kept = self.blobs.keep(&reference.digest);
         let fetched = self.fetcher.fetch(reference, &[from]).await;
         fetched.map_err(|error| RepairFailure::Other(error.to_string()))?;
-        let (blobs, copy) = (self.blobs.clone(), self.directory.join(format!("{database}.copy.tmp")));
+        let blobs = self.blobs.clone();
+        let copy = self.directory.join(format!("{database}.copy.tmp"));
         let place = copy.clone();
         // The giver may have another release of SQLite.
         let take = move || {
@@ -185,7 +186,8 @@ impl Repairer {
         if answer.status() != StatusCode::OK {
             return Err(format!("the answer is {}", answer.status()));
         }
-        let (mut body, mut json) = (answer.into_body(), Vec::new());
+        let mut body = answer.into_body();
+        let mut json = Vec::new();
         while let Some(frame) = tokio::time::timeout(SILENCE_MAX, body.frame()).await.map_err(silent)? {
             let frame = frame.map_err(|error| error.to_string())?;
             json.extend_from_slice(frame.data_ref().map_or(&[], |bytes| bytes));

@@ -190,7 +190,8 @@ mod tests {
     #[tokio::test]
     async fn no_task_waits_for_a_driver_that_has_ended() {
         let replies = Replies::default();
-        let (write, read) = (replies.expect_write(Ticket(1), (None, None)), replies.reads.expect(Ticket(2)));
+        let write = replies.expect_write(Ticket(1), (None, None));
+        let read = replies.reads.expect(Ticket(2));
         replies.close();
         assert!(write.await.is_err());
         assert_eq!(read.await, None);

@@ -78,7 +78,9 @@ pub(crate) fn spawn(scrubber: Scrubber) -> io::Result<JoinHandle<()>> {
     let bytes_per_second = scrubber.bytes_per_second.max(1);
     let new_speed =
         || Arc::new(ScrubSpeed { bytes_per_second, owed: Mutex::default(), stop: Arc::clone(&scrubber.stop) });
-    let (readers, events, speed) = (scrubber.readers.clone(), scrubber.events.clone(), new_speed());
+    let readers = scrubber.readers.clone();
+    let events = scrubber.events.clone();
+    let speed = new_speed();
     // A round may take hours. A database in which a read has met damage does not wait for its turn.
     let check_suspects = move || {
         let pace = Arc::clone(&speed) as Arc<dyn ScrubPace>;

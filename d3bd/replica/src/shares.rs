@@ -147,7 +147,8 @@ impl SharePool {
     }
 
     fn refusal(&self, client: &Client) -> Problem {
-        let (what, total) = (self.what, self.total);
+        let what = self.what;
+        let total = self.total;
         match self.lock().clients.get(client).map_or(0, |holder| holder.held) {
             0 => Problem::new(Code::Overloaded, format!("other clients hold too many of the {total} {what}"))
                 .with_hint("try again soon, or ask another replica"),
@@ -273,7 +274,8 @@ mod tests {
     #[tokio::test]
     async fn clients_that_wait_have_turns() {
         let shares = Shares::new("turns", 1);
-        let (busy, other) = (client(1), client(2));
+        let busy = client(1);
+        let other = client(2);
         let first = shares.take(&busy, 1).unwrap();
         let [mut many, mut more] = [(); 2].map(|()| Box::pin(shares.wait(&busy, 1, later())));
         let mut one = pin!(shares.wait(&other, 1, later()));

@@ -330,7 +330,8 @@ impl OpenReplica {
         let sources = sources(settings.id, &status_watch);
         let (ask_applier, requests) = sync_channel(APPLIER_REQUESTS_MAX);
         let (orders, engine_orders) = channel();
-        let (marks, watched) = (Arc::new(marks), reader.clone());
+        let marks = Arc::new(marks);
+        let watched = reader.clone();
         let retained = settings.log_retain_bytes;
         let retained = Room::of(&settings.data_dir).map_or(retained, |disk| disk.for_log(retained));
         let fullness = Arc::new(Fullness::new(log.waits()));
@@ -499,7 +500,8 @@ impl RunningReplica {
     /// hand-over.
     pub async fn hand_over(&self) {
         tracing::info!("stopping: handing over, then draining");
-        let (me, mut status) = (self.handle.replica(), self.status.clone());
+        let me = self.handle.replica();
+        let mut status = self.status.clone();
         let deadline = tokio::time::Instant::now() + HAND_OVER_MAX;
         let mut asked = false;
         while tokio::time::Instant::now() < deadline {
@@ -602,7 +604,8 @@ fn make_directory(path: &Path) -> std::io::Result<()> {
 
 /// Installs a snapshot if one is waiting for that, and opens the log.
 fn open_log(settings: &ReplicaSettings, events: &Events, stop: &Arc<Stop>) -> Result<log::OpenLog, ReplicaError> {
-    let (events, stop) = (events.clone(), Arc::clone(stop));
+    let events = events.clone();
+    let stop = Arc::clone(stop);
     let on_durable = Box::new(move |result: Result<log::Durable, LogError>| match result {
         Ok(proof) => events.send(Event::Durable(proof)),
         Err(error) => stop.fatal(format!("the log cannot be written: {error}")),
@@ -717,7 +720,8 @@ fn peer_service(
     backup: &Arc<BackupState>,
     history: &Arc<crate::history::SampleRing>,
 ) -> peer::OnStream {
-    let (published, rate) = (published.clone(), Arc::clone(rate));
+    let published = published.clone();
+    let rate = Arc::clone(rate);
     let on_served: blobs::OnServed =
         Arc::new(move |digest| published.fetched(digest, Instant::now()).then(|| Arc::clone(&rate)));
     let service = PeerService {

@@ -50,7 +50,8 @@ pub fn open_writer(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open_for_writing(path, OpenFlags::empty())?;
     let has_room = room::free(path) >= LITTLE_ROOM;
     let choose = |(ample, little)| if has_room { ample } else { little };
-    let (pages, kept) = (choose(CHECKPOINT_PAGES), choose(LOG_BYTES_KEPT));
+    let pages = choose(CHECKPOINT_PAGES);
+    let kept = choose(LOG_BYTES_KEPT);
     // Commits need no sync of their own: the last slots that a power cut takes from a database are still in the log.
     connection.execute_batch(&format!(
         "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA wal_autocheckpoint={pages}; \

@@ -148,7 +148,8 @@ impl Guard {
                 let running = shared.running.load(Ordering::Relaxed);
                 let calls = if running { &shared.calls } else { &shared.calls_of_preparation };
                 let per_call = u64::from(STEPS_PER_CALL.unsigned_abs());
-                let (within, calls_max) = (limits::steps() / per_call, shared.steps_max() / per_call);
+                let within = limits::steps() / per_call;
+                let calls_max = shared.steps_max() / per_call;
                 shared.mode() != Mode::Internal && calls.fetch_add(1, Ordering::Relaxed) + within >= calls_max
             }),
         )
@@ -370,7 +371,8 @@ impl HookState {
             Ruling::Allow => Authorization::Allow,
             Ruling::Ignore => Authorization::Ignore,
             Ruling::Deny(detail, hint) => {
-                let (detail, hint) = (detail.to_owned(), hint.map(str::to_owned));
+                let detail = detail.to_owned();
+                let hint = hint.map(str::to_owned);
                 lock(&self.denial).get_or_insert(Denial { detail, hint });
                 Authorization::Deny
             }

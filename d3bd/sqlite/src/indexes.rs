@@ -40,7 +40,9 @@ impl IndexDefinition {
 
     /// The definition before WHERE, and the condition after it. Both end with something else than a comment.
     pub(crate) fn split(&self) -> (&str, Option<&str>) {
-        let (mut at, mut end, mut split) = (0, 0, None);
+        let mut at = 0;
+        let mut end = 0;
+        let mut split = None;
         for token in tokens(&self.sql).take_while(|token| token.kind != TokenKind::Semicolon) {
             at += token.text.len();
             if token.is("WHERE") {
@@ -145,7 +147,8 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     let other_counts = math::with_other_rounding(counts)?;
     let mut differing: BTreeSet<usize> = (0..indexes.len()).filter(|at| own_counts[*at] != other_counts[*at]).collect();
     let mut check = |argument: &str| {
-        let (sql, mut problems) = (format!("PRAGMA integrity_check({argument})"), 0);
+        let sql = format!("PRAGMA integrity_check({argument})");
+        let mut problems = 0;
         missing::add_functions(copy, &sql)?;
         let checked = math::with_other_rounding(|| {
             copy.prepare(&sql)?.query_map([], |row| row.get::<_, String>(0))?.try_for_each(|problem| {

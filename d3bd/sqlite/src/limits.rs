@@ -356,7 +356,8 @@ pub fn spend_steps(steps: u64) -> bool {
 
 /// Gives the current write the limits of a script of `size` bytes.
 pub fn widen_for_script(size: u64) {
-    let (usage, scale) = (USAGE.get(), 1 + size / script_piece_bytes());
+    let usage = USAGE.get();
+    let scale = 1 + size / script_piece_bytes();
     USAGE.set(Usage { scale, work_max: usage.work_max.saturating_mul(scale), ..usage });
 }
 

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn one_seed_gives_one_sequence() {
-        let (one, other) = (connection(), connection());
+        let one = connection();
+        let other = connection();
         let drawn = [7, 7, 8].map(|seed| {
             let _random = enter_entry(seed);
             draw(&one, DRAW)

@@ -335,7 +335,8 @@ mod tests {
     #[test]
     fn a_second_writer_waits() {
         let (_directory, path) = database();
-        let (one, other) = (open(&path), open(&path));
+        let one = open(&path);
+        let other = open(&path);
         other.busy_timeout(std::time::Duration::ZERO).unwrap();
         one.execute_batch("BEGIN IMMEDIATE").unwrap();
         assert!(other.execute_batch("BEGIN IMMEDIATE").is_err());

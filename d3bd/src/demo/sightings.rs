@@ -35,7 +35,8 @@ impl Sightings {
     /// Creates the table with its first row.
     pub fn create(client: HttpClient, birds: Vec<&'static str>) -> Result<Sightings, ClientError> {
         const CREATE: &str = "CREATE TABLE sightings(id INTEGER PRIMARY KEY, bird TEXT, place TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)";
-        let (due, failed_at) = (Instant::now() + INTERVAL, None);
+        let due = Instant::now() + INTERVAL;
+        let failed_at = None;
         let mut sightings = Sightings { client, birds, number: 0, last_id: 1, due, failed_at, is_refused: false };
         sightings.client.send(&sightings.batch(json!([{ "sql": CREATE }, sightings.insert()])))?;
         sightings.number += 1;
@@ -68,7 +69,8 @@ impl Sightings {
             // The outcome may be unknown, so the same write is sent again.
             Err(_) => return None,
         };
-        (self.number, self.due) = (self.number + 1, Instant::now() + INTERVAL);
+        self.number = self.number + 1;
+        self.due = Instant::now() + INTERVAL;
         news
     }
 

@@ -211,8 +211,14 @@ impl Caller {
         entry.args.clear();
         // It would confirm a guess of what was written.
         entry.fingerprint = None;
-        (entry.shortened, entry.counts, entry.statements) = (false, Vec::new(), None);
-        (entry.db, entry.change, entry.key, entry.account, entry.address) = (None, None, None, None, None);
+        entry.shortened = false;
+        entry.counts = Vec::new();
+        entry.statements = None;
+        entry.db = None;
+        entry.change = None;
+        entry.key = None;
+        entry.account = None;
+        entry.address = None;
     }
 
     fn lacks(&self, role: &str) -> Problem {

@@ -120,7 +120,8 @@ fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Res
     let mut bytes = [0; 38];
     getrandom::fill(&mut bytes).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
     let (id, secret) = bytes.split_at(6);
-    let (id, token) = (data_encoding::HEXLOWER.encode(id), format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret)));
+    let id = data_encoding::HEXLOWER.encode(id);
+    let token = format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret));
     Ok((NewToken { id, account, secret: Digest::of(token.as_bytes()), note, expires_ms, is_session: false }, token))
 }
 
@@ -154,7 +155,8 @@ async fn remove(call: &Call, known: &Accounts, token: &Token) -> Result<(Slot, u
 
 /// The author of a change by a user who is not a caller with an account, but has proved to own one.
 fn author(call: &Call, known: &Accounts, account: &AccountName, proof: Proof) -> Author {
-    let (identity, address) = (Identity::Account(account.clone()), call.caller.author().address);
+    let identity = Identity::Account(account.clone());
+    let address = call.caller.author().address;
     Author { identity, address, proof, checked_at: known.changed }
 }
 

@@ -53,7 +53,8 @@ pub(crate) async fn verify(call: &Call) -> Result<Response, Problem> {
 pub(crate) async fn put_file(digest: Digest, call: &mut Call) -> Result<Response, Problem> {
     check_encoding(&call.headers)?;
     // A database may have grown beyond the limit of uploads. The room on the disk bounds it.
-    let (mut body, mut upload) = (call.take_body(), call.handle().begin_blob(u64::MAX).await?.local());
+    let mut body = call.take_body();
+    let mut upload = call.handle().begin_blob(u64::MAX).await?.local();
     while let Some(piece) = body.next().await? {
         upload.write(piece).await?;
     }
@@ -69,7 +70,8 @@ pub(crate) async fn keep_file(digest: Digest, call: &Call) -> Result<Response, P
 
 /// `POST /v1/restore`.
 pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
-    let (slot, time) = (call.parameters.number("slot")?, call.parameters.text("time"));
+    let slot = call.parameters.number("slot")?;
+    let time = call.parameters.text("time");
     let more = call.parameters.flag("log")?;
     call.refuse_preconditions()?;
     check_encoding(&call.headers)?;

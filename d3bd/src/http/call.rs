@@ -173,7 +173,9 @@ impl Call {
         db: &DatabaseName,
         request: F,
     ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>, Problem> {
-        let (key, author, deadline) = (self.idempotency_key()?, self.caller.author_for(db), self.timeout.deadline());
+        let key = self.idempotency_key()?;
+        let author = self.caller.author_for(db);
+        let deadline = self.timeout.deadline();
         Ok(move || {
             let request = if key.is_some() { request() } else { Digest([0; 32]) };
             WriteOptions { key, request, author, deadline, counters: d3b::Counters::default() }

@@ -179,7 +179,8 @@ impl Feed {
                 memory.grow(out.len())?;
                 unsent.line += 1;
             }
-            (unsent.entry, unsent.line) = (unsent.entry + 1, 0);
+            unsent.entry = unsent.entry + 1;
+            unsent.line = 0;
         }
         Ok(None)
     }

@@ -27,7 +27,8 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
     let find = call.parameters.text("find").unwrap_or_default();
     let limit = call.parameters.limit(PAGE_MAX)?;
     let page = DatabasePage { after, find, limit, only: call.caller.rights().databases.clone() };
-    let (databases, options) = (call.handle().databases(), call.read_options()?);
+    let databases = call.handle().databases();
+    let options = call.read_options()?;
     let list = match call.parameters.level()? {
         Some(_) => databases.list(page, options).await?,
         None => databases.list_at_once(page, options).await?,
@@ -83,7 +84,9 @@ pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response,
     let deadline = call.timeout.deadline_or(EXPORT_TIMEOUT);
     let options = ReadOptions { level: Level::AtLeast(call.newest_slot()), deadline, result_bytes_max: None };
     let exported = call.handle().databases().export(db.clone(), options).await?;
-    let (size, slot, suspended) = (exported.size, exported.slot, exported.suspended_indexes.len());
+    let size = exported.size;
+    let slot = exported.slot;
+    let suspended = exported.suspended_indexes.len();
     let mut response = if call.method == Method::HEAD {
         StatusCode::OK.into_response()
     } else {

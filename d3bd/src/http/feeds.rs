@@ -124,7 +124,9 @@ impl Feeds {
             return Ok(feed.subscribe());
         }
         let _place = self.places.take(&client, 1)?;
-        let (plan, pages, takers) = (Arc::clone(plan), VecDeque::new(), AtomicU32::new(0));
+        let plan = Arc::clone(plan);
+        let pages = VecDeque::new();
+        let takers = AtomicU32::new(0);
         let (recent, receiver) = watch::channel(RecentChanges { plan, after, last: after, pages, takers });
         running.insert(key.clone(), recent.clone());
         let task = FeedTask { feeds: self.clone(), handle: handle.clone(), client, key: key.clone(), recent, _place };
@@ -158,7 +160,8 @@ impl RecentChanges {
         while let Some(oldest) = self.pages.front()
             && (bytes > KEPT_BYTES_MAX || self.pages.len() > KEPT_PAGES_MAX || oldest.read_at.elapsed() > KEPT_FOR)
         {
-            (self.after, bytes) = (oldest.last, bytes.saturating_sub(size(oldest)));
+            self.after = oldest.last;
+            bytes = bytes.saturating_sub(size(oldest));
             self.pages.pop_front();
         }
     }
@@ -177,9 +180,11 @@ struct FeedTask {
 impl FeedTask {
     /// Runs until no client follows, or a read fails. Each follower then meets the error in a read of its own.
     async fn run(self) -> Option<()> {
-        let (mut entries, mut look) = (self.handle.databases().watch(&self.key.db), tokio::time::interval(LOOK));
+        let mut entries = self.handle.databases().watch(&self.key.db);
+        let mut look = tokio::time::interval(LOOK);
         // The catalogue drops and replaces the database. Most of its entries do neither, so they wait for the next look.
-        let (catalogue, mut newest) = (self.handle.databases().watch(&DatabaseName::catalogue()), Slot::ZERO);
+        let catalogue = self.handle.databases().watch(&DatabaseName::catalogue());
+        let mut newest = Slot::ZERO;
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let (mut seen, mut followed_at) = (self.recent.borrow().last, Instant::now());
         loop {
@@ -213,8 +218,10 @@ impl FeedTask {
         let options = options(Level::AtLeast(newest));
         self.handle.wait_until_fresh(options, Some(&self.key.db)).await?;
         let (plan, after) = (Arc::clone(&self.recent.borrow().plan), self.recent.borrow().last);
-        let (began, values) = (Instant::now(), self.key.values);
-        let (memory, client) = (self.feeds.memory.clone(), self.client.clone());
+        let began = Instant::now();
+        let values = self.key.values;
+        let memory = self.feeds.memory.clone();
+        let client = self.client.clone();
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let ShapeOffset::Following(last) = page.next else { unreachable!("changes follow changes") };
             let encode = |frame| {
@@ -226,13 +233,17 @@ impl FeedTask {
                 let share = memory.take(&client, bytes.capacity().div_ceil(1 << 10) as u64)?;
                 Ok::<_, Problem>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, share)), starts })
             };
-            let (elements, events) = (encode(MessageFrame::Element)?, encode(MessageFrame::Event)?);
+            let elements = encode(MessageFrame::Element)?;
+            let events = encode(MessageFrame::Event)?;
             Ok::<_, Problem>((EncodedChanges { read_at: Instant::now(), last, elements, events }, last >= page.newest))
         };
-        let (db, offset) = (self.key.db.clone(), ShapeOffset::Following(after));
+        let db = self.key.db.clone();
+        let offset = ShapeOffset::Following(after);
         let (page, is_all) = self.handle.databases().read_shape(db, plan, offset, options, encode).await??;
 
-        let (last, has_changes, waiting) = (page.last, !page.events.starts.is_empty(), self.recent.receiver_count());
+        let last = page.last;
+        let has_changes = !page.events.starts.is_empty();
+        let waiting = self.recent.receiver_count();
         self.recent.send_if_modified(|recent| {
             recent.pages.extend(has_changes.then_some(page));
             (recent.last, *recent.takers.get_mut()) = (last, 0);
@@ -243,7 +254,8 @@ impl FeedTask {
             return Ok(last);
         }
         // Long polls that were on their way come for these changes during the pause, and make it longer.
-        let (ended, took) = (Instant::now(), began.elapsed());
+        let ended = Instant::now();
+        let took = began.elapsed();
         let waiting = if has_changes { u32::try_from(waiting).unwrap_or(u32::MAX) } else { 0 };
         let followers = || waiting.max(self.recent.borrow().takers.load(Relaxed));
         let until = || ended + (PAUSE_PER_FOLLOWER * followers()).max(took * PAUSE_PER_READ).min(PAUSE_MAX);

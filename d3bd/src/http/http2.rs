@@ -43,7 +43,8 @@ pub(super) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin + Send + '
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX.into())
         .serve_connection(TokioIo::new(stream), service);
-    let (mut connection, mut draining) = (pin!(connection), pin!(draining(client.layer.shared.drain.clone())));
+    let mut connection = pin!(connection);
+    let mut draining = pin!(draining(client.layer.shared.drain.clone()));
     let mut is_closing = false;
     loop {
         tokio::select! {
@@ -84,7 +85,8 @@ async fn answer(
             move_host_to_header(&mut request);
             // hyper drops this future if the client resets the stream. Handlers must run to their end, as with HTTP/1.1, so
             // they have a task of their own, and are only told.
-            let (reset, held) = (CancellationToken::new(), Arc::clone(&stream));
+            let reset = CancellationToken::new();
+            let held = Arc::clone(&stream);
             let link = ClientLink::resettable(client.socket, reset.clone());
             let reset = reset.drop_guard();
             let work = async move { (client.layer.answer(request, client.sender, link).await, held) };
@@ -153,7 +155,8 @@ impl OpenStream {
 impl Drop for OpenStream {
     fn drop(&mut self) {
         let mut counts = self.traffic.counts();
-        (counts.streams, counts.moved_at) = (counts.streams - 1, Instant::now());
+        counts.streams = counts.streams - 1;
+        counts.moved_at = Instant::now();
         if counts.streams == 0 {
             self.traffic.connection.end();
         }
@@ -169,7 +172,8 @@ impl AnswerPiece {
     fn new(bytes: Bytes, stream: &Arc<OpenStream>) -> AnswerPiece {
         let mut counts = stream.traffic.counts();
         if stream.pieces.fetch_add(1, Relaxed) == 0 {
-            (counts.unread, counts.moved_at) = (counts.unread + 1, Instant::now());
+            counts.unread = counts.unread + 1;
+            counts.moved_at = Instant::now();
         }
         AnswerPiece { bytes, stream: Arc::clone(stream) }
     }

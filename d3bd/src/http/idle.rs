@@ -69,7 +69,9 @@ impl Connections {
         if self.open.len() == self.open.capacity() {
             self.open.retain(|connection| connection.strong_count() > 0);
         }
-        let (opened, last_sent, evicted) = (Instant::now(), AtomicU64::new(0), Notify::new());
+        let opened = Instant::now();
+        let last_sent = AtomicU64::new(0);
+        let evicted = Notify::new();
         let connection = Arc::new(Connection { client, opened, last_sent, evicted });
         self.open.push(Arc::downgrade(&connection));
         connection

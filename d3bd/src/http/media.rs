@@ -45,7 +45,8 @@ pub(crate) async fn get(db: DatabaseName, file_id: FileId, call: &Call) -> Resul
 
 /// Answers with a file's bytes, or with the part that `Range`, `If-None-Match` and `HEAD` select.
 pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Problem> {
-    let (tag, size) = (entity_tag(&media.digest), media.info.size);
+    let tag = entity_tag(&media.digest);
+    let size = media.info.size;
     if call.header(&IF_MATCH)?.is_some_and(|tags| !range::matches(tags, &tag)) {
         return Err(Problem::new(Code::Precondition, format!("the file's entity tag is {tag}")));
     }
@@ -178,7 +179,8 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
     }
     let received = multipart::receive(call, read_post).await?;
     let (file_id, statements) = received.json;
-    let (text, digest) = (&received.text[..], &received.blob.digest.0);
+    let text = &received.text[..];
+    let digest = &received.blob.digest.0;
     let parts = [&b"media"[..], db.as_str().as_bytes(), text, received.media_type.as_bytes(), digest];
     let options = call.write_options(&db, request_digest(&parts))?;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };

@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn memory_is_taken_as_bytes_come_and_given_back() {
         let shares = Shares::new("KiB of memory", 512);
-        let (mut one, mut same) = (Memory::new(&shares, Client::Host), Memory::new(&shares, Client::Host));
+        let mut one = Memory::new(&shares, Client::Host);
+        let mut same = Memory::new(&shares, Client::Host);
         one.grow(SMALL).unwrap();
         assert_eq!(shares.taken(), 0);
         one.grow(SMALL + 1).unwrap();

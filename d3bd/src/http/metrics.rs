@@ -280,7 +280,8 @@ mod tests {
     #[test]
     fn the_manual_says_what_to_do_about_each_alert() {
         let read = |file| std::fs::read_to_string(format!("{}/../{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        let (rules, manual) = (read("packaging/alerts.yml"), read("man/d3b-recovery.7"));
+        let rules = read("packaging/alerts.yml");
+        let manual = read("man/d3b-recovery.7");
         let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
         assert!(!alerts.is_empty());
         for alert in alerts {

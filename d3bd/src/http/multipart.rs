@@ -69,7 +69,8 @@ pub(crate) async fn receive<T>(
             }
             Some("file") if file.is_none() => {
                 body::check_encoding(field.headers())?;
-                let (media_type, announced) = (media_type(field.headers())?, announced_digest(field.headers())?);
+                let media_type = media_type(field.headers())?;
+                let announced = announced_digest(field.headers())?;
                 let upload = body::upload(field.map(produced), call.handle(), call.shared.upload_max).await?;
                 file = Some((upload, media_type, announced));
             }

@@ -66,7 +66,9 @@ pub(super) const fn get(
     handler: RouteHandler,
     returns: Content,
 ) -> Route {
-    let (method, status, ignores_query) = ("GET", 200, false);
+    let method = "GET";
+    let status = 200;
+    let ignores_query = false;
     Route { method, path, need, summary, handler, parameters: &[], ignores_query, takes: &[], status, returns }
 }
 
@@ -120,7 +122,8 @@ impl Route {
         loop {
             let same =
                 route.iter().zip(path.as_bytes()).take_while(|(wanted, byte)| wanted == byte && **byte != b'{').count();
-            (route, path) = (&route[same..], &path[same..]);
+            route = &route[same..];
+            path = &path[same..];
             let length = path.bytes().take_while(|byte| route.first() == Some(&b'{') && *byte != b'/').count();
             if length == 0 {
                 return (route.is_empty() && path.is_empty()).then_some(arguments);

@@ -180,7 +180,9 @@ mod tests {
                 .map(|problem| problem.code);
             assert_eq!(found, expected, "{fields:?}");
         };
-        let (site, mode, dest) = ("sec-fetch-site", "sec-fetch-mode", "sec-fetch-dest");
+        let site = "sec-fetch-site";
+        let mode = "sec-fetch-mode";
+        let dest = "sec-fetch-dest";
         check(&[(site, "cross-site"), (mode, "no-cors"), (dest, "image")], Some(Code::Forbidden));
         check(&[(site, "same-site"), (mode, "navigate"), (dest, "iframe")], Some(Code::Forbidden));
         check(&[(site, "cross-site"), (mode, "navigate"), (dest, "document")], None);

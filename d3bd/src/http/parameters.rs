@@ -57,7 +57,8 @@ impl Parameters {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (name, value) = (decode_form(name)?, decode_form(value)?);
+            let name = decode_form(name)?;
+            let value = decode_form(value)?;
             if pairs.iter().any(|(known, _)| *known == name) {
                 return Err(bad_request(format!("the parameter {name:?} is given twice")));
             }

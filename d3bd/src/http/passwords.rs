@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn guessing_is_slow() {
-        let (mut attempts, start) = (HashMap::new(), Instant::now());
+        let mut attempts = HashMap::new();
+        let start = Instant::now();
         let address: IpAddr = [10, 0, 0, 1].into();
         let mut guess = |address: IpAddr, seconds: u64| {
             let counted = count_wrong(&mut attempts, address, start + Duration::from_secs(seconds));
@@ -179,7 +180,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_right_password_does_not_hide_wrong_ones() {
-        let (passwords, mut accounts) = (Passwords::default(), Accounts::default());
+        let passwords = Passwords::default();
+        let mut accounts = Accounts::default();
         let name = |name: &str| AccountName::new(name).unwrap();
         for account in ["ann", "eve"] {
             let password = hash("correct horse", &[7; 16]).unwrap();

@@ -70,7 +70,8 @@ pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response
     };
     let counters =
         Counters { last_insert_rowid: counter("last_insert_rowid")?, changes: counter("changes")?, total_changes: 0 };
-    let (body, upload_max) = (call.take_body(), call.shared.upload_max);
+    let body = call.take_body();
+    let upload_max = call.shared.upload_max;
     let text = if check_length(&call.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
         ScriptText::Inline(body.collect(&call.head.headers, INLINE_BYTES_MAX, &mut call.body_memory).await?.into())
     } else {

@@ -20,7 +20,8 @@ pub(crate) fn select(header: Option<&str>, size: u64) -> Selected {
         return Selected::Whole;
     };
     let Some((first, last)) = range.split_once('-') else { return Selected::Whole };
-    let (first, last) = (first.trim(), last.trim());
+    let first = first.trim();
+    let last = last.trim();
     match (number(first), number(last)) {
         (Some(offset), _) if offset >= size && (last.is_empty() || number(last).is_some()) => Selected::Unsatisfiable,
         (Some(offset), Some(last)) if last >= offset => {

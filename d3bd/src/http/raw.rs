@@ -126,7 +126,8 @@ async fn upload(call: &mut Call) -> Result<Response, Problem> {
     let (table, statement, file_id) = received.json;
     let parts = [&b"raw"[..], &received.text, received.media_type.as_bytes(), &received.blob.digest.0];
     let options = call.write_options(&table, request_digest(&parts))?;
-    let (handle, blob) = (call.handle(), received.blob);
+    let handle = call.handle();
+    let blob = received.blob;
     let answer = if table.is_catalogue() {
         let statement =
             statement.ok_or_else(|| catalogue_query("INSERT INTO tables (owner, name, fileid) VALUES (?,?,?)"))?;

@@ -43,7 +43,8 @@ impl Run {
     }
 
     async fn run_buffered(self, call: &Call) -> Result<Response, Problem> {
-        let (form, handle) = (self.form, call.handle());
+        let form = self.form;
+        let handle = call.handle();
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fit");
         let sink = BufferSink::new(form, bytes_max, call.result_memory());
         let overflow = sink.overflow();
@@ -65,14 +66,16 @@ impl Run {
         // only.
         let level = handle.wait_until_fresh(self.read.options(), Some(&self.db)).await?;
         let deadline = self.read.timeout.deadline_or(STREAM_TIMEOUT);
-        let (form, options) = (self.form, ReadOptions { level, deadline, result_bytes_max: None });
+        let form = self.form;
+        let options = ReadOptions { level, deadline, result_bytes_max: None };
         let (sink, receiver) = StreamSink::new(form, memory);
         let work: StatementWork = Box::pin(async move { self.execute(&handle, options, sink).await });
         Ok(StreamedResult { receiver, work, form })
     }
 
     async fn run_streamed(self, call: &Call) -> Result<Response, Problem> {
-        let (form, request_id) = (self.form, call.request_id.clone());
+        let form = self.form;
+        let request_id = call.request_id.clone();
         let mut result = self.begin(call.handle().clone(), call.result_memory()).await?;
         // If the statement ends before the first piece is full, the response is sent as a whole. It can then have the
         // slot in its headers, or an error status.

@@ -221,7 +221,8 @@ impl HttpServer {
         };
         let is_http2 =
             matches!(&stream, Either::Left(Either::Right(tls)) if tls.get_ref().1.alpn_protocol() == Some(b"h2"));
-        let (connection, layer) = (self.connections.add(client), Arc::clone(&self.layer));
+        let connection = self.connections.add(client);
+        let layer = Arc::clone(&self.layer);
         let stream = Impatient::new(stream, Arc::clone(&connection));
         let client = Arc::new(AcceptedClient { layer, sender, socket, connection, keep_alive: self.keep_alive });
         self.tasks.spawn(async move {
@@ -243,7 +244,8 @@ impl HttpServer {
 
 async fn serve_http1(stream: Impatient<ClientStream>, client: &AcceptedClient, is_replica: bool) {
     let AcceptedClient { layer, sender, socket, connection: state, keep_alive } = client;
-    let (drain, upgrade) = (&layer.shared.drain, &OnceLock::<Upgrade>::new());
+    let drain = &layer.shared.drain;
+    let upgrade = &OnceLock::<Upgrade>::new();
     let service = service_fn(move |request: Request<Incoming>| async move {
         state.begin();
         let link = ClientLink::new(*socket);

@@ -67,7 +67,8 @@ pub(crate) struct Layer {
 
 impl Layer {
     pub(crate) fn new(shared: Shared, pages: AllowedPages, proxies: Proxies, addressing: Addressing) -> Layer {
-        let (id, shared) = (shared.handle.replica(), Arc::new(shared));
+        let id = shared.handle.replica();
+        let shared = Arc::new(shared);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         Layer {
             shared,
@@ -85,7 +86,8 @@ impl Layer {
     pub(crate) async fn answer(&self, request: Request<Incoming>, sender: Sender, link: ClientLink) -> Response {
         static REPLICA: HeaderName = HeaderName::from_static("d3b-replica");
         static REQUEST_ID: HeaderName = HeaderName::from_static("d3b-request-id");
-        let (request_id, started) = (self.next_request_id(), Instant::now());
+        let request_id = self.next_request_id();
+        let started = Instant::now();
         let (Parts { method, uri, headers, version, .. }, body) = request.into_parts();
         let sender = sender.behind(&self.proxies, version, &headers);
         let resolved = self.addressing.resolve(&method, &uri, &headers);
@@ -129,7 +131,8 @@ impl Layer {
 
     /// Answers a request that a WebSocket has made of a message. The page was checked at its handshake.
     pub(crate) async fn answer_socket(&self, request: Request<Bytes>, sender: Sender, socket: RawFd) -> Response {
-        let (request_id, started) = (self.next_request_id(), Instant::now());
+        let request_id = self.next_request_id();
+        let started = Instant::now();
         let (Parts { method, uri, headers, .. }, body) = request.into_parts();
         let found = routes::find(&method, uri.path());
         let index = found.as_ref().ok().copied();
@@ -179,7 +182,8 @@ impl Layer {
         };
         let head = Arc::new(Head { method, uri, headers, request_id, default_database, json: OnceLock::new() });
         let index = found.as_ref().ok().copied();
-        let (is_libsql, body) = (index.is_some_and(|index| ROUTES[index].is_hrana()), patient(body, version, index));
+        let is_libsql = index.is_some_and(|index| ROUTES[index].is_hrana());
+        let body = patient(body, version, index);
         let response = self.carry_out(&head, (sender, false), found, (body, link)).await;
         write_out(response, &head, is_libsql)
     }

@@ -41,8 +41,10 @@ enum BeginMode {
 pub(crate) async fn begin(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
     let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = call.read_json().await?;
     let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
-    let (client, may_write) = (call.caller.client(), call.caller.author_for(&db).is_ok());
-    let (immediate, deadline) = (mode == BeginMode::Immediate, call.timeout.deadline());
+    let client = call.caller.client();
+    let may_write = call.caller.author_for(&db).is_ok();
+    let immediate = mode == BeginMode::Immediate;
+    let deadline = call.timeout.deadline();
     let foreign_keys = foreign_keys.unwrap_or(true);
     let options = BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline };
     let id = call.handle().transactions().begin(db.clone(), options).await?;

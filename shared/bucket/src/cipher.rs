@@ -39,7 +39,8 @@ impl Cipher {
 
     /// A name for a content. Without the key, it tells nothing about that content.
     pub fn name(&self, content: &Digest) -> Digest {
-        let (purpose, mut name) = ([b"name".as_slice(), &content.0], [0; 32]);
+        let purpose = [b"name".as_slice(), &content.0];
+        let mut name = [0; 32];
         self.0.expand(&purpose, hkdf::HKDF_SHA256).and_then(|it| it.fill(&mut name)).expect("HKDF makes 32 bytes");
         Digest(name)
     }
@@ -105,7 +106,8 @@ mod tests {
 
     #[test]
     fn only_the_key_and_the_name_open_an_unchanged_object() {
-        let (key, other) = (Cipher::new(&[1; 32]), Cipher::new(&[2; 32]));
+        let key = Cipher::new(&[1; 32]);
+        let other = Cipher::new(&[2; 32]);
         let sealed = || seal(Some(&key), "a", b"secret".to_vec()).unwrap();
         assert_ne!(sealed()[..6], sealed()[..6]);
         assert_eq!(open(Some(&key), "a", sealed()).unwrap(), b"secret");

@@ -83,11 +83,13 @@ impl Keeper {
 
     /// Makes one round. The shipper has come up to `shipped`.
     pub fn round(&mut self, repository: &Repository, source: &dyn DatabaseSource, shipped: u64) -> Result<(), Problem> {
-        let (now_ms, snapshots) = (source.now_ms(), repository.snapshots()?);
+        let now_ms = source.now_ms();
+        let snapshots = repository.snapshots()?;
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let oldest = snapshots.first().map_or(shipped, |oldest| oldest.from);
         let after = from.min(self.settled.max(oldest).max(last_unavailable(source)));
-        let (segments, files) = (repository.segments(after, u64::MAX)?, repository.files()?);
+        let segments = repository.segments(after, u64::MAX)?;
+        let files = repository.files()?;
         let done = self.complete(repository, source, (&snapshots, &segments, &files), (after, shipped), now_ms);
         // After a fork, the objects may be those of the other cluster.
         if done.as_ref().is_err_and(|problem| problem.code == Code::Precondition) {
@@ -170,7 +172,8 @@ impl Keeper {
         (after, upto): (u64, u64),
     ) -> Result<u64, Problem> {
         // Settled entries may lack files that the base does not need. Another snapshot may need them.
-        let (checked, mut broken) = (self.base.map_or(0, |_| self.settled), 0);
+        let checked = self.base.map_or(0, |_| self.settled);
+        let mut broken = 0;
         for segment in segments.iter().filter(|segment| segment.last > checked) {
             check_history(log, segment.last, segment.mark).inspect_err(|_| self.base = None)?;
             if !segment.has_files {
@@ -202,7 +205,8 @@ impl Keeper {
                 let run = runs.iter().copied().rfind(|run| *run <= next).unwrap_or(next);
                 let last = runs.iter().find(|run| **run > next).map_or(last, |later| last.min(later - 1));
                 let (end, lost) = put_segment(repository, log, run, (next, last))?;
-                (next, broken) = (end + 1, broken.max(lost));
+                next = end + 1;
+                broken = broken.max(lost);
             }
         }
         Ok(broken)
@@ -243,7 +247,8 @@ impl Keeper {
 
     /// Deletes what has expired at least a grace period ago, and what no restore reads.
     fn delete(&self, repository: &Repository, now_ms: u64) -> Result<(), Problem> {
-        let (announced, grace_ms) = (repository.list::<2>("expired")?, DAY_MS.min(self.keep_ms));
+        let announced = repository.list::<2>("expired")?;
+        let grace_ms = DAY_MS.min(self.keep_ms);
         let Some(due) = announced.iter().rfind(|it| it.numbers[1].saturating_add(grace_ms) <= now_ms) else {
             return Ok(());
         };
@@ -258,7 +263,8 @@ impl Keeper {
         if old.is_empty() {
             return Ok(());
         }
-        let (kept, mut used) = (repository.snapshots_from(limit)?, HashSet::new());
+        let kept = repository.snapshots_from(limit)?;
+        let mut used = HashSet::new();
         if kept.is_empty() {
             return Ok(());
         }
@@ -304,7 +310,8 @@ fn take_snapshot(
 ) -> Result<Header, Problem> {
     let whole = previous.iter().flat_map(|list| &list.files).filter(|file| repository.parts(index, file).is_ok());
     let tags = whole.map(|file| (file.blob.digest, file.tag)).collect();
-    let (after, tag) = (newest.map_or(0, |newest| newest.from), source.range().1 + 1);
+    let after = newest.map_or(0, |newest| newest.from);
+    let tag = source.range().1 + 1;
     let mut upload = SnapshotUpload { previous, repository, log: source, index, after, tag, tags, files: Vec::new() };
     let list = SnapshotList { header: source.snapshot(&mut upload)?, files: upload.files };
     let Header { from, slot, time_ms, .. } = list.header;

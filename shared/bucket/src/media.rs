@@ -87,7 +87,8 @@ impl MediaFolder {
 
     /// All copies with an id, the oldest first.
     pub fn copies(&self, id: &Digest) -> Result<Vec<MediaCopy>, Problem> {
-        let (folder, mut copies) = (format!("{}/{id}", self.name), std::collections::BTreeMap::new());
+        let folder = format!("{}/{id}", self.name);
+        let mut copies = std::collections::BTreeMap::new();
         for (name, size) in self.store.list(&folder)?.objects {
             let (name, tombstone) = name.split_once(TOMBSTONE).map_or((&*name, None), |(of, at)| (of, Some(at)));
             let Some(Ok(time_ms)) = name.split_once('-').map(|(time, _)| time.parse()) else { continue };
@@ -156,7 +157,8 @@ impl MediaFolder {
     /// Begins to read a range of a file from a copy, and has its first bytes.
     pub fn open(&self, key: &str, blob: BlobReference, left: std::ops::Range<u64>) -> Result<MediaReader, Problem> {
         let hasher = (left == (0..blob.size)).then(Hasher::new);
-        let (folder, key) = (self.clone(), key.to_owned());
+        let folder = self.clone();
+        let key = key.to_owned();
         let mut reader = MediaReader { folder, key, blob, left, hasher, ready: Bytes::new() };
         reader.ready = reader.next_bytes()?;
         Ok(reader)

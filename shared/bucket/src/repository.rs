@@ -294,7 +294,8 @@ impl Repository {
         while hasher.length() < file.blob.size {
             let mut parts = Vec::new();
             while parts.len() < self.threads && hasher.length() < file.blob.size {
-                let (number, left) = (hasher.length() / PART_BYTES, file.blob.size - hasher.length());
+                let number = hasher.length() / PART_BYTES;
+                let left = file.blob.size - hasher.length();
                 let mut part = vec![0; left.min(PART_BYTES) as usize];
                 from.read_exact(&mut part).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
                 hasher.update(&part);

@@ -70,7 +70,8 @@ impl Inventory {
 
     /// From when to when the names promise a restore, the oldest first.
     pub fn spans(&self) -> Vec<BackupSpan> {
-        let (gaps, mut spans) = (gaps(&self.segments, 0, u64::MAX), Vec::<BackupSpan>::new());
+        let gaps = gaps(&self.segments, 0, u64::MAX);
+        let mut spans = Vec::<BackupSpan>::new();
         for snapshot in &self.snapshots {
             let gap = gaps.iter().find(|(_, last)| *last > snapshot.from);
             let last_slot = gap.map_or(snapshot.from, |(first, _)| snapshot.from.max(first - 1));
@@ -147,7 +148,8 @@ impl Inventory {
         if repository.horizon()? > name.from {
             return Err(Problem::new(Code::NotFound, "that moment has expired just now"));
         }
-        let (mut snapshot, index) = (self.read_snapshot(name)?, repository.files()?);
+        let mut snapshot = self.read_snapshot(name)?;
+        let index = repository.files()?;
         snapshot.files.retain(|file| is_needed(file, db));
         snapshot
             .header
@@ -183,7 +185,8 @@ impl Inventory {
         let repository = &self.repository;
         let newest = self.plan(RestorePoint::End, None, now_ms)?;
         let first = newest.snapshot.header.from;
-        let (mut seen, mut entries) = (HashSet::new(), 0);
+        let mut seen = HashSet::new();
+        let mut entries = 0;
         let mut damaged = None;
         let mut check = |plan: &RestorePlan| {
             let copies = &plan.snapshot.header.databases;
@@ -267,7 +270,8 @@ impl RestorePlan {
         &self,
         mut visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
     ) -> Result<Vec<BackupFile>, E> {
-        let (repository, from) = (&self.reader.repository, self.snapshot.header.from);
+        let repository = &self.reader.repository;
+        let from = self.snapshot.header.from;
         // All segments must agree wherever one begins or ends, and at the wanted slot.
         let mut marks = BTreeMap::from([(self.slot, None), (self.snapshot.header.slot, Some(self.mark))]);
         let agree = |known: &mut Option<u64>, slot, mark| {
@@ -281,7 +285,8 @@ impl RestorePlan {
         for (slot, mark) in ends.filter(|(slot, _)| *slot <= self.slot) {
             agree(marks.entry(slot).or_default(), slot, mark)?;
         }
-        let (mut next, mut files) = (from + 1, self.snapshot.files.clone());
+        let mut next = from + 1;
+        let mut files = self.snapshot.files.clone();
         for names in self.segments.chunks(2 * repository.threads) {
             for (name, segment) in names.iter().zip(repository.each(names, |name| repository.read_segment(name))?) {
                 for (slot, entry) in (name.first..=self.slot).zip(segment.entries) {

@@ -62,7 +62,9 @@ impl Shipper {
         let gone = last_unavailable(log);
         if self.shipped < gone {
             tracing::error!(from = self.shipped + 1, to = gone, "these slots have left the log before their upload");
-            (self.shipped, self.skipped, self.retry) = (gone, gone, None);
+            self.shipped = gone;
+            self.skipped = gone;
+            self.retry = None;
         }
         if self.shipped >= upto {
             return Ok(());
@@ -76,7 +78,9 @@ impl Shipper {
         }
         let slots = (self.shipped + 1, *self.retry.get_or_insert(upto));
         let (last, lost) = put_segment(repository, log, self.run.0, slots)?;
-        (self.shipped, self.skipped, self.retry) = (last, self.skipped.max(lost), None);
+        self.shipped = last;
+        self.skipped = self.skipped.max(lost);
+        self.retry = None;
         self.run.1 += 1;
         Ok(())
     }

@@ -132,7 +132,8 @@ mod tests {
     use super::*;
 
     fn entry(slot: u64, db: &str, key: Option<&str>, statements: &[(&str, u64)]) -> LogEntryInfo {
-        let (db, key) = (Some(db.to_owned()), key.map(str::to_owned));
+        let db = Some(db.to_owned());
+        let key = key.map(str::to_owned);
         let mut entry = LogEntryInfo { slot, db, key, ..LogEntryInfo::default() };
         statements.iter().for_each(|(sql, count)| entry.count(sql, *count));
         entry

@@ -238,7 +238,8 @@ impl ArchiveReader<'_> {
     }
 
     fn read_header<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<Header, ArchiveError> {
-        let (name, length) = (name_of(&entry)?, entry.size());
+        let name = name_of(&entry)?;
+        let length = entry.size();
         if name != HEADER || length > HEADER_BYTES_MAX {
             return Err(ArchiveError::Foreign(format!("it begins with {name}")));
         }
@@ -269,7 +270,8 @@ impl ArchiveReader<'_> {
             Part::Database(ArchivedDatabase { file, .. }) | Part::Blob(file) => Some(file),
             Part::Log { .. } => None,
         };
-        let (found, length) = (name_of(&entry)?, entry.size());
+        let found = name_of(&entry)?;
+        let length = entry.size();
         if found != name {
             return Err(ArchiveError::Damaged(format!("it has {found} instead of {name}")));
         }
@@ -300,7 +302,8 @@ impl ArchiveReader<'_> {
     }
 
     fn read_end<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<(), ArchiveError> {
-        let (name, length) = (name_of(&entry)?, entry.size());
+        let name = name_of(&entry)?;
+        let length = entry.size();
         if name != END || length > END_BYTES_MAX {
             return Err(ArchiveError::Damaged(format!("it has {name} instead of its end")));
         }

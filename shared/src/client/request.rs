@@ -132,7 +132,8 @@ impl Request {
     /// Sets how long to wait for an answer, over all attempts. With `send`, each attempt sends its share of that time as the
     /// parameter `timeout`, and the replica answers when it is over.
     pub fn waiting(mut self, wait: Duration, send: bool) -> Request {
-        (self.wait, self.sends_timeout) = (wait, send);
+        self.wait = wait;
+        self.sends_timeout = send;
         self
     }
 
@@ -307,7 +308,8 @@ impl Read for BodyReader<'_> {
         while let Some(piece) = self.body.pieces.get(self.piece) {
             let left = piece.length() - self.offset;
             if left == 0 {
-                (self.piece, self.offset) = (self.piece + 1, 0);
+                self.piece = self.piece + 1;
+                self.offset = 0;
                 continue;
             }
             let length = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));

@@ -49,7 +49,8 @@ impl TestServer {
         let endpoint = listener.local_addr().unwrap().to_string().parse().unwrap();
         let (sender, seen) = channel();
         let open = Arc::new(Mutex::new(Vec::new()));
-        let (acts, kept) = (acts.to_vec(), Arc::clone(&open));
+        let acts = acts.to_vec();
+        let kept = Arc::clone(&open);
         std::thread::spawn(move || {
             for number in 0.. {
                 let Ok((stream, _)) = listener.accept() else { return };
@@ -155,7 +156,8 @@ fn after_a_dead_endpoint_the_next_one_is_tried() {
 
 #[test]
 fn the_client_gives_up_at_once_when_all_endpoints_are_dead() {
-    let (first, second) = (dead_endpoint(), dead_endpoint());
+    let first = dead_endpoint();
+    let second = dead_endpoint();
     let began = Instant::now();
     let error = client(&[&first, &second]).send(&write(60_000)).unwrap_err();
     let ClientError::Unreachable(failures) = &error else { panic!("{error}") };
@@ -169,7 +171,8 @@ fn the_client_gives_up_at_once_when_all_endpoints_are_dead() {
 fn a_long_read_goes_to_another_replica_only_if_the_first_one_has_stopped() {
     let ready = || Act::Answer(200, String::new());
     let send = |acts: &[Act]| {
-        let (first, second) = (TestServer::start(acts), TestServer::answering(200, "done"));
+        let first = TestServer::start(acts);
+        let second = TestServer::answering(200, "done");
         let result = client(&[&first.endpoint, &second.endpoint]).send(&read(1_000).reading("readyz"));
         (result.map(|_| ()), second.seen().len())
     };
@@ -183,9 +186,11 @@ fn a_long_read_goes_to_another_replica_only_if_the_first_one_has_stopped() {
 
 #[test]
 fn a_write_whose_answer_is_lost_is_sent_again_with_its_key() {
-    let (first, second) = (TestServer::start(&[Act::Close]), TestServer::answering(200, "done"));
+    let first = TestServer::start(&[Act::Close]);
+    let second = TestServer::answering(200, "done");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&write(5_000))), "done");
-    let (first, second) = (first.seen(), second.seen());
+    let first = first.seen();
+    let second = second.seen();
     assert_eq!((first.len(), second.len()), (1, 1));
     assert_eq!(first[0].header("idempotency-key"), Some("key-1"));
     assert_eq!(second[0].header("idempotency-key"), Some("key-1"));
@@ -196,7 +201,8 @@ fn a_write_whose_answer_is_lost_is_sent_again_with_its_key() {
 fn stopping_a_client_ends_its_requests() {
     let server = TestServer::start(&[Act::Hang, Act::Answer(200, "[]".to_owned())]);
     let client = client(&[&server.endpoint]);
-    let (waiting, request) = (client.clone(), read(3_600_000));
+    let waiting = client.clone();
+    let request = read(3_600_000);
     let thread = std::thread::spawn(move || waiting.send(&request));
     server.seen.recv().unwrap();
     client.stop();
@@ -219,7 +225,8 @@ fn the_outcome_of_a_write_without_an_answer_is_unknown() {
 
 #[test]
 fn an_unknown_outcome_stays_unknown_when_other_replicas_cannot_serve() {
-    let (first, second) = (TestServer::start(&[Act::Close]), TestServer::start(&[problem(Code::NoQuorum)]));
+    let first = TestServer::start(&[Act::Close]);
+    let second = TestServer::start(&[problem(Code::NoQuorum)]);
     let error = client(&[&first.endpoint, &second.endpoint]).send(&write(300)).unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
     let unknown = TestServer::start(&[problem(Code::OutcomeUnknown)]);
@@ -237,7 +244,8 @@ fn the_outcome_of_a_write_that_every_replica_refused_is_known() {
 #[test]
 fn refused_requests_are_sent_to_other_replicas_and_again() {
     for code in [Code::NoQuorum, Code::NotReady, Code::Overloaded, Code::Quarantined, Code::DiskFull] {
-        let (first, second) = (TestServer::start(&[problem(code)]), TestServer::answering(200, "done"));
+        let first = TestServer::start(&[problem(code)]);
+        let second = TestServer::answering(200, "done");
         assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&write(5_000))), "done", "{code}");
     }
     let server =
@@ -255,7 +263,8 @@ fn a_quarantined_replica_is_tried_once() {
 
 #[test]
 fn an_error_of_the_request_is_final() {
-    let (first, second) = (TestServer::start(&[problem(Code::Constraint)]), TestServer::answering(200, "done"));
+    let first = TestServer::start(&[problem(Code::Constraint)]);
+    let second = TestServer::answering(200, "done");
     let error = client(&[&first.endpoint, &second.endpoint]).send(&write(5_000)).unwrap_err();
     let ClientError::Problem { endpoint, problem } = &error else { panic!("{error}") };
     assert_eq!((endpoint, problem.code), (&first.endpoint, Code::Constraint));
@@ -265,7 +274,8 @@ fn an_error_of_the_request_is_final() {
 
 #[test]
 fn a_replica_that_hangs_uses_only_its_share_of_the_time() {
-    let (first, second) = (TestServer::start(&[Act::Hang]), TestServer::answering(200, "done"));
+    let first = TestServer::start(&[Act::Hang]);
+    let second = TestServer::answering(200, "done");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&read(1_000))), "done");
     let error = client(&[&first.endpoint]).send(&read(200)).unwrap_err();
     assert!(matches!(error, ClientError::Timeout(_)), "{error}");
@@ -274,7 +284,8 @@ fn a_replica_that_hangs_uses_only_its_share_of_the_time() {
 
 #[test]
 fn a_replica_that_fails_the_probe_does_not_get_the_request() {
-    let (first, second) = (TestServer::start(&[problem(Code::NoQuorum)]), TestServer::answering(200, "done"));
+    let first = TestServer::start(&[problem(Code::NoQuorum)]);
+    let second = TestServer::answering(200, "done");
     let request = write(5_000).probing("readyz");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&request)), "done");
     let lines = |server: &TestServer| server.seen().into_iter().map(|seen| seen.line).collect::<Vec<_>>();
@@ -286,14 +297,16 @@ fn a_replica_that_fails_the_probe_does_not_get_the_request() {
 
 #[test]
 fn after_a_failed_probe_the_write_was_not_sent() {
-    let (first, second) = (TestServer::start(&[Act::Close]), dead_endpoint());
+    let first = TestServer::start(&[Act::Close]);
+    let second = dead_endpoint();
     let error = client(&[&first.endpoint, &second]).send(&write(300).probing("readyz").once()).unwrap_err();
     assert!(matches!(error, ClientError::Unreachable(_)), "{error}");
 }
 
 #[test]
 fn the_client_tries_again_after_a_small_answer_that_broke_off() {
-    let (first, second) = (TestServer::start(&[Act::Cut(100, "do".into())]), TestServer::answering(200, "done"));
+    let first = TestServer::start(&[Act::Cut(100, "do".into())]);
+    let second = TestServer::answering(200, "done");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&write(5_000))), "done");
 }
 
@@ -311,7 +324,8 @@ fn each_attempt_sends_the_whole_file() {
     std::fs::write(&path, &content).unwrap();
     let file = std::fs::File::open(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
-    let (first, second) = (TestServer::start(&[Act::Close]), TestServer::answering(200, "done"));
+    let first = TestServer::start(&[Act::Close]);
+    let second = TestServer::answering(200, "done");
     let sent = Arc::new(Mutex::new(0));
     let progress = Arc::clone(&sent);
     let data = Body::bytes("<").then(Body::file(file, content.len() as u64)).then(Body::bytes(">"));
@@ -361,7 +375,8 @@ fn after_a_failed_head_a_get_fetches_the_problem() {
 
 #[test]
 fn answers_of_other_servers_are_recognised() {
-    let (first, second) = (TestServer::answering(404, "<html>"), TestServer::answering(200, "done"));
+    let first = TestServer::answering(404, "<html>");
+    let second = TestServer::answering(200, "done");
     let error = client(&[&first.endpoint, &second.endpoint]).send(&read(5_000)).unwrap_err();
     assert!(matches!(&error, ClientError::Foreign { status: 404, .. }), "{error}");
     // This may be a proxy whose replica is down, so the next endpoint is tried.

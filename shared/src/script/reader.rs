@@ -51,7 +51,8 @@ impl<R: BufRead> ScriptReader<R> {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 bytes => bytes?,
             };
-            let (length, end) = (bytes.len(), bytes.iter().position(|byte| self.partial.push(*byte)));
+            let length = bytes.len();
+            let end = bytes.iter().position(|byte| self.partial.push(*byte));
             self.input.consume(end.map_or(length, |end| end + 1));
             let line = self.partial.first_line;
             let malformed = |problem| ScriptError::Malformed { line, problem };
@@ -140,7 +141,8 @@ impl PartialStatement {
             (Within::Command, _, b'\n') => return true,
             (Within::Quotes(end), ..) if byte == end => self.within = Within::Code,
             (Within::LineComment, _, b'\n') | (Within::BlockComment, b'*', b'/') => {
-                (self.within, self.previous) = (Within::Code, 0);
+                self.within = Within::Code;
+                self.previous = 0;
             }
             _ => {}
         }

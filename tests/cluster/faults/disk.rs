@@ -367,7 +367,8 @@ fn a_log_record_with_a_flipped_bit_is_never_sent() {
         let entry: Vec<u8> = connection
             .query_row("SELECT entry FROM records WHERE slot = ?", [slot], |row| row.get(0))
             .expect("the record");
-        let (at, bit) = (random.below(entry.len() as u64) as usize, random.below(8));
+        let at = random.below(entry.len() as u64) as usize;
+        let bit = random.below(8);
         println!("replica {damaged}, slot {slot}: bit {bit} of byte {at} of {} is flipped", entry.len());
         let mut wrong = entry;
         wrong[at] ^= 1 << bit;
@@ -413,7 +414,8 @@ fn flipped_bits_in_the_files_of_a_log_are_noticed_or_harmless() {
             // The database file, its write-ahead log, or its checksums.
             let (file, bytes) = random.pick(&saved);
             for _ in 0..4 {
-                let (at, bit) = (random.below(written(bytes)), random.below(8) as u8);
+                let at = random.below(written(bytes));
+                let bit = random.below(8) as u8;
                 println!("replica {victim}: bit {bit} of byte {at} of {} in {}", written(bytes), file.display());
                 flip(file, at, bit);
             }
@@ -531,13 +533,15 @@ fn a_blob_with_a_flipped_bit_is_never_served() {
         let cluster = Cluster::start();
         cluster.create("shop");
         let noise = Noise::new(random.word(), 1_000_000);
-        let (digest, bytes) = (noise.clone().digest(), noise.bytes());
+        let digest = noise.clone().digest();
+        let bytes = noise.bytes();
         cluster.replica(1).put("/v1/db/shop/media/film.mp4", &bytes).expect(201);
         for id in cluster.ids() {
             cluster.replica(id).wait_for_blob(&digest);
         }
         let damaged = *random.pick(&cluster.ids());
-        let (at, bit) = (random.below(1_000_000), random.below(8) as u8);
+        let at = random.below(1_000_000);
+        let bit = random.below(8) as u8;
         println!("replica {damaged}: bit {bit} of byte {at} is flipped");
         flip(&cluster.replica(damaged).blob(&digest), at, bit);
         for id in cluster.ids() {

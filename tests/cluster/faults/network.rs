@@ -54,7 +54,8 @@ fn links_that_are_cut_one_way_do_not_stop_a_connected_majority() {
             recorder.wait_for_more(50);
             let leader = cluster.leader();
             let others = cluster.others(leader);
-            let (one, two) = (others[0], others[1]);
+            let one = others[0];
+            let two = others[1];
             match round {
                 0 => others.iter().for_each(|id| network.set(leader, *id, CUT)),
                 1 => others.iter().for_each(|id| network.set(*id, leader, CUT)),

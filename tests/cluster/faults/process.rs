@@ -188,7 +188,8 @@ fn a_replica_with_the_data_of_another_cluster_takes_no_part_and_keeps_it() {
     // The two replicas 3 exchange their data directories.
     one.replica_mut(3).kill();
     other.kill_all();
-    let (mine, foreign) = (one.replica(3).data_dir.clone(), other.replica(3).data_dir.clone());
+    let mine = one.replica(3).data_dir.clone();
+    let foreign = other.replica(3).data_dir.clone();
     let aside = mine.with_extension("aside");
     let exchange = || {
         std::fs::rename(&mine, &aside).expect("a directory of this test");

@@ -157,11 +157,14 @@ impl CoreCluster {
 
     /// Starts a process whose state machine has applied every slot up to `applied`.
     pub fn start(&mut self, settings: CoreSettings, applied: Slot) -> Checked<&mut Replica<MemoryLog>> {
-        let (id, now) = (settings.id, self.now(settings.id));
+        let id = settings.id;
+        let now = self.now(settings.id);
         let node = self.node_mut(id);
         demand(!node.runs(), || format!("{id} is running"))?;
         let configuration = node.log().configuration().ok_or_else(|| format!("{id} has no configuration"))?;
-        (node.applied, node.to_apply, node.is_silenced) = (applied, applied, false);
+        node.applied = applied;
+        node.to_apply = applied;
+        node.is_silenced = false;
         let log = std::mem::take(&mut node.closed_log);
         Ok(node.core.insert(start(settings, log, &configuration, applied, now)))
     }
@@ -179,7 +182,8 @@ impl CoreCluster {
         self.crash(id);
         self.oracle.wiped(id);
         let node = self.node_mut(id);
-        (node.closed_log, node.applied) = (MemoryLog::default(), Slot::ZERO);
+        node.closed_log = MemoryLog::default();
+        node.applied = Slot::ZERO;
         if let Some(configuration) = configuration {
             node.closed_log.form(configuration);
         }
@@ -189,7 +193,8 @@ impl CoreCluster {
     pub fn wipe(&mut self, id: ReplicaId) {
         self.erase(id, self.node(id).log().configuration());
         let node = self.node_mut(id);
-        (node.disk, node.campaigned) = (DiskId([0xee; 16]), Ballot::ZERO);
+        node.disk = DiskId([0xee; 16]);
+        node.campaigned = Ballot::ZERO;
     }
 
     // Inputs.
@@ -200,7 +205,8 @@ impl CoreCluster {
         {
             self.reads.insert((id, read), self.visible);
         }
-        let (now, checks_ballots) = (self.now(id), self.checks_messages);
+        let now = self.now(id);
+        let checks_ballots = self.checks_messages;
         let node = self.node_mut(id);
         let candidacy = node.ballot_as(Role::Candidate);
         let Some(core) = &mut node.core else { return Ok(()) };
@@ -240,7 +246,9 @@ impl CoreCluster {
         let Some(core) = &mut node.core else { return Ok(CoreOutput::default()) };
         let Ready { persist, send_now, send_after_persist, apply, reads, replies } =
             core.ready().map_err(|error| error.message)?;
-        let (writes, applies, epoch) = (persist.is_some(), apply.is_some(), core.configuration().epoch);
+        let writes = persist.is_some();
+        let applies = apply.is_some();
+        let epoch = core.configuration().epoch;
         demand(writes || send_after_persist.is_empty(), || format!("messages of {id} wait for no batch"))?;
         if let Some(batch) = persist {
             demand(node.writing.is_none(), || format!("{id} writes two batches at once"))?;
@@ -326,7 +334,8 @@ impl CoreCluster {
             return Ok(());
         }
         for envelope in messages {
-            let (from, node) = (envelope.from, self.node(envelope.from));
+            let from = envelope.from;
+            let node = self.node(envelope.from);
             self.oracle.sends(envelope, node.log(), node.applied)?;
             if let Message::Promise { commit, .. }
             | Message::Accept { commit, .. }

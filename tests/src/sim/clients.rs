@@ -156,7 +156,9 @@ impl ClientHistory {
             self.committed += u32::from(took_effect);
             self.conflicts += u32::from(observed == Some(Observed::Done(false)));
             let returned = if took_effect { now } else { u64::MAX };
-            let (read, written, called) = (read.clone(), written.clone(), request.called);
+            let read = read.clone();
+            let written = written.clone();
+            let called = request.called;
             self.transfers.push((Some(request.token), ObservedTransaction { read, written, called, returned }));
             return;
         }

@@ -227,7 +227,9 @@ impl Machine for Real {
     }
 
     fn rot(&mut self, registers: u64, random: &mut Random) -> Result<bool, String> {
-        let (value, row, seen) = (random.between(1 << 40, 1 << 50), random.below(registers), random.percent(70));
+        let value = random.between(1 << 40, 1 << 50);
+        let row = random.below(registers);
+        let seen = random.percent(70);
         let ids = self.readers().ids().map_err(|rejection| rejection.detail)?;
         let mut rotten = false;
         for id in ids.into_iter().filter(|id| *id != DatabaseId::catalogue()) {

@@ -161,7 +161,8 @@ impl<M: Machine> World<'_, M> {
             Fault::FullDisk => {
                 let log_waits = self.random.percent(50);
                 let node = self.node(victim);
-                (node.full, node.log_waits) = (true, log_waits);
+                node.full = true;
+                node.log_waits = log_waits;
                 self.tell_room(victim)?;
                 self.after(duration, Happening::Mend { at: victim });
             }
@@ -173,7 +174,9 @@ impl<M: Machine> World<'_, M> {
                 let node = self.node(victim);
                 node.disk = Disk::blank(disk_id(victim, 1));
                 node.image = M::blank();
-                (node.offered, node.staged, node.install) = (None, None, None);
+                node.offered = None;
+                node.staged = None;
+                node.install = None;
                 node.wiped = true;
                 self.oracle.core.wiped(victim);
                 self.after(duration, Happening::Start { at: victim });
@@ -185,8 +188,11 @@ impl<M: Machine> World<'_, M> {
                 self.crash(victim, true)?;
                 let node = self.node(victim);
                 let Some((disk, image)) = node.copy.take() else { return Ok(false) };
-                (node.disk, node.image) = (disk, image);
-                (node.offered, node.staged, node.install) = (None, None, None);
+                node.disk = disk;
+                node.image = image;
+                node.offered = None;
+                node.staged = None;
+                node.install = None;
                 node.outdated = true;
                 self.oracle.core.wiped(victim);
                 self.after(duration, Happening::Start { at: victim });

@@ -164,9 +164,11 @@ impl<M: Machine> World<'_, M> {
         let end = self.time + ASKED_US;
         self.run_until(end, |world| !world.operator.waits(world.time))?;
         let rests = self.progress(|world| world.is_at_rest() && world.ignorant().is_empty())?;
-        let (last, well) = (self.oracle.core.last_configuration(), self.well());
+        let last = self.oracle.core.last_configuration();
+        let well = self.well();
         let serving = well.into_iter().filter(|id| last.votes(*id) || last.is_reader(*id));
-        let (members, serving) = (&last.members, serving.collect());
+        let members = &last.members;
+        let serving = serving.collect();
         demand!(
             rests,
             "a healed majority of {members:?} ({:?}) does not end what it has begun, or {:?} does not learn of it: {}",

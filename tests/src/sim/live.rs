@@ -32,7 +32,8 @@ impl SimCopy {
     /// # Errors
     /// A change does not fit the copy, or the copy differs from the table at the same slot.
     pub fn step(&mut self, readers: &Readers, mut table: Vec<String>) -> Result<(), String> {
-        let (db, token) = (workload::name(DATABASE), CancelToken::until(Instant::now() + Duration::from_secs(60)));
+        let db = workload::name(DATABASE);
+        let token = CancelToken::until(Instant::now() + Duration::from_secs(60));
         let offset = self.offset.clone().unwrap_or(ShapeOffset::Start);
         if let ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) = offset
             && readers.progress().committed(&db) < slot

@@ -283,7 +283,8 @@ impl BankBranch for StandInBranch {
         StepStamp { time_ms, seed }: StepStamp,
     ) -> Result<StatementResult, Rejection> {
         let result = self.state.run(&statement, &mut Vec::new());
-        let (reads, answer) = (statement.sql.starts_with("SELECT"), digest(&result));
+        let reads = statement.sql.starts_with("SELECT");
+        let answer = digest(&result);
         self.transaction.steps.push(TransactionStep { statement, time_ms, seed, reads, shown: Shown::ALL, answer });
         result
     }
@@ -345,7 +346,8 @@ impl StandInData {
             }
             CHANGE => {
                 undo.push(Undo::Account(account, self.accounts[account]));
-                let (amount, version) = (integer(1).unsigned_abs(), integer(2).unsigned_abs());
+                let amount = integer(1).unsigned_abs();
+                let version = integer(2).unsigned_abs();
                 self.accounts[account] = BankAccount { amount, version };
                 1
             }
@@ -617,7 +619,8 @@ impl Machine for StandIn {
     fn rot(&mut self, registers: u64, random: &mut Random) -> Result<bool, String> {
         let value = i64::try_from(random.between(1 << 40, 1 << 50)).map_err(|error| error.to_string())?;
         let row = i64::try_from(random.below(registers)).map_err(|error| error.to_string())?;
-        let (seen, chain) = (random.percent(70), random.percent(50));
+        let seen = random.percent(70);
+        let chain = random.percent(50);
         for state in [&mut self.state, &mut self.synced] {
             let state = Rc::make_mut(state);
             // No client writes to this row, so nothing corrects it later.

@@ -224,7 +224,8 @@ impl<M: Machine> World<'_, M> {
     /// Whether the changes that the last configuration has begun are finished, as far as the healthy members can finish
     /// them.
     pub(super) fn is_at_rest(&self) -> bool {
-        let (last, well) = (self.oracle.core.last_configuration(), self.well());
+        let last = self.oracle.core.last_configuration();
+        let well = self.well();
         let member = |id: &ReplicaId| last.members.get(id);
         let unfinished = |id: &ReplicaId| {
             let replaces = |it: &Member| it.replaces.is_some_and(|replaced| member(&replaced).is_some());

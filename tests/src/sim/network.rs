@@ -106,7 +106,9 @@ impl SimNetwork {
     /// Repairs every link, and loses, duplicates or delays no more messages.
     pub fn become_fair(&mut self) {
         self.heal();
-        (self.loss_per_mille, self.doubled_per_mille, self.late_per_mille) = (0, 0, 0);
+        self.loss_per_mille = 0;
+        self.doubled_per_mille = 0;
+        self.late_per_mille = 0;
     }
 
     /// Cuts a replica off until the end of the run.

@@ -26,9 +26,12 @@ impl<M: Machine> World<'_, M> {
     pub(super) fn start(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let seed = self.random.word();
         let incarnation = self.random.word();
-        let (message_bytes_max, inflight_bytes_max) =
-            (self.scenario.message_bytes_max, self.scenario.inflight_bytes_max);
-        let (time, prepare, planted, auto) = (self.time, self.prepare, self.planted, self.scenario.auto_rebuild);
+        let message_bytes_max = self.scenario.message_bytes_max;
+        let inflight_bytes_max = self.scenario.inflight_bytes_max;
+        let time = self.time;
+        let prepare = self.prepare;
+        let planted = self.planted;
+        let auto = self.scenario.auto_rebuild;
         let node = self.node(id);
         if node.process.is_some() || node.stopped {
             return Ok(());
@@ -79,7 +82,8 @@ impl<M: Machine> World<'_, M> {
             start_lifetime: Ticks(2_000),
             stall,
         };
-        let (pace, execution) = (node.pace, node.execution);
+        let pace = node.pace;
+        let execution = node.execution;
         let damaged = machine.damaged();
         let now = d3b_paxos::types::Now { ticks: Ticks(0), ..node.now(time) };
         let driver = Driver::new(begin, node.disk.log.clone(), now);

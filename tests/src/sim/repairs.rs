@@ -102,7 +102,8 @@ impl<M: Machine> World<'_, M> {
 
     /// Scrubs a replica's databases if that is due.
     pub(super) fn scrub_if_due(&mut self, id: ReplicaId) -> Result<(), Violation> {
-        let (time, interval) = (self.time, self.scenario.scrub_us);
+        let time = self.time;
+        let interval = self.scenario.scrub_us;
         let takes_part = self.takes_part(id);
         let node = self.node(id);
         let rotten = node.rotten;
@@ -127,7 +128,8 @@ impl<M: Machine> World<'_, M> {
         let node = self.node(id);
         demand!(node.is_ill() || is_doubted, "{id} holds what was chosen, and is quarantined: {reason}");
         let rotten = node.rotten;
-        let (auto, careless) = (self.scenario.auto_rebuild, self.planted == Some(SimBug::CarelessQuarantine));
+        let auto = self.scenario.auto_rebuild;
+        let careless = self.planted == Some(SimBug::CarelessQuarantine);
         self.note(1_600 + u64::from(id.0), |_| format!("*** {id} is quarantined: {reason}"));
         if self.is_rough && self.random.below(8) == 0 {
             // The process dies before the quarantine is on disk, so the next one has to find the corruption again.
@@ -137,7 +139,8 @@ impl<M: Machine> World<'_, M> {
             return Ok(());
         }
         let node = self.node(id);
-        (node.condemned, node.forced) = (true, false);
+        node.condemned = true;
+        node.forced = false;
         node.quarantined = Some(reason).filter(|_| !careless);
         self.quarantined += u32::from(rotten);
         if !auto && self.random.percent(60) {

@@ -295,7 +295,8 @@ impl Scenario {
             Scale::Short | Scale::Long => scenario,
             Scale::Readers => {
                 let like = *random.pick(&[Scale::Short, Scale::Short, Scale::Short, Scale::Poison, Scale::Releases]);
-                let (replicas, readers) = (*random.pick(&[1, 3, 3, 3]), *random.pick(&[1, 2, 3]));
+                let replicas = *random.pick(&[1, 3, 3, 3]);
+                let readers = *random.pick(&[1, 2, 3]);
                 let mut drawn = Scenario::draw(random, like);
                 // Readers must not hold an upgrade up.
                 drawn.faults.extend((like == Scale::Short).then_some(Fault::Upgrade));

@@ -135,7 +135,8 @@ impl<M: Machine> World<'_, M> {
 
     /// Drops a snapshot that no replica has fetched from for long.
     pub(super) fn expire_offer(&mut self, id: ReplicaId) {
-        let (time, kept) = (self.time, self.scenario.offer_us);
+        let time = self.time;
+        let kept = self.scenario.offer_us;
         let node = self.node(id);
         node.offered.take_if(|offered| offered.used + kept < time);
     }
@@ -176,7 +177,8 @@ impl<M: Machine> World<'_, M> {
             snapshot
         };
         let node = self.node(id);
-        let (start, full) = (node.starts, node.full);
+        let start = node.starts;
+        let full = node.full;
         let here = match snapshot.filter(|_| !full) {
             None => Err("the connection or the disk failed".to_owned()),
             Some(snapshot) => {
@@ -184,7 +186,8 @@ impl<M: Machine> World<'_, M> {
                 let staged = node.staged.take().filter(|staged| staged.digest == manifest);
                 let mut staged = staged.unwrap_or(Staged { digest: manifest, snapshot, pieces: 0 });
                 staged.pieces = (staged.pieces + 1).min(PIECES);
-                let (here, slot) = (staged.pieces, staged.snapshot.slot);
+                let here = staged.pieces;
+                let slot = staged.snapshot.slot;
                 node.staged = Some(staged);
                 Ok((here, slot))
             }
@@ -248,12 +251,14 @@ impl<M: Machine> World<'_, M> {
         let promised = node.disk.log.get().promised();
         if node.disk.log.get_mut().begin_at(record, configuration, careless) {
             demand!(node.disk.log.get().promised() >= promised, "a snapshot lowers the promise of {id}");
-            (node.quarantined, node.offered) = (None, None);
+            node.quarantined = None;
+            node.offered = None;
             if dies == 1 {
                 return Ok(false);
             }
             M::install(&mut node.image, *slot, files);
-            (node.rotten, node.forced) = (*rotten, false);
+            node.rotten = *rotten;
+            node.forced = false;
             let rebuilt = std::mem::take(&mut node.condemned);
             self.rebuilt += u32::from(rebuilt);
             self.installed += 1;

@@ -32,7 +32,8 @@ impl<M: Machine> Node<M> {
     /// disk.
     pub(super) fn applying(&mut self) -> Option<RangeInclusive<Slot>> {
         let process = self.process.as_mut()?;
-        let (next, end) = (process.machine.applied().next(), process.to_apply?);
+        let next = process.machine.applied().next();
+        let end = process.to_apply?;
         let upto = self.deaths.together(next, end.min(Slot(next.0 + 3)));
         let records = self.disk.log.read(next, next, 0).ok()?;
         let applied = records.first().is_some_and(|record| process.machine.has_applied(&chosen_entry(record, false)));
@@ -41,8 +42,10 @@ impl<M: Machine> Node<M> {
 
     /// The entry at which the next process is stalled, after the deaths of earlier ones.
     pub(super) fn find_stall(&mut self, machine: &mut M) -> Option<Stall> {
-        let (durable, last) = (machine.resume_after(), self.disk.log.get().last());
-        let (mark, answered) = (self.mark.take(), self.answered);
+        let durable = machine.resume_after();
+        let last = self.disk.log.get().last();
+        let mark = self.mark.take();
+        let answered = self.answered;
         let found = Found { mark, answered, boot: Some(self.boots.to_string()), durable, last };
         self.deaths = std::mem::take(&mut self.deaths).after(found);
         let stall = self.deaths.stall()?;
@@ -65,7 +68,8 @@ impl<M: Machine> World<'_, M> {
             return Ok(false);
         };
         process.next_ticket += 1;
-        let (ticket, incarnation) = (Ticket(process.next_ticket), process.identity.incarnation);
+        let ticket = Ticket(process.next_ticket);
+        let incarnation = process.identity.incarnation;
         let operation = workload::poison(if only_one { victim.0.into() } else { 0 });
         let serial = Some(process.serials.begin(ticket));
         let origin = Origin { replica: through, incarnation, ticket };
@@ -98,7 +102,8 @@ impl<M: Machine> World<'_, M> {
     pub(super) fn look_after_stalled(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let time = self.time;
         let node = self.node(id);
-        let (start, now) = (node.starts, node.now(time));
+        let start = node.starts;
+        let now = node.now(time);
         let Some(process) = &mut node.process else { return Ok(()) };
         let status = process.driver.status();
         let Some(slot) = status.stalled else { return Ok(()) };
@@ -111,7 +116,8 @@ impl<M: Machine> World<'_, M> {
             self.note(1_700 + u64::from(id.0), |_| format!("*** the operator has {id} try slot {slot} again"));
             self.crash(id, false)?;
             let node = self.node(id);
-            (node.deaths, node.mark) = (Deaths::default(), None);
+            node.deaths = Deaths::default();
+            node.mark = None;
             self.after(0, Happening::Start { at: id });
             return Ok(());
         }

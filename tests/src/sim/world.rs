@@ -292,8 +292,11 @@ impl<'p, M: Machine> World<'p, M> {
     pub(super) fn mend(&mut self, id: ReplicaId) {
         let usual = self.scenario.sync_us;
         let node = self.node(id);
-        (node.slowness, node.fails_next_sync) = (1, false);
-        (node.full, node.log_waits, node.room) = (false, false, AMPLE_ROOM);
+        node.slowness = 1;
+        node.fails_next_sync = false;
+        node.full = false;
+        node.log_waits = false;
+        node.room = AMPLE_ROOM;
         let start = node.starts;
         if node.process.as_ref().is_some_and(|process| process.writing.is_some()) {
             self.after(usual, Happening::Written { at: id, start });
@@ -466,7 +469,8 @@ impl<'p, M: Machine> World<'p, M> {
             }
             Effect::ReadChains { asker, databases } => {
                 let node = self.node(id);
-                let (start, found) = (node.starts, node.process.as_ref().and_then(|it| it.machine.chains(databases)));
+                let start = node.starts;
+                let found = node.process.as_ref().and_then(|it| it.machine.chains(databases));
                 let delay = self.random.around(self.scenario.apply_us);
                 self.after(delay, Happening::Late { at: id, start, event: Event::ChainsRead { asker, found } });
                 self.report_deferred(id)

@@ -18,10 +18,12 @@ enum ScriptedReply {
 fn server(decide: impl Fn(u64) -> ScriptedReply + Send + Sync + 'static) -> LoadTarget {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let (decide, count) = (Arc::new(decide), Arc::new(AtomicU64::new(0)));
+    let decide = Arc::new(decide);
+    let count = Arc::new(AtomicU64::new(0));
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let (decide, count) = (Arc::clone(&decide), Arc::clone(&count));
+            let decide = Arc::clone(&decide);
+            let count = Arc::clone(&count);
             std::thread::spawn(move || serve(stream.unwrap(), &*decide, &count));
         }
     });

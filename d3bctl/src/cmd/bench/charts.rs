@@ -26,12 +26,15 @@ pub(super) fn histogram(counts: &[(u64, u64)]) -> Vec<String> {
     let bounds = bounds.unwrap_or_else(|| self::bounds(COARSE_STEPS, *least, *most));
     let within = |bar: &[u64]| counts.iter().filter(|(it, _)| (bar[0]..bar[1]).contains(it)).map(|(_, n)| n).sum();
     let bars: Vec<u64> = bounds.windows(2).map(within).collect();
-    let (all, longest) = (bars.iter().sum::<u64>(), bars.iter().copied().max().unwrap_or(1));
+    let all = bars.iter().sum::<u64>();
+    let longest = bars.iter().copied().max().unwrap_or(1);
     let mut lines = vec![format!("{:>15}  {:>8}", "latency in ms", "requests")];
     for (bar, count) in bounds.windows(2).zip(bars) {
         // Rounding up shows even a single slow request.
         let eighths = (count * BAR_WIDTH * 8).div_ceil(longest) as usize;
-        let (from, to, percent) = (bar[0] as f64 / 1e3, bar[1] as f64 / 1e3, count as f64 * 100.0 / all as f64);
+        let from = bar[0] as f64 / 1e3;
+        let to = bar[1] as f64 / 1e3;
+        let percent = count as f64 * 100.0 / all as f64;
         let blocks = WIDE[8].repeat(eighths / 8) + WIDE[eighths % 8];
         lines.push(format!("{from:>6} - {to:<6}  {count:>8} {percent:>5.1} % {blocks}").trim_end().to_owned());
     }
@@ -71,7 +74,8 @@ pub(super) fn throughput(timeline: &[Moment], seconds: f64) -> Vec<String> {
         let label = label.map(|rate| format!("{rate:.*}", usize::from(top < 10.0))).unwrap_or_default();
         lines.push(format!("{label:>8} |{}", rates.iter().map(block).collect::<String>()).trim_end().to_owned());
     }
-    let (length, end) = (width * rates.len(), seconds.min((rates.len() * step) as f64));
+    let length = width * rates.len();
+    let end = seconds.min((rates.len() * step) as f64);
     lines.push(format!("{:>8} +{}", 0, "-".repeat(length)));
     lines.push(format!("{:>10}0{:>rest$}", "", format!("{} s", (end * 10.0).round() / 10.0), rest = length - 1));
     lines
@@ -103,7 +107,8 @@ mod tests {
     #[test]
     fn a_second_without_service_is_a_hole_and_a_short_last_one_is_not() {
         let lines = throughput(&timeline([600, 0, 300]), 2.5);
-        let (full, hole) = (HIGH[8].repeat(20), " ".repeat(20));
+        let full = HIGH[8].repeat(20);
+        let hole = " ".repeat(20);
         assert_eq!(lines[1], format!("     600 |{full}{hole}{full}"));
         assert!(lines[8].ends_with(" 2.5 s"), "{lines:#?}");
         assert!(throughput(&timeline([0, 0]), 2.0).is_empty());

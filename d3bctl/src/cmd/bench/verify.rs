@@ -133,7 +133,8 @@ impl ReplicaAt<'_> {
     /// Returns the fingerprints of the databases, and the problems found.
     fn verify(&self, spec: &Spec, ledgers: &[Ledger]) -> Result<(Vec<String>, Vec<String>), CliError> {
         let given = Given { rows: spec.rows, files: spec.files, media_size: spec.media_size };
-        let (mut fingerprints, mut problems) = (Vec::new(), Vec::new());
+        let mut fingerprints = Vec::new();
+        let mut problems = Vec::new();
         for (db, ledger) in spec.databases.iter().zip(ledgers) {
             let found = self.found(db, ledger)?;
             problems.extend(compare(given, ledger, &found).into_iter().map(|problem| format!("{db}: {problem}")));
@@ -150,7 +151,8 @@ impl ReplicaAt<'_> {
             found.inserted.insert(client, Tally { count, sum, squares });
         }
         for [rows, count, sum, squares] in self.rows(db, THINGS)? {
-            (found.rows, found.updated) = (rows, Tally { count, sum, squares });
+            found.rows = rows;
+            found.updated = Tally { count, sum, squares };
         }
         let unknown = ledger.inserted_unknown.iter();
         let unknown: Vec<Number> =

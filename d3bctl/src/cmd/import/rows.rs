@@ -62,7 +62,8 @@ impl Type {
 
     /// The wider of two types. `exact` holds large integers beside other numbers.
     fn join(self, other: Type, exact: Type) -> Type {
-        let (narrow, wide) = (self.min(other), self.max(other));
+        let narrow = self.min(other);
+        let wide = self.max(other);
         if (narrow, wide) == (Type::LargeInteger, Type::Real) { exact } else { wide }
     }
 

@@ -113,7 +113,8 @@ impl Shell {
             (".import", [file, table] | ["--csv", file, table]) => {
                 let db = self.db()?.to_owned();
                 let create = Tables::fetch(&self.session, &db)?.columns_of(table).is_none();
-                let (table, file) = (table.to_string(), path(file));
+                let table = table.to_string();
+                let file = path(file);
                 let format = (words[0] == "--csv").then_some(ImportFormat::Csv);
                 let import = cli::Import { db, table, file, format, create, skip_existing: false, no_header: false };
                 self.is_stale = true;
@@ -135,7 +136,8 @@ impl Shell {
     }
 
     fn show_settings(&mut self) -> Result<(), CliError> {
-        let (screen, style) = (&self.screen, &self.screen.style);
+        let screen = &self.screen;
+        let style = &self.screen.style;
         let endpoints: Vec<&str> = self.session.client.endpoints().iter().map(|it| it.as_str()).collect();
         let widths: Vec<String> = style.column_widths.iter().map(ToString::to_string).collect();
         let caller = self.session.get::<SessionInfo>(&["v1", "session"]);

@@ -128,7 +128,8 @@ fn foreign_keys(shell: &mut Shell, table: &str) -> Result<(Vec<String>, Vec<Stri
          WHERE s.type = 'table' AND {} COLLATE NOCASE IN (s.name, k.\"table\") GROUP BY s.name, k.id ORDER BY 1, 2",
         quoted_text(table)
     );
-    let (mut outgoing, mut incoming) = (Vec::new(), Vec::new());
+    let mut outgoing = Vec::new();
+    let mut incoming = Vec::new();
     for [child, from, parent, to, actions] in texts(shell, &sql)? {
         let key = format!("({from}) REFERENCES {parent}({to}){actions}");
         incoming.extend(parent.eq_ignore_ascii_case(table).then(|| format!("{child}{key}")));
@@ -151,7 +152,8 @@ fn triggers(shell: &mut Shell, table: &str) -> Result<Vec<String>, CliError> {
 
 /// The CHECK constraints in the SQL of a table.
 fn checks(definition: &str) -> Vec<String> {
-    let (mut tokens, mut checks) = (sql::tokens(definition), Vec::new());
+    let mut tokens = sql::tokens(definition);
+    let mut checks = Vec::new();
     while tokens.any(|token| token.is("CHECK")) {
         let mut depth = 0;
         let condition = tokens.by_ref().skip_while(|token| token.text != "(").take_while(|token| {

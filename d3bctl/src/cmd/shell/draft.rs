@@ -21,7 +21,8 @@ pub(super) struct Draft {
 
 impl Draft {
     pub fn add(&mut self, line: &str) -> Vec<DraftStep> {
-        let (command, is_first) = (line.trim(), self.text.is_empty());
+        let command = line.trim();
+        let is_first = self.text.is_empty();
         let name = command.split_whitespace().next().unwrap_or_default();
         if is_first && (is_command(command) || name.eq_ignore_ascii_case("help")) {
             return vec![DraftStep::Command(line.to_owned())];

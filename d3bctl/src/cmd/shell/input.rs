@@ -64,7 +64,8 @@ impl Shell {
     }
 
     pub(super) fn read(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
-        let (name, source) = (source.unwrap_or("line"), source.map(Rc::<str>::from));
+        let name = source.unwrap_or("line");
+        let source = source.map(Rc::<str>::from);
         for statement in ScriptReader::new(input) {
             match statement {
                 Ok(command) if is_command(command.sql.trim()) => {
@@ -163,7 +164,8 @@ impl Shell {
                 break;
             };
             let Some(index) = self.failed(&error).filter(|index| *index < inputs.len()) else {
-                let (first, last) = (inputs[0].statement.line, inputs[inputs.len() - 1].statement.line);
+                let first = inputs[0].statement.line;
+                let last = inputs[inputs.len() - 1].statement.line;
                 print_error(&format!(
                     "notice: the statements of the lines {first} to {last} take effect together, or not at all"
                 ));
@@ -210,7 +212,8 @@ impl Shell {
 
     /// Runs a statement by itself, or in the interactive transaction.
     fn run_single(&mut self, mut input: InputStatement) -> Result<(), CliError> {
-        let (sql, is_alone) = (input.statement.sql.trim_end(), self.transaction.is_none());
+        let sql = input.statement.sql.trim_end();
+        let is_alone = self.transaction.is_none();
         let has_state = !self.settings.statements().is_empty() || needs_script(&input);
         let result = self.timed(|shell| match &input.control {
             _ if shell.settings.forbid(&input) => Err(rejected("this is a write, and PRAGMA query_only is on")),

@@ -78,7 +78,8 @@ impl ShellScreen {
 
     pub fn set_mode(&mut self, mode: &str) -> Result<(), CliError> {
         if let Some((_, layout)) = LAYOUTS.iter().find(|(name, _)| name.eq_ignore_ascii_case(mode)) {
-            (self.format, self.style.layout) = (Format::Table, *layout);
+            self.format = Format::Table;
+            self.style.layout = *layout;
             return Ok(());
         }
         let modes = "table, csv, json, ndjson, line, list, tabs or markdown; .dump TABLE writes INSERTs";

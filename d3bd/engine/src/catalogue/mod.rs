@@ -344,7 +344,8 @@ pub(crate) fn restore(
     files: &BTreeMap<DatabaseId, DatabaseName>,
     entry: Entry<'_>,
 ) -> Result<BTreeMap<DatabaseId, DatabaseId>, OperationError> {
-    let (unique, slot) = (entry.keyed.key.as_str(), entry.slot);
+    let unique = entry.keyed.key.as_str();
+    let slot = entry.slot;
     check_empty(catalogue)?;
     let foreign = |detail: String| Rejection::new(Code::BadRequest, detail);
     let value = |row: &rusqlite::Row<'_>, column| row.get::<_, rusqlite::types::Value>(column);
@@ -359,7 +360,8 @@ pub(crate) fn restore(
     let mut rows = tables.query([])?;
     let mut made = BTreeMap::new();
     while let Some(row) = rows.next()? {
-        let (old, name) = (id_of(row, 0), row.get::<_, String>(1));
+        let old = id_of(row, 0);
+        let name = row.get::<_, String>(1);
         let name = name.ok().and_then(|name| DatabaseName::new(name).ok());
         let (Ok(old), Some(name)) = (old, name) else {
             return Err(foreign("d3b did not write a row of the backup's catalogue".to_owned()).into());
@@ -370,7 +372,9 @@ pub(crate) fn restore(
         }
         let id = new_id(&name, unique, slot);
         let sql = "/*d3b*/INSERT INTO tables(id, owner, name, fileid, created) VALUES(?, ?, ?, ?, ?)";
-        let (owner, file_id, created) = (value(row, 2)?, value(row, 3)?, value(row, 4)?);
+        let owner = value(row, 2)?;
+        let file_id = value(row, 3)?;
+        let created = value(row, 4)?;
         catalogue.own(sql)?.execute(params![id.to_string(), owner, name.as_str(), file_id, created])?;
         record_made(catalogue, &name, id, None, slot)?;
         made.insert(old, id);

@@ -116,7 +116,8 @@ impl ExecutedSerials {
     }
 
     fn add(&mut self, Serial { number, oldest }: Serial) {
-        let (mut first, mut end) = (number, number + 1);
+        let mut first = number;
+        let mut end = number + 1;
         if let Some((before, _)) = self.ranges.range(..number).next_back().filter(|(_, end)| **end == number) {
             first = *before;
         }

@@ -41,10 +41,11 @@ pub(super) fn execute(
         let hint = "repeat them in the new definition, use RENAME COLUMN, or copy the rows into a new table";
         return Err(refuse(detail.to_owned()).with_hint(hint).into());
     }
-    let (table, column) = (quoted_name(&change.table), quoted_name(&change.column));
+    let table = quoted_name(&change.table);
+    let column = quoted_name(&change.column);
     let rewrite = format!("UPDATE OR ABORT {table} SET {column} = {column}");
-    let (counters, has_keys) =
-        (database.counters(), database.connection.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)?);
+    let counters = database.counters();
+    let has_keys = database.connection.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)?;
     database.set_foreign_keys(false)?;
     database.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
     let orphans = format!(

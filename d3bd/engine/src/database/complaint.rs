@@ -55,7 +55,8 @@ pub(crate) fn find(
     excused: &[String],
 ) -> rusqlite::Result<Option<(Cause, String)>> {
     let lacks_collations = !missing::add_collations(connection)?.is_empty();
-    let (mut worst, mut lacks_functions) = (None, false);
+    let mut worst = None;
+    let mut lacks_functions = false;
     let mut look = |worst: &mut Option<(Cause, String)>| -> rusqlite::Result<()> {
         lacks_functions |= missing::add_functions(connection, check)?.iter().any(|it| it.starts_with("function"));
         let mut check = connection.prepare(check)?;

@@ -117,7 +117,8 @@ fn step(
     let writes_rows = kind == Kind::Data && !prepared.readonly() && prepared.is_explain() == 0;
     let mut result = StatementResult::default();
     for column in prepared.columns() {
-        let (name, kind) = (column.name(), column.decl_type().unwrap_or_default());
+        let name = column.name();
+        let kind = column.decl_type().unwrap_or_default();
         *budget = budget.checked_sub(VALUE_OVERHEAD + (name.len() + kind.len()) as u64).ok_or_else(too_large)?;
         result.columns.push(name.to_owned());
         result.types.push(kind.to_owned());

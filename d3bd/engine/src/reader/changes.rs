@@ -44,7 +44,8 @@ impl Readers {
         bytes_max: usize,
         token: &CancelToken,
     ) -> Result<ChangesPage, Rejection> {
-        let (applied, id) = (self.progress().committed(db), self.existing(db)?);
+        let applied = self.progress().committed(db);
+        let id = self.existing(db)?;
         self.on_database(id, token.deadline(), |connection| {
             connection.snapshot(|connection| {
                 let applied = connection.state()?.0.max(applied);

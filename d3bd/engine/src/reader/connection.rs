@@ -167,7 +167,8 @@ impl ReadConnection {
         let mut version = 0_u32;
         // SAFETY: the handle is that of an open connection, and SQLite writes an unsigned integer.
         let code = unsafe {
-            let (handle, main) = (self.connection.handle(), std::ptr::null());
+            let handle = self.connection.handle();
+            let main = std::ptr::null();
             ffi::sqlite3_file_control(handle, main, ffi::SQLITE_FCNTL_DATA_VERSION, (&raw mut version).cast())
         };
         debug_assert_eq!(code, ffi::SQLITE_OK, "SQLite itself answers this");

@@ -24,7 +24,8 @@ pub(super) fn copy(source: &Connection, to: &Path, token: &CancelToken) -> Resul
     source.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
     let copied = copy_pages(source, to, token);
     source.execute_batch("COMMIT")?;
-    let (mut copy, handler) = (copied?, token.clone());
+    let mut copy = copied?;
+    let handler = token.clone();
     let finish = || {
         copy.progress_handler(4_000, Some(move || handler.is_cancelled()))?;
         functions::register(&copy)?;
@@ -94,8 +95,10 @@ fn erase_free_pages(path: &Path) -> io::Result<()> {
     file.read_pages(&mut header, 0)?;
     let place =
         |page: u64| Ok::<u64, io::Error>(page.checked_sub(1).ok_or(io::ErrorKind::InvalidData)? * page_size as u64);
-    let (mut next, mut left) = (number(&header, 32)?, number(&header, 36)?);
-    let (mut trunk, zeros) = (vec![0; page_size], vec![0; page_size]);
+    let mut next = number(&header, 32)?;
+    let mut left = number(&header, 36)?;
+    let mut trunk = vec![0; page_size];
+    let zeros = vec![0; page_size];
     while next != 0 && left > 0 {
         let at = place(next)?;
         file.read_pages(&mut trunk, at)?;

@@ -110,7 +110,9 @@ impl std::fmt::Debug for Readers {
 impl Readers {
     pub(crate) fn new(directory: &Path, connections_max: usize) -> Readers {
         let pool = Pool::new(directory, connections_max);
-        let (cache, progress, outcomes) = (Cache::default(), CommitProgress::default(), LastOutcomes::default());
+        let cache = Cache::default();
+        let progress = CommitProgress::default();
+        let outcomes = LastOutcomes::default();
         Readers {
             watermarks: Arc::clone(&pool.watermarks),
             comparisons: Arc::default(),
@@ -337,7 +339,8 @@ impl Readers {
         result_bytes_max: Option<u64>,
         sink: &mut dyn RowSink,
     ) -> Result<Slot, Rejection> {
-        let (applied, id) = (self.progress().committed(db), self.existing(db)?);
+        let applied = self.progress().committed(db);
+        let id = self.existing(db)?;
         self.on_database(id, token.deadline(), |connection| {
             let query = |connection: &mut _| query::query(connection, statement, applied, result_bytes_max, sink);
             connection.run_cancellable(token, query)
@@ -354,7 +357,8 @@ impl Readers {
         statements: &[Statement],
         token: &CancelToken,
     ) -> Result<(Vec<StatementResult>, Slot), Rejection> {
-        let (applied, id) = (self.progress().committed(db), self.existing(db)?);
+        let applied = self.progress().committed(db);
+        let id = self.existing(db)?;
         self.on_database(id, token.deadline(), |connection| {
             connection
                 .run_cancellable(token, |connection| query::batch(connection, statements, applied, token.reservation()))
@@ -366,7 +370,8 @@ impl Readers {
     /// in the sink are invalid, and the caller uses [`Readers::query`].
     #[must_use]
     pub fn query_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut dyn RowSink) -> Option<Slot> {
-        let (applied, id) = (self.progress().committed(db), self.known_id(db)?);
+        let applied = self.progress().committed(db);
+        let id = self.known_id(db)?;
         if self.shared.cache.is_slow(id, &statement.sql) {
             return None;
         }

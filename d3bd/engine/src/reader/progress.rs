@@ -119,7 +119,8 @@ impl CommitProgress {
 
     fn ask_locked(&self, lags: &mut Lags, demand: Demand<'_>, slot: Slot) -> bool {
         let (Demand::All(db) | Demand::Quick(db)) = demand else { return lags.overview.reported >= slot };
-        let (is_quick, before) = (matches!(demand, Demand::Quick(_)), (lags.asked.len(), lags.asked_all));
+        let is_quick = matches!(demand, Demand::Quick(_));
+        let before = (lags.asked.len(), lags.asked_all);
         let mut is_met = lags.overview.reported >= slot;
         if let Some(db) = db {
             is_met &= is_quick || lags.committed(db) >= slot;

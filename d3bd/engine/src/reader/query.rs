@@ -201,7 +201,8 @@ fn send_rows(
     prepared.reset_status(StatementStatus::VmStep);
     // Earlier comparisons on this thread do not concern these rows.
     let _ = missing::check_comparisons();
-    let (mut rows, mut begin) = (prepared.raw_query(), Some(begin));
+    let mut rows = prepared.raw_query();
+    let mut begin = Some(begin);
     let mut bytes = 0_u64;
     loop {
         let row = match (rows.next(), missing::check_comparisons()) {

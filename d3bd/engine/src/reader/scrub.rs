@@ -102,7 +102,8 @@ impl PinnedSnapshot {
     /// Scrubs the pinned state.
     #[must_use]
     pub fn scrub(mut self, readers: &Readers, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
-        let (id, slot) = (self.database, self.slot);
+        let id = self.database;
+        let slot = self.slot;
         let complained = Cell::new(None);
         let mut read = || -> rusqlite::Result<Scrubbed> {
             let connection = &mut self.connection;

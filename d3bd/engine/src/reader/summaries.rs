@@ -162,7 +162,8 @@ mod tests {
 
     #[test]
     fn a_summary_that_was_read_before_a_change_is_not_kept() {
-        let (summaries, id) = (Summaries::default(), DatabaseId::catalogue());
+        let summaries = Summaries::default();
+        let id = DatabaseId::catalogue();
         let summary = DatabaseSummary { size: 1, slot: Slot(1), fingerprint: Fingerprint([0; 16]), media: 0 };
         let before = summaries.get(id).unwrap_err();
         summaries.lock().set_changed(id);

@@ -19,7 +19,8 @@ struct KeptRows {
 
 impl RowSink for KeptRows {
     fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
-        (self.names, self.types) = (names.to_vec(), types.to_vec());
+        self.names = names.to_vec();
+        self.types = types.to_vec();
         Ok(())
     }
 
@@ -275,7 +276,8 @@ fn a_quick_read_never_has_an_old_schema() {
         readers.query_now(&name("shop"), &statement(text, vec![]), &mut kept).map(|_| kept.names)
     };
     // SQLite has one prepared statement for both texts.
-    let (plain, padded) = ("SELECT * FROM t", "SELECT * FROM t ");
+    let plain = "SELECT * FROM t";
+    let padded = "SELECT * FROM t ";
     assert!(now(&readers, plain, vec![]).and(now(&readers, padded, vec![])).is_some());
     results(&lab.one(sql("shop", &["ALTER TABLE t ADD y", "CREATE VIEW v AS SELECT * FROM (SELECT 1 AS old)"])));
     assert!(now(&readers, plain, vec![]).is_some());

@@ -244,7 +244,8 @@ impl Job {
             self.commit()?;
         }
         let Backlog { database, entries, executed } = &mut self.backlog;
-        let (database, queued) = (database.as_mut().expect("it was opened just now"), &mut entries[*executed]);
+        let database = database.as_mut().expect("it was opened just now");
+        let queued = &mut entries[*executed];
         let entry = queued.entry();
         if entry.slot <= database.state.slot {
             // An earlier process has applied the entry, and may have died before a sync.
@@ -303,7 +304,8 @@ impl Job {
         };
         match queued.effect.replace(conclusion.fingerprint) {
             None => {
-                let (outcome, fingerprint) = (Some(conclusion.outcome), Some(conclusion.fingerprint.0));
+                let outcome = Some(conclusion.outcome);
+                let fingerprint = Some(conclusion.fingerprint.0);
                 let result = Applied { outcome, fingerprint, executed_at: conclusion.executed_at, ..queued.result() };
                 self.answer_bytes += answer_bytes(&result);
                 self.results.push(result);

@@ -136,7 +136,9 @@ impl Scheduler {
     /// Changes a record, and brings the indexes up to date. Every change of a record goes through here.
     pub fn change<T>(&mut self, id: DatabaseId, change: impl FnOnce(&mut DatabaseRecord) -> T) -> T {
         let record = self.records.entry(id).or_default();
-        let (first, bytes, open) = (record.first(), record.bytes, record.open_since());
+        let first = record.first();
+        let bytes = record.bytes;
+        let open = record.open_since();
         let was_ready = record.state == RecordState::Ready;
         let result = change(record);
         if was_ready && record.state != RecordState::Ready {
@@ -180,7 +182,9 @@ impl Scheduler {
     /// Appends an entry to the queue of a database.
     pub fn push(&mut self, id: DatabaseId, entry: Box<QueuedEntry>) {
         self.now_ms = self.now_ms.max(entry.time_ms);
-        let (slot, now_ms, is_catalogue) = (entry.slot, self.now_ms, id == DatabaseId::catalogue());
+        let slot = entry.slot;
+        let now_ms = self.now_ms;
+        let is_catalogue = id == DatabaseId::catalogue();
         let is_of_other = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
         let has_room = entry.budget.is_none_or(|budget| budget.bytes >= DEFERRED_BUDGET_MIN);
         let may_wait = is_of_other && !is_catalogue && entry.is_plain && has_room;
@@ -277,7 +281,8 @@ impl Scheduler {
             ending = Ending::Close;
         }
         self.running.push((id, record.backlog.next().map(|entry| (entry.client(), entry.slot))));
-        let (is_slow, slice) = (Arc::clone(&record.is_slow), Arc::clone(&record.slice));
+        let is_slow = Arc::clone(&record.is_slow);
+        let slice = Arc::clone(&record.slice);
         let backlog = self.change(id, DatabaseRecord::lend);
         let mut job = Job::new(id, Arc::clone(&self.directory), self.readers.clone(), backlog, ending, is_slow, slice);
         self.failures.prepare(&mut job);
@@ -324,11 +329,14 @@ impl Scheduler {
         let needs_job = job.backlog.waiting() > 0 || self.failures.unsynced.contains_key(&id);
         self.running.retain(|(running, _)| *running != id);
         self.jobs += 1;
-        let (used, now_ms, answered) = (self.jobs, self.now_ms, job.results.last().map(|last| last.slot));
+        let used = self.jobs;
+        let now_ms = self.now_ms;
+        let answered = job.results.last().map(|last| last.slot);
         for mut applied in job.results {
             // The corruption may have been found while the job ran. The result of a file task is that of the catalogue.
             if let Some(problem) = self.fenced.get(&id).filter(|_| applied.database == Some(id)) {
-                (applied.outcome, applied.fingerprint) = (Some(Err(fenced_rejection(problem))), None);
+                applied.outcome = Some(Err(fenced_rejection(problem)));
+                applied.fingerprint = None;
             }
             self.awaited.remove(&applied.slot);
             self.results.push(applied);
@@ -341,7 +349,9 @@ impl Scheduler {
             }
             record.take_back(job.backlog);
             record.bytes -= job.committed_bytes;
-            (record.state, record.used, record.applied) = (state, used, answered.unwrap_or(record.applied));
+            record.state = state;
+            record.used = used;
+            record.applied = answered.unwrap_or(record.applied);
         });
         Ok(())
     }
@@ -459,7 +469,8 @@ impl Scheduler {
     pub fn end_repair(&mut self, id: DatabaseId) {
         self.change(id, |record| {
             if let RecordState::Repairing { .. } = record.state {
-                (record.state, record.is_due) = (RecordState::Idle, true);
+                record.state = RecordState::Idle;
+                record.is_due = true;
             }
         });
     }

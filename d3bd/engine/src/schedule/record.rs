@@ -144,8 +144,9 @@ impl DatabaseRecord {
         assert!(matches!(self.state, RecordState::Idle | RecordState::Ready), "one job at a time");
         let extends = self.backlog.executed > 0 && self.backlog.waiting() > 0;
         self.slice.begin(None);
-        (self.state, self.is_due, self.must_commit) =
-            (RecordState::Running { first: self.first(), extends }, false, false);
+        self.state = RecordState::Running { first: self.first(), extends };
+        self.is_due = false;
+        self.must_commit = false;
         std::mem::take(&mut self.backlog)
     }
 
@@ -268,7 +269,8 @@ impl QueuedEntry {
     pub fn entry(&self) -> Entry<'_> {
         let QueuedEntry { slot, time_ms, seed, execution, budget, .. } = *self;
         let Command { ref author, serial, counters, ref keyed, .. } = self.command;
-        let (author, has_serial) = (author.as_ref(), serial.is_some());
+        let author = author.as_ref();
+        let has_serial = serial.is_some();
         Entry { slot, time_ms, seed, execution, budget, author, has_serial, counters, keyed }
     }
 

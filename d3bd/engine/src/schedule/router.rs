@@ -41,7 +41,8 @@ pub(crate) struct Router {
 
 impl Router {
     pub fn new(catalogue: Database) -> rusqlite::Result<Router> {
-        let (serials, revoked) = (catalogue::serials(&catalogue)?, catalogue::revoked(&catalogue)?);
+        let serials = catalogue::serials(&catalogue)?;
+        let revoked = catalogue::revoked(&catalogue)?;
         Ok(Router {
             catalogue,
             serials,
@@ -68,7 +69,8 @@ impl Router {
         };
         let mut entry = QueuedEntry::new(chosen, command);
         entry.refusal = self.revoked.judge(&self.catalogue, entry.entry())?;
-        let (name, progress) = (entry.operation().database(), scheduler.readers.progress());
+        let name = entry.operation().database();
+        let progress = scheduler.readers.progress();
         progress.note_entry(&name, slot);
         let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
         let is_changing = first_change.is_some() && progress.last_in_catalogue(&name) >= first_change;
@@ -91,7 +93,8 @@ impl Router {
         loop {
             let record = scheduler.record(id).filter(|record| record.state == RecordState::Idle);
             let Some(first) = record.and_then(|record| record.backlog.next()) else { return Ok(None) };
-            let (slot, subject) = (first.slot, first.operation().subject());
+            let slot = first.slot;
+            let subject = first.operation().subject();
             let is_any = first.operation().may_concern_any();
             self.executing = match first.operation() {
                 Operation::Catalogue(CatalogueChange::Restore { .. }) => None,

@@ -151,7 +151,8 @@ fn databases_may_be_ahead_of_the_catalogue_and_behind_it() {
         for catalogue_is_ahead in [false, true] {
             let mut lab = Lab::in_memory(Options::default()).with_log_of(&reference);
             lab.pull(early);
-            let (old, new) = (lab.directory.path().join("old"), lab.directory.path().join("new"));
+            let old = lab.directory.path().join("old");
+            let new = lab.directory.path().join("new");
             copy_directory(&lab.databases(), &old);
             lab.pull(late - early);
             copy_directory(&lab.databases(), &new);

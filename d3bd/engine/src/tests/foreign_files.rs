@@ -83,7 +83,8 @@ fn what_is_missing_fails_where_it_is_called() {
 #[test]
 fn computed_indexes_fit_on_the_way_in_and_out() {
     let mut lab = Lab::new();
-    let (path, download) = (lab.directory.path().join("theirs"), lab.directory.path().join("download"));
+    let path = lab.directory.path().join("theirs");
+    let download = lab.directory.path().join("download");
     let schema = "CREATE TABLE t(x REAL); INSERT INTO t VALUES(0.1 + 0.2), (2); CREATE INDEX exact ON t(x + 1);
         CREATE INDEX digits ON t('EUR ' || x); CREATE UNIQUE INDEX sine ON t(sin(x)) WHERE x > 0 OR x < -1;
         CREATE INDEX long ON t(x) WHERE length(x) > 17;

@@ -47,7 +47,8 @@ fn whole_table() -> Shape {
 #[test]
 fn empty_values_count_for_the_change_feed() {
     let mut lab = lab_with(&empty_columns());
-    let (few, many) = (insert(&mut lab, 100), insert(&mut lab, 200));
+    let few = insert(&mut lab, 100);
+    let many = insert(&mut lab, 200);
     assert_eq!(changes_at(&mut lab, few).rows.len(), 100);
     assert_eq!(changes_at(&mut lab, many), Changes { left_out: true, ..Changes::default() });
 }

@@ -154,8 +154,10 @@ impl Lab {
 
     fn within(directory: TempDir, options: Options) -> Lab {
         let engine = Engine::open(&directory.path().join("databases"), options).unwrap();
-        let (log, files) = (Vec::new(), Files::default());
-        let (clock_ms, execution) = (START_MS, EXECUTION);
+        let log = Vec::new();
+        let files = Files::default();
+        let clock_ms = START_MS;
+        let execution = EXECUTION;
         Lab {
             directory,
             engine: Some(engine),
@@ -238,7 +240,8 @@ impl Lab {
     pub fn append_bytes(&mut self, command: Option<Vec<u8>>) {
         self.clock_ms += 1;
         let slot = Slot(self.log.len() as u64 + 1);
-        let (time_ms, execution) = (self.clock_ms, self.execution);
+        let time_ms = self.clock_ms;
+        let execution = self.execution;
         let budget = self.budget;
         self.log.push(Entry { slot, time_ms, execution, budget, command, voided: false });
     }
@@ -258,7 +261,9 @@ impl Lab {
 
     /// Ends all jobs, does the work that was put off, and returns the results.
     pub fn finish(&mut self) -> Vec<Applied> {
-        let (queued, order, mut all) = (self.engine().queued(), self.order.take(), Vec::new());
+        let queued = self.engine().queued();
+        let order = self.order.take();
+        let mut all = Vec::new();
         self.slow = None;
         self.engine().ask_for_all(queued);
         loop {
@@ -332,13 +337,15 @@ impl Lab {
 
     /// Stops without a checkpoint and starts again.
     pub fn restart(&mut self) {
-        (self.engine, self.jobs) = (None, Vec::new());
+        self.engine = None;
+        self.jobs = Vec::new();
         self.engine = Some(Engine::open(&self.databases(), self.options).unwrap());
     }
 
     /// Restarts with a copy of the directory, as after a crash.
     pub fn restart_from(&mut self, copy: &Path) {
-        (self.engine, self.jobs) = (None, Vec::new());
+        self.engine = None;
+        self.jobs = Vec::new();
         fs::remove_dir_all(self.databases()).unwrap();
         copy_directory(copy, &self.databases());
         self.engine = Some(Engine::open(&self.databases(), self.options).unwrap());
@@ -380,7 +387,8 @@ impl Lab {
 
     /// The fingerprints of all databases.
     pub fn fingerprints(&mut self) -> Vec<(DatabaseId, Slot, Fingerprint)> {
-        let (mut ids, directory) = (self.engine().readers().ids().unwrap(), self.databases());
+        let mut ids = self.engine().readers().ids().unwrap();
+        let directory = self.databases();
         ids.retain(|id| !self.engine().damaged().contains_key(id));
         ids.sort();
         let read = |id| {
@@ -572,9 +580,12 @@ fn play(lab: &mut Lab, script: &str) {
         }
     }
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        let (rows, error) = (line.split_once(" => "), line.split_once(" !> "));
+        let rows = line.split_once(" => ");
+        let error = line.split_once(" !> ");
         let texts: Vec<&str> = rows.or(error).map_or(line, |(text, _)| text).split(" && ").collect();
-        let (readers, db, mut lines) = (lab.engine().readers().clone(), name("shop"), Lines(Vec::new()));
+        let readers = lab.engine().readers().clone();
+        let db = name("shop");
+        let mut lines = Lines(Vec::new());
         let kind = if texts.len() > 1 { Ok(Kind::Write) } else { readers.classify(&db, texts[0], &soon()) };
         let done = kind.and_then(|kind| {
             if kind == Kind::Read {

@@ -361,7 +361,8 @@ fn databases_that_are_not_used_take_no_files() {
             std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| entry.unwrap().path().read_link().ok());
         files.filter(|file| file.parent() == path.parent() && file.to_string_lossy().contains(&name)).count()
     };
-    let (busy, idle) = (&applied[1], &applied[3]);
+    let busy = &applied[1];
+    let idle = &applied[3];
     lab.engine().close_unused();
     lab.engine().close_unused();
     assert!(open_files(&lab, idle) > 0, "what is not durable yet stays open");

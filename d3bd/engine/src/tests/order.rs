@@ -225,11 +225,13 @@ fn readers_see_what_they_are_told() {
         while !reference.pull(1).applied.is_empty() {
             history.push(last_slots(&mut reference));
         }
-        let (mut lab, mut dice) = (shuffled(&reference, seed), Dice::new(seed));
+        let mut lab = shuffled(&reference, seed);
+        let mut dice = Dice::new(seed);
         while (lab.engine().queued().0 as usize) < lab.log.len() {
             lab.pull(dice.below(12) as usize);
             if dice.one_in(3) {
-                let (database, slot) = (dice.one_of(&DATABASES), lab.engine().queued().0);
+                let database = dice.one_of(&DATABASES);
+                let slot = lab.engine().queued().0;
                 assert!(
                     (0..200).any(|_| lab.pull(0).needs_blob.is_none() && lab.ask(database, slot)),
                     "a read waits for ever"

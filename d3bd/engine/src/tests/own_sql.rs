@@ -59,7 +59,9 @@ const ABSENT: &[(&str, &str)] = &[
 /// The functions of SQLite with SQL or one of the calls, each with its lines that have a string or such a call.
 fn own_sql(source: &str) -> BTreeMap<&str, String> {
     let mut found: BTreeMap<&str, (bool, String)> = BTreeMap::new();
-    let (mut file, mut function, mut in_comment) = ("", "", false);
+    let mut file = "";
+    let mut function = "";
+    let mut in_comment = false;
     for line in source.lines() {
         if line.starts_with("/****") {
             let name = ["Begin file ", "left off in "].iter().find_map(|mark| line.split_once(mark));

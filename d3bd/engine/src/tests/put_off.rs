@@ -37,7 +37,8 @@ fn read(readers: &crate::Readers, database: &str) -> Value {
             Ok(())
         }
     }
-    let (mut only, token) = (Only(None), CancelToken::until(Instant::now() + Duration::from_secs(10)));
+    let mut only = Only(None);
+    let token = CancelToken::until(Instant::now() + Duration::from_secs(10));
     let count = statement("SELECT count(*) FROM t", vec![]);
     readers.query(&name(database), &count, &token, None, &mut only).unwrap();
     only.0.unwrap()

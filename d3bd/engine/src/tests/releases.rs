@@ -51,7 +51,8 @@ fn digests() -> String {
 
 #[test]
 fn no_function_has_other_results_than_those_that_were_recorded() {
-    let (path, found) = (concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/releases.txt"), digests());
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/releases.txt");
+    let found = digests();
     if std::env::var_os("D3B_WRITE_RESULTS").is_some() {
         std::fs::write(path, &found).unwrap();
     }

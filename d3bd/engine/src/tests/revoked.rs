@@ -51,7 +51,9 @@ fn guarded() -> Lab {
     lab.append(Operation::Access(create("root", Rights::ADMIN)));
     let known = lab.last();
     lab.append_by("root", password("root"), known, Operation::Access(create("ann", rights(Role::Writer))));
-    let (id, secret, note) = ("t".to_owned(), Digest::of(b"t"), String::new());
+    let id = "t".to_owned();
+    let secret = Digest::of(b"t");
+    let note = String::new();
     let new = NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false };
     lab.append_by("root", password("root"), known, Operation::Access(AccessChange::CreateToken(new)));
     for applied in lab.catch_up(10) {
@@ -114,7 +116,9 @@ fn a_deleted_token_makes_no_new_one() {
     let mut lab = guarded();
     let known = lab.last();
     by_root(&mut lab, AccessChange::DeleteToken { id: "t".to_owned(), account: account("ann") });
-    let (id, secret, note) = ("t2".to_owned(), Digest::of(b"t2"), String::new());
+    let id = "t2".to_owned();
+    let secret = Digest::of(b"t2");
+    let note = String::new();
     let new = NewToken { id, account: account("ann"), secret, note, expires_ms: None, is_session: false };
     lab.append_by("ann", token("t"), known, Operation::Access(AccessChange::CreateToken(new)));
     check_code(lab.catch_up(10).last().unwrap(), Code::Unauthorized);
@@ -124,7 +128,8 @@ fn a_deleted_token_makes_no_new_one() {
 #[test]
 fn an_expired_token_is_refused_by_log_time() {
     let mut lab = guarded();
-    let (known, expires_ms) = (lab.last(), Some(lab.clock_ms + 2));
+    let known = lab.last();
+    let expires_ms = Some(lab.clock_ms + 2);
     for _ in 0..2 {
         lab.append_by("ann", Proof::Token { id: "t".to_owned(), expires_ms }, known, sql("shop", INSERT));
     }
@@ -172,7 +177,8 @@ fn a_new_account_does_not_own_the_databases_of_an_old_one() {
     // `upload` names ann as the owner.
     lab.append_by("root", password("root"), known, create("hers"));
     by_root(&mut lab, AccessChange::DeleteAccount { name: account("ann") });
-    let (name, password_of) = (account("ann"), hash("ann again"));
+    let name = account("ann");
+    let password_of = hash("ann again");
     let rights = Rights { role: Role::Writer, databases: Vec::new() };
     by_root(&mut lab, AccessChange::CreateAccount { name, password: password_of, rights });
     let known = lab.last();
@@ -199,7 +205,8 @@ fn entries_that_are_applied_again_are_judged_as_before() {
     let applied = lab.catch_up(100);
     check_code(&applied[2], Code::Forbidden);
     check_code(&applied[6], Code::Unauthorized);
-    let (fingerprints, shop) = (lab.fingerprints(), applied[0].database.unwrap());
+    let fingerprints = lab.fingerprints();
+    let shop = applied[0].database.unwrap();
 
     lab.engine = None;
     for end in ["", "-wal", "-shm", "-sums"] {

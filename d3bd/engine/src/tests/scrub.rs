@@ -171,7 +171,8 @@ fn a_comparison_pins_the_state_at_its_slot_and_changes_nothing() {
     lab.append(sql("shop", &["INSERT INTO t VALUES(2)"]));
     lab.catch_up(100).iter().for_each(|applied| drop(results(applied)));
     assert_eq!(readers.comparisons.in_flight(), 4, "the others are skipped");
-    let (id, pace) = (stopped.id("shop"), Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>);
+    let id = stopped.id("shop");
+    let pace = Arc::new(FixedPace(true)) as Arc<dyn ScrubPace>;
     let expected = stopped.engine().readers().scrub(id, &pace);
     assert!(matches!(expected, Scrubbed::Sound { slot: Slot(5), .. }), "{expected:?}");
     snapshots.try_iter().for_each(|snapshot| assert_eq!(snapshot.scrub(&readers, &pace), expected));

@@ -79,10 +79,12 @@ fn a_copy_in_parts_is_of_one_slot() {
         ("t(a REAL, d AS (a * 2), b COLLATE NOCASE, c, PRIMARY KEY(b COLLATE BINARY DESC, a)) WITHOUT ROWID", "d <> 4"),
         ("t(a REAL, b, c, e AS (b || c) STORED, PRIMARY KEY(a, b)) WITHOUT ROWID", ""),
     ] {
-        let (mut lab, mut dice) = (lab_with(&[&format!("CREATE TABLE {definition}")]), Dice::new(1));
+        let mut lab = lab_with(&[&format!("CREATE TABLE {definition}")]);
+        let mut dice = Dice::new(1);
         let mut write = |lab: &mut Lab| {
-            let (a, b, c) =
-                (dice.below(12), dice.one_of(&["'x1'", "'X1'", "'y'", "7", "x'00'", "NULL"]), dice.below(5));
+            let a = dice.below(12);
+            let b = dice.one_of(&["'x1'", "'X1'", "'y'", "7", "x'00'", "NULL"]);
+            let c = dice.below(5);
             let text = match dice.below(6) {
                 0 => format!("DELETE FROM t WHERE a = {a} AND c < 2"),
                 1 => format!("UPDATE OR REPLACE t SET a = 12 - a WHERE c = {c}"),
@@ -116,7 +118,8 @@ fn a_copy_in_parts_is_of_one_slot() {
 /// Random SQL with triggers, foreign keys, conflicts, savepoints, transactions and changes of the schema.
 #[test]
 fn copies_of_generated_tables_follow() {
-    let (mut compared, mut begun_anew) = (0, 0);
+    let mut compared = 0;
+    let mut begun_anew = 0;
     for seed in 0..3 {
         let mut lab = Lab::in_memory(Options::default());
         let mut making = Making::new(&mut lab, seed);

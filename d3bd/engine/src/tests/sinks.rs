@@ -21,7 +21,8 @@ fn sinks(lab: &mut Lab) -> Vec<StoredSink> {
 
 /// What the first sink would send next.
 fn page(lab: &mut Lab) -> SinkPage {
-    let (sink, id) = (sinks(lab).remove(0), lab.id("shop"));
+    let sink = sinks(lab).remove(0);
+    let id = lab.id("shop");
     assert_eq!(sink.source, SinkSource::Database(id));
     SinkReader(&lab.engine().readers()).page((&sink.db, id), sink.progress.next, usize::MAX).unwrap()
 }
@@ -58,7 +59,8 @@ fn a_sink_never_goes_back() {
 #[test]
 fn the_backlog_is_bounded_and_what_falls_out_is_a_gap() {
     let (mut lab, _) = shop_with_sink();
-    let (from, id) = (sinks(&mut lab)[0].progress.next, lab.id("shop"));
+    let from = sinks(&mut lab)[0].progress.next;
+    let id = lab.id("shop");
     let backlog = |lab: &mut Lab| SinkReader(&lab.engine().readers()).backlog((&name("shop"), id), from).unwrap();
     assert_eq!(backlog(&mut lab), Default::default());
     let insert = || sql("shop", &["INSERT INTO t(x) VALUES(randomblob(10000))"]);

@@ -58,7 +58,8 @@ pub(super) fn replay(lab: &mut Lab, id: DatabaseId, base: u64) -> Result<(), Rep
 pub(super) fn lose_wal_and_replay(lab: &mut Lab) {
     let id = lab.id("shop");
     lab.engine().checkpoint().unwrap();
-    let (path, before) = (crate::database::path(&lab.databases(), id), lab.fingerprints());
+    let path = crate::database::path(&lab.databases(), id);
+    let before = lab.fingerprints();
     crash(lab, &path, delete_wal);
     check_unreadable(lab);
     replay(lab, id, 1).unwrap();
@@ -89,7 +90,9 @@ fn a_regressed_file_serves_nothing() {
     for damage in [truncate_wal, delete_wal] {
         let (mut lab, id, path) = filled();
         crash(&mut lab, &path, damage);
-        let (readers, db, to) = (lab.engine().readers(), name("shop"), lab.directory.path().join("copy"));
+        let readers = lab.engine().readers();
+        let db = name("shop");
+        let to = lab.directory.path().join("copy");
         check_unreadable(&mut lab);
         assert_eq!(readers.export(&db, &to, &soon()).unwrap_err().code, Code::DatabaseFenced);
         let branch = readers.branch(&db, true, Counters::default(), EXECUTION);
@@ -217,7 +220,8 @@ fn a_truncated_catalogue_wal_loses_nothing() {
         (0..6).for_each(|number| drop(lab.one(create(&format!("db{number}")))));
         lab.one(upload("other", None, InsertMode::Replace));
         lab.engine().checkpoint().unwrap();
-        let (before, path) = (lab.fingerprints(), crate::database::path(&lab.databases(), DatabaseId::catalogue()));
+        let before = lab.fingerprints();
+        let path = crate::database::path(&lab.databases(), DatabaseId::catalogue());
         crash(&mut lab, &path, damage);
         lab.catch_up(100);
         assert_eq!(lab.fingerprints(), before);

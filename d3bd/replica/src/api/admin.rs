@@ -80,7 +80,8 @@ impl AdminApi<'_> {
     /// `overloaded` while another request verifies the log, `internal` if the log cannot be read.
     pub async fn verify(self, log: bool) -> Result<Verified, Problem> {
         let parts = self.handle.parts();
-        let (readers, here) = (parts.readers.clone(), self.handle.cluster());
+        let readers = parts.readers.clone();
+        let here = self.handle.cluster();
         let databases = blocking(move || readers.ids()).await?.map_err(Problem::from)?.len() as u64;
         let status = DriverStatus::clone(&parts.status.borrow());
         // Readers tell no fingerprints.
@@ -100,7 +101,10 @@ impl AdminApi<'_> {
         } else {
             None
         };
-        let (replica, state, applied, divergent) = (here.replica, here.state, here.applied, here.divergent);
+        let replica = here.replica;
+        let state = here.state;
+        let applied = here.applied;
+        let divergent = here.divergent;
         Ok(Verified { replica, state, applied, databases, compared, divergent, log })
     }
 
@@ -146,7 +150,8 @@ fn late() -> Problem {
 
 /// Reads every record and verifies its checksum.
 fn read_log(log: &LogReader) -> Result<LogVerified, Problem> {
-    let (mut base, last) = (log.base(), log.last());
+    let mut base = log.base();
+    let last = log.last();
     let mut next = base;
     let mut damaged = None;
     while next <= last {

@@ -230,7 +230,8 @@ impl BackupApi<'_> {
     /// Waits a moment until the continuous backup has the entries of this log, unless it is late anyway. A follower waits,
     /// too, because the leader needs a majority to upload. It may not know yet that its last entries are chosen.
     pub async fn wait_for_upload(self) {
-        let (newest, deadline) = (self.handle.parts().log.last().0, Instant::now() + UPLOAD_WAIT);
+        let newest = self.handle.parts().log.last().0;
+        let deadline = Instant::now() + UPLOAD_WAIT;
         let is_near = |backup: BackupStatus| !backup.is_late() && backup.slot < Some(newest);
         while self.handle.parts().backup.status().is_some_and(is_near) && Instant::now() < deadline {
             tokio::time::sleep(UPLOAD_LOOK).await;
@@ -257,7 +258,8 @@ impl BackupApi<'_> {
     /// Keeps a file for a restore, until the restore ends or [`STAGED_MAX`] after the last call. Returns whether it is here.
     pub fn stage(self, digest: Digest) -> bool {
         let blobs = &self.handle.parts().blobs;
-        let (kept, is_here) = (blobs.keep(&digest), blobs.contains(&digest));
+        let kept = blobs.keep(&digest);
+        let is_here = blobs.contains(&digest);
         let weak = std::sync::Arc::downgrade(&self.handle.inner.staged);
         let mut staged = self.handle.inner.staged.lock().expect("no panic while held");
         staged.files.extend(is_here.then_some((digest, kept)));
@@ -363,7 +365,8 @@ impl BackupApi<'_> {
                 // Another account with the old owner's name must not become the owner.
                 let is_same_owner = self.handle.accounts().await?.agree_on(&accounts, &owner);
                 let owner = if is_same_owner { owner } else { String::new() };
-                let (file_id, media) = (super::databases::file_id(&name), manifest.media.clone());
+                let file_id = super::databases::file_id(&name);
+                let media = manifest.media.clone();
                 CatalogueChange::RestoreDatabase { name, owner, file_id, blob: only.file, media }
             }
             (Some(_), None) => {

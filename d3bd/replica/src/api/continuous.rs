@@ -42,7 +42,9 @@ const BORROW_MAX: Duration = Duration::from_secs(30);
 
 /// Runs on every replica until it stops. `held` keeps the log.
 pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
-    let (parts, mut led, mut asked) = (handle.parts(), None, Instant::now());
+    let parts = handle.parts();
+    let mut led = None;
+    let mut asked = Instant::now();
     let Some(settings) = &parts.backup.settings else { return };
     while !stop.asked() {
         let status = Arc::clone(&parts.status.borrow());
@@ -83,7 +85,8 @@ async fn ask(handle: &Handle, leader: ReplicaId) -> Option<Option<BackupStatus>>
 
 /// Asks the other replicas for the records from a slot on. Returns those of the first one that has a record after that slot.
 async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
-    let (handle, path) = (&handle, &format!("{LOG_PATH}{slot}"));
+    let handle = &handle;
+    let path = &format!("{LOG_PATH}{slot}");
     let ask = |peer| async move {
         let records: Vec<Record> =
             postcard::from_bytes(&handle.parts().fetcher.get(peer, path, LOG_BYTES_MAX as usize).await?).ok()?;
@@ -191,11 +194,13 @@ impl Term {
                 None => shipper.ship(&self.repository, self, upto),
             };
             let mut state = self.state();
-            (state.shipped, state.skipped) = (Some(shipper.shipped), shipper.skipped);
+            state.shipped = Some(shipper.shipped);
+            state.skipped = shipper.skipped;
             done?;
         }
         let mut state = self.state();
-        (state.shipped, state.complete) = (Some(upto), (chosen.0 <= upto).then_some(began).or(state.complete));
+        state.shipped = Some(upto);
+        state.complete = (chosen.0 <= upto).then_some(began).or(state.complete);
         Ok(())
     }
 
@@ -203,14 +208,16 @@ impl Term {
         d3b_engine::ThreadPriority::of_this_thread().lower(10);
         let settled = self.handle.parts().backup.status().map_or(0, |status| status.settled);
         let mut keeper = Keeper::new(self.settings.keep.as_millis() as u64, settled);
-        let (round, mut back_off) = (ROUND.min(self.settings.keep / 4), TICK);
+        let round = ROUND.min(self.settings.keep / 4);
+        let mut back_off = TICK;
         self.wait(|| self.state().shipped.is_some());
         while !self.is_over() {
             let TermState { shipped, skipped, .. } = *self.state();
             let done = keeper.round(&self.repository, self, shipped.unwrap_or(0));
             back_off = if done.is_ok() && keeper.base.is_some() { TICK } else { back_off.min(round) * 2 };
             let mut state = self.state();
-            (state.base, state.settled) = (keeper.base, keeper.settled);
+            state.base = keeper.base;
+            state.settled = keeper.settled;
             drop(state);
             let lacks = |db| {
                 let detail = format!("the newest snapshot has no sound copy of the damaged database {db}");
@@ -256,7 +263,8 @@ impl Term {
         if parts.blobs.contains(&blob.digest) {
             return Ok(true);
         }
-        let (fetcher, others) = (parts.fetcher.clone(), parts.other_replicas());
+        let fetcher = parts.fetcher.clone();
+        let others = parts.other_replicas();
         match self.call(async move { fetcher.fetch(blob, &others).await })? {
             Ok(()) => Ok(true),
             Err(error @ FetchError::Disk(_)) => Err(Problem::new(Code::DiskFull, error.to_string())),
@@ -365,7 +373,8 @@ impl DatabaseSource for Term {
 
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem> {
         let incidents = self.handle.parts().status.borrow().incidents;
-        let (handle, whole) = (self.handle.clone(), !self.has_met_damage.load(Ordering::Relaxed));
+        let handle = self.handle.clone();
+        let whole = !self.has_met_damage.load(Ordering::Relaxed);
         let (mut source, about) =
             self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
         source.source.compute_digests();

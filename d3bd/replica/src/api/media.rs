@@ -82,7 +82,8 @@ impl MediaApi<'_> {
     ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + Send + use<>, Problem> {
         use futures_util::future::Either;
         let parts = self.handle.parts();
-        let (blobs, digest) = (parts.blobs.clone(), media.digest);
+        let blobs = parts.blobs.clone();
+        let digest = media.digest;
         let local = blocking(move || blobs.open_file(&digest)).await?;
         let blob = BlobReference { digest, size: media.info.size };
         if let Some(bucket) = parts.blobs.bucket() {
@@ -92,7 +93,8 @@ impl MediaApi<'_> {
             Ok(stream) => Ok(Either::Left(stream)),
             Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData) => {
                 // The place that probably has the file is asked first. The bucket's error tells more.
-                let (peer, bucket) = (self.read_peer(blob, offset, length), self.read_bucket(blob, offset, length));
+                let peer = self.read_peer(blob, offset, length);
+                let bucket = self.read_bucket(blob, offset, length);
                 let stream = if parts.blobs.is_in_bucket(&digest) {
                     match bucket.await.transpose() {
                         Some(Ok(stream)) => stream,
@@ -112,7 +114,8 @@ impl MediaApi<'_> {
     }
 
     async fn read_peer(self, blob: BlobReference, offset: u64, length: u64) -> Result<MediaBytes, Problem> {
-        let (parts, place) = (self.handle.parts(), place(&self.handle.inner.limits.remote, None).await?);
+        let parts = self.handle.parts();
+        let place = place(&self.handle.inner.limits.remote, None).await?;
         let remote = parts.fetcher.open_remote(blob.digest, offset, length, &parts.other_replicas()).await;
         let remote = remote.map_err(|error| {
             Problem::new(Code::NotReady, format!("no reachable replica has the file's bytes: {error}"))
@@ -125,7 +128,8 @@ impl MediaApi<'_> {
         let blobs = &self.handle.parts().blobs;
         let Some(bucket) = blobs.bucket() else { return Ok(None) };
         // The threads hold the place, because they go on when the client gives up.
-        let (asked, place) = (Arc::clone(&bucket), place(&self.handle.inner.limits.bucket_reads, None).await?);
+        let asked = Arc::clone(&bucket);
+        let place = place(&self.handle.inner.limits.bucket_reads, None).await?;
         let (reader, place) = on_own_thread(move || (asked.open(blob, offset..offset + length), place)).await?;
         let Some(reader) = reader.map_err(bucket_problem)? else { return Ok(None) };
         bucket.cache(blob, blobs.clone());
@@ -154,7 +158,8 @@ impl MediaApi<'_> {
         deadline: &mut Instant,
     ) -> Result<Option<Kept>, Problem> {
         let Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } = *operation else { return Ok(None) };
-        let (blobs, began) = (self.handle.parts().blobs.clone(), Instant::now());
+        let blobs = self.handle.parts().blobs.clone();
+        let began = Instant::now();
         let Some(bucket) = blobs.bucket().filter(|bucket| bucket.takes(&blob)) else { return Ok(None) };
         let kept = self.handle.parts().keep_blob(&blob)?;
         let place = place(&self.handle.inner.limits.bucket_uploads, Some(*deadline)).await?;

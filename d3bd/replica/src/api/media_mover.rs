@@ -43,7 +43,9 @@ struct MediaMover {
 /// Starts the thread if there is a bucket for media. The replica does not wait for its end, because a store can hang.
 pub(crate) fn spawn(handle: &Handle, stop: &Arc<Stop>, runtime: &tokio::runtime::Handle) -> Result<(), ReplicaError> {
     let Some(bucket) = handle.parts().blobs.bucket() else { return Ok(()) };
-    let (replica, stop, runtime) = (Arc::downgrade(&handle.inner), Arc::clone(stop), runtime.clone());
+    let replica = Arc::downgrade(&handle.inner);
+    let stop = Arc::clone(stop);
+    let runtime = runtime.clone();
     let (absent, condemned, due) = Default::default();
     let mover = MediaMover { replica, bucket, stop, runtime, absent, condemned, due };
     let thread = std::thread::Builder::new().name("d3bd-media".to_owned()).spawn(|| mover.run());
@@ -89,12 +91,14 @@ impl MediaMover {
     }
 
     fn round(&mut self, census: &Census, began: SystemTime) -> Result<(), Problem> {
-        let (folder, status) = (self.bucket.folder()?, self.handle()?.status());
+        let folder = self.bucket.folder()?;
+        let status = self.handle()?.status();
         folder.check_key()?;
         let (ids, leads): (HashSet<_>, _) = (folder.ids()?.into_iter().collect(), status.phase == Phase::Leader);
         let listed: HashSet<_> = census.large.keys().filter(|digest| ids.contains(&folder.id(digest))).collect();
         self.bucket.known().retain(|digest, _| listed.contains(digest));
-        let (blobs, mut here) = (self.handle()?.parts().blobs.clone(), Vec::new());
+        let blobs = self.handle()?.parts().blobs.clone();
+        let mut here = Vec::new();
         let mut absent: HashSet<Digest> = census.large.keys().filter(|it| !listed.contains(it)).copied().collect();
         for (&digest, &size) in &census.large {
             let modified = blobs.path(&digest).and_then(|path| path.metadata().ok()?.modified().ok());
@@ -139,7 +143,8 @@ impl MediaMover {
 
     /// Works on all items, also after some have failed. Returns the first error.
     fn each<T>(&self, items: &[T], mut work: impl FnMut(&T) -> Result<(), Problem>) -> Result<(), Problem> {
-        let (mut first, mut failures) = (Ok(()), 0);
+        let mut first = Ok(());
+        let mut failures = 0;
         for item in items {
             if self.stop.asked() || failures == FAILURES_MAX {
                 return first.and(Err(stopping()));
@@ -186,7 +191,8 @@ impl MediaMover {
         condemned.retain(|(id, _)| ids.contains(id));
         self.each(&condemned, |(_, copy)| folder.delete(copy))?;
         // A young copy may be an upload whose row is still to come. A tombstone must reach the disks of the store.
-        let (now, wait) = (now_ms(), self.bucket.settings.keep.max(self.bucket.grace).as_millis() as u64);
+        let now = now_ms();
+        let wait = self.bucket.settings.keep.max(self.bucket.grace).as_millis() as u64;
         self.due.retain(|id, due| now < *due && ids.remove(id));
         for id in ids.into_iter().take_while(|_| !self.stop.asked()) {
             for copy in folder.copies(&id)? {

@@ -40,7 +40,8 @@ impl MemberApi<'_> {
         }
         let id = ReplicaId(id);
         // A new replica at the address of a reader that is gone is that reader with an empty disk.
-        let (status, me) = (self.handle.status(), self.handle.replica());
+        let status = self.handle.status();
+        let me = self.handle.replica();
         let is_gone = |old: &&MemberStatus| old.is_reader && !old.reachable && old.id != id && old.id != me;
         let wiped = status.members.iter().filter(is_gone).find(|old| old.peer == peer);
         let replaces = replaces.map(ReplicaId).or(wiped.map(|old| old.id));

@@ -328,7 +328,8 @@ impl Handle {
             Some(_) => Box::pin(self.media().send_to_bucket(&operation, &mut options.deadline)).await?,
             None => None,
         };
-        let (blob, need) = (operation.blob(), d3b_driver::need(&operation));
+        let blob = operation.blob();
+        let need = d3b_driver::need(&operation);
         let ticket = self.ticket();
         let parts = self.parts();
         let origin = Origin { replica: parts.replica, incarnation: parts.incarnation, ticket };
@@ -396,7 +397,8 @@ impl Handle {
             if self.parts().readers.damaged().is_empty() {
                 return Ok(());
             }
-            let (readers, name) = (self.parts().readers.clone(), db.clone());
+            let readers = self.parts().readers.clone();
+            let name = db.clone();
             let Err(rejection) = blocking(move || readers.check_served(&name)).await? else { return Ok(()) };
             let is_recent = self.parts().readers.damaged_at().is_some_and(|at| at.elapsed() < REPAIR_MAX);
             if rejection.code != Code::DatabaseFenced || !is_recent || Instant::now() >= deadline {

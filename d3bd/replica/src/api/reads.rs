@@ -100,7 +100,9 @@ impl Handle {
         // Boxed, as the other rare paths here, so that the future of every request stays small.
         Box::pin(async {
             let place = place(&self.inner.limits.reads, Some(deadline)).await.map_err(Rejection::from)?;
-            let (readers, db, sql) = (readers.clone(), db.clone(), statement.sql.clone());
+            let readers = readers.clone();
+            let db = db.clone();
+            let sql = statement.sql.clone();
             run_cancellable(deadline, move |token| {
                 let _place = place;
                 readers.classify(&db, &sql, token)
@@ -255,7 +257,8 @@ impl Handle {
 
     /// Keeps the driver from gathering entries for which a client waits.
     pub fn note_local_read(&self) {
-        let (now, due) = (self.parts().ticks(Instant::now()).0, &self.inner.local_read_due);
+        let now = self.parts().ticks(Instant::now()).0;
+        let due = &self.inner.local_read_due;
         if now >= due.load(Relaxed) {
             due.store(now + CLIENTS_STAY.0 / 2, Relaxed);
             // A driver with a full queue is told the next time.
@@ -266,7 +269,8 @@ impl Handle {
     /// Has the engine do the work that it has put off, for a stale read. If that takes long, the read sees an older state.
     pub(super) async fn wait_for_recent(&self, db: Option<&DatabaseName>) {
         let progress = self.parts().readers.progress();
-        let (demand, slot) = (Demand::Quick(db), progress.reported());
+        let demand = Demand::Quick(db);
+        let slot = progress.reported();
         if !progress.ask(demand, slot) && !self.has_full_disk() {
             let _ = self.wait(demand, slot, Instant::now() + RECENT_PATIENCE).await;
         }
@@ -278,7 +282,8 @@ impl Handle {
         if progress.ask(demand, slot) {
             return Ok(());
         }
-        let (is_met, now) = (|| progress.ask(demand, slot), Instant::now());
+        let is_met = || progress.ask(demand, slot);
+        let now = Instant::now();
         if Box::pin(self.wait_for_engine(now + deadline.saturating_duration_since(now) / 2, is_met)).await.is_ok() {
             return self.check_quarantine();
         }

@@ -61,7 +61,8 @@ impl RelayApi<'_> {
 
     /// Waits until another replica cannot be reached any more, or until the client of this task has gone.
     pub fn lost(self, other: ReplicaId) -> impl Future<Output = ()> + Send + use<> {
-        let (mut status, request) = (self.handle.parts().status.clone(), client::current());
+        let mut status = self.handle.parts().status.clone();
+        let request = client::current();
         async move {
             let is_lost =
                 status.wait_for(|now| !now.members.iter().any(|member| member.id == other && member.reachable));

@@ -62,8 +62,11 @@ impl StatementList {
 
     /// Notes a statement of this task's request, until the result is dropped.
     pub fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
-        let (rows, slot) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (request, db, began) = (client::current(), db.clone(), Instant::now());
+        let rows = AtomicU64::new(0);
+        let slot = AtomicU64::new(0);
+        let request = client::current();
+        let db = db.clone();
+        let began = Instant::now();
         let statement = Arc::new(RunningStatement { request, db, began, work, rows, slot });
         let number = self.next.fetch_add(1, Relaxed);
         self.statements().insert(number, Arc::clone(&statement));
@@ -103,21 +106,24 @@ impl RunningStatement {
 
     /// Logs the end of a write, so that the id of its request leads to its slot, and every slow statement.
     fn log(&self, slow: Option<Duration>) {
-        let (took, slot) = (self.began.elapsed(), self.slot.load(Relaxed));
+        let took = self.began.elapsed();
+        let slot = self.slot.load(Relaxed);
         let is_slow = slow.is_some_and(|slow| took >= slow);
         if !is_slow && (slot == 0 || !tracing::enabled!(target: "write", tracing::Level::DEBUG)) {
             return;
         }
         let request_id = self.request.as_ref().map(|request| request.id.as_str());
         let account = self.request.as_ref().and_then(|request| request.author.identity.name());
-        let (account, db) = (account.as_deref(), self.db.as_str());
+        let account = account.as_deref();
+        let db = self.db.as_str();
         let microseconds = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if slot > 0 {
             tracing::debug!(target: "write", request_id, account, db, slot, microseconds, "write");
         }
         if is_slow {
             let slot = Some(slot).filter(|slot| *slot > 0);
-            let (rows, statement) = (self.rows.load(Relaxed), self.work.text());
+            let rows = self.rows.load(Relaxed);
+            let statement = self.work.text();
             let statement = d3b::sql::without_values(&statement, TEXT_BYTES_MAX);
             tracing::warn!(request_id, account, db, slot, microseconds, rows, statement, "slow statement");
         }

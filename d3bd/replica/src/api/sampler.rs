@@ -32,7 +32,8 @@ impl AdminApi<'_> {
 
 /// Runs on every replica until it stops.
 pub(crate) async fn run(handle: Handle, stop: Arc<Stop>) {
-    let (mut counted, mut asked) = (CountedSoFar::now(), BTreeMap::new());
+    let mut counted = CountedSoFar::now();
+    let mut asked = BTreeMap::new();
     loop {
         sleep(Duration::from_millis(STEP_MS - now_ms(&handle) % STEP_MS)).await;
         if stop.asked() {
@@ -40,7 +41,8 @@ pub(crate) async fn run(handle: Handle, stop: Arc<Stop>) {
         }
         let before = std::mem::replace(&mut counted, CountedSoFar::now());
         let own = sample(&handle, &before, &counted);
-        let (ring, time_ms) = (&handle.parts().history, own.time_ms);
+        let ring = &handle.parts().history;
+        let time_ms = own.time_ms;
         ring.add([own], time_ms);
         sleep(SETTLE).await;
         ring.add(ask_others(&handle, &mut asked, time_ms).await, time_ms);
@@ -66,7 +68,8 @@ impl CountedSoFar {
 }
 
 fn sample(handle: &Handle, before: &CountedSoFar, now: &CountedSoFar) -> ReplicaSample {
-    let (status, measured) = (handle.status(), handle.admin().measurements());
+    let status = handle.status();
+    let measured = handle.admin().measurements();
     // A process that was paused has missed steps.
     let elapsed_ms = u64::try_from((now.at - before.at).as_millis()).unwrap_or(u64::MAX);
     let period = Duration::from_millis(nearest_step(elapsed_ms).max(STEP_MS));
@@ -94,7 +97,8 @@ async fn ask_others(handle: &Handle, asked: &mut BTreeMap<ReplicaId, u64>, now_m
     asked.retain(|id, _| status.members.iter().any(|member| member.id == *id));
     let others = status.members.iter().filter(|member| member.reachable && member.id != handle.replica());
     let questions = others.map(|member| {
-        let (id, path) = (member.id, format!("{HISTORY_PATH}{}", asked.get(&member.id).unwrap_or(&0)));
+        let id = member.id;
+        let path = format!("{HISTORY_PATH}{}", asked.get(&member.id).unwrap_or(&0));
         async move {
             let answer = timeout(PATIENCE, handle.parts().fetcher.get(id, &path, ANSWER_BYTES_MAX)).await.ok()??;
             Some((id, serde_json::from_slice::<ClusterHistory>(&answer).ok()?))

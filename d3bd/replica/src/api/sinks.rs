@@ -117,7 +117,8 @@ impl SinkApi<'_> {
         let handle = self.handle;
         let _ = handle.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_PATIENCE).await;
         let place = place(&handle.inner.limits.sink_reads, None).await?;
-        let (readers, db) = (handle.parts().readers.clone(), db.clone());
+        let readers = handle.parts().readers.clone();
+        let db = db.clone();
         let result = blocking(move || {
             let _place = place;
             readers.check_served(&db)?;

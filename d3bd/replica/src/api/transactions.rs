@@ -51,7 +51,8 @@ impl TransactionApi<'_> {
     /// Checks that a database can have transactions. If this replica does not know it, it may only be behind.
     async fn check_branches(self, db: &DatabaseName, deadline: Instant) -> Result<(), Problem> {
         let check = || {
-            let (readers, db) = (self.handle.parts().readers.clone(), db.clone());
+            let readers = self.handle.parts().readers.clone();
+            let db = db.clone();
             blocking(move || readers.check_branches(&db))
         };
         let checked = match check().await? {
@@ -84,7 +85,8 @@ impl TransactionApi<'_> {
     }
 
     async fn take_turn(self, turn: Turn, deadline: Instant) -> Option<HeldTurn> {
-        let (ticket, parts) = (self.handle.ticket(), self.handle.parts());
+        let ticket = self.handle.ticket();
+        let parts = self.handle.parts();
         let now = Instant::now();
         // Without its turn, the statement must have time left.
         let deadline = now + TURN_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
@@ -176,7 +178,8 @@ impl TransactionApi<'_> {
             Ok(other) => return Err(unexpected(&other)),
             // An earlier request may have committed it. If not, this one makes sure that none will.
             Err(rejection) if matches!(rejection.code, Code::TransactionNotFound | Code::NotReady) => {
-                let (counters, steps) = (Counters::default(), Vec::new());
+                let counters = Counters::default();
+                let steps = Vec::new();
                 Transaction { db: db.clone(), began: Slot::ZERO, foreign_keys: true, counters, steps }
             }
             Err(rejection) => {
@@ -207,7 +210,9 @@ impl TransactionApi<'_> {
 
     /// Lets the replica that holds a committed transaction forget it, without waiting for that.
     fn end_transaction(self, db: &DatabaseName, id: &TransactionId) {
-        let (handle, db, id) = (self.handle.clone(), db.clone(), *id);
+        let handle = self.handle.clone();
+        let db = db.clone();
+        let id = *id;
         if id.replica() == self.handle.replica() {
             return self.handle.parts().transactions.end(&id);
         }

@@ -20,7 +20,8 @@ impl Handle {
     pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, Problem> {
         self.check_quarantine()?;
         let place = place(&self.inner.limits.uploads, None).await?;
-        let (blobs, forwarder) = (self.parts().blobs.clone(), self.parts().forwarder.clone());
+        let blobs = self.parts().blobs.clone();
+        let forwarder = self.parts().forwarder.clone();
         let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_problem)?;
         let state = UploadState::Idle(Box::new(writer.forwarded_by(forwarder)));
         Ok(BlobUpload { state, piece: BytesMut::new(), _place: place })

@@ -58,7 +58,8 @@ impl Checkpoints {
         parts: &mut ApplierParts,
         waker: &ApplierWaker,
     ) -> Result<Option<Vec<ApplierRequest>>, Fatal> {
-        let (engine, now) = (&mut parts.engine, Instant::now());
+        let engine = &mut parts.engine;
+        let now = Instant::now();
         let is_due = !self.asked.is_empty() || self.is_overdue(engine) || now >= self.due && engine.needs_checkpoint();
         if is_due && self.current.is_none() {
             self.upto = engine.queued();

@@ -176,7 +176,8 @@ pub(crate) struct ApplyRange {
 pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, JoinHandle<()>)> {
     let (work, inbox) = channel();
     let work = Arc::new(work);
-    let (waker, now) = (ApplierWaker(Arc::downgrade(&work)), Instant::now());
+    let waker = ApplierWaker(Arc::downgrade(&work));
+    let now = Instant::now();
     let on_asked = waker.clone();
     parts.engine.readers().progress().set_on_asked(move || on_asked.wake());
     let mut applier = Applier {
@@ -325,7 +326,9 @@ impl Applier {
     /// An entry that is suspected to have ended an earlier process is applied alone: after all other work, and before the next entry.
     fn queue(&mut self) -> Result<bool, Failure> {
         let ApplierParts { engine, marks, log, snapshotter, .. } = &mut self.parts;
-        let (last, next, deaths) = (engine.queued(), engine.queued().next(), marks.deaths());
+        let last = engine.queued();
+        let next = engine.queued().next();
+        let deaths = marks.deaths();
         let Some(range) = self.range.as_ref().filter(|range| next <= *range.slots.end()) else { return Ok(false) };
         let is_alone = deaths.suspects(last) || deaths.suspects(next);
         if is_alone && !(engine.ask_for_all(last) && self.is_idle) || self.checkpoints.is_overdue(engine) {
@@ -465,7 +468,10 @@ impl Applier {
     /// Fetches a database file without which an entry cannot be applied.
     fn fetch(&self, slot: Slot, reference: BlobReference) -> AbortOnDropHandle<()> {
         let ApplierParts { fetcher, sources, events, runtime, .. } = &self.parts;
-        let (fetcher, sources, events, waker) = (fetcher.clone(), sources(), events.clone(), self.waker.clone());
+        let fetcher = fetcher.clone();
+        let sources = sources();
+        let events = events.clone();
+        let waker = self.waker.clone();
         AbortOnDropHandle::new(runtime.spawn(async move {
             let Err(error) = fetcher.fetch(reference, &sources).await else { return waker.wake() };
             tracing::warn!(%slot, digest = %reference.digest, %error, "a file that is needed cannot be fetched yet");

@@ -95,8 +95,10 @@ impl ApplyPool {
     }
 
     fn work(&self, seat: usize) {
-        let (_guard, priority) = (PanicGuard(self), ThreadPriority::of_this_thread());
-        let (mut done, mut patience) = (None, Duration::ZERO);
+        let _guard = PanicGuard(self);
+        let priority = ThreadPriority::of_this_thread();
+        let mut done = None;
+        let mut patience = Duration::ZERO;
         loop {
             let received = lock(&self.inboxes[seat]).recv_timeout(patience);
             let Ok(mut applier) = self.applier.lock() else { return };
@@ -105,7 +107,8 @@ impl ApplyPool {
             if is_closed || self.is_over.load(Ordering::Acquire) {
                 applier.begin_to_stop();
             }
-            let (next, ready) = (applier.next_step(received.ok()), applier.parts.engine.load().ready);
+            let next = applier.next_step(received.ok());
+            let ready = applier.parts.engine.load().ready;
             drop(applier);
             patience = match next {
                 NextStep::Stop => return self.end(),
@@ -154,7 +157,8 @@ impl ApplyPool {
         let is_long = |job: &mut WatchedJob| job.is_slow && job.began.elapsed() >= USUAL_PRIORITY_MAX;
         watched.extract_if(.., is_long).for_each(|job| job.priority.lower(SLOW_NICENESS));
         let turns_slow = |job: &WatchedJob| !job.is_slow && job.seat.is_none() && job.began.elapsed() >= QUICK_MAX;
-        let (is_idle, has_slow) = (watched.is_empty(), watched.iter().any(turns_slow));
+        let is_idle = watched.is_empty();
+        let has_slow = watched.iter().any(turns_slow);
         self.is_asleep.store(is_idle, Ordering::Release);
         drop(watched);
         if is_idle {

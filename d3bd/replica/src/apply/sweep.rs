@@ -160,7 +160,8 @@ impl ApplierParts {
         sweeps.deleted_at = sweeps.deleted_at.filter(|slot| *slot > self.retention.durable());
         let began_at = self.engine.applied();
         let census = self.blobs.bucket().and_then(|bucket| {
-            let (reply, size_min) = (bucket.census().take()?, bucket.settings.size_min);
+            let reply = bucket.census().take()?;
+            let size_min = bucket.settings.size_min;
             Some(CensusRequest { reply, size_min, large: HashMap::new() })
         });
         let sweep = Sweep {

@@ -176,14 +176,17 @@ impl ArchivedLog<'_> {
     /// one until the newest archive was taken.
     fn find(&self, point: RestorePoint) -> Result<(Slot, u64), Problem> {
         let header = &self.unpacked.header;
-        let (least, last) = (header.slot_min(), self.last());
+        let least = header.slot_min();
+        let last = self.last();
         let upto = match point {
             RestorePoint::End => Slot(header.slot),
             RestorePoint::Slot(slot) => Slot(slot),
             RestorePoint::Time(_) => last,
         };
         // Log time never falls, except that some entries have none.
-        let (mut time_ms, mut least_ms, mut found) = (0, 0, None);
+        let mut time_ms = 0;
+        let mut least_ms = 0;
+        let mut found = None;
         let mut visit = |slot: Slot, entry_ms: u64| {
             time_ms = entry_ms.max(time_ms);
             if slot.0 <= least {
@@ -247,12 +250,15 @@ impl Collecting<'_> {
         let copies = self.unpacked.copies();
         let path = copies.join("catalogue");
         let (_, listed) = source.copy_catalogue(&path, &mut pace).map_err(uncopied)?;
-        let (mut databases, mut left_out, mut ids) = (Vec::new(), Vec::new(), Vec::new());
+        let mut databases = Vec::new();
+        let mut left_out = Vec::new();
+        let mut ids = Vec::new();
         let staged = self.unpacked.header.databases.iter().filter(|it| self.unpacked.is_staged(&it.file.sha256));
         let (staged, mut media): (BTreeMap<_, _>, _) = (staged.map(|it| (&it.id, it)).collect(), BTreeMap::new());
         for one in listed.into_iter().filter(|one| only.is_none_or(|name| name == one.name())) {
             let id = one.id().to_string();
-            let (path, known) = (copies.join(&id), staged.get(&id));
+            let path = copies.join(&id);
+            let known = staged.get(&id);
             let mut pace = |bytes| self.store.room()?.for_file(bytes);
             let copied = source.copy(
                 &one,

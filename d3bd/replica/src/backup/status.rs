@@ -57,10 +57,13 @@ impl BackupState {
             status.problem = Some("the leader has another backup.url, or none".to_owned());
             return;
         };
-        (status.uploader, status.problem) = (told.uploader, told.problem);
+        status.uploader = told.uploader;
+        status.problem = told.problem;
         status.settled = status.settled.max(told.settled);
         if told.slot.is_some() {
-            (status.slot, status.age_ms, *at) = (told.slot, told.age_ms, Instant::now());
+            status.slot = told.slot;
+            status.age_ms = told.age_ms;
+            *at = Instant::now();
         }
     }
 }

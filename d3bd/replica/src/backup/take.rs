@@ -109,7 +109,8 @@ pub(crate) fn prepare(
         }
     }
     let header = Header { blobs, log: LogRange { first: first.0, ..header.log }, ..header };
-    let (log, blobs) = (context.log.clone(), context.blobs.clone());
+    let log = context.log.clone();
+    let blobs = context.blobs.clone();
     Ok(PreparedBackup { header, files, _kept: kept, _backup: backup, log, blobs })
 }
 
@@ -166,13 +167,15 @@ pub(crate) fn copy_all(
     if !about.whole {
         backup.source.accept_damaged();
     }
-    let (source, mut listed) = (&backup.source, Vec::new());
+    let source = &backup.source;
+    let mut listed = Vec::new();
     let catalogue = copy_one(context, sink, None, |to, _, pace| {
         let copied;
         (copied, listed) = source.copy_catalogue(to, pace)?;
         Ok(copied)
     })?;
-    let (mut databases, mut left_out) = (vec![catalogue], Vec::new());
+    let mut databases = vec![catalogue];
+    let mut left_out = Vec::new();
     for one in &listed {
         let id = one.id().to_string();
         match copy_one(context, sink, Some(&id), |to, known, pace| source.copy(one, to, |at| Some(at.0) == known, pace))
@@ -185,7 +188,8 @@ pub(crate) fn copy_all(
         }
     }
     // No copy contains an entry above `slot`, and the log holds every entry up to there.
-    let (from, slot) = (source.slot(), (context.applied)());
+    let from = source.slot();
+    let slot = (context.applied)();
     let time_at = |slot: Slot| {
         let slot = slot.max(context.log.base());
         let records = context.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;
@@ -216,7 +220,8 @@ fn copy_one(
     id: Option<&str>,
     mut copy: impl FnMut(&Path, Option<u64>, d3b_engine::snapshot::Pace<'_>) -> Result<Copied, SnapshotError>,
 ) -> Result<ArchivedDatabase, Problem> {
-    let (to, unlimited) = (Temporary::new(context.blobs), Rate::new(0));
+    let to = Temporary::new(context.blobs);
+    let unlimited = Rate::new(0);
     let mut pace = copies::pace(context.blobs, &unlimited, context.abandoned);
     let earlier = id.and_then(|id| sink.earlier(id));
     let copied = copy(&to.0, earlier.as_ref().map(|(it, _)| it.slot), &mut pace).map_err(|error| match error {
@@ -241,7 +246,8 @@ fn copy_one(
         .map_err(|error| fenced(format!("the media files of {} cannot be listed: {error}", copied.name)))?;
     let hasher = hash_database(&to.0, &mut |_| pace(0)).map_err(io_problem)?;
     let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
-    let (name, id) = (copied.name.to_string(), copied.id.to_string());
+    let name = copied.name.to_string();
+    let id = copied.id.to_string();
     let database =
         ArchivedDatabase { name, id, slot: copied.slot.0, fingerprint, contents, damage: copied.damage, file };
     sink.add(&database, Some(to), media).map(|()| database)

@@ -42,7 +42,8 @@ impl Unpacked {
         let header = archive::read(from, &mut unpacker).map_err(archive_problem)?;
         let Unpacker { log, blobs, .. } = unpacker;
         seal_databases(directory.path(), &header)?;
-        let (last, taken_ms) = (header.slot, taken_ms(&header));
+        let last = header.slot;
+        let taken_ms = taken_ms(&header);
         Ok(Unpacked {
             directory,
             store: store.clone(),
@@ -83,11 +84,13 @@ impl Unpacked {
         let directory = make_directory(store).map_err(io_problem)?;
         for database in &header.databases {
             let to = directory.path().join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
-            let (from, room) = (path(&database.file.sha256)?, store.room().map_err(io_problem)?);
+            let from = path(&database.file.sha256)?;
+            let room = store.room().map_err(io_problem)?;
             room.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_problem)?;
         }
         seal_databases(directory.path(), &header)?;
-        let (last, blobs) = (header.slot, BTreeSet::new());
+        let last = header.slot;
+        let blobs = BTreeSet::new();
         Ok(Unpacked { directory, store: store.clone(), header, last, taken_ms: 0, log, blobs, voided, staged })
     }
 
@@ -181,7 +184,10 @@ struct Unpacker<'a> {
 
 impl<'a> Unpacker<'a> {
     fn new(directory: &'a Path, store: &'a BlobStore, before: Option<(&'a str, u64)>) -> Unpacker<'a> {
-        let (misfit, file, log, blobs) = (None, None, BTreeMap::new(), BTreeSet::new());
+        let misfit = None;
+        let file = None;
+        let log = BTreeMap::new();
+        let blobs = BTreeSet::new();
         Unpacker { directory, store, before, from: 0, misfit, file, log, blobs }
     }
 

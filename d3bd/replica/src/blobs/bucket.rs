@@ -118,7 +118,8 @@ impl MediaBucket {
 
     /// Begins to read a file from any copy; `None` if the store answers that it has none.
     pub fn open(&self, blob: BlobReference, range: Range<u64>) -> Result<Option<MediaReader>, Problem> {
-        let (own, known) = (self.folder()?, self.known().get(&blob.digest).cloned());
+        let own = self.folder()?;
+        let known = self.known().get(&blob.digest).cloned();
         // Another replica may have replaced a damaged copy, which would only fail at its end.
         let known = known.filter(|_| range != (0..blob.size));
         match known.map(|copy| own.open(&copy.key, blob, range.clone())) {

@@ -66,7 +66,8 @@ mod tests {
         let mut buffer = buffers.take(3);
         buffer.room().copy_from_slice(b"abc");
         let bytes = buffer.filled(2);
-        let (clone, place) = (bytes.clone(), bytes.as_ptr());
+        let clone = bytes.clone();
+        let place = bytes.as_ptr();
         assert_eq!(bytes, b"ab"[..]);
         drop(bytes);
         assert_ne!(buffers.take(3).as_ref().as_ptr(), place, "a clone still uses it");

@@ -109,7 +109,8 @@ impl Fetcher {
     /// Why the last source failed.
     pub async fn fetch(&self, reference: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
         let begin = || {
-            let (fetcher, sources) = (self.clone(), sources.to_vec());
+            let fetcher = self.clone();
+            let sources = sources.to_vec();
             // The fetch runs on its own task, so that it goes on for the others if one caller stops waiting.
             let task = tokio::spawn(async move {
                 let result = fetcher.fetch_from_any(reference, &sources).await;
@@ -126,7 +127,8 @@ impl Fetcher {
     /// Makes sure that a media file is on this disk, or belongs into the bucket and is there.
     pub(crate) async fn secure(&self, blob: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
         let Some(bucket) = self.store.bucket() else { return self.fetch(blob, sources).await };
-        let (asked, store) = (Arc::clone(&bucket), self.store.clone());
+        let asked = Arc::clone(&bucket);
+        let store = self.store.clone();
         let settled =
             if bucket.takes(&blob) { on_own_thread(move || asked.has_settled(&blob)).await? } else { Ok(false) };
         if settled == Ok(true) {

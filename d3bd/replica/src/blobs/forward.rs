@@ -127,7 +127,8 @@ impl Forwarding {
             }
             sent.insert(number, watched.clone());
         }
-        let (connect, store) = (Arc::clone(&forwarder.connect), store.clone());
+        let connect = Arc::clone(&forwarder.connect);
+        let store = store.clone();
         let others = (forwarder.others)();
         runtime.spawn(async move {
             let transfers = others.into_iter().map(|to| forward(&connect, to, number, &file, watched.clone(), &store));
@@ -226,7 +227,8 @@ pub(super) async fn receive(number: u64, mut body: Incoming, store: BlobStore) -
     let Ok(Ok(mut arrived)) = blocking(move || Partial::unnamed(path)).await else {
         return StatusCode::INTERNAL_SERVER_ERROR;
     };
-    let (mut piece, mut complete) = (Vec::new(), false);
+    let mut piece = Vec::new();
+    let mut complete = false;
     loop {
         let claimant = tokio::select! {
             claimant = &mut claimed => claimant.ok(),
@@ -242,7 +244,8 @@ pub(super) async fn receive(number: u64, mut body: Incoming, store: BlobStore) -
             () = tokio::time::sleep(if complete { UNCLAIMED_MAX } else { SILENCE_MAX }) => return StatusCode::REQUEST_TIMEOUT,
         };
         if piece.len() >= PIECE || complete || claimant.is_some() {
-            let (full, into) = (std::mem::take(&mut piece), store.clone());
+            let full = std::mem::take(&mut piece);
+            let into = store.clone();
             let write = move || {
                 // The upload may still be refused, so it must not take the room of files that others want to write.
                 into.room()?.for_forwarded(full.len() as u64)?;

@@ -50,7 +50,8 @@ impl Partial {
 
     /// Begins a file for a blob whose digest is not known yet.
     pub(super) fn unnamed(path: PathBuf) -> io::Result<Partial> {
-        let (file, writeback) = (File::create_new(&path)?, Writeback::of(path.clone()));
+        let file = File::create_new(&path)?;
+        let writeback = Writeback::of(path.clone());
         Ok(Partial { file, writeback, path: PartialPath { path, is_named: false }, hasher: Hasher::new() })
     }
 
@@ -87,7 +88,8 @@ impl Partial {
         let path = store.partial_path(digest);
         std::fs::rename(self.path(), &path)?;
         self.writeback = Writeback::of(path.clone());
-        (self.path.path, self.path.is_named) = (path, true);
+        self.path.path = path;
+        self.path.is_named = true;
         Ok(self)
     }
 

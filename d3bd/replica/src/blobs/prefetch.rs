@@ -94,7 +94,9 @@ type EndedFetch = (BlobReference, u32, Result<(), FetchError>);
 
 impl PrefetchQueue {
     fn new(fetcher: Fetcher, sources: Sources, count: Arc<AtomicUsize>, forgotten: Arc<AtomicBool>) -> PrefetchQueue {
-        let (due, known, given_up) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        let due = BTreeMap::new();
+        let known = BTreeSet::new();
+        let given_up = BTreeMap::new();
         PrefetchQueue { fetcher, sources, due, known, count, given_up, forgotten }
     }
 
@@ -106,7 +108,8 @@ impl PrefetchQueue {
                 && entry.key().0 <= Instant::now()
             {
                 let (reference, attempt) = entry.remove();
-                let (fetcher, sources) = (self.fetcher.clone(), (self.sources)());
+                let fetcher = self.fetcher.clone();
+                let sources = (self.sources)();
                 running.spawn(async move { (reference, attempt, fetcher.secure(reference, &sources).await) });
             }
             let next = self.due.first_key_value().map(|((at, _), _)| *at);
@@ -127,7 +130,8 @@ impl PrefetchQueue {
     }
 
     fn add(&mut self, reference: BlobReference) {
-        let (now, digest) = (Instant::now(), reference.digest);
+        let now = Instant::now();
+        let digest = reference.digest;
         let is_given_up = self.given_up.get(&digest).is_some_and(|at| now < *at + GIVEN_UP);
         let is_full = self.known.len() >= WAITING_MAX;
         if !is_given_up && !is_full && self.known.insert(digest) {

@@ -516,7 +516,8 @@ mod tests {
     #[test]
     fn collection_respects_references_and_the_grace_period() {
         let (_directory, store) = store();
-        let (kept, dropped) = (put(&store, b"kept"), put(&store, b"dropped"));
+        let kept = put(&store, b"kept");
+        let dropped = put(&store, b"dropped");
         let grace = Duration::from_secs(60);
         let referenced = |digest: &Digest| *digest == kept.digest;
         assert_eq!(store.collect(&referenced, grace, SystemTime::now()).unwrap(), Collected::default());
@@ -530,7 +531,8 @@ mod tests {
         let (_directory, store) = store();
         let reference = put(&store, b"wanted");
         let later = SystemTime::now() + Duration::from_secs(100);
-        let (one, other) = (store.keep(&reference.digest), store.keep(&reference.digest));
+        let one = store.keep(&reference.digest);
+        let other = store.keep(&reference.digest);
         drop(one);
         assert_eq!(store.collect(&|_| false, Duration::from_secs(60), later).unwrap().count, 0);
         drop(other);

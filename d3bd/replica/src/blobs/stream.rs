@@ -59,7 +59,8 @@ async fn hash_first(store: &BlobStore, file: &Arc<File>, blob: BlobReference) ->
     if let Some(sums) = store.pieces().get(&blob.digest) {
         return Ok(sums);
     }
-    let (store, file) = (store.clone(), Arc::clone(file));
+    let store = store.clone();
+    let file = Arc::clone(file);
     // This runs to its end even if the client gives up, so that a retry finds the result.
     let hash = move || {
         let _guard = guard;
@@ -160,7 +161,9 @@ impl FileReading {
     fn begin(&mut self) {
         if self.ahead.is_none() && self.at < self.end {
             let (start, length) = self.next_piece();
-            let (file, at, end) = (Arc::clone(&self.file), self.at, self.end);
+            let file = Arc::clone(&self.file);
+            let at = self.at;
+            let end = self.end;
             let mut buffer = self.buffers.take(length);
             let mut check = self.check.take();
             self.ahead = Some(blocking(move || {

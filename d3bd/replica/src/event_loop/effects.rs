@@ -57,7 +57,8 @@ impl EffectRunner {
         match effect {
             Effect::Persist(batch) => self.log.persist(batch),
             Effect::PersistConfiguration(configuration) => {
-                let (cluster, events) = (self.cluster.clone(), self.events.clone());
+                let cluster = self.cluster.clone();
+                let events = self.events.clone();
                 self.log.persist_configuration(configuration, move |configuration| {
                     tracing::info!(cluster = %configuration.cluster, "the cluster is formed");
                     cluster.send_replace(Some(configuration.cluster));
@@ -90,7 +91,8 @@ impl EffectRunner {
                 }
             }
             Effect::ReadChains { asker, databases } => {
-                let (readers, events) = (self.repairer.readers.clone(), self.events.clone());
+                let readers = self.repairer.readers.clone();
+                let events = self.events.clone();
                 self.runtime
                     .spawn_blocking(move || events.send(Event::ChainsRead { asker, found: readers.chains(databases) }));
             }
@@ -149,7 +151,9 @@ impl EffectRunner {
             // The peer has repeated its offer, and the fetch is still under way. The driver tells the peer so.
             return Some(Event::BlobUnderWay { from, reference });
         }
-        let (blobs, fetcher, events) = (self.blobs.clone(), self.fetcher.clone(), self.events.clone());
+        let blobs = self.blobs.clone();
+        let fetcher = self.fetcher.clone();
+        let events = self.events.clone();
         let fetching = Arc::clone(&self.fetching);
         self.runtime.spawn(async move {
             let result = take_over(&blobs, &fetcher, from, reference).await;
@@ -167,7 +171,8 @@ async fn take_over(
     from: ReplicaId,
     reference: BlobReference,
 ) -> Result<(), String> {
-    let (store, digest) = (blobs.clone(), reference.digest);
+    let store = blobs.clone();
+    let digest = reference.digest;
     let renewed = blocking(move || store.renew(&digest)).await?;
     if renewed.map_err(|error| error.to_string())? {
         return Ok(());

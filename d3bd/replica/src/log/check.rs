@@ -27,7 +27,8 @@ pub enum LogCheck {
 
 /// Checks the records `from..=upto` until `bytes_max` bytes were read.
 pub(super) fn check(connection: &Connection, disk: DiskId, from: Slot, upto: Slot, bytes_max: u64) -> LogCheck {
-    let (mut last, mut bytes) = (from.previous(), 0);
+    let mut last = from.previous();
+    let mut bytes = 0;
     let damage = store::walk(connection, disk, from..=upto, |slot, _, entry| {
         last = slot;
         bytes += entry.len() as u64;

@@ -203,7 +203,9 @@ impl Locked {
     pub fn start(self, on_durable: OnDurable) -> Result<OpenLog, LogError> {
         let Locked { path, lock, store } = self;
         let identity = store.identity()?;
-        let (base, last, snapshot_applied_max) = (store.base()?, store.last()?, store.snapshot_applied_max()?);
+        let base = store.base()?;
+        let last = store.last()?;
+        let snapshot_applied_max = store.snapshot_applied_max()?;
         if last < base && base > Slot(1) {
             // A log that was cut always keeps the record at its base.
             return Err(store::missing(base));

@@ -46,7 +46,9 @@ impl Survivor {
         let replica = store::replica_id(directory)?;
         let store = Store::inspect(directory)?;
         let configuration = store.identity()?.configuration.ok_or_else(missing)?.configuration;
-        let (base, last, snapshot_applied_max) = (store.base()?, store.last()?, store.snapshot_applied_max()?);
+        let base = store.base()?;
+        let last = store.last()?;
+        let snapshot_applied_max = store.snapshot_applied_max()?;
         let reader = open_offline(directory)?;
         Ok(Survivor {
             _directory: locked,
@@ -86,7 +88,9 @@ impl Survivor {
     /// The log cannot be read.
     pub fn alone(&self, cluster: ClusterId, applied: Slot) -> Result<Configuration, LogError> {
         let old = &self.configuration;
-        let (mut epoch, mut next_id, mut execution) = (old.epoch, old.next_id, old.execution);
+        let mut epoch = old.epoch;
+        let mut next_id = old.next_id;
+        let mut execution = old.execution;
         let mut voided = old.voided.clone();
         let mut next = applied.next().max(self.base);
         while next <= self.last {

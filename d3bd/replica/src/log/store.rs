@@ -267,7 +267,8 @@ pub struct Beginning {
 
 fn insert(connection: &Connection, disk: DiskId, records: &[Record]) -> rusqlite::Result<()> {
     let sql = "INSERT OR REPLACE INTO records(slot, round, replica, entry, checksum) VALUES(?, ?, ?, ?, ?)";
-    let (mut insert, mut bytes) = (connection.prepare_cached(sql)?, Vec::new());
+    let mut insert = connection.prepare_cached(sql)?;
+    let mut bytes = Vec::new();
     for Record { slot, ballot, entry } in records {
         bytes.clear();
         bytes.reserve(entry.size());
@@ -490,7 +491,9 @@ pub(super) fn read(
     upto: Slot,
     bytes_max: usize,
 ) -> Result<Vec<Record>, LogError> {
-    let (mut records, mut bytes, mut unparsed) = (Vec::new(), 0, None);
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    let mut unparsed = None;
     let damage = walk(connection, disk, from..=upto, |slot, ballot, entry| {
         bytes += entry.len();
         if bytes > bytes_max && !records.is_empty() {
@@ -526,7 +529,8 @@ pub(super) fn walk(
         if slot_from_sql(row.get(2)?) != slot {
             return Ok(Some((slot, MISSING)));
         }
-        let (ballot, entry) = (ballot_of(row)?, row.get_ref(3)?.as_bytes().unwrap_or_default());
+        let ballot = ballot_of(row)?;
+        let entry = row.get_ref(3)?.as_bytes().unwrap_or_default();
         if checksum(disk, slot, ballot, entry) != row.get::<_, i64>(4)?.cast_unsigned() {
             return Ok(Some((slot, "the checksum is wrong")));
         }

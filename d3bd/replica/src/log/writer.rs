@@ -99,16 +99,20 @@ impl Log {
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
             std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(io(&path, "starting a thread"))
         };
-        let (checkpointed, shared) = (path.clone(), Arc::clone(&wal));
+        let checkpointed = path.clone();
+        let shared = Arc::clone(&wal);
         let work = move || {
             let failure = checkpoint(&checkpointed, bytes_max, &shared, &stopped).err();
             *shared.failure.lock().expect("no panic while held") = failure;
         };
         let checkpointer = spawn("d3bd-wal", Box::new(work))?;
         let closed = Arc::new(AtomicBool::new(false));
-        let (surveyed, known, ended) = (path.clone(), Arc::clone(&cache), Arc::clone(&closed));
+        let surveyed = path.clone();
+        let known = Arc::clone(&cache);
+        let ended = Arc::clone(&closed);
         let surveyor = spawn("d3bd-survey", Box::new(move || survey(&surveyed, &known, &ended)))?;
-        let (waits, closing) = (Arc::default(), Arc::default());
+        let waits = Arc::default();
+        let closing = Arc::default();
         let room = WriteRetry {
             spare: Spare::of(path.parent().unwrap_or(&path)),
             waits: Arc::clone(&waits),

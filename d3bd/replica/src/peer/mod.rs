@@ -474,7 +474,8 @@ async fn accept_all(shared: Arc<NetworkState>, listener: TcpListener, takers: Ta
                 if let Some(gone) = handshakes.make_room() {
                     shared.complain(Who::Stranger(gone.ip()), Some(gone), &HandshakeError::GaveWay);
                 }
-                let (shared, takers) = (Arc::clone(&shared), takers.clone());
+                let shared = Arc::clone(&shared);
+                let takers = takers.clone();
                 let accepting = tokio::spawn(accept_one(shared, stream, address, Arc::clone(&places), takers));
                 handshakes.add(address, accepting.abort_handle());
             }

@@ -17,7 +17,8 @@ fn listeners() -> (TcpListener, TcpListener, BTreeMap<ReplicaId, String>) {
         listener.set_nonblocking(true).unwrap();
         listener
     };
-    let (one, two) = (bind(), bind());
+    let one = bind();
+    let two = bind();
     let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
     let peers = BTreeMap::from([(ReplicaId(1), address(&one)), (ReplicaId(2), address(&two))]);
     (one, two, peers)

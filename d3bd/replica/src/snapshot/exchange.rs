@@ -211,7 +211,8 @@ impl SnapshotFetcher {
         Manifest::check_size(&manifest).map_err(|error| error.to_string())?;
         let _kept = self.blobs.keep(&manifest.digest);
         self.fetcher.fetch(manifest, &[from]).await.map_err(|error| error.to_string())?;
-        let (data_dir, blobs) = (self.data_dir.clone(), self.blobs.clone());
+        let data_dir = self.data_dir.clone();
+        let blobs = self.blobs.clone();
         let mut staging = on_blocking_thread(move || Staging::begin(&data_dir, &manifest, &blobs)).await?;
         let of: u64 =
             staging.manifest().databases.iter().map(|database| database.file.size).fold(0, u64::saturating_add);

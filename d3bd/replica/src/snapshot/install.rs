@@ -87,7 +87,8 @@ pub(super) fn install_by_steps(
 }
 
 fn move_databases(data: &Path, install: &Path, step: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-    let (databases, old) = (data.join(DATABASES), data.join(OLD));
+    let databases = data.join(DATABASES);
+    let old = data.join(OLD);
     if databases.exists() {
         // An earlier installation may have left its replaced databases behind.
         step()?;

@@ -167,7 +167,8 @@ impl PublishedSnapshot {
         if state.current.as_ref().is_some_and(unused) {
             // The name goes first: as long as it is there, the files must be.
             self.forget()?;
-            (state.current, state.needed_at) = (None, None);
+            state.current = None;
+            state.needed_at = None;
         }
         Ok(())
     }

@@ -62,7 +62,8 @@ pub fn make_snapshot(
     let known = earlier.into_iter().flat_map(|manifest| &manifest.databases);
     let known: HashMap<(DatabaseId, Slot), BlobReference> =
         known.map(|database| ((database.id, database.slot), database.file)).collect();
-    let (mut kept, mut databases) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut databases = Vec::new();
     let mut add = |copied: Copied, to: Temporary, pace: Pace<'_>| -> Result<(), TakeError> {
         let Copied { id, name, slot, fingerprint, written, .. } = copied;
         let (file, keep) = if written {

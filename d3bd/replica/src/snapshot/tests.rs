@@ -131,7 +131,8 @@ fn apply(engine: &mut Engine, records: &[Record], blobs: &BlobStore) {
 
 /// Takes a snapshot of a replica, during which it applies the rest of the log.
 fn take_of(data: &Path, earlier: Option<&Manifest>) -> Taken {
-    let (blobs, records) = (open_blobs(data), records());
+    let blobs = open_blobs(data);
+    let records = records();
     let mut engine = open_engine(data);
     let source = engine.begin_snapshot().unwrap();
     let record = records[usize::try_from(source.slot().0).unwrap() - 1].clone();
@@ -321,7 +322,8 @@ async fn peer(store: BlobStore) -> Connect {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let transactions = crate::transactions::Transactions::new(d3b::ReplicaId(1));
-            let (blobs, on_served) = (store.clone(), Arc::new(|_: &Digest| None));
+            let blobs = store.clone();
+            let on_served = Arc::new(|_: &Digest| None);
             tokio::spawn(
                 crate::peer_service::PeerService {
                     blobs,
@@ -362,7 +364,8 @@ async fn an_interrupted_fetch_of_a_snapshot_is_continued() {
         })
     };
     let last = taken.manifest.databases.last().unwrap().file.digest;
-    let (place, aside) = (from.path(&last).unwrap(), source.path().join("aside"));
+    let place = from.path(&last).unwrap();
+    let aside = source.path().join("aside");
     std::fs::rename(&place, &aside).unwrap();
     fetching.clone().run(ReplicaId(2), taken.reference).await;
     assert!(matches!(result(), Some(Err(_))));
@@ -412,7 +415,8 @@ fn a_published_snapshot_is_not_collected_until_it_expires() {
     let source = replica(20, 14);
     let data = source.path();
     let blobs = open_blobs(data);
-    let (now, hour) = (Instant::now(), Duration::from_secs(3600));
+    let now = Instant::now();
+    let hour = Duration::from_secs(3600);
     let taken = take_of(data, None);
     let reference = taken.reference;
     let files: Vec<PathBuf> = taken.manifest.databases.iter().filter_map(|it| blobs.path(&it.file.digest)).collect();
@@ -448,7 +452,8 @@ fn a_published_snapshot_is_not_collected_until_it_expires() {
 
 #[test]
 fn a_snapshot_that_only_readers_need_gives_way_to_a_long_log() {
-    let (source, now) = (replica(20, 14), Instant::now());
+    let source = replica(20, 14);
+    let now = Instant::now();
     let published = PublishedSnapshot::open(source.path(), &open_blobs(source.path()), now).unwrap();
     published.publish(take_of(source.path(), None), now).unwrap();
     let slot = published.slot().unwrap();
@@ -463,7 +468,8 @@ fn a_snapshot_that_only_readers_need_gives_way_to_a_long_log() {
 #[test]
 fn a_published_snapshot_with_a_suspect_database_is_withdrawn() {
     let data = replica(20, 14);
-    let (blobs, taken) = (open_blobs(data.path()), take_of(data.path(), None));
+    let blobs = open_blobs(data.path());
+    let taken = take_of(data.path(), None);
     let suspect = taken.manifest.databases[1].id;
     let published = PublishedSnapshot::open(data.path(), &blobs, Instant::now()).unwrap();
     published.publish(taken, Instant::now()).unwrap();

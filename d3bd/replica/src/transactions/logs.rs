@@ -120,7 +120,8 @@ impl Transactions {
             }
         }
         if let Ok((readers, _)) = self.host().and_then(TransactionHost::readers) {
-            let (folded, name) = (readers.clone(), db.clone());
+            let folded = readers.clone();
+            let name = db.clone();
             let _ = blocking(move || folded.fold_log(&name)).await;
             let until = Instant::now() + START_OVER_MAX;
             while readers.log_bytes(&db) >= length && Instant::now() < until {

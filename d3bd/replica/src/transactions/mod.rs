@@ -305,7 +305,8 @@ impl Transactions {
         if looks_anew {
             self.logs.pass(db, deadline).await;
         }
-        let (source, running) = (open.source(host)?, Arc::clone(&open));
+        let source = open.source(host)?;
+        let running = Arc::clone(&open);
         // If the client goes away, the statement still ends and leaves the branch in order.
         let mut answered = blocking(move || {
             let is_newest = !looks_anew || stage.renew(&source)?;

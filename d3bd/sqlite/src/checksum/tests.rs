@@ -106,7 +106,8 @@ fn a_flip_in_a_live_wal_is_neither_served_nor_checkpointed() {
         let (_directory, path) = database(4_096, 4);
         let mut writer = open(&path).unwrap();
         writer.execute_batch("UPDATE t SET n = -n").unwrap();
-        let (expected, before) = (content(&writer).unwrap(), fs::read(&path).unwrap());
+        let expected = content(&writer).unwrap();
+        let before = fs::read(&path).unwrap();
         if reopens {
             drop(writer);
             writer = open(&path).unwrap();

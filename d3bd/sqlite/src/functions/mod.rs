@@ -130,7 +130,8 @@ impl<'c> FunctionCall<'c> {
 
     /// Returns a copy of a text to SQLite.
     fn give_text(&self, text: &[u8]) {
-        let (start, length) = (text.as_ptr().cast(), text.len() as u64);
+        let start = text.as_ptr().cast();
+        let length = text.len() as u64;
         // SAFETY: SQLite copies the text before this returns.
         unsafe {
             let copied = ffi::SQLITE_TRANSIENT();
@@ -208,7 +209,8 @@ impl ResultBuffer {
     }
 
     fn give(self, call: &FunctionCall<'_>, is_text: bool) {
-        let (start, length) = (self.start, self.length as u64);
+        let start = self.start;
+        let length = self.length as u64;
         std::mem::forget(self);
         // SAFETY: the memory comes from SQLite, which takes it over. It is one byte longer than the text.
         unsafe {

@@ -75,10 +75,12 @@ struct Many {
 
 /// Whether a text matches; `None` if the operation must end.
 pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards, escape: u32) -> Option<bool> {
-    let (many, one) = (u32::from(wildcards.many), u32::from(wildcards.one));
+    let many = u32::from(wildcards.many);
+    let one = u32::from(wildcards.one);
     let mut meter = Meter::default();
     let mut last: Option<Many> = None;
-    let (mut at, mut from) = (0, 0);
+    let mut at = 0;
+    let mut from = 0;
     loop {
         let before = at;
         let wanted = read(pattern, &mut at);
@@ -130,7 +132,8 @@ pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards,
             Some(found) => found,
             None => return Some(false),
         };
-        (at, from) = (last.pattern, last.text);
+        at = last.pattern;
+        from = last.text;
     }
 }
 
@@ -172,7 +175,8 @@ fn is_same(wanted: u32, found: u32, wildcards: Wildcards) -> bool {
 /// Whether a character is in the set at a position in a pattern, after its opening bracket. Moves `at` to the end of the set.
 /// A set without a closing bracket matches nothing.
 fn is_in_set(pattern: Bytes<'_>, at: &mut usize, wanted: u32) -> bool {
-    let (mut seen, mut inverted) = (false, false);
+    let mut seen = false;
+    let mut inverted = false;
     let mut before = 0;
     let mut next = read(pattern, at);
     if next == u32::from(b'^') {

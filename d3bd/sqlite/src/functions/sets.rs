@@ -85,7 +85,8 @@ unsafe extern "C" fn d3b_unhex(
             continue;
         }
         let character = read(text, &mut at);
-        let (mut from, mut is_allowed) = (0, false);
+        let mut from = 0;
+        let mut is_allowed = false;
         while from < set.len() && !is_allowed {
             is_allowed = read(set, &mut from) == character;
             if !meter.count(1) {

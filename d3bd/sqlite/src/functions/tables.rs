@@ -106,7 +106,8 @@ unsafe impl VTabCursor for FunctionCursor<'_> {
         // SAFETY: this thread runs a statement of the connection. The second owner does not close it.
         let connection = unsafe { Connection::from_handle(self.table.connection) }?;
         let call = FunctionCall { context: std::ptr::null_mut(), arguments: &arguments };
-        (self.rows, self.at) = ((self.table.function.rows)(&connection, &call)?, 0);
+        self.rows = (self.table.function.rows)(&connection, &call)?;
+        self.at = 0;
         Ok(())
     }
 

@@ -114,7 +114,8 @@ fn a_prefix_uses_an_index() {
 #[test]
 fn wildcards_do_not_recurse() {
     let like = Wildcards { many: b'%', one: b'_', set: 0, ignores_case: 1 };
-    let (pattern, text) = ("%a".repeat(1_000), "a".repeat(1_000));
+    let pattern = "%a".repeat(1_000);
+    let text = "a".repeat(1_000);
     let work = move || assert_eq!(matches(pattern.as_bytes(), text.as_bytes(), like, 0), Some(true));
     // A stack for each wildcard would not fit.
     std::thread::Builder::new().stack_size(32 << 10).spawn(work).unwrap().join().unwrap();

@@ -105,7 +105,8 @@ impl Vector {
                 let (data, [_, padding]) = data.split_last_chunk()?;
                 let (data, least) = data.split_last_chunk()?;
                 let (data, step) = data.split_last_chunk()?;
-                let (least, step) = (f32::from_le_bytes(*least), f32::from_le_bytes(*step));
+                let least = f32::from_le_bytes(*least);
+                let step = f32::from_le_bytes(*step);
                 let data = &data[..data.len().checked_sub((*padding).into())?];
                 each(data, |[steps]| (f32::from(steps) * step + least).into())?
             }
@@ -151,7 +152,8 @@ impl Vector {
 
     fn distance(&self, other: &Vector, is_cosine: bool) -> Result<f32, String> {
         if (self.element, self.values.len()) != (other.element, other.values.len()) {
-            let (one, other) = (self.column_type(), other.column_type());
+            let one = self.column_type();
+            let other = other.column_type();
             return Err(format!("vectors must have the same type and length: {one} != {other}"));
         }
         let pairs = self.values.iter().zip(&other.values);
@@ -159,7 +161,9 @@ impl Vector {
             ($float:ty) => {{
                 let [mut product, mut first, mut second, mut apart]: [$float; 4] = [0.0; 4];
                 for (a, b) in pairs.map(|(a, b)| (*a as $float, *b as $float)) {
-                    (product, first, second) = (product + a * b, first + a * a, second + b * b);
+                    product = product + a * b;
+                    first = first + a * a;
+                    second = second + b * b;
                     apart += (a - b) * (a - b);
                 }
                 if is_cosine { 1.0 - product as f64 / ((first * second) as f64).sqrt() } else { (apart as f64).sqrt() }
@@ -222,7 +226,8 @@ pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
     }
     for (name, count, function) in &FUNCTIONS {
         let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_DETERMINISTIC | ffi::SQLITE_INNOCUOUS;
-        let (name, data) = (name.as_ptr(), std::ptr::from_ref(function).cast_mut().cast());
+        let name = name.as_ptr();
+        let data = std::ptr::from_ref(function).cast_mut().cast();
         // SAFETY: an open connection, a C string, and an address that is always valid.
         let code = unsafe {
             ffi::sqlite3_create_function_v2(connection.handle(), name, *count, flags, data, Some(run), None, None, None)

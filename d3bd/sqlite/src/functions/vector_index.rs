@@ -140,7 +140,8 @@ pub fn check(connection: &Connection) -> rusqlite::Result<()> {
 fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<TableRows> {
     limits::spend(BYTES_PER_SEARCH);
     let text = |index| String::from_utf8_lossy(call.text(index).unwrap_or_default());
-    let (name, definitions) = (text(0), VectorIndex::definitions(connection)?);
+    let name = text(0);
+    let definitions = VectorIndex::definitions(connection)?;
     let definition = definitions.iter().find(|it| it.name.eq_ignore_ascii_case(name.trim_start_matches("main.")));
     let definition = definition.ok_or_else(|| sql_error(format!("no such vector index: {name:.100}")))?;
     let index = VectorIndex::read(connection, definition)?;

@@ -18,7 +18,8 @@ pub(crate) struct Error {
 
 impl From<&Problem> for Error {
     fn from(problem: &Problem) -> Error {
-        let (code, detail) = (code(problem), &problem.detail);
+        let code = code(problem);
+        let detail = &problem.detail;
         let message = match (code.as_str(), problem.offset) {
             ("SQL_PARSE_ERROR", _) => format!("SQL string could not be parsed: {detail}"),
             ("SQL_INPUT_ERROR", Some(offset)) => format!("SQL input error: {detail} (at offset {offset})"),
@@ -34,7 +35,8 @@ impl From<&Problem> for Error {
 }
 
 pub(crate) fn encode_error(problem: &Problem, dialect: Dialect) -> Vec<u8> {
-    let (mut out, error) = (Vec::new(), Error::from(problem));
+    let mut out = Vec::new();
+    let error = Error::from(problem);
     if dialect.is_protobuf() {
         write_bytes(&mut out, 1, error.message);
         write_bytes(&mut out, 2, error.code);

@@ -58,7 +58,8 @@ pub(crate) fn write_messages(
             out.extend_from_slice(before.as_bytes());
             write_message(out, plan, change, values);
             if values != MessageValues::Copy {
-                let (slot, last) = (change.slot, position + 1 == changes.len());
+                let slot = change.slot;
+                let last = position + 1 == changes.len();
                 let headers = format!(r#","txids":[{slot}],"lsn":"{slot}","op_position":{position},"last":{last}"#);
                 out.extend_from_slice(headers.as_bytes());
             }

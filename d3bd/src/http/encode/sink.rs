@@ -64,7 +64,9 @@ pub(crate) struct BufferSink {
 impl BufferSink {
     /// A sink that ends the read once the result has more than `bytes_max` encoded bytes, or no memory is left for it.
     pub(crate) fn new(form: Form, bytes_max: usize, memory: Memory) -> BufferSink {
-        let (encoder, out, overflow) = (Encoder::new(form), Vec::with_capacity(USUAL_BYTES), Overflow::default());
+        let encoder = Encoder::new(form);
+        let out = Vec::with_capacity(USUAL_BYTES);
+        let overflow = Overflow::default();
         BufferSink { form, encoder, out, bytes_max, memory, overflow }
     }
 

@@ -105,7 +105,8 @@ impl PipelineAnswer {
 
     /// Adds the result of a request of this type.
     pub fn push(&mut self, name: &str, result: Result<HranaResponse, Problem>) {
-        let (out, dialect) = (&mut self.out, self.dialect);
+        let out = &mut self.out;
+        let dialect = self.dialect;
         match (result, dialect.is_protobuf()) {
             (Ok(response), true) => {
                 let tag = tag_of(name).expect("only requests of known types succeed");

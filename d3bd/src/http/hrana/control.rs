@@ -110,7 +110,8 @@ fn switch(Pragma { name, value }: Pragma) -> Option<Control> {
 
 /// A result with a single value.
 pub(super) fn row(name: &str, value: Value) -> StatementResult {
-    let (columns, types) = (vec![name.to_owned()], vec![String::new()]);
+    let columns = vec![name.to_owned()];
+    let types = vec![String::new()];
     StatementResult { columns, types, rows: vec![vec![value]], ..StatementResult::default() }
 }
 

@@ -40,7 +40,8 @@ pub(crate) async fn pipeline(db: DatabaseName, call: &mut Call) -> Result<Respon
     let (body, dialect) = decode::body(call, decode::pipeline).await?;
     check_count("requests", body.requests.len())?;
     let mut stream = Stream::open(call, db, body.baton.as_deref())?;
-    let (mut answer, encoding) = (PipelineAnswer::new(dialect), Encoding::Results(dialect));
+    let mut answer = PipelineAnswer::new(dialect);
+    let encoding = Encoding::Results(dialect);
     let mut closed = false;
     let mut requests = body.requests.into_iter().peekable();
     while let Some(request) = requests.next() {

@@ -73,7 +73,8 @@ impl Stream {
     pub fn open(call: &Call, db: DatabaseName, baton: Option<&str>) -> Result<Stream, Problem> {
         let shared = Arc::clone(&call.shared);
         let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
-        let (memory, client) = (call.result_memory(), call.caller.client());
+        let memory = call.result_memory();
+        let client = call.caller.client();
         let author = call.caller.author_for(&db);
         let copies = Memory::new(&shared.body_memory, client.clone());
         Ok(Stream {
@@ -178,7 +179,8 @@ impl Stream {
         if is_readonly || first.is_some_and(|word| word.is("ALTER") || word.is("VACUUM")) {
             return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
         }
-        let (db, options) = (self.db.clone(), self.read().options());
+        let db = self.db.clone();
+        let options = self.read().options();
         match self.state.transaction.as_ref().filter(|transaction| !transaction.committing) {
             Some(transaction) => self.handle().transactions().inspect(db, &transaction.id, sql, options).await,
             None => self.handle().inspect(db, sql, options).await,
@@ -266,7 +268,8 @@ impl Stream {
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fit").saturating_sub(self.result_bytes);
         let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
         let overflow = sink.overflow();
-        let (read, write) = (self.read().options(), self.write_options());
+        let read = self.read().options();
+        let write = self.write_options();
         match self.handle().execute(self.db.clone(), statement, read, || write, sink).await {
             Ok(Executed::Read { sink, .. }) => {
                 let last_insert_rowid = self.state.counters.last_insert_rowid;
@@ -297,7 +300,8 @@ impl Stream {
     fn write_options(&self) -> WriteOptions {
         // Without a client's key, no other request can be taken for this one.
         static REQUEST: LazyLock<Digest> = LazyLock::new(|| request_digest(&[b"hrana"]));
-        let (request, author) = (*REQUEST, self.author.clone());
+        let request = *REQUEST;
+        let author = self.author.clone();
         WriteOptions { key: None, request, author, deadline: self.deadline(), counters: self.state.counters }
     }
 
@@ -375,7 +379,9 @@ impl Stream {
     }
 
     async fn commit(&mut self) -> Result<(), Problem> {
-        let (db, author, deadline) = (self.db.clone(), self.author.clone(), self.deadline());
+        let db = self.db.clone();
+        let author = self.author.clone();
+        let deadline = self.deadline();
         let Some(transaction) = &mut self.state.transaction else {
             return Err(state_problem("cannot commit - no transaction is active"));
         };
@@ -417,7 +423,8 @@ impl Stream {
         let Some(BatonTransaction { id, statements, .. }) = self.state.transaction else {
             return Err(state_problem("no transaction is active"));
         };
-        let (db, after) = (self.db.clone(), Some(statements));
+        let db = self.db.clone();
+        let after = Some(statements);
         let answer = self.handle().transactions().run(db, &id, (statement, shown), after, self.deadline()).await?;
         match &mut self.state.transaction {
             Some(transaction) if answer.open => transaction.statements += 1,

@@ -46,7 +46,8 @@ impl ShapeFollower {
         feed: Option<watch::Receiver<RecentChanges>>,
         slot: Slot,
     ) -> ShapeFollower {
-        let (shared, admitted) = (Arc::clone(&call.shared), Admitted::new(call, Permission::Shape));
+        let shared = Arc::clone(&call.shared);
+        let admitted = Admitted::new(call, Permission::Shape);
         ShapeFollower { shared, admitted, key, plan, feed, slot }
     }
 
@@ -54,7 +55,8 @@ impl ShapeFollower {
     pub async fn answer(mut self, frame: MessageFrame, cursor: u64) -> Result<Response, Problem> {
         // An error has a status only before the first event, so events begin at once with what is there.
         let patience = if frame == MessageFrame::Event { Duration::ZERO } else { QUIET_MAX };
-        let (asked, mut pieces) = (self.slot, self.next(frame, patience).await?);
+        let asked = self.slot;
+        let mut pieces = self.next(frame, patience).await?;
         let (mut response, slot) = if frame == MessageFrame::Event {
             (self.into_events(pieces), asked)
         } else {
@@ -138,7 +140,9 @@ impl ShapeFollower {
             write_messages(&mut bytes, plan, &page.changes, values, frame, &mut memory)?;
             Ok::<_, Problem>((bytes, memory, page.next, page.newest))
         };
-        let (db, plan, offset) = (self.key.db.clone(), Arc::clone(&self.plan), ShapeOffset::Following(self.slot));
+        let db = self.key.db.clone();
+        let plan = Arc::clone(&self.plan);
+        let offset = ShapeOffset::Following(self.slot);
         let Shared { handle, shapes, .. } = &*self.shared;
         let read = handle.databases().read_shape(db, plan, offset, options(Level::AtLeast(self.slot)), encode);
         let (bytes, memory, ShapeOffset::Following(slot), newest) = read.await?? else {

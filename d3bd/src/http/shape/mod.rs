@@ -203,7 +203,8 @@ async fn read_keeping<T, F: Future<Output = Result<T, Problem>>>(
 
 /// Checks the shapes for which an account is to get a token, and makes their databases keep their changes.
 pub(super) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeGrant]) -> Result<(), Problem> {
-    let (accounts, databases) = (call.handle().accounts().await?, call.handle().databases());
+    let accounts = call.handle().accounts().await?;
+    let databases = call.handle().databases();
     for (count, grant @ ShapeGrant { db, table, .. }) in grants.iter().enumerate() {
         call.caller.check(Role::Reader, db)?;
         if accounts.by_name.get(account).is_some_and(|account| !account.rights.include(Role::Reader, db)) {

@@ -63,7 +63,8 @@ impl ShapeRequest {
         let columns = columns.ok_or_else(|| bad_request("columns must be names with commas between them"))?;
         let filter =
             ShapeFilter { sql: parameters.text("where").unwrap_or_default(), arguments: parameters.indexed("params") };
-        let (grant, subset) = (call.caller.grant(&db, &table)?, subset.map(SubsetBody::into_subset));
+        let grant = call.caller.grant(&db, &table)?;
+        let subset = subset.map(SubsetBody::into_subset);
         let shape = Shape { table, columns, filter, grant, subset };
 
         let offset = parse_offset(&required("offset")?)
@@ -193,7 +194,8 @@ impl ShapeHandle {
         let parse = || {
             let parts: Vec<&str> = text.split('-').collect();
             let [cluster, digest, generation, ref history @ ..] = parts[..] else { return None };
-            let (digest, generation) = (u64::from_str_radix(digest, 16).ok()?, generation.parse().ok()?);
+            let digest = u64::from_str_radix(digest, 16).ok()?;
+            let generation = generation.parse().ok()?;
             let history = match history {
                 [] => None,
                 [slot, mac] => {

@@ -52,7 +52,8 @@ pub(super) fn write(
             None => out.extend_from_slice(b"null"),
         }
     }
-    let (source, time_ms) = (source(Some(&entry.changes.tables[row.table].name)), entry.time_ms);
+    let source = source(Some(&entry.changes.tables[row.table].name));
+    let time_ms = entry.time_ms;
     let rest = format!(",\"source\":{source},\"op\":\"{op}\",\"ts_ms\":{time_ms},\"transaction\":null}}");
     out.extend_from_slice(rest.as_bytes());
 }

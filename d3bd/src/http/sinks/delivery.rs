@@ -81,7 +81,8 @@ impl Delivery {
             },
             Err(problem) => return self.set_problem(Some(problem.detail)),
         };
-        let (mut written, mut failures) = (self.outbox.handle.databases().watch(&self.sink.db), 0);
+        let mut written = self.outbox.handle.databases().watch(&self.sink.db);
+        let mut failures = 0;
         loop {
             let slot = *written.borrow_and_update();
             let has_sent_all = match self.step(&mut courier, slot).await {
@@ -125,7 +126,8 @@ impl Delivery {
             }
         }
         let Parcel { after, has_gap, .. } = courier.parcels.pop_front().expect("it was sent just now");
-        (courier.position, courier.is_flowing) = (after, true);
+        courier.position = after;
+        courier.is_flowing = true;
         if has_gap {
             tracing::warn!(sink = self.sink.id, db = %self.sink.db, "a receiver was told that changes are missing");
         }
@@ -138,7 +140,8 @@ impl Delivery {
 
     /// Prepares the next parcels. Also returns whether the read has seen the entries up to the slot `written`.
     async fn read(&self, courier: &Courier, written: Slot) -> Result<(VecDeque<Parcel>, bool), Problem> {
-        let (sink, from) = (Arc::clone(&self.sink), courier.position);
+        let sink = Arc::clone(&self.sink);
+        let from = courier.position;
         let id = match sink.source {
             SinkSource::Database(id) => id,
             SinkSource::Dropped(slot) if from.slot <= slot => return Ok((pack_dropped(&sink, slot), true)),
@@ -165,7 +168,8 @@ impl Delivery {
         let Parcel { body, first, after, .. } = &courier.parcels[0];
         // Standard Webhooks allows no full stop in an id.
         let id = format!("{}-{}-{first}-{after}", courier.cluster, self.sink.id).replace('.', "_");
-        let (db, position) = (self.sink.db.in_path().to_string(), first.to_string());
+        let db = self.sink.db.in_path().to_string();
+        let position = first.to_string();
         courier.webhook.post(&id, &[("d3b-database", &db), ("d3b-position", &position)], body.clone().into()).await
     }
 
@@ -175,8 +179,8 @@ impl Delivery {
             return self.update(|progress| progress.backlog = SinkBacklog::default());
         };
         let sinks = self.outbox.handle.sinks();
-        let (mut writes, mut progress) =
-            (self.outbox.handle.databases().watch(&self.sink.db), self.progress.subscribe());
+        let mut writes = self.outbox.handle.databases().watch(&self.sink.db);
+        let mut progress = self.progress.subscribe();
         loop {
             sleep(MEASURE_DELAY).await;
             let (written, from) = (*writes.borrow_and_update(), progress.borrow().next);
@@ -194,7 +198,8 @@ impl Delivery {
     }
 
     fn set_problem(&self, problem: Option<String>) {
-        let (sink, db) = (self.sink.id, &self.sink.db);
+        let sink = self.sink.id;
+        let db = &self.sink.db;
         let was_failing = self.progress.borrow().problem.is_some();
         match &problem {
             Some(problem) if !was_failing => tracing::warn!(sink, %db, problem, "a sink fails, and tries again"),
@@ -222,7 +227,8 @@ impl Courier {
         self.webhook.close();
         self.parcels.truncate(1);
         self.parcels.shrink_to_fit();
-        (self.place, self.is_flowing) = (None, false);
+        self.place = None;
+        self.is_flowing = false;
     }
 }
 

@@ -149,7 +149,8 @@ mod tests {
 
     fn sink(format: SinkFormat, table: Option<&str>) -> StoredSink {
         let target = SinkTarget { format, table: table.map(str::to_owned), ..SinkTarget::default() };
-        let (db, source) = (DatabaseName::new("shop").unwrap(), SinkSource::Database(DatabaseId::catalogue()));
+        let db = DatabaseName::new("shop").unwrap();
+        let source = SinkSource::Database(DatabaseId::catalogue());
         StoredSink { id: 1, db, source, target, is_paused: false, progress: SinkProgress::default() }
     }
 
@@ -178,7 +179,8 @@ mod tests {
 
     /// Sends everything as a delivery does. Returns the parcels.
     fn send_all(sink: &StoredSink, entries: &[ChangedEntry], bytes_max: usize) -> Vec<Parcel> {
-        let (mut sent, mut from) = (Vec::new(), LinePosition::default());
+        let mut sent = Vec::new();
+        let mut from = LinePosition::default();
         loop {
             let parcels = pack(sink, &page(None, entries, from), from, bytes_max);
             let Some(last) = parcels.back() else { return sent };
@@ -239,7 +241,8 @@ mod tests {
     fn debezium_has_events_for_rows_and_for_what_is_missing() {
         let mut entry = entry(3, &[1]);
         entry.changes.rows[0].old = Some(vec![Value::Null, Value::Blob(vec![0, 255])]);
-        (entry.changes.schema, entry.changes.left_out) = (true, true);
+        entry.changes.schema = true;
+        entry.changes.left_out = true;
         let events: Vec<_> = send_all(&sink(SinkFormat::Debezium, None), &[entry], 0).iter().flat_map(lines).collect();
         assert_eq!((events.len(), &events[0]["op"]), (2, &json!("m")));
         assert_eq!(events[0]["message"]["prefix"], "d3b.left-out");

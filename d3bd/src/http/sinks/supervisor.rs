@@ -52,7 +52,8 @@ impl SinkSupervisor {
         let mut catalogue = outbox.handle.databases().watch(&DatabaseName::catalogue());
         let mut report_at = None;
         loop {
-            let (slot, leads) = (*catalogue.borrow_and_update(), sinks.leads());
+            let slot = *catalogue.borrow_and_update();
+            let leads = sinks.leads();
             if !leads {
                 self.end_all().await;
             }
@@ -112,7 +113,8 @@ impl SinkSupervisor {
     }
 
     fn start(&self, sink: &StoredSink, progress: SinkProgress) -> (Arc<Delivery>, AbortOnDropHandle<()>) {
-        let (outbox, sink) = (Arc::clone(&self.outbox), Arc::new(sink.clone()));
+        let outbox = Arc::clone(&self.outbox);
+        let sink = Arc::new(sink.clone());
         let delivery = Arc::new(Delivery { outbox, sink, progress: watch::Sender::new(progress) });
         let running = Arc::clone(&delivery);
         (delivery, AbortOnDropHandle::new(tokio::spawn(async move { running.run().await })))
@@ -169,7 +171,8 @@ mod tests {
     #[test]
     fn a_delivery_begins_anew_only_if_its_sink_has_changed_or_is_further() {
         let at = |next| SinkProgress { next: Slot(next), ..SinkProgress::default() };
-        let (db, source) = (DatabaseName::catalogue(), SinkSource::Database(DatabaseId::catalogue()));
+        let db = DatabaseName::catalogue();
+        let source = SinkSource::Database(DatabaseId::catalogue());
         let began = StoredSink { id: 1, db, source, target: SinkTarget::default(), is_paused: false, progress: at(2) };
         let decide = |stored: StoredSink| restart_with(&began, at(5), &stored);
         assert_eq!(decide(StoredSink { progress: at(5), ..began.clone() }), None, "its own report");

@@ -208,7 +208,8 @@ impl Webhook {
         if let Ok(address) = self.host.parse::<IpAddr>() {
             return Ok(vec![(address, self.port).into()]);
         }
-        let (place, name) = (LOOKUPS.acquire().await, (self.host.clone(), self.port));
+        let place = LOOKUPS.acquire().await;
+        let name = (self.host.clone(), self.port);
         let found = d3b_replica::blocking(move || {
             let _place = place;
             name.to_socket_addrs().map(Iterator::collect)
@@ -221,7 +222,8 @@ impl Webhook {
 pub(super) fn shown_url(url: &str) -> String {
     let Ok(url) = url.parse::<Uri>() else { return "***".to_owned() };
     let segments = url.path().split('/').map(|segment| if segment.len() > SHOWN_SEGMENT_MAX { "***" } else { segment });
-    let (scheme, authority) = (url.scheme_str().unwrap_or_default(), url.authority().map_or("", |it| it.as_str()));
+    let scheme = url.scheme_str().unwrap_or_default();
+    let authority = url.authority().map_or("", |it| it.as_str());
     format!("{scheme}://{authority}{}{}", segments.collect::<Vec<_>>().join("/"), url.query().map_or("", |_| "?***"))
 }
 

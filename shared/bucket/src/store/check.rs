@@ -16,8 +16,10 @@ pub fn check(store: &dyn Bucket) -> Vec<StoreCheck> {
     // Zeros would do, but a store that compresses would look faster than it is.
     let _ = SystemRandom::new().fill(&mut large);
     let folder = format!("check-{}", u64::from_be_bytes(large.as_chunks().0[0]));
-    let (small_key, large_key) = (format!("{folder}/small"), format!("{folder}/large"));
-    let (small, large) = (Bytes::copy_from_slice(&large[..200]), Bytes::from(large));
+    let small_key = format!("{folder}/small");
+    let large_key = format!("{folder}/large");
+    let small = Bytes::copy_from_slice(&large[..200]);
+    let large = Bytes::from(large);
     let read = |key, due: &Bytes| require(store.get(key)? == *due, "the store returns other bytes than it got");
 
     let write = report("write", || {

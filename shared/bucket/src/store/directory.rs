@@ -65,7 +65,8 @@ impl Bucket for DirectoryStore {
 
     fn get_range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Vec<u8>, Problem> {
         self.at(key, |path| {
-            let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+            let mut file = File::open(path)?;
+            let mut bytes = Vec::new();
             file.seek(io::SeekFrom::Start(range.start))?;
             file.take(range.end - range.start).read_to_end(&mut bytes).map(|_| bytes)
         })

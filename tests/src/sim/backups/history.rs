@@ -55,7 +55,8 @@ impl AgreedLog {
     }
 
     pub fn choose(&mut self, random: &mut Random, time_ms: u64, is_void: bool) {
-        let (db, tag) = (random.below(15).saturating_sub(2).min(2) as usize, self.chosen() + 1);
+        let db = random.below(15).saturating_sub(2).min(2) as usize;
+        let tag = self.chosen() + 1;
         let media = if random.percent(20) { random.between(1, 12) as u8 } else { 0 };
         let bytes = [[db as u8, media].as_slice(), &random.word().to_le_bytes()].concat();
         let mut state = self.states[self.entries.len()];
@@ -79,7 +80,8 @@ impl AgreedLog {
 
 /// The restored databases. One that lacks its media file is `None`.
 pub(super) fn rebuild(plan: &RestorePlan) -> Result<[Option<TinyDatabase>; 3], Problem> {
-    let (mut log, mut contents) = (Vec::new(), HashMap::<Digest, Vec<u8>>::new());
+    let mut log = Vec::new();
+    let mut contents = HashMap::<Digest, Vec<u8>>::new();
     let files = plan.read_log(|slot, entry| {
         log.extend((!plan.voided.contains(&slot)).then(|| (slot, entry.bytes.clone())));
         Ok::<(), Problem>(())

@@ -74,7 +74,8 @@ pub fn run(seed: u64, tell: bool) -> Result<RunReport, RunFailure> {
         sim.finish();
     }
     let world = &mut *sim.world();
-    (world.report.chosen, world.report.simulated_us) = (world.logs[0].entries.len(), world.store.now_ms * 1_000);
+    world.report.chosen = world.logs[0].entries.len();
+    world.report.simulated_us = world.store.now_ms * 1_000;
     world.failure.take().map_or_else(|| Ok(world.report.clone()), Err)
 }
 
@@ -227,7 +228,8 @@ impl BackupSim {
             return;
         }
         let actor = self.actor(StoreRole::Shipper, cluster);
-        let (repository, shipper) = (actor.repository(), self.world().uploaders[cluster].shipper.take());
+        let repository = actor.repository();
+        let shipper = self.world().uploaders[cluster].shipper.take();
         let mut shipper = shipper.or_else(|| Shipper::resume(&repository, &*actor).ok());
         if let Some(shipper) = &mut shipper {
             let upto = actor.range().1;
@@ -240,7 +242,8 @@ impl BackupSim {
         if let Ok(mut world) = actor.in_term() {
             let uploader = &mut world.uploaders[cluster];
             uploader.progress = shipper.as_ref().map(|it| (it.shipped, it.skipped));
-            (uploader.shipper, uploader.is_shipping) = (shipper, false);
+            uploader.shipper = shipper;
+            uploader.is_shipping = false;
         }
         if self.below(4) == 0 {
             self.check_status();
@@ -270,7 +273,9 @@ impl BackupSim {
             if !is_shipping && (done.is_ok() || actor.has_put.load(Relaxed)) {
                 uploader.losses_seen = losses;
             }
-            (uploader.base, uploader.keeper, uploader.is_keeping) = (keeper.base, Some(keeper), false);
+            uploader.base = keeper.base;
+            uploader.keeper = Some(keeper);
+            uploader.is_keeping = false;
         }
         self.check_status();
     }
@@ -299,7 +304,8 @@ impl BackupSim {
     fn begin_restore(&self) {
         let actor = self.actor(StoreRole::Restore, 0);
         let Ok(inventory) = Inventory::read(&actor.repository()) else { return };
-        let (began_ms, keep_ms) = (actor.now_ms(), self.world().keep_ms);
+        let began_ms = actor.now_ms();
+        let keep_ms = self.world().keep_ms;
         let point = match self.below(5) {
             0 => RestorePoint::End,
             1 | 2 => RestorePoint::Slot(actor.range().1.saturating_sub(self.below(25))),
@@ -332,7 +338,8 @@ impl BackupSim {
     }
 
     fn restore(&self, plan: &RestorePlan, db: Option<&str>) -> Result<(), Problem> {
-        let (restored, mut world) = (rebuild(plan)?, self.world());
+        let restored = rebuild(plan)?;
+        let mut world = self.world();
         let mut agreed = world.logs.iter().filter_map(|log| log.states.get(plan.slot as usize));
         if !agreed.any(|it| restored == [0, 1, 2].map(|at| db.is_none_or(|db| db == NAMES[at]).then_some(it[at]))) {
             world.fail(format!("the restore of slot {} gives a state that was never agreed", plan.slot));
@@ -345,7 +352,10 @@ impl BackupSim {
     fn finish(&self) {
         let keep_ms = {
             let BackupWorld { store, keep_ms, .. } = &mut *self.world();
-            (store.fault_rate, store.away_until_ms, store.full_until_ms, store.power_cut_ms) = (0, 0, 0, 0);
+            store.fault_rate = 0;
+            store.away_until_ms = 0;
+            store.full_until_ms = 0;
+            store.power_cut_ms = 0;
             *keep_ms
         };
         let round = |pause_ms| {
@@ -354,7 +364,8 @@ impl BackupSim {
             self.keep(0);
         };
         [SETTLE_MS, 1, 1, SETTLE_MS].into_iter().for_each(round);
-        let (claimed, mut world) = (self.check_status(), self.world());
+        let claimed = self.check_status();
+        let mut world = self.world();
         let chosen = world.logs[0].chosen();
         if claimed != Some(chosen) || world.logs[0].settled != chosen {
             world.fail(format!("without faults, the backup does not settle at slot {chosen}"));
@@ -445,7 +456,8 @@ impl StoreUser {
         }
         let mut world = self.sim.world();
         world.store.pass(1);
-        let (rate, is_deposed) = (world.store.fault_rate, world.logs[self.cluster].term != self.term);
+        let rate = world.store.fault_rate;
+        let is_deposed = world.logs[self.cluster].term != self.term;
         // Without other faults, a leader only ends by its death.
         let is_dead = rate == 0 && is_deposed && self.role != StoreRole::Restore;
         if is_dead || world.store.now_ms < world.store.away_until_ms || world.random.per_mille(rate / 2) {
@@ -533,8 +545,8 @@ impl DatabaseSource for StoreUser {
 
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem> {
         let lag = if self.in_term()?.steps < STEPS { 4 } else { 0 };
-        let (from, mut databases) =
-            (self.range().1.saturating_sub(self.sim.below(lag)).max(self.range().0), Vec::new());
+        let from = self.range().1.saturating_sub(self.sim.below(lag)).max(self.range().0);
+        let mut databases = Vec::new();
         // The worst moment for a clone: the store gets the copies of one history, and the log of the other.
         if self.sim.below(4) == 0 && std::mem::take(&mut self.sim.world().may_fork) {
             self.sim.world().logs.extend_from_within(..);
@@ -546,7 +558,8 @@ impl DatabaseSource for StoreUser {
             let copy = self.sim.world().logs[self.cluster].states[slot as usize][db];
             upload.add(Some(name), (blob_of(&copy), &mut copy.as_slice()), media_of(copy[0]).as_slice())?;
             let (id, fingerprint, damage) = Default::default();
-            let (name, file) = (name.to_owned(), blob_of(&copy).into());
+            let name = name.to_owned();
+            let file = blob_of(&copy).into();
             databases.push(ArchivedDatabase { name, id, slot, fingerprint, contents: None, damage, file });
         }
         let slot = self.range().1;

@@ -157,7 +157,9 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
         Some("rtree" | "rtree_i32") => &["node", "parent", "rowid"],
         _ => &[],
     };
-    let (quoted, create, version) = (sql::quoted_text(name), sql::quoted_text(create), database.schema_version()? + 1);
+    let quoted = sql::quoted_text(name);
+    let create = sql::quoted_text(create);
+    let version = database.schema_version()? + 1;
     let row = format!("'table', {quoted}, {quoted}, 0, {create}");
     write_schema(database, &format!("INSERT INTO sqlite_schema VALUES({row}); PRAGMA schema_version={version};"))?;
     database.reload_schema()?;

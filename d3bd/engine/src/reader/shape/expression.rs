@@ -33,7 +33,10 @@ pub(super) fn confine(
     };
     let all: Vec<SqlToken<'_>> = tokens(sql).collect();
     let words_from = |at: usize| all[at..].iter().enumerate().filter(|(_, token)| token.kind != TokenKind::Space);
-    let (mut out, mut depth, mut after_boolean, mut at) = (String::new(), 0_u32, false, 0);
+    let mut out = String::new();
+    let mut depth = 0_u32;
+    let mut after_boolean = false;
+    let mut at = 0;
     while let Some(token) = all.get(at) {
         at += 1;
         after_boolean = token.name().and_then(|name| is_boolean(&name)).unwrap_or(after_boolean);
@@ -115,7 +118,10 @@ fn literal(text: &str, is_for_boolean: bool) -> String {
 /// The elements of an array of Postgres, such as `{1,"a b"}`, but for NULL, which equals nothing.
 fn elements(array: &str) -> Option<Vec<String>> {
     let mut chars = array.strip_prefix('{')?.strip_suffix('}')?.chars().chain([',']);
-    let (mut elements, mut element, mut is_inside, mut was_quoted) = (Vec::new(), String::new(), false, false);
+    let mut elements = Vec::new();
+    let mut element = String::new();
+    let mut is_inside = false;
+    let mut was_quoted = false;
     while let Some(char) = chars.next() {
         match char {
             '"' => (is_inside, was_quoted) = (!is_inside, true),

@@ -146,7 +146,8 @@ impl ShapeReading<'_> {
     fn copy(&mut self, after: &[Value]) -> Result<ShapePage, OperationError> {
         let plan = self.plan;
         // The twin gets the rows that were changed since, as they were before. Their present forms are left out.
-        let (mut changed, mut scratch) = (HashSet::new(), None);
+        let mut changed = HashSet::new();
+        let mut scratch = None;
         let mut changed_memory = self.token.reservation();
         let mut slot = if planted::breaks(Planted::PartsOfCopyAsOfNow) { self.newest } else { self.since };
         while slot < self.newest {
@@ -171,7 +172,9 @@ impl ShapeReading<'_> {
             })?;
         }
 
-        let (mut rows, mut memory, mut last) = (Vec::new(), self.token.reservation(), None);
+        let mut rows = Vec::new();
+        let mut memory = self.token.reservation();
+        let mut last = None;
         let (connection, guard, ..) = self.connection.parts();
         guard.set(Mode::Read);
         plan.select(connection, guard, (after, &[]), &mut memory, |SelectedRow { cursor, row }, bytes| {
@@ -199,7 +202,9 @@ impl ShapeReading<'_> {
 
     /// The next changes. A row that enters or leaves the filter, or gets another key, is inserted or deleted.
     fn follow(&mut self) -> Result<ShapePage, OperationError> {
-        let (plan, mut changes, mut scratch) = (self.plan, Vec::new(), None);
+        let plan = self.plan;
+        let mut changes = Vec::new();
+        let mut scratch = None;
         let mut memory = self.token.reservation();
         let last = self.changed_rows(self.since, &mut scratch, |scratch, slot, old, new| {
             let [old, new] = [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(plan, row, &mut memory)));

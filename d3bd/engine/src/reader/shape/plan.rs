@@ -144,7 +144,8 @@ impl ShapePlan {
         let insert = format!("INSERT INTO {name}({}) VALUES({})", list(names), vec!["?"; inserted.len()].join(", "));
 
         if all.iter().all(|column| column.key_index.is_none()) {
-            let (name, declared_type) = (cursor[0].name.clone(), "integer".to_owned());
+            let name = cursor[0].name.clone();
+            let declared_type = "integer".to_owned();
             let rowid = ShapeColumn { name, declared_type, key_index: Some(0), source: ValueSource::Rowid, hidden: 0 };
             all.insert(0, rowid);
         }
@@ -175,8 +176,8 @@ impl ShapePlan {
         // The client's filter never sees a row outside of the grant. Its errors could tell what is in that row.
         let condition =
             if granted == "1" { wanted } else { format!("{granted} AND CASE WHEN {granted} THEN {wanted} END") };
-        let (select, delete) =
-            (format!("SELECT {selected} FROM {name} WHERE {condition}"), format!("DELETE FROM {name}"));
+        let select = format!("SELECT {selected} FROM {name} WHERE {condition}");
+        let delete = format!("DELETE FROM {name}");
         reader.prepare(&select, Mode::Read, |_| ())?.map_err(without_offset)?;
         memory.grow(condition.len() + columns.len() * size_of::<ShapeColumn>())?;
         let row_overhead = ROW_OVERHEAD + columns.iter().map(|it| it.name.len().max(size_of::<Value>())).sum::<usize>();

@@ -346,7 +346,8 @@ fn a_replacement_waits_for_a_media_change_that_depends_on_sql_but_a_drop_does_no
 #[test]
 fn a_drop_frees_space_while_another_database_waits_for_it() {
     let mut lab = Lab::with_tables(Options::default(), ["large", "shop"]);
-    let (large, shop) = (lab.id("large"), lab.id("shop"));
+    let large = lab.id("large");
+    let shop = lab.id("shop");
     lab.append(sql("shop", &["INSERT INTO t VALUES(1)"]));
     lab.append(sql("large", &["INSERT INTO t VALUES(1)"]));
     lab.append(delete("large"));

@@ -165,7 +165,8 @@ impl Generator {
             (_, Some(table)) if self.dice.one_in(4) => quoted(&table.name),
             (_, Some(_) | None) => self.dice.one_of(TABLES).to_owned(),
         };
-        let (on_delete, on_update) = (self.dice.one_of(ACTIONS), self.dice.one_of(ACTIONS));
+        let on_delete = self.dice.one_of(ACTIONS);
+        let on_update = self.dice.one_of(ACTIONS);
         let deferred = self.dice.one_of(&["", "", " DEFERRABLE INITIALLY DEFERRED", " NOT DEFERRABLE"]);
         format!("REFERENCES {target} ON DELETE {on_delete} ON UPDATE {on_update}{deferred}")
     }
@@ -256,7 +257,8 @@ impl Generator {
         let Some(table) = self.dice.pick(&tables).copied() else { return "SELECT 1".to_owned() };
         let name = quoted(&table.name);
         let column = self.dice.pick(&table.columns).map_or("rowid".to_owned(), |column| quoted(&column.name));
-        let (value, condition) = (self.expression(scope, 2), self.expression(scope, 1));
+        let value = self.expression(scope, 2);
+        let condition = self.expression(scope, 1);
         match self.dice.below(9) {
             0..=2 => {
                 let conflict = self.dice.one_of(&["", "OR IGNORE ", "OR REPLACE "]);

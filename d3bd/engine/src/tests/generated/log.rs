@@ -204,7 +204,8 @@ impl Generator {
 
     /// A client's transaction: on a branch first, then as an entry. Sometimes another entry comes in between.
     fn transaction(&mut self, making: &mut Making<'_>, database: &str) {
-        let (foreign_keys, counters) = (!self.dice.one_in(8), Counters::default());
+        let foreign_keys = !self.dice.one_in(8);
+        let counters = Counters::default();
         let branch = making.lab.engine().readers().branch(&name(database), foreign_keys, counters, EXECUTION);
         let Ok(mut branch) = branch else { return };
         let schema = making.schema(database);

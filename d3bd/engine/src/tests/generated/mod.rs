@@ -172,7 +172,9 @@ fn generated_logs_give_the_same_state_however_they_are_applied() {
         println!("{seeds} seeds from {first} on");
         return;
     }
-    let (mut done, mut refused, mut compared) = (0, 0, 0);
+    let mut done = 0;
+    let mut refused = 0;
+    let mut compared = 0;
     for tally in SEEDS.map(check_loudly) {
         done += tally.done;
         refused += tally.refused;

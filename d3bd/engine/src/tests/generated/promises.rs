@@ -23,7 +23,8 @@ struct Known {
 pub(crate) fn check(making: &Making<'_>) -> Result<(), String> {
     let mut keys: HashMap<DatabaseId, HashMap<IdempotencyKey, Known>> = HashMap::new();
     let mut latest: HashMap<DatabaseName, DatabaseId> = HashMap::new();
-    let (mut numbers, mut oldest) = (HashSet::new(), 0);
+    let mut numbers = HashSet::new();
+    let mut oldest = 0;
     for (entry, applied) in making.lab.log.iter().zip(&making.applied) {
         let Some(Ok(command)) = entry.command.as_deref().map(command::decode) else { continue };
         if let Some(serial) = command.serial {

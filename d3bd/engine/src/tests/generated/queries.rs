@@ -54,7 +54,8 @@ impl Generator {
             5 => self.window(schema, depth),
             6 => self.values(schema),
             7 => {
-                let (left, right) = (self.one_column(schema), self.one_column(schema));
+                let left = self.one_column(schema);
+                let right = self.one_column(schema);
                 let operator = self.dice.one_of(&["UNION", "UNION ALL", "INTERSECT", "EXCEPT"]);
                 let order = self.dice.one_of(&["", " ORDER BY 1", " ORDER BY 1 COLLATE NOCASE DESC LIMIT 9"]);
                 format!("{left} {operator} {right}{order}")
@@ -79,7 +80,8 @@ impl Generator {
     fn one_column(&mut self, schema: &Schema) -> String {
         let Some(source) = self.single(schema) else { return "SELECT 1".to_owned() };
         let scope = Scope { columns: &source.columns, schema: None, constant: false };
-        let (value, condition) = (self.expression(scope, 1), self.expression(scope, 1));
+        let value = self.expression(scope, 1);
+        let condition = self.expression(scope, 1);
         format!("SELECT {value} FROM {} WHERE {condition}", source.from)
     }
 
@@ -98,7 +100,8 @@ impl Generator {
     }
 
     fn joined(&mut self, schema: &Schema) -> Option<FromClause> {
-        let (left, right) = (self.any_table(schema)?, self.any_table(schema)?);
+        let left = self.any_table(schema)?;
+        let right = self.any_table(schema)?;
         let mut columns: Vec<String> = quoted_columns(left).iter().map(|column| format!("l.{column}")).collect();
         columns.extend(quoted_columns(right).iter().map(|column| format!("r.{column}")));
         let scope = Scope { columns: &columns, schema: None, constant: false };
@@ -140,8 +143,10 @@ impl Generator {
     fn aggregate(&mut self, schema: &Schema, depth: u64) -> String {
         let Some(source) = self.source(schema) else { return "SELECT count(*) AS n".to_owned() };
         let scope = Scope { columns: &source.columns, schema: None, constant: false };
-        let (one, other) = (self.dice.one_of(AGGREGATES), self.dice.one_of(AGGREGATES));
-        let (one, other) = (self.fill(one, scope, depth.min(1)), self.fill(other, scope, 1));
+        let one = self.dice.one_of(AGGREGATES);
+        let other = self.dice.one_of(AGGREGATES);
+        let one = self.fill(one, scope, depth.min(1));
+        let other = self.fill(other, scope, 1);
         let key = self.expression(scope, 1);
         let having = self.dice.one_of(&["", "", " HAVING count(*) > 1", " HAVING max({c}) IS NOT NULL"]);
         let having = self.fill(having, scope, 0);
@@ -159,8 +164,10 @@ impl Generator {
     fn window(&mut self, schema: &Schema, depth: u64) -> String {
         let Some(source) = self.single(schema) else { return "SELECT rank() OVER () AS n".to_owned() };
         let scope = Scope { columns: &source.columns, schema: None, constant: false };
-        let (one, other) = (self.dice.one_of(WINDOWS), self.dice.one_of(WINDOWS));
-        let (one, other) = (self.fill(one, scope, depth.min(1)), self.fill(other, scope, 0));
+        let one = self.dice.one_of(WINDOWS);
+        let other = self.dice.one_of(WINDOWS);
+        let one = self.fill(one, scope, depth.min(1));
+        let other = self.fill(other, scope, 0);
         let column = self.fill("{c}", scope, 0);
         format!("SELECT {column} AS k, {one} AS p, {other} AS q FROM {} ORDER BY 1, 2 LIMIT 30", source.from)
     }
@@ -177,7 +184,8 @@ impl Generator {
         let columns = ["i".to_owned(), "x".to_owned()];
         let scope = Scope { columns: &columns, schema: None, constant: false };
         let outside = Scope { columns: &[], ..scope };
-        let (start, step) = (self.expression(outside, 1), self.expression(scope, 2));
+        let start = self.expression(outside, 1);
+        let step = self.expression(scope, 2);
         let all = self.dice.one_of(&["UNION ALL", "UNION"]);
         let limit = 1 + self.dice.below(30);
         let order = self.dice.one_of(&["", "", " ORDER BY 2 DESC"]);

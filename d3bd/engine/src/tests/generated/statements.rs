@@ -97,7 +97,8 @@ impl Generator {
         let Some(column) = self.dice.pick(names).cloned() else { return String::new() };
         let columns: Vec<String> = names.iter().flat_map(|name| [format!("excluded.{name}"), name.clone()]).collect();
         let scope = Scope { columns: &columns, schema: None, constant: false };
-        let (value, condition) = (self.expression(scope, 2), self.expression(scope, 1));
+        let value = self.expression(scope, 2);
+        let condition = self.expression(scope, 1);
         match self.dice.below(5) {
             0 => " ON CONFLICT DO NOTHING".to_owned(),
             1 => format!(" ON CONFLICT({column}) DO NOTHING"),
@@ -108,7 +109,8 @@ impl Generator {
     }
 
     fn update(&mut self, schema: &Schema, table: &Table) -> String {
-        let (name, columns) = (quoted(&table.name), quoted_columns(table));
+        let name = quoted(&table.name);
+        let columns = quoted_columns(table);
         let scope = Scope { columns: &columns, schema: Some(schema), constant: false };
         let mut sets = Vec::new();
         for column in self.writable(table).into_iter().take(2) {
@@ -181,7 +183,8 @@ impl Generator {
     fn maintenance(&mut self, table: &Table) -> String {
         let name = &table.name;
         if name.starts_with('r') {
-            let (low, high) = (self.dice.below(20), self.dice.below(25));
+            let low = self.dice.below(20);
+            let high = self.dice.below(25);
             return format!("INSERT OR REPLACE INTO {name} VALUES({}, {low}, {high}, 'x')", self.dice.below(30));
         }
         let words = self.dice.one_of(&["one two three", "three words here", "tw\u{e4}in one", "two two two one"]);

@@ -146,7 +146,8 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way:
             d3b_sqlite::testing::fail_writes_after(Some(dice.below(30)));
         }
         let batch = 1 + dice.below(batch_max) as usize;
-        let (marks, end) = (dice.one_in(3), Slot(lab.engine().queued().0 + batch as u64));
+        let marks = dice.one_in(3);
+        let end = Slot(lab.engine().queued().0 + batch as u64);
         if marks && !dice.one_in(4) {
             lab.engine().ask_for_all(end);
         }
@@ -164,7 +165,8 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way:
             return Err(format!("the replica stopped: {:?}", result.err()));
         }
         if crashed || dice.one_in(6) {
-            (lab.engine, lab.jobs) = (None, Vec::new());
+            lab.engine = None;
+            lab.jobs = Vec::new();
             d3b_sqlite::testing::fail_writes_after(None);
             lab.restart();
         }

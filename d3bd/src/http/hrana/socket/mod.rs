@@ -56,9 +56,11 @@ pub(in super::super) async fn serve(
     layer: Arc<Layer>,
     connection: &Connection,
 ) {
-    let (meter, shared) = (MessageMeter::default(), Arc::clone(&layer.shared));
+    let meter = MessageMeter::default();
+    let shared = Arc::clone(&layer.shared);
     let (reader, writer) = tokio::io::split(stream);
-    let (inner, shares) = (std::io::Cursor::new(early).chain(reader), shared.socket_memory.clone());
+    let inner = std::io::Cursor::new(early).chain(reader);
+    let shares = shared.socket_memory.clone();
     let stream = tokio::io::join(MeteredReader { inner, meter: &meter, shares, memory: None }, writer);
     let bytes_max = usize::try_from(JSON_BYTES_MAX).ok();
     let config = WebSocketConfig::default().max_message_size(bytes_max).max_frame_size(bytes_max);

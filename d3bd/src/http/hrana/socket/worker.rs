@@ -46,7 +46,8 @@ struct StreamWorker {
 
 /// Carries out jobs until there are no more, and then rolls back an open transaction.
 pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<StreamJob>>, _memory: Share) {
-    let (dialect, baton) = (link.upgrade.dialect, Baton::new(&link.upgrade.db));
+    let dialect = link.upgrade.dialect;
+    let baton = Baton::new(&link.upgrade.db);
     let mut worker = StreamWorker { link: Arc::clone(&link), dialect, baton, cursor: None };
     let mut last_greeting = None;
     while let Some(job) = jobs.recv().await.filter(|_| !link.ended.is_cancelled()) {
@@ -104,7 +105,8 @@ impl StreamWorker {
     }
 
     async fn pipeline(&mut self, job: &StreamJob, mut memory: Memory) -> Result<Bytes, Problem> {
-        let (mut reader, mut body) = (self.call(job).await?, Vec::new());
+        let mut reader = self.call(job).await?;
+        let mut body = Vec::new();
         while reader.read_buf(&mut body).await.map_err(answer_lost)? > 0 {
             memory.grow(body.len()).map_err(answer_lost)?;
         }
@@ -122,11 +124,14 @@ impl StreamWorker {
     async fn fetch(&mut self, request: &SocketRequest, mut memory: Memory) -> Result<Bytes, Problem> {
         let cursor = self.cursor.as_mut().ok_or_else(|| bad_request("the cursor is closed"))?;
         let reader = cursor.as_mut().map_err(|problem| problem.clone())?;
-        let (mut entries, mut bytes, mut done) = (Vec::new(), 0, false);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut done = false;
         while entries.len() < request.max_count as usize && bytes < FETCH_BYTES {
             let Some(entry) = next_entry(reader, self.dialect).await.map_err(answer_lost)? else {
                 // Clients ask ahead, so more requests come after the end.
-                (*reader, done) = (Box::pin(tokio::io::empty()), true);
+                *reader = Box::pin(tokio::io::empty());
+                done = true;
                 break;
             };
             bytes += entry.len();

@@ -143,7 +143,8 @@ impl CredentialProvider for AwsProfile {
 
 /// The values of `[NAME]` or `[profile NAME]` in an INI file, and those before the first section.
 fn section(text: &str, name: &str) -> Vec<(String, String)> {
-    let (mut values, mut is_inside) = (Vec::new(), true);
+    let mut values = Vec::new();
+    let mut is_inside = true;
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
         if let Some((title, _)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             is_inside = title.strip_prefix("profile ").unwrap_or(title).trim() == name;

@@ -30,7 +30,8 @@ pub(super) const LEDGER: Application = Application {
 };
 
 fn request(dice: &mut Dice) -> Vec<Statement> {
-    let (from, to) = (number(1 + dice.below(6)), number(1 + dice.below(7)));
+    let from = number(1 + dice.below(6));
+    let to = number(1 + dice.below(7));
     let cents = dice.below(9_000) as i64;
     match dice.below(12) {
         0 | 1 => {

@@ -29,7 +29,8 @@ pub(super) const TRACKER: Application = Application {
 
 fn request(dice: &mut Dice) -> Vec<Statement> {
     let key = dice.one_of(&["CORE", "core", "Web", "DOC"]);
-    let (issue, person) = (number(1 + dice.below(25)), number(1 + dice.below(6)));
+    let issue = number(1 + dice.below(25));
+    let person = number(1 + dice.below(6));
     match dice.below(14) {
         0 => vec![say(
             "INSERT INTO project(key, title) VALUES(?, ?) ON CONFLICT(key) DO UPDATE SET title = excluded.title RETURNING *",
