@@ -21,8 +21,8 @@ groups:
         expr: d3b_quarantined == 1 or d3b_divergent > 0
         labels: { severity: critical }
         annotations: { summary: "The data of {{ $labels.instance }} differs from that of another replica" }
-      - alert: D3bOutcast
-        expr: d3b_outcast == 1
+      - alert: D3bEvicted
+        expr: d3b_evicted == 1
         labels: { severity: critical }
         annotations: { summary: "{{ $labels.instance }} may not vote, because its disk went back in time" }
       - alert: D3bStalled
@@ -31,7 +31,7 @@ groups:
         labels: { severity: critical }
         annotations: { summary: "{{ $labels.instance }} does not apply an entry that ended its processes" }
       - alert: D3bDatabaseDamaged
-        expr: d3b_databases_damaged > 0
+        expr: d3b_databases_out_of_service > 0
         labels: { severity: critical }
         annotations: { summary: "{{ $value }} databases are out of service on {{ $labels.instance }}" }
       - alert: D3bDiskFull

@@ -93,7 +93,7 @@ pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints
     while let CliError::At { error, .. } = innermost {
         innermost = error;
     }
-    let CliError::Client(ClientError::Problem { problem, .. }) = innermost else { return error };
+    let CliError::Client(ClientError::ApiError { problem, .. }) = innermost else { return error };
     match credentials {
         _ if problem.code != Code::Unauthorized => {}
         Some(Credentials::Token(_) | Credentials::Password { .. }) => {}

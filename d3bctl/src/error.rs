@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use d3b::client::ClientError;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 
 /// The reader of the output has closed the pipe: 128 plus SIGPIPE, as a shell reports it.
 pub const EXIT_PIPE: u8 = 141;
@@ -71,7 +71,7 @@ pub enum CliError {
     Input(#[source] io::Error),
     /// A download is not what the server sent.
     #[error("the download is damaged: {0}")]
-    Damaged(DownloadDamage),
+    Corrupt(DownloadCorruption),
 }
 
 /// Where an error is, and what may help. Each part may be empty.
@@ -98,7 +98,7 @@ impl ErrorPlace {
 
 /// How a download differs from what the server announced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DownloadDamage {
+pub enum DownloadCorruption {
     #[error("it has {found} bytes instead of {expected}")]
     Size { expected: u64, found: u64 },
     #[error("its SHA-256 is {found} instead of {expected}")]
@@ -121,8 +121,8 @@ impl CliError {
     }
 
     /// The problem that a replica has answered with.
-    pub fn problem(&self) -> Option<&Problem> {
-        if let CliError::Client(ClientError::Problem { problem, .. }) = self { Some(problem) } else { None }
+    pub fn problem(&self) -> Option<&ApiError> {
+        if let CliError::Client(ClientError::ApiError { problem, .. }) = self { Some(problem) } else { None }
     }
 
     /// Whether a replica has answered with this code.
@@ -142,7 +142,7 @@ impl CliError {
             CliError::At { error, .. } => error.exit_code(),
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => EXIT_PIPE,
             CliError::File { .. } | CliError::Output(_) | CliError::Input(_) => Exit::Rejected as u8,
-            CliError::Damaged(_) => Exit::Integrity as u8,
+            CliError::Corrupt(_) => Exit::Integrity as u8,
         }
     }
 
@@ -156,7 +156,7 @@ impl CliError {
             CliError::Client(error) => error.hint(),
             CliError::Failed { hint, .. } => hint.clone(),
             CliError::At { error, .. } => error.hint(),
-            CliError::Damaged(_) => Some("no file was written; try again".to_owned()),
+            CliError::Corrupt(_) => Some("no file was written; try again".to_owned()),
             CliError::File { .. } | CliError::Output(_) | CliError::Input(_) => None,
         }
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use d3b::sql::tokens;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::error::{CliError, ErrorPlace};
@@ -69,7 +69,7 @@ impl<'a> Text<'a> {
 }
 
 /// Where an error is in its statement: where SQLite says, or else at the name that is missing.
-fn span(problem: &Problem, statement: &str) -> Option<Range<usize>> {
+fn span(problem: &ApiError, statement: &str) -> Option<Range<usize>> {
     if !matches!(problem.code, Code::SqlError | Code::StatementDenied) {
         return None;
     }
@@ -109,7 +109,7 @@ fn missing(detail: &str) -> Option<(Missing, &str)> {
 }
 
 /// The table or column that the user may have meant. It needs the schema; without an answer, there is no suggestion.
-fn missing_name(problem: &Problem, session: &Session, db: &str) -> Option<String> {
+fn missing_name(problem: &ApiError, session: &Session, db: &str) -> Option<String> {
     let (kind, name) = missing(&problem.detail)?;
     let tables = Tables::fetch(session, db).ok()?;
     match kind {
@@ -144,7 +144,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, statement: &str, detail: &str, offset: Option<u32>, expected: &str) {
-        let problem = Problem { offset, ..Problem::new(Code::SqlError, detail) };
+        let problem = ApiError { offset, ..ApiError::new(Code::SqlError, detail) };
         let begin = text.find(statement).unwrap();
         let span = span(&problem, statement).unwrap();
         assert_eq!(Text::new(text).excerpt(begin + span.start..begin + span.end), expected);

@@ -23,7 +23,7 @@ pub fn report(error: &CliError, color: bool, verbose: bool) {
     let sources = std::iter::successors(innermost.source(), |&source| source.source());
     cause.extend(sources.map(|source| format!(": {source}")));
     let mut code = String::new();
-    if let CliError::Client(ClientError::Problem { endpoint, problem }) = innermost {
+    if let CliError::Client(ClientError::ApiError { endpoint, problem }) = innermost {
         code = format!("[{}]", problem.code);
         if verbose {
             let request = problem.request_id.as_deref().unwrap_or("unknown");

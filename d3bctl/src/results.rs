@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use d3b::client::{Body, ClientError, Request, Response};
 use d3b::json::{JsonError, parse_value};
 use d3b::pragma::Pragma;
-use d3b::{Problem, Value};
+use d3b::{ApiError, Value};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -120,8 +120,8 @@ impl ResultReader {
 pub fn parse_line<T: DeserializeOwned>(line: &str, response: &Response) -> Result<T, ClientError> {
     let line: serde_json::Value = serde_json::from_str(line).map_err(|error| response.malformed(error))?;
     let Some(error) = line.get("error") else { return T::deserialize(line).map_err(|error| response.malformed(error)) };
-    Err(match Problem::from_json(error.to_string().as_bytes()) {
-        Some(problem) => ClientError::Problem { endpoint: response.endpoint().clone(), problem: Box::new(problem) },
+    Err(match ApiError::from_json(error.to_string().as_bytes()) {
+        Some(problem) => ClientError::ApiError { endpoint: response.endpoint().clone(), problem: Box::new(problem) },
         None => response.malformed("its last line is not an error of d3b"),
     })
 }
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_problem_in_the_last_line_is_the_error() {
-        let problem = Problem::new(d3b::Code::NotReady, "it stops").to_json();
+        let problem = ApiError::new(d3b::Code::NotReady, "it stops").to_json();
         check_fails(&format!("{COLUMNS}[1]\n{{\"error\":{problem}}}\n"), false, 7);
         check_fails(&format!("{COLUMNS}[1]\n{{\"error\":{{}}}}\n"), false, 1);
     }

@@ -14,7 +14,7 @@ use d3b::client::{Body, Response};
 use d3b::{Digest, Hasher};
 use tempfile::TempPath;
 
-use crate::error::{CliError, DownloadDamage, Exit, at};
+use crate::error::{CliError, DownloadCorruption, Exit, at};
 use crate::progress::Indicator;
 use crate::signals::Unfinished;
 
@@ -123,11 +123,13 @@ impl Expected {
         if let Some(expected) = self.size
             && expected != found
         {
-            return Err(CliError::Damaged(DownloadDamage::Size { expected, found }));
+            return Err(CliError::Corrupt(DownloadCorruption::Size { expected, found }));
         }
         let found = hasher.finish();
         match self.digest {
-            Some(expected) if expected != found => Err(CliError::Damaged(DownloadDamage::Digest { expected, found })),
+            Some(expected) if expected != found => {
+                Err(CliError::Corrupt(DownloadCorruption::Digest { expected, found }))
+            }
             Some(_) | None => Ok(()),
         }
     }

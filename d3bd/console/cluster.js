@@ -14,7 +14,7 @@ const RENEW = 2_000;
 export function summary(cluster) {
   const all = members.voters(cluster.replicas);
   const up = members.reachable(all).length;
-  if (cluster.state === "outcast") return ["bad", "No member"];
+  if (cluster.state === "evicted") return ["bad", "No member"];
   if (cluster.leader === null || members.spare(all) < 0) return ["bad", "No majority"];
   if (up < all.length || cluster.damaged.length > 0 || cluster.divergent.length > 0) {
     return ["warn", `${up} of ${all.length} replicas`];
@@ -62,7 +62,7 @@ function patch(element, children) {
   }
 }
 
-const mayOperate = ({ leader, state }) => may("admin") && leader !== null && state !== "outcast";
+const mayOperate = ({ leader, state }) => may("admin") && leader !== null && state !== "evicted";
 
 // A button that opens a dialog of members.js, with the state that the cluster has at that moment.
 function button(text, open, id) {
@@ -77,7 +77,7 @@ function clusterButtons(cluster) {
 
 function describe(cluster) {
   const notes = [];
-  if (cluster.state === "outcast") {
+  if (cluster.state === "evicted") {
     notes.push("This replica is no member of the cluster, and what it shows is old. Open the console of another one.");
   }
   if (cluster.state === "quarantined") {
@@ -96,7 +96,7 @@ function describe(cluster) {
   const head = titles.map(([text, kind]) => h("th", { scope: "col", class: kind }, text));
   const rows = cluster.replicas.map((replica) => row(replica, cluster));
   return [
-    h("p", { hidden: cluster.state === "outcast" }, `${leader} ${members.tolerance(cluster.replicas)}`),
+    h("p", { hidden: cluster.state === "evicted" }, `${leader} ${members.tolerance(cluster.replicas)}`),
     h("div", {}, notes.map(note)),
     h("table", { class: "list replicas" }, h("thead", {}, h("tr", {}, head, h("td", {}))), h("tbody", {}, rows)),
   ];

@@ -22,7 +22,7 @@ const LINE_BYTES_MAX: usize = 4_000;
 /// How long a thread waits until its line is printed.
 const PATIENCE: Duration = Duration::from_millis(100);
 /// How long the end of the process waits until everything is printed.
-const LAST_PATIENCE: Duration = Duration::from_secs(1);
+const LAST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many lines may wait to be printed.
 const WAITING_MAX: usize = 1_000;
 
@@ -83,7 +83,7 @@ pub fn start(format: LogFormat, level: Targets) -> io::Result<()> {
 /// Prints the last text of the process after all lines of the log.
 pub fn finish(text: &str) {
     if let Some(printer) = PRINTER.get() {
-        let _ = printer.send(text.as_bytes()).map(|printed| printed.recv_timeout(LAST_PATIENCE));
+        let _ = printer.send(text.as_bytes()).map(|printed| printed.recv_timeout(LAST_TIMEOUT));
     } else {
         // If standard error is closed, the exit code still tells what happened.
         let _ = io::stderr().write_all(text.as_bytes());

@@ -301,7 +301,7 @@ pub struct ClusterInfo {
     pub commit: u64,
     /// The last slot that the replica has applied.
     pub applied: u64,
-    /// The state of the replica: `forming`, `follower`, `candidate`, `leader`, `quarantined` or `outcast`.
+    /// The state of the replica: `forming`, `follower`, `candidate`, `leader`, `quarantined` or `evicted`.
     pub state: String,
     /// All members.
     pub replicas: Vec<ReplicaInfo>,
@@ -309,8 +309,8 @@ pub struct ClusterInfo {
     #[serde(default)]
     pub divergent: Vec<Divergence>,
     /// Databases that the replica does not serve, because its files of them are damaged.
-    #[serde(default)]
-    pub damaged: Vec<DamagedDatabase>,
+    #[serde(default, rename = "damaged")]
+    pub corrupt: Vec<OutOfServiceDatabase>,
     /// By the names of databases, what SQLite finds wrong with them. At most 100, and only those that the caller may read.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub complaints: BTreeMap<String, Complaint>,
@@ -341,7 +341,7 @@ pub struct Certificate {
 
 /// A database that is damaged on one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct DamagedDatabase {
+pub struct OutOfServiceDatabase {
     /// The id of the database.
     pub id: String,
     /// What is wrong with its file, for people.
@@ -557,12 +557,12 @@ pub struct LogVerified {
     pub last: u64,
     /// The first damaged record, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damaged: Option<LogDamage>,
+    pub corrupt: Option<LogCorruption>,
 }
 
 /// A record of the log that is missing, or does not match its checksum.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct LogDamage {
+pub struct LogCorruption {
     /// The slot of the record.
     pub slot: u64,
     /// What is wrong with the record, for people.

@@ -141,7 +141,7 @@ impl Header {
     }
 
     /// The names of the databases that were damaged: those that are left out, and those that were copied as they are.
-    pub fn damaged(&self) -> impl Iterator<Item = &str> {
+    pub fn corrupt(&self) -> impl Iterator<Item = &str> {
         let copied = self.databases.iter().filter(|database| database.damage.is_some());
         self.left_out.iter().map(|it| &*it.name).chain(copied.map(|it| &*it.name))
     }

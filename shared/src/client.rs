@@ -29,7 +29,7 @@ use ureq::http::HeaderValue;
 use ureq::http::header::AUTHORIZATION;
 
 use crate::tls::ClientTls;
-use crate::{Code, InvalidId, Problem, Retry};
+use crate::{ApiError, Code, InvalidId, Retry};
 
 use error::{AttemptError, FailedAttempt};
 
@@ -207,7 +207,7 @@ impl EndpointAttempt<'_> {
             Err(AttemptError::Failed(FailedAttempt { problem: Some(problem), .. }))
                 if problem.code == Code::RequestTimeout =>
             {
-                Err(AttemptError::Final(ClientError::Problem { endpoint, problem }))
+                Err(AttemptError::Final(ClientError::ApiError { endpoint, problem }))
             }
             // Silence may also mean that the replica has stopped meanwhile.
             Err(AttemptError::Failed(FailedAttempt { late: true, sent: true, .. }))
@@ -295,7 +295,7 @@ impl EndpointAttempt<'_> {
             None if request.method == Method::HEAD => {
                 let code = Code::ALL.iter().copied().find(|code| code.status() == status);
                 let detail = format!("the replica cannot serve this now: status {status}");
-                Problem::new(code.unwrap_or(Code::Internal), detail)
+                ApiError::new(code.unwrap_or(Code::Internal), detail)
             }
             // This may be a proxy in front of a replica that does not answer. The replica may have got the request.
             None if status >= 500 => {
@@ -306,7 +306,7 @@ impl EndpointAttempt<'_> {
         let code = problem.code;
         let problem = Box::new(problem);
         if code.retry() == Retry::Never {
-            return Err(AttemptError::Final(ClientError::Problem { endpoint: endpoint.clone(), problem }));
+            return Err(AttemptError::Final(ClientError::ApiError { endpoint: endpoint.clone(), problem }));
         }
         let sent = code == Code::OutcomeUnknown;
         let again = code.retry() == Retry::Later;
@@ -327,7 +327,7 @@ struct Failures {
     /// Whether an attempt ran out of time.
     late: bool,
     /// The last problem that a replica answered with.
-    problem: Option<(Endpoint, Box<Problem>)>,
+    problem: Option<(Endpoint, Box<ApiError>)>,
 }
 
 impl Failures {
@@ -350,7 +350,7 @@ impl Failures {
             return ClientError::OutcomeUnknown { key, failures: self.list };
         }
         match self.problem {
-            Some((endpoint, problem)) => ClientError::Problem { endpoint, problem },
+            Some((endpoint, problem)) => ClientError::ApiError { endpoint, problem },
             None if self.late => ClientError::Timeout(self.list),
             None => ClientError::Unreachable(self.list),
         }

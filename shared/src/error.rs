@@ -140,7 +140,7 @@ pub enum Retry {
 /// An error as users see it: `application/problem+json` (RFC 9457).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema, thiserror::Error)]
 #[error("{detail}")]
-pub struct Problem {
+pub struct ApiError {
     /// The kind of error.
     #[serde(skip)]
     pub code: Code,
@@ -165,23 +165,23 @@ pub struct Problem {
     pub retry_after: Option<u32>,
 }
 
-impl Problem {
+impl ApiError {
     /// A problem with a cause and nothing else. With status 429 and 503, `retry_after` is one second.
-    pub fn new(code: Code, detail: impl Into<String>) -> Problem {
+    pub fn new(code: Code, detail: impl Into<String>) -> ApiError {
         let retry_after = matches!(code.status(), 429 | 503).then_some(1);
-        Problem { code, detail: detail.into(), retry_after, ..Problem::default() }
+        ApiError { code, detail: detail.into(), retry_after, ..ApiError::default() }
     }
 
     /// Sets the hint.
     #[must_use]
-    pub fn with_hint(mut self, hint: impl Into<String>) -> Problem {
+    pub fn with_hint(mut self, hint: impl Into<String>) -> ApiError {
         self.hint = Some(hint.into());
         self
     }
 
     /// Sets the name of the database concerned.
     #[must_use]
-    pub fn with_db(mut self, db: impl Into<String>) -> Problem {
+    pub fn with_db(mut self, db: impl Into<String>) -> ApiError {
         self.db = Some(db.into());
         self
     }
@@ -189,28 +189,29 @@ impl Problem {
     /// The JSON body, without members that are `None`.
     pub fn to_json(&self) -> serde_json::Value {
         let (r#type, title) = (format!("urn:d3b:problem:{}", self.code), self.code.title().to_owned());
-        let mut json = serde_json::json!(ProblemBody { r#type, title, status: self.code.status(), rest: self.clone() });
+        let mut json =
+            serde_json::json!(ApiErrorBody { r#type, title, status: self.code.status(), rest: self.clone() });
         json.as_object_mut().expect("a struct is an object").retain(|_, value| !value.is_null());
         json
     }
 
-    /// Reads what [`Problem::to_json`] made; `None` for anything else, such as the error page of a proxy.
-    pub fn from_json(bytes: &[u8]) -> Option<Problem> {
-        let body: ProblemBody = serde_json::from_slice(bytes).ok()?;
+    /// Reads what [`ApiError::to_json`] made; `None` for anything else, such as the error page of a proxy.
+    pub fn from_json(bytes: &[u8]) -> Option<ApiError> {
+        let body: ApiErrorBody = serde_json::from_slice(bytes).ok()?;
         let code = Code::from_name(body.r#type.strip_prefix("urn:d3b:problem:")?)?;
-        Some(Problem { code, ..body.rest })
+        Some(ApiError { code, ..body.rest })
     }
 }
 
 /// An error in JSON (RFC 9457).
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Problem")]
-pub struct ProblemBody {
+pub struct ApiErrorBody {
     r#type: String,
     title: String,
     status: u16,
     #[serde(flatten)]
-    rest: Problem,
+    rest: ApiError,
 }
 
 /// A text is not an identifier of the expected kind.
@@ -223,9 +224,9 @@ pub struct InvalidId {
     pub problem: String,
 }
 
-impl From<InvalidId> for Problem {
-    fn from(invalid: InvalidId) -> Problem {
-        Problem::new(Code::BadRequest, invalid.to_string())
+impl From<InvalidId> for ApiError {
+    fn from(invalid: InvalidId) -> ApiError {
+        ApiError::new(Code::BadRequest, invalid.to_string())
     }
 }
 
@@ -244,11 +245,11 @@ mod tests {
     #[test]
     fn a_problem_survives_its_json() {
         let mut problem =
-            Problem::new(Code::SqlError, "near \"SELEC\": syntax error").with_hint("check it").with_db("shop");
+            ApiError::new(Code::SqlError, "near \"SELEC\": syntax error").with_hint("check it").with_db("shop");
         problem.sqlite_code = Some(1);
         problem.statement = Some(2);
         let bytes = serde_json::to_vec(&problem.to_json()).unwrap();
-        assert_eq!(Problem::from_json(&bytes), Some(problem));
-        assert_eq!(Problem::from_json(b"<html>"), None);
+        assert_eq!(ApiError::from_json(&bytes), Some(problem));
+        assert_eq!(ApiError::from_json(b"<html>"), None);
     }
 }

@@ -39,7 +39,7 @@ mod text;
 pub use access::{AccessChange, Author, Identity, Rights, Role};
 pub use command::{Command, Origin, Serial, Ticket};
 pub use digest::{Digest, Hasher};
-pub use error::{Code, InvalidId, Problem, ProblemBody, Retry};
+pub use error::{ApiError, ApiErrorBody, Code, InvalidId, Retry};
 pub use ids::{
     AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, Release, ReplicaId, Slot,
 };

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::script::ScriptText;
 use crate::sink::SinkChange;
-use crate::{AccessChange, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Problem, Slot, Value};
+use crate::{AccessChange, ApiError, Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Slot, Value};
 
 /// The arguments of one statement.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -446,8 +446,8 @@ impl Rejection {
     }
 }
 
-impl From<Problem> for Rejection {
-    fn from(problem: Problem) -> Rejection {
+impl From<ApiError> for Rejection {
+    fn from(problem: ApiError) -> Rejection {
         Rejection {
             hint: problem.hint,
             sqlite_code: problem.sqlite_code,
@@ -458,14 +458,14 @@ impl From<Problem> for Rejection {
     }
 }
 
-impl From<Rejection> for Problem {
-    fn from(rejection: Rejection) -> Problem {
-        Problem {
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> ApiError {
+        ApiError {
             hint: rejection.hint,
             sqlite_code: rejection.sqlite_code,
             offset: rejection.offset,
             statement: rejection.statement,
-            ..Problem::new(rejection.code, rejection.detail)
+            ..ApiError::new(rejection.code, rejection.detail)
         }
     }
 }

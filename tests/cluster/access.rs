@@ -155,11 +155,11 @@ fn no_door_lets_a_reader_write() {
     let reader = guarded.account("ann", "reader", &[]);
     let insert = "INSERT INTO orders(user, total) VALUES(1, 1)";
     guarded.sql(&reader, "shop", "SELECT count(*) FROM orders").expect(200);
-    guarded.sql(&reader, "shop", insert).expect_problem(Code::Forbidden);
+    guarded.sql(&reader, "shop", insert).expect_error(Code::Forbidden);
     let raw = json!({"table": "shop", "query": insert, "args": []});
-    guarded.send(1, &reader, "POST", "/", &raw).expect_problem(Code::Forbidden);
+    guarded.send(1, &reader, "POST", "/", &raw).expect_error(Code::Forbidden);
     let batch = json!({"statements": [{ "sql": insert }]});
-    guarded.send(1, &reader, "POST", "/v1/db/shop/batch", &batch).expect_problem(Code::Forbidden);
+    guarded.send(1, &reader, "POST", "/v1/db/shop/batch", &batch).expect_error(Code::Forbidden);
 
     let execute = |sql: &str| json!({"type": "execute", "stmt": { "sql": sql }});
     let pipeline = json!({"requests": [execute("SELECT 1"), execute(insert), execute("BEGIN"), execute(insert), execute("COMMIT")]});
@@ -174,7 +174,7 @@ fn no_door_lets_a_reader_write() {
         .send(1, &reader, "POST", &format!("/v1/db/shop/query?transaction={id}"), &json!({ "sql": insert }))
         .expect(200);
     let commit = format!("/v1/db/shop/transactions/{id}/commit");
-    guarded.send(1, &reader, "POST", &commit, &json!({})).expect_problem(Code::Forbidden);
+    guarded.send(1, &reader, "POST", &commit, &json!({})).expect_error(Code::Forbidden);
     let count = guarded.sql(&reader, "shop", "SELECT count(*) FROM orders").expect(200).rows();
     let before = guarded.sql(&guarded.root, "other", "SELECT count(*) FROM orders").expect(200).rows();
     assert_eq!(count, before);
@@ -196,14 +196,14 @@ fn a_database_belongs_to_the_account_that_creates_it() {
     let bob = guarded.account("bob", "writer", &[]);
     let put = |token: &str| guarded.send(1, token, "PUT", "/v1/db/notes/file", &Value::Null);
     // The body is the text null, which is no database, so an empty one is sent.
-    put(&ann).expect_problem(Code::NotADatabase);
+    put(&ann).expect_error(Code::NotADatabase);
     let upload = |token: &str| guarded.create(token, "notes");
     upload(&ann).expect(201);
     let info: DatabaseInfo = guarded.get(&bob, "/v1/db/notes").expect(200).json();
     assert_eq!(info.owner, "ann");
     guarded.sql(&bob, "notes", "CREATE TABLE note(text)").expect(200);
-    upload(&bob).expect_problem(Code::Forbidden);
-    guarded.send(1, &bob, "DELETE", "/v1/db/notes", &Value::Null).expect_problem(Code::Forbidden);
+    upload(&bob).expect_error(Code::Forbidden);
+    guarded.send(1, &bob, "DELETE", "/v1/db/notes", &Value::Null).expect_error(Code::Forbidden);
     upload(&ann).expect(200);
     guarded.send(1, &ann, "DELETE", "/v1/db/notes", &Value::Null).expect(200);
     guarded.send(1, &guarded.root, "DELETE", "/v1/db/other", &Value::Null).expect(200);
@@ -217,7 +217,7 @@ fn everybody_sees_only_what_they_may_read() {
     guarded.sql(&ann, "shop", "INSERT INTO orders(user, total) VALUES(1, 314159)").expect(200);
     let list: DatabaseList = guarded.get(&ann, "/v1/db").expect(200).json();
     assert_eq!(list.databases.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["shop"]);
-    guarded.get(&ann, "/v1/db/other").expect_problem(Code::Forbidden);
+    guarded.get(&ann, "/v1/db/other").expect_error(Code::Forbidden);
     let log = guarded.get(&ann, "/v1/log").expect(200);
     assert!(
         log.text().contains("314159") && !log.text().contains("271828") && !log.text().contains("root"),
@@ -259,8 +259,8 @@ fn a_change_holds_on_all_replicas_at_once() {
     guarded.send(1, &guarded.root, "DELETE", "/v1/accounts/ann", &Value::Null).expect(200);
     check(&ann, "SELECT 1", 401);
     // Nobody can lock everybody out.
-    guarded.send(1, &guarded.root, "DELETE", "/v1/accounts/root", &Value::Null).expect_problem(Code::Precondition);
-    guarded.send(1, &guarded.root, "PATCH", "/v1/accounts/root", &rights("reader")).expect_problem(Code::Precondition);
+    guarded.send(1, &guarded.root, "DELETE", "/v1/accounts/root", &Value::Null).expect_error(Code::Precondition);
+    guarded.send(1, &guarded.root, "PATCH", "/v1/accounts/root", &rights("reader")).expect_error(Code::Precondition);
 }
 
 #[test]
@@ -332,22 +332,22 @@ fn a_database_leaves_nothing_to_the_next_one_with_its_name() {
     assert!(outcome.contains("db-not-found") && !outcome.contains("4111"), "{outcome}");
     // But the request is not executed again.
     let again = guarded.cluster.http.send("POST", &url, &headers, order.as_bytes());
-    again.expect_problem(Code::DatabaseNotFound);
+    again.expect_error(Code::DatabaseNotFound);
 }
 
 #[test]
 fn the_catalogue_is_for_admins() {
     let guarded = Guarded::new(1);
     let reader = guarded.account("ann", "reader", &[]);
-    guarded.sql(&reader, "schemas", "SELECT * FROM users").expect_problem(Code::Forbidden);
-    guarded.get(&reader, "/v1/db/schemas/file").expect_problem(Code::Forbidden);
+    guarded.sql(&reader, "schemas", "SELECT * FROM users").expect_error(Code::Forbidden);
+    guarded.get(&reader, "/v1/db/schemas/file").expect_error(Code::Forbidden);
     guarded.sql(&guarded.root, "schemas", "SELECT * FROM users").expect(200);
     // It also has the outcomes of requests about all databases.
     let url = guarded.cluster.replica(1).url("/v1/db/payroll/file");
     let authorization = format!("Bearer {}", guarded.root);
     let headers = [("authorization", &*authorization), ("idempotency-key", "guessed")];
     guarded.cluster.http.send("PUT", &url, &headers, SendBody::none()).expect(201);
-    guarded.get(&reader, "/v1/db/shop/requests/guessed").expect_problem(Code::NotFound);
+    guarded.get(&reader, "/v1/db/shop/requests/guessed").expect_error(Code::NotFound);
     guarded.get(&reader, "/v1/db/payroll/requests/guessed").expect(200);
 }
 
@@ -366,7 +366,7 @@ fn a_browser_logs_in_with_a_cookie_and_guessing_is_slow() {
     assert_eq!(session.account.as_deref(), Some("root"));
     // A page of another site cannot use the cookie, even if a browser sent it.
     let foreign = [("cookie", cookie.as_str()), ("origin", "http://evil.example")];
-    http.send("GET", &url, &foreign, SendBody::none()).expect_problem(Code::Forbidden);
+    http.send("GET", &url, &foreign, SendBody::none()).expect_error(Code::Forbidden);
     http.send("DELETE", &url, &[("cookie", &cookie)], SendBody::none()).expect(204);
     // A browser must leave it to the console to ask for a password, but asks by itself for a page or a file.
     let refused = [("cookie", cookie.as_str()), ("x-requested-with", "d3b")];
@@ -410,7 +410,7 @@ fn a_forwarded_request_is_not_local() {
     ] {
         let headers = [("content-type", "application/json"), (name, value)];
         let url = replica.url("/v1/accounts");
-        cluster.http.send("POST", &url, &headers, account.as_bytes()).expect_problem(Code::Forbidden);
+        cluster.http.send("POST", &url, &headers, account.as_bytes()).expect_error(Code::Forbidden);
     }
     // nginx says no more than this, unless it is told to.
     let short = |path: &str| format!("GET {path} HTTP/1.0\r\nHost: {}\r\nConnection: close\r\n\r\n", replica.address());
@@ -469,10 +469,10 @@ fn people_see_and_cancel_their_own_requests() {
             assert_eq!((list(&bob), list(&guarded.root)), (Vec::new(), vec![request.clone()]));
             let cancel =
                 |token: &str| guarded.send(1, token, "DELETE", &format!("/v1/requests/{}", request.id), &Value::Null);
-            cancel(&bob).expect_problem(Code::NotFound);
+            cancel(&bob).expect_error(Code::NotFound);
             assert!(!read.is_finished());
             cancel(&ann).expect(200);
-            read.join().expect("no panic").expect_problem(Code::Cancelled);
+            read.join().expect("no panic").expect_error(Code::Cancelled);
         });
         assert!(list(&guarded.root).is_empty());
     }

@@ -33,12 +33,12 @@ fn a_replica_syncs_its_databases_and_cuts_its_log_on_request() {
     let replica = cluster.replica(asked);
     let durable: Snapshotted = replica.post("/v1/admin/snapshot", &json!({})).expect(200).json();
     assert!(durable.replica == asked && durable.slot >= last, "{durable:?} {last}");
-    replica.post("/v1/admin/compact?to_slot=many", &json!({})).expect_problem(Code::BadRequest);
-    replica.get("/v1/admin/compact").expect_problem(Code::MethodNotAllowed);
+    replica.post("/v1/admin/compact?to_slot=many", &json!({})).expect_error(Code::BadRequest);
+    replica.get("/v1/admin/compact").expect_error(Code::MethodNotAllowed);
     replica.get("/v1/log/4").expect(200);
     let cut: Compacted = replica.post("/v1/admin/compact?to_slot=5", &json!({})).expect(200).json();
     assert_eq!(cut, Compacted { replica: asked, base: 5 });
-    replica.get("/v1/log/4").expect_problem(Code::SlotCompacted);
+    replica.get("/v1/log/4").expect_error(Code::SlotCompacted);
     replica.get("/v1/log/5").expect(200);
     // Without a slot it cuts as much as it can.
     let cut: Compacted = replica.post("/v1/admin/compact", &json!({})).expect(200).json();
@@ -93,19 +93,19 @@ fn verify_compares_the_replicas_and_finds_a_damaged_log() {
         assert!(log["compared"].as_u64() >= Some(last) && log["damage"].is_null(), "{log}");
     }
 
-    let damaged = cluster.follower();
-    cluster.replica_mut(damaged).stop();
+    let corrupt = cluster.follower();
+    cluster.replica_mut(corrupt).stop();
     let (code, logs) = verify_logs(&cluster);
     assert_eq!(code, 10, "one replica does not answer: {logs:?}");
-    let log = cluster.replica(damaged).open_log();
+    let log = cluster.replica(corrupt).open_log();
     let sql = "UPDATE records SET entry = zeroblob(length(entry)) WHERE slot = 6";
     assert_eq!(log.execute(sql, []).expect("the log can be written"), 1);
     log.close().expect("it can be closed");
-    cluster.replica_mut(damaged).start_ready();
+    cluster.replica_mut(corrupt).start_ready();
     let (code, logs) = verify_logs(&cluster);
     assert_eq!(code, 9, "{logs:?}");
     for log in &logs {
         let found = log["damage"].as_str().is_some_and(|damage| damage.starts_with("slot 6: "));
-        assert_eq!(found, log["id"] == damaged, "{log}");
+        assert_eq!(found, log["id"] == corrupt, "{log}");
     }
 }

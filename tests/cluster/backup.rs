@@ -135,7 +135,7 @@ fn a_restore_never_replaces_existing_data() {
     check_exit(&output, 6);
     assert!(String::from_utf8_lossy(&output.stderr).contains("not empty"));
     let url = cluster.replica(2).url("/v1/restore");
-    cluster.http.send("POST", &url, &[], &b"never read"[..]).expect_problem(Code::Exists);
+    cluster.http.send("POST", &url, &[], &b"never read"[..]).expect_error(Code::Exists);
     assert_eq!(cluster.replica(1).databases().len(), 2);
     // Without databases the cluster accepts a restore. A repeated restore with the same key changes nothing.
     for db in ["shop", "ledger"] {
@@ -315,7 +315,7 @@ fn a_database_that_sqlite_complains_about_is_served_backed_up_restored_and_rebui
     cluster.replica_mut(rebuilt).wait_ready();
     for id in cluster.ids() {
         assert_eq!(count_at(&cluster, id, "wiki"), 1);
-        assert!(cluster.replica(id).cluster_info().damaged.is_empty());
+        assert!(cluster.replica(id).cluster_info().corrupt.is_empty());
     }
     cluster.assert_same_everywhere();
     cluster.replica(2).run("wiki", "INSERT INTO f(f) VALUES('rebuild')");
@@ -375,7 +375,7 @@ fn what_is_damaged_everywhere_keeps_no_other_database_out() {
     wait_until("it has a snapshot", || cluster.replica(rebuilt).said().contains("installed a snapshot"));
     cluster.replica_mut(rebuilt).wait_ready();
     assert_eq!(count_at(&cluster, rebuilt, "ledger"), 0);
-    cluster.replica(rebuilt).try_sql("gone", "SELECT 1 FROM t", json!([])).expect_problem(Code::DatabaseFenced);
+    cluster.replica(rebuilt).try_sql("gone", "SELECT 1 FROM t", json!([])).expect_error(Code::DatabaseFenced);
     drop(cluster);
 
     let fresh = Cluster::start();

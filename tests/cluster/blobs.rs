@@ -142,7 +142,7 @@ fn a_file_without_a_quorum_is_refused_and_deleted() {
     }
     let bytes = b"only one replica has this";
     let answer = cluster.replica(alone).put("/v1/db/shop/media/film.mp4?timeout=2s", bytes);
-    answer.expect_problem(Code::NoQuorum);
+    answer.expect_error(Code::NoQuorum);
     let blob = cluster.replica(alone).blob(&Digest::of(bytes));
     // Without the others it cannot know whether the file will be needed.
     cluster.replica_mut(others[0]).start_ready();
@@ -160,6 +160,6 @@ fn an_uploaded_database_can_be_downloaded_by_its_file_id() {
         // After a linearizable read the replica knows the file, so that a plain GET finds it.
         assert_eq!(replica.value("schemas", "SELECT fileid FROM tables"), "shop.sqlite3");
         assert_eq!(dump(&replica.post("/", &get("shop.sqlite3")).expect(200).body), dump(&file));
-        replica.post("/", &get("other.sqlite3")).expect_problem(Code::MediaNotFound);
+        replica.post("/", &get("other.sqlite3")).expect_error(Code::MediaNotFound);
     }
 }

@@ -235,7 +235,7 @@ fn old_objects_go_and_unchanged_databases_are_stored_once() {
 }
 
 /// Overwrites the table `t` of the database `db` on the disk.
-fn damage_table(cluster: &mut Cluster) {
+fn corruption_table(cluster: &mut Cluster) {
     let file = cluster.replica(1).database_file(&cluster.replica(1).databases()[0].id);
     cluster.replica_mut(1).stop();
     let connection = rusqlite::Connection::open(&file).expect("a database");
@@ -263,7 +263,7 @@ fn a_snapshot_with_a_damaged_copy_is_reported_and_an_older_one_is_restored() {
     let older = shelf.objects("/snapshots/").remove(0);
     let moved = shelf.0.path().join("aside");
     fs::rename(&older, &moved).expect("it can be moved");
-    damage_table(&mut cluster);
+    corruption_table(&mut cluster);
     let names_it = |backup: &BackupStatus| backup.problem.as_ref().is_some_and(|it| it.contains("damaged database db"));
     wait_for_backup(&cluster, |backup| backup.slot.is_some() && names_it(backup));
     assert!(ctl(&cluster, 9, "backup verify").contains("database db"));
@@ -385,7 +385,7 @@ fn nothing_is_stored_below_a_share_that_is_not_mounted() {
     }
     let cluster = Cluster::with(backups.options(1).flag("--media-url", &media.url()).flag("--media-size-min", "1"));
     cluster.create("db");
-    cluster.replica(1).put("/v1/db/db/media/a", b"a file").expect_problem(d3b::Code::NotReady);
+    cluster.replica(1).put("/v1/db/db/media/a", b"a file").expect_error(d3b::Code::NotReady);
     wait_for_backup(&cluster, |backup| backup.problem.as_ref().is_some_and(|it| it.contains("mount")));
     assert!(!backups.path().exists() && !media.path().exists());
 }

@@ -66,7 +66,7 @@ fn changes_have_their_rows_and_their_account() {
     let replica = cluster.replica(1);
     cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, name, data)");
     let path = "/v1/db/shop/changes";
-    replica.get(path).expect_problem(Code::Precondition);
+    replica.get(path).expect_error(Code::Precondition);
     let began = replica.put(path, b"").expect(200).slot();
     replica.run("shop", "INSERT INTO t VALUES(1, 'Ann', x'00ff')");
     replica.run("shop", "UPDATE t SET name = 'Anna'");
@@ -93,7 +93,7 @@ fn changes_have_their_rows_and_their_account() {
     ]);
     assert_eq!(json!(lines(&format!("from={}&to={last}", began + 1))), all);
     assert_eq!(json!(lines(&format!("from={}&to={last}&table=u", began + 1))), json!([all[2]]));
-    replica.get(&format!("{path}?from={began}&to={last}")).expect_problem(Code::SlotCompacted);
+    replica.get(&format!("{path}?from={began}&to={last}")).expect_error(Code::SlotCompacted);
 
     let url = replica.url(&format!("{path}?to={last}"));
     let headers = [("accept", "text/event-stream"), ("last-event-id", &last.to_string())];
@@ -111,7 +111,7 @@ fn changes_have_their_rows_and_their_account() {
     assert!(steps.is_sorted(), "{steps:?}");
     assert!(said.contains(&format!("applied {}", &steps[2][11..23])), "{said}");
     replica.delete(path).expect(200);
-    replica.get(path).expect_problem(Code::Precondition);
+    replica.get(path).expect_error(Code::Precondition);
 }
 
 /// A reader whose account is deleted in the middle gets nothing more.
@@ -164,11 +164,11 @@ fn clients_of_the_original_service_keep_their_users() {
     let found: Value = raw("SELECT * FROM users WHERE username = ?", json!(["ann"])).expect(200).json();
     let ann = json!({"username": "ann", "email": "a@example.org", "password": "hash", "created": "2026-01-01"});
     assert_eq!(found, json!([ann]));
-    raw("DELETE FROM tables", json!([])).expect_problem(Code::StatementDenied);
-    raw("DROP TABLE users", json!([])).expect_problem(Code::StatementDenied);
+    raw("DELETE FROM tables", json!([])).expect_error(Code::StatementDenied);
+    raw("DROP TABLE users", json!([])).expect_error(Code::StatementDenied);
     let account = json!({"account": "root", "password": "correct horse battery", "role": "admin"});
     replica.post("/v1/accounts", &account).expect(201);
-    raw(insert, json!(["bob", "", "", ""])).expect_problem(Code::Unauthorized);
+    raw(insert, json!(["bob", "", "", ""])).expect_error(Code::Unauthorized);
 }
 
 /// Each line repeats the column name, so this small entry is sent in several pieces.

@@ -191,7 +191,7 @@ fn requests_with_one_key_are_executed_once() {
     cluster.start_all();
     for id in cluster.ids() {
         assert_eq!(&send(url(&cluster, id), "tea").expect(200).json::<Value>(), first);
-        send(url(&cluster, id), "coffee").expect_problem(Code::KeyReused);
+        send(url(&cluster, id), "coffee").expect_error(Code::KeyReused);
         let outcome: RequestOutcome =
             cluster.replica(id).get(&format!("/v1/db/shop/requests/{key}")).expect(200).json();
         assert_eq!((outcome.key.as_str(), outcome.outcome.as_str()), (key.as_str(), "ok"));

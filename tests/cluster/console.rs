@@ -45,10 +45,10 @@ fn a_browser_gets_the_console_and_its_files() {
     }
     assert!(names.len() > 10, "{names:?}");
     assert!(compressed < COMPRESSED_BYTES_MAX, "the console has {compressed} bytes when it is compressed");
-    get("/console/nothing.js", &[]).expect_problem(Code::NotFound);
+    get("/console/nothing.js", &[]).expect_error(Code::NotFound);
 
     // Other clients see what they always saw.
-    get("/", &[("accept", "*/*")]).expect_problem(Code::MethodNotAllowed);
+    get("/", &[("accept", "*/*")]).expect_error(Code::MethodNotAllowed);
     replica
         .post("/", &serde_json::json!({"table": "schemas", "query": "SELECT name FROM tables", "args": []}))
         .expect(200);
@@ -96,7 +96,7 @@ fn databases_and_the_log_have_pages() {
     assert_eq!(list("limit=2"), ("ab".to_owned(), Some("b".to_owned())));
     assert_eq!(list("limit=2&after=b"), ("c".to_owned(), None));
     assert_eq!(list("find=B"), ("b".to_owned(), None));
-    replica.get("/v1/db?limit=0").expect_problem(Code::BadRequest);
+    replica.get("/v1/db?limit=0").expect_error(Code::BadRequest);
 
     let slots = |query: &str| {
         let page: d3b::api::LogPage = replica.get(&format!("/v1/log?{query}")).expect(200).json();
@@ -106,5 +106,5 @@ fn databases_and_the_log_have_pages() {
     let before = slots(&format!("limit=1&before={}", newest[0]));
     assert_eq!(before, [newest[0] - 1]);
     assert!(slots("before=1").is_empty());
-    replica.get("/v1/log?before=3&from=1").expect_problem(Code::BadRequest);
+    replica.get("/v1/log?before=3&from=1").expect_error(Code::BadRequest);
 }

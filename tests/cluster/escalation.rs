@@ -86,7 +86,7 @@ fn an_expiring_token_grants_no_lasting_access() {
         ("PATCH", "/v1/accounts/ann", json!({"role": "admin"})),
         ("PATCH", "/v1/accounts/ann", json!({"databases": []})),
     ] {
-        guarded.send(1, &lent, method, path, &body).expect_problem(Code::Forbidden);
+        guarded.send(1, &lent, method, path, &body).expect_error(Code::Forbidden);
     }
     guarded.send(1, &lent, "PATCH", "/v1/accounts/ann", &json!({"role": "reader"})).expect(200);
 }
@@ -96,12 +96,12 @@ fn changing_a_password_needs_the_old_one() {
     let guarded = start();
     let ann = guarded.account("ann", "reader", &["shop"]);
     let change = json!({"password": "another password"});
-    guarded.send(1, &ann, "PATCH", "/v1/accounts/ann", &change).expect_problem(Code::Forbidden);
-    guarded.send(1, &guarded.root, "PATCH", "/v1/accounts/root", &change).expect_problem(Code::Forbidden);
+    guarded.send(1, &ann, "PATCH", "/v1/accounts/ann", &change).expect_error(Code::Forbidden);
+    guarded.send(1, &guarded.root, "PATCH", "/v1/accounts/root", &change).expect_error(Code::Forbidden);
 
     let child = mint(&guarded, &ann, &json!({}));
     let keep_only_child = json!({"password": "another password", "keep_tokens": [child.id]});
-    with_password(&guarded, "ann", "PATCH", "/v1/accounts/ann", &keep_only_child).expect_problem(Code::Precondition);
+    with_password(&guarded, "ann", "PATCH", "/v1/accounts/ann", &keep_only_child).expect_error(Code::Precondition);
     with_password(&guarded, "ann", "PATCH", "/v1/accounts/ann", &change).expect(200);
     assert!(!is_valid(&guarded, &child));
 }
@@ -138,7 +138,7 @@ fn a_restore_raises_no_rights_and_lists_what_it_revives() {
         let url = new.cluster.replica(1).url(&format!("/v1/restore{query}"));
         new.cluster.http.send("POST", &url, &[("authorization", &format!("Bearer {token}"))], archive.as_slice())
     };
-    restore(&mint(&new, &new.root, &json!({"days": 1})).token, "").expect_problem(Code::Forbidden);
+    restore(&mint(&new, &new.root, &json!({"days": 1})).token, "").expect_error(Code::Forbidden);
 
     let restored: Restore = restore(&new.root, "").expect(200).json();
     assert!(!is_valid(&new, &ann) && is_valid(&new, &web));

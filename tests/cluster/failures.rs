@@ -146,10 +146,10 @@ fn without_a_quorum_only_stale_reads_are_served() {
 
     let write = json!({"sql": "INSERT INTO t VALUES(43)"});
     let refused = replica.post("/v1/db/shop/query?timeout=1s", &write);
-    refused.expect_problem(Code::NoQuorum);
+    refused.expect_error(Code::NoQuorum);
     assert!(refused.header("retry-after").is_some(), "a 503 says when to try again");
     let read = json!({"sql": "SELECT n FROM t"});
-    replica.post("/v1/db/shop/query?timeout=1s", &read).expect_problem(Code::NoQuorum);
+    replica.post("/v1/db/shop/query?timeout=1s", &read).expect_error(Code::NoQuorum);
     replica.post("/?timeout=1s", &json!({"table": "shop", "query": "SELECT n FROM t", "args": []}));
     let stale = replica.post("/v1/db/shop/query?level=stale", &read).expect(200);
     assert_eq!(stale.rows(), json!([[42]]));
@@ -159,9 +159,9 @@ fn without_a_quorum_only_stale_reads_are_served() {
     for db in ["shop", "later"] {
         replica
             .post(&format!("/v1/db/{db}/query?level=at-least&slot={}&timeout=500ms", slot + 100), &read)
-            .expect_problem(Code::NotReady);
+            .expect_error(Code::NotReady);
     }
-    replica.post("/v1/db/shop/query?level=stale&max_staleness=1ms", &read).expect_problem(Code::NotReady);
+    replica.post("/v1/db/shop/query?level=stale&max_staleness=1ms", &read).expect_error(Code::NotReady);
 
     cluster.start_all();
     assert_eq!(cluster.replica(alone).run("shop", "SELECT n FROM t"), json!([[42]]), "the refused write was not done");

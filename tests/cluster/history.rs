@@ -37,7 +37,7 @@ fn every_replica_has_the_history_of_all_also_after_one_has_died_and_restarted() 
 
     let later = history(&cluster, busy, &format!("?since={}", d3b::time::rfc3339(newest.time_ms + 1))).samples;
     assert!(!later.is_empty() && later.iter().all(|sample| sample.time_ms > newest.time_ms), "{later:?}");
-    cluster.replica(busy).get("/v1/cluster/history?since=soon").expect_problem(Code::BadRequest);
+    cluster.replica(busy).get("/v1/cluster/history?since=soon").expect_error(Code::BadRequest);
 }
 
 fn history(cluster: &Cluster, asked: u32, query: &str) -> ClusterHistory {

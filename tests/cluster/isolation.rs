@@ -26,7 +26,7 @@ fn check_all_serve(cluster: &mut Cluster, poisoned_rows: u32) {
         assert_eq!(cluster.replica_mut(id).has_ended(), None, "{}", cluster.replica(id).said());
         let replica = cluster.replica(id);
         wait_until("the database is back in service", || {
-            replica.cluster_info().damaged.is_empty() && replica.try_sql("shop", "SELECT 1", json!([])).status == 200
+            replica.cluster_info().corrupt.is_empty() && replica.try_sql("shop", "SELECT 1", json!([])).status == 200
         });
         replica.run("shop", "INSERT INTO t VALUES(1)");
         assert_eq!(replica.value("shop", "SELECT count(*) FROM t WHERE x <> 1"), poisoned_rows);
@@ -40,7 +40,7 @@ fn an_entry_that_panics_on_every_replica_is_voided_without_a_restart() {
         let ids: Vec<u32> = (1..=replicas).collect();
         let mut cluster = start(replicas, &ids);
         let response = cluster.replica(1).post("/v1/db/shop/query?timeout=90s", &json!({ "sql": POISON }));
-        response.expect_problem(Code::Voided);
+        response.expect_error(Code::Voided);
         check_all_serve(&mut cluster, 0);
     }
 }
@@ -59,13 +59,13 @@ fn only_its_database_waits_for_an_operator_while_a_replica_is_down() {
     cluster.replica_mut(3).kill();
     let leader = cluster.leader_among(&[1, 2]);
     let replica = cluster.replica(leader);
-    replica.post("/v1/db/shop/query?timeout=1s", &json!({ "sql": POISON })).expect_problem(Code::OutcomeUnknown);
+    replica.post("/v1/db/shop/query?timeout=1s", &json!({ "sql": POISON })).expect_error(Code::OutcomeUnknown);
     let slot = wait_for("both replicas report the entry", || {
         let failed: Vec<u64> = replica.cluster_info().replicas.into_iter().flat_map(|it| it.failed).collect();
         (failed.len() == 2).then(|| failed[0])
     });
     let write = json!({ "sql": "INSERT INTO t VALUES(1)" });
-    replica.post("/v1/db/shop/query?timeout=1s", &write).expect_problem(Code::DatabaseFenced);
+    replica.post("/v1/db/shop/query?timeout=1s", &write).expect_error(Code::DatabaseFenced);
     replica.get("/readyz").expect(200);
     replica.run("other", "INSERT INTO t VALUES(1)");
     cluster.create_with("new", "t(x)");
@@ -96,9 +96,9 @@ fn an_unreadable_database_keeps_its_media_and_is_dropped_rather_than_replaced() 
 
     wait_until("it is out of service", || {
         replica.try_sql("shop", "CREATE TABLE t(x)", json!([]));
-        !replica.cluster_info().damaged.is_empty()
+        !replica.cluster_info().corrupt.is_empty()
     });
-    let refusal = replica.put("/v1/db/shop/file", b"").expect_problem(Code::DatabaseFenced);
+    let refusal = replica.put("/v1/db/shop/file", b"").expect_error(Code::DatabaseFenced);
     assert!(refusal.hint.unwrap().contains("drop the database"));
     replica.delete("/v1/db/shop").expect(200);
     cluster.create_with("shop", "t(x)");
@@ -113,8 +113,8 @@ fn a_drop_behind_a_long_write_delays_no_account_change_and_no_other_database() {
     let entries = || replica.get("/v1/log?db=busy").expect(200).json::<LogPage>().entries.len();
     let before = entries();
     let long_write = json!({ "sql": format!("INSERT INTO t {LASTING}") });
-    replica.post("/v1/db/busy/query?timeout=200ms", &long_write).expect_problem(Code::OutcomeUnknown);
-    replica.delete("/v1/db/busy?timeout=200ms").expect_problem(Code::OutcomeUnknown);
+    replica.post("/v1/db/busy/query?timeout=200ms", &long_write).expect_error(Code::OutcomeUnknown);
+    replica.delete("/v1/db/busy?timeout=200ms").expect_error(Code::OutcomeUnknown);
     wait_until("both are in the log", || entries() == before + 2);
 
     cluster.create_with("new", "t(x)");
@@ -123,5 +123,5 @@ fn a_drop_behind_a_long_write_delays_no_account_change_and_no_other_database() {
     let login = [("Authorization", "Basic cm9vdDphIGxvbmcgcGFzc3dvcmQ=")];
     let send = |method, path: &str, body: &str| cluster.http.send(method, &replica.url(path), &login, body.as_bytes());
     send("POST", "/v1/db/other/query", r#"{"sql": "INSERT INTO t VALUES(1)"}"#).expect(200);
-    send("GET", "/v1/db/busy?timeout=200ms", "").expect_problem(Code::RequestTimeout);
+    send("GET", "/v1/db/busy?timeout=200ms", "").expect_error(Code::RequestTimeout);
 }

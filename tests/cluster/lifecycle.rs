@@ -168,15 +168,15 @@ fn a_wiped_disk_never_votes_again() {
 
     // It comes back while the others run.
     wipe(&mut cluster);
-    cluster.replica(3).wait_for_state("outcast");
-    cluster.replica(3).get("/readyz").expect_problem(Code::NotReady);
+    cluster.replica(3).wait_for_state("evicted");
+    cluster.replica(3).get("/readyz").expect_error(Code::NotReady);
     cluster.replica(1).run("shop", "INSERT INTO t VALUES(1)");
     cluster.replica_mut(1).kill();
     let alone = |cluster: &Cluster, id: u32| {
         cluster.replica(id).wait_no_quorum();
         // Longer than several elections.
         let write = json!({"sql": "INSERT INTO t VALUES(2)"});
-        cluster.replica(id).post("/v1/db/shop/query?timeout=3s", &write).expect_problem(Code::NoQuorum);
+        cluster.replica(id).post("/v1/db/shop/query?timeout=3s", &write).expect_error(Code::NoQuorum);
     };
     alone(&cluster, 2);
 
@@ -190,7 +190,7 @@ fn a_wiped_disk_never_votes_again() {
     cluster.replica_mut(2).wait_ready();
     assert_eq!(cluster.replica(1).value("shop", "SELECT count(*) FROM t"), 1);
     cluster.replica(2).run("shop", "INSERT INTO t VALUES(3)");
-    assert_eq!(cluster.replica(3).cluster_info().state, "outcast");
+    assert_eq!(cluster.replica(3).cluster_info().state, "evicted");
 }
 
 #[test]

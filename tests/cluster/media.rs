@@ -76,13 +76,13 @@ fn media_files_can_be_stored_fetched_replaced_and_deleted() {
         let head = cluster.http.send("HEAD", &url, &[], SendBody::none()).expect(200);
         assert_eq!((head.body.len(), head.header("content-length")), (0, Some("5")));
         cluster.http.send("GET", &url, &[("range", "bytes=1-2")], SendBody::none()).expect(206);
-        cluster.http.send("GET", &url, &[("range", "bytes=9-")], SendBody::none()).expect_problem(Code::Range);
+        cluster.http.send("GET", &url, &[("range", "bytes=9-")], SendBody::none()).expect_error(Code::Range);
         cluster.http.send("GET", &url, &[("if-match", &etag)], SendBody::none()).expect(200);
         let other = [("if-match", "\"other\"")];
-        cluster.http.send("GET", &url, &other, SendBody::none()).expect_problem(Code::Precondition);
+        cluster.http.send("GET", &url, &other, SendBody::none()).expect_error(Code::Precondition);
         // `curl -C 3` sends the rest of a file. It must not replace the whole.
         let rest = [("content-range", "bytes 3-4/5")];
-        cluster.http.send("PUT", &url, &rest, &b"lo"[..]).expect_problem(Code::BadRequest);
+        cluster.http.send("PUT", &url, &rest, &b"lo"[..]).expect_error(Code::BadRequest);
         assert_eq!(replica.get(path).expect(200).body, b"hello");
     }
     // Every replica sees that it is replaced, and then deleted.
@@ -97,9 +97,9 @@ fn media_files_can_be_stored_fetched_replaced_and_deleted() {
     cluster.http.delete(&url);
     for id in cluster.ids() {
         let _ = cluster.replica(id).databases();
-        cluster.replica(id).get("/v1/db/shop/media/a%2Fb%20c%20%C3%A4.txt").expect_problem(Code::MediaNotFound);
+        cluster.replica(id).get("/v1/db/shop/media/a%2Fb%20c%20%C3%A4.txt").expect_error(Code::MediaNotFound);
     }
-    cluster.http.delete(&url).expect_problem(Code::MediaNotFound);
+    cluster.http.delete(&url).expect_error(Code::MediaNotFound);
 }
 
 #[test]
@@ -133,9 +133,9 @@ fn deletion_removes_database_media_and_files_on_every_replica() {
     for id in cluster.ids() {
         let replica = cluster.replica(id);
         assert!(replica.databases().iter().all(|info| info.name != "shop"));
-        replica.try_sql("shop", "SELECT 1", json!([])).expect_problem(Code::DatabaseNotFound);
-        replica.get("/v1/db/shop/media/1.jpg").expect_problem(Code::DatabaseNotFound);
-        replica.get("/v1/db/shop/file").expect_problem(Code::DatabaseNotFound);
+        replica.try_sql("shop", "SELECT 1", json!([])).expect_error(Code::DatabaseNotFound);
+        replica.get("/v1/db/shop/media/1.jpg").expect_error(Code::DatabaseNotFound);
+        replica.get("/v1/db/shop/file").expect_error(Code::DatabaseNotFound);
         wait_until(&format!("replica {id} drops the files"), || {
             !holds(id, &shop.id)
                 && !holds(id, &Digest::of(pictures[1]).to_string())
@@ -144,7 +144,7 @@ fn deletion_removes_database_media_and_files_on_every_replica() {
         assert!(holds(id, &Digest::of(kept).to_string()), "replica {id} has deleted a file that is still used");
         assert_eq!(replica.get("/v1/db/other/media/kept.jpg").expect(200).body, kept);
     }
-    cluster.replica(1).delete("/v1/db/shop").expect_problem(Code::DatabaseNotFound);
+    cluster.replica(1).delete("/v1/db/shop").expect_error(Code::DatabaseNotFound);
     cluster.assert_same_everywhere();
 }
 

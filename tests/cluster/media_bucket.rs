@@ -101,11 +101,11 @@ fn a_disk_keeps_its_file_until_a_sound_copy_without_a_tombstone_is_there() {
     let shelf = Shelf::new();
     let mut cluster =
         with_film(options(1).flag("--media-url", &shelf.url()).environment(("D3BD_MEDIA_CACHE_MAX", "1G")));
-    let [damaged, cut, lost, condemned] = [2, 3, 4, 5].map(|seed| {
+    let [corrupt, cut, lost, condemned] = [2, 3, 4, 5].map(|seed| {
         cluster.replica(1).put(&format!("{FILM}{seed}"), &film(seed)).expect(201);
         shelf.objects(&Digest::of(&film(seed)).to_string()).remove(0)
     });
-    fs::write(damaged, film(9)).and(fs::write(cut, "half")).and(fs::remove_file(lost)).expect("they can be changed");
+    fs::write(corrupt, film(9)).and(fs::write(cut, "half")).and(fs::remove_file(lost)).expect("they can be changed");
     // An earlier leader has found this one unused, and is paused.
     fs::write(tombstone(&condemned), "d3b").expect("it can be written");
     restart(&mut cluster, "D3BD_MEDIA_CACHE_MAX", "0");
@@ -130,7 +130,7 @@ fn older_files_move_and_outlive_a_wrong_key_and_a_recovery() {
     restart(&mut cluster, "D3BD_MEDIA_KEY_FILE", &key_file(&shelf));
     let problem = || cluster.replica(1).cluster_info().media_problem;
     assert!(d3b_tests::wait_for("the key is noticed", problem).contains("another key_file"));
-    cluster.replica(1).put("/v1/db/db/media/next", &film(2)).expect_problem(Code::NotReady);
+    cluster.replica(1).put("/v1/db/db/media/next", &film(2)).expect_error(Code::NotReady);
     assert_eq!(fs::read_dir(shelf.path()).expect("the store").count(), 1, "no second folder");
 
     cluster.replica_mut(1).stop();
@@ -175,7 +175,7 @@ fn backups_have_the_files_of_the_bucket_and_wait_while_it_is_away() {
     restart(&mut cluster, "D3BD_BACKUP_URL", &backups.url());
     let replica = cluster.replica(1);
     for refused in [replica.get(FILM), replica.put(FILM, &film(2)), replica.get("/v1/backup")] {
-        assert!(refused.expect_problem(Code::NotReady).detail.contains("bucket"));
+        assert!(refused.expect_error(Code::NotReady).detail.contains("bucket"));
     }
     let slot = replica.put("/v1/db/db/media/small", b"small").expect(201).slot();
     wait_for_metric(&cluster, "d3b_media_failing 1");

@@ -115,7 +115,7 @@ fn a_cluster_grows_to_five_and_shrinks_to_one_under_load() {
     }
     assert_eq!(cluster.live().len(), 1);
     let alone = cluster.replica(cluster.leader());
-    let answer = alone.post("/v1/cluster/transfer?timeout=1m", &json!({})).expect_problem(Code::Precondition);
+    let answer = alone.post("/v1/cluster/transfer?timeout=1m", &json!({})).expect_error(Code::Precondition);
     assert_eq!(answer.detail, "no other replica votes");
     let record = load.finish();
     record.verify_everywhere(&cluster);
@@ -138,7 +138,7 @@ fn a_replica_behind_a_cut_log_gets_a_snapshot() {
         first.sql("shop", "INSERT OR REPLACE INTO t(id, x) VALUES(7, ?)", json!([text]));
     }
     wait_until("the log is cut", || first.get("/v1/log/2").status == 410);
-    first.get("/v1/log/2").expect_problem(Code::SlotCompacted);
+    first.get("/v1/log/2").expect_error(Code::SlotCompacted);
     cluster.replica_mut(away).start_ready();
     assert_eq!(cluster.replica(away).value("shop", "SELECT count(*) FROM t"), json!(2));
     assert_eq!(cluster.replica(away).get("/v1/db/shop/media/cat").expect(200).body, b"meow");
@@ -259,7 +259,7 @@ fn a_removal_that_would_lose_the_quorum_is_refused() {
         seen.replicas.iter().any(|replica| replica.id == dead && !replica.reachable)
     });
     let problem =
-        cluster.replica(leader).delete(&format!("/v1/cluster/replicas/{other}")).expect_problem(Code::Precondition);
+        cluster.replica(leader).delete(&format!("/v1/cluster/replicas/{other}")).expect_error(Code::Precondition);
     assert!(problem.detail.contains("would lose its quorum"), "{problem:?}");
     cluster.replica(leader).delete("/v1/cluster/replicas/77").expect(200);
     // The replica that is down may be removed, also through a follower.
@@ -290,7 +290,7 @@ fn a_replica_that_has_moved_says_what_is_wrong_until_the_others_know_its_address
     }
     assert!(!cluster.replica(1).cluster_info().replicas[2].reachable);
     // Replicas 1 and 3 would be no quorum.
-    cluster.replica(1).delete("/v1/cluster/replicas/2?timeout=30s").expect_problem(Code::Precondition);
+    cluster.replica(1).delete("/v1/cluster/replicas/2?timeout=30s").expect_error(Code::Precondition);
 
     let members = cluster.replica(1).cluster_info().replicas;
     let all = format!("1={},2={},3={new}", members[0].peer, members[1].peer);

@@ -1,6 +1,6 @@
 //! Schema changes that reach the replicas in turn, as migrations behind a load balancer do.
 
-use d3b::Problem;
+use d3b::ApiError;
 use d3b_tests::sim::random::Random;
 use d3b_tests::{Cluster, TestResponse};
 use rusqlite::Connection;
@@ -74,7 +74,7 @@ fn statement_of(random: &mut Random) -> String {
 
 fn answer_of(response: &TestResponse) -> SqlAnswer {
     if response.status != 200 {
-        let Problem { detail, .. } = response.problem();
+        let ApiError { detail, .. } = response.problem();
         return Err(detail);
     }
     let mut body: Value = response.json();

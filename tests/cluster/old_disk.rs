@@ -51,8 +51,8 @@ fn start_on_copy(cluster: &mut Cluster, id: u32) {
 }
 
 /// Whether a replica knows that its disk is an old copy.
-fn is_outcast(cluster: &Cluster, id: u32) -> bool {
-    cluster.replica(id).try_cluster_info().is_some_and(|info| info.state == "outcast")
+fn is_evicted(cluster: &Cluster, id: u32) -> bool {
+    cluster.replica(id).try_cluster_info().is_some_and(|info| info.state == "evicted")
 }
 
 #[track_caller]
@@ -62,7 +62,7 @@ fn wait_recognised(cluster: &Cluster) {
             let rows = cluster.replica(3).value("shop", "SELECT count(*) FROM t");
             assert_eq!(rows, 5, "acknowledged rows are gone");
         }
-        is_outcast(cluster, 2)
+        is_evicted(cluster, 2)
     });
     assert!(cluster.replica(2).said().contains("went back in time"));
 }
@@ -123,12 +123,12 @@ fn a_copy_from_before_the_others_joined_never_answers() {
     start_on_copy(&mut cluster, 1);
     wait_until("replica 1 says that its disk is an old copy", || {
         assert!(!cluster.replica(1).is_ready(), "it answers as if there were no others");
-        is_outcast(&cluster, 1)
+        is_evicted(&cluster, 1)
     });
     // Without others that reach it at its start it answers, but not for ever.
     [2, 3].into_iter().for_each(|id| cluster.replica(id).pause());
     start_on_copy(&mut cluster, 1);
     cluster.replica_mut(1).wait_ready();
     [2, 3].into_iter().for_each(|id| cluster.replica(id).resume());
-    wait_until("replica 1 says that its disk is an old copy", || is_outcast(&cluster, 1));
+    wait_until("replica 1 says that its disk is an old copy", || is_evicted(&cluster, 1));
 }

@@ -52,7 +52,7 @@ fn a_proposed_write_is_listed_and_cannot_be_cancelled() {
             replica.get("/v1/requests").expect(200).json::<RequestList>().requests.pop()
         });
         assert_eq!((request.kind.as_str(), request.statement.as_str()), ("write", "INSERT INTO t VALUES(1)"));
-        replica.delete(&format!("/v1/requests/{}", request.id)).expect_problem(Code::Precondition);
+        replica.delete(&format!("/v1/requests/{}", request.id)).expect_error(Code::Precondition);
         assert_ne!(write.join().expect("no panic").problem().code, Code::Cancelled);
     });
 }

@@ -137,7 +137,7 @@ fn an_operator_decides_while_a_replica_is_missing() {
     });
     let slot = stalled(&cluster, 1)[&1];
     let replica = cluster.replica(1);
-    replica.get("/readyz").expect_problem(Code::NotReady);
+    replica.get("/readyz").expect_error(Code::NotReady);
     assert!(replica.get("/metrics").expect(200).text().contains("\nd3b_stalled 1\n"));
     let stale = replica.post("/v1/db/shop/query?level=stale", &json!({"sql": "SELECT count(*) FROM t"})).expect(200);
     assert_eq!(stale.rows(), json!([[0]]));

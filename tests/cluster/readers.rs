@@ -29,7 +29,7 @@ fn a_reader_serves_clients_and_the_voters_go_on_without_it() {
     voter.put("/v1/db/shop/media/dog", b"dog").expect(201);
     assert_eq!(reader.value("shop", "SELECT count(*) FROM t"), 2);
     reader.wait_for_blob(&Digest::of(b"dog"));
-    voter.post("/v1/cluster/transfer", &json!({"to": id})).expect_problem(Code::Precondition);
+    voter.post("/v1/cluster/transfer", &json!({"to": id})).expect_error(Code::Precondition);
     assert!(voter.get("/metrics").text().contains("\nd3b_replica_role{replica=\"4\",role=\"reader\"} 1\n"));
 
     // While it is away, the voters cut their logs, and nothing looks wrong.
@@ -79,7 +79,7 @@ fn no_replica_changes_its_role_by_accident() {
     wait_until("the reader is gone", || !cluster.replica(1).cluster_info().replicas[1].reachable);
     // This is what it asks for if it has lost its disk and its flag.
     let add = json!({"id": 3, "disk": "ab".repeat(16), "peer": peer});
-    let refusal = cluster.replica(1).post("/v1/cluster/replicas", &add).expect_problem(Code::Precondition);
+    let refusal = cluster.replica(1).post("/v1/cluster/replicas", &add).expect_error(Code::Precondition);
     assert!(refusal.detail.contains("replica 2 is a reader"), "{refusal:?}");
     let _new = start_wiped("wiped", &["--reader"]);
     wait_until("the new reader has replaced the old one", || with_role(&cluster, "reader") == [3]);
@@ -125,7 +125,7 @@ fn a_removed_reader_stops_serving() {
     restart(&mut guarded, stopped);
     for id in [running, stopped] {
         for path in [stale, "/v1/db/shop/media/cat", "/v1/db/shop/changes", "/v1/log", "/v1/tokens", "/readyz"] {
-            let problem = get(&guarded, id, path).expect_problem(Code::NotReady);
+            let problem = get(&guarded, id, path).expect_error(Code::NotReady);
             assert!(problem.detail.contains("was removed"), "{path}: {problem:?}");
         }
     }

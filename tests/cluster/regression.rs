@@ -68,7 +68,7 @@ fn wait_healed(cluster: &Cluster, message: &str) {
     wait_until("the database is healed", || {
         let read = replica.get("/v1/db/shop/query?level=stale&sql=SELECT%20count(*)%20FROM%20t");
         assert!(read.status != 200 || read.rows() == json!([[ROWS]]), "{}", read.text());
-        read.status == 200 && replica.said().contains(message) && replica.cluster_info().damaged.is_empty()
+        read.status == 200 && replica.said().contains(message) && replica.cluster_info().corrupt.is_empty()
     });
     assert_eq!(replica.value("shop", "INSERT INTO t DEFAULT VALUES RETURNING id"), ROWS + 1);
     cluster.assert_same_everywhere();
@@ -98,11 +98,11 @@ fn a_single_replica_that_cannot_replay_returns_errors() {
     crash_and_truncate_wal(&mut cluster, &file);
     let replica = cluster.replica(1);
     wait_until("the replay fails", || replica.said().contains("cannot be replayed"));
-    assert_eq!(replica.cluster_info().damaged.len(), 1);
+    assert_eq!(replica.cluster_info().corrupt.len(), 1);
     for path in ["/v1/db/shop/query?level=stale&sql=SELECT%20*%20FROM%20t", "/v1/db/shop/file"] {
-        replica.get(path).expect_problem(Code::DatabaseFenced);
+        replica.get(path).expect_error(Code::DatabaseFenced);
     }
-    replica.try_sql("shop", "INSERT INTO t DEFAULT VALUES", json!([])).expect_problem(Code::DatabaseFenced);
+    replica.try_sql("shop", "INSERT INTO t DEFAULT VALUES", json!([])).expect_error(Code::DatabaseFenced);
     replica.run("other", "INSERT INTO t VALUES(1)");
 }
 

@@ -92,11 +92,11 @@ fn wait_healed(cluster: &Cluster) {
 #[track_caller]
 fn check_quarantined(cluster: &Cluster, id: u32) {
     let replica = cluster.replica(id);
-    assert!(replica.get("/readyz").expect_problem(Code::Quarantined).detail.contains("a majority"));
-    replica.try_sql("shop", "SELECT n FROM counter", json!([])).expect_problem(Code::Quarantined);
-    replica.try_sql("shop", "UPDATE counter SET n = 0", json!([])).expect_problem(Code::Quarantined);
-    replica.get("/v1/db?level=stale").expect_problem(Code::Quarantined);
-    replica.put("/v1/db/other/file", b"").expect_problem(Code::Quarantined);
+    assert!(replica.get("/readyz").expect_error(Code::Quarantined).detail.contains("a majority"));
+    replica.try_sql("shop", "SELECT n FROM counter", json!([])).expect_error(Code::Quarantined);
+    replica.try_sql("shop", "UPDATE counter SET n = 0", json!([])).expect_error(Code::Quarantined);
+    replica.get("/v1/db?level=stale").expect_error(Code::Quarantined);
+    replica.put("/v1/db/other/file", b"").expect_error(Code::Quarantined);
     assert!(replica.get("/metrics").expect(200).text().contains("\nd3b_quarantined 1\n"));
     assert!(replica.said().contains("ERROR") && replica.said().contains("is quarantined"));
 }
@@ -106,7 +106,7 @@ fn check_quarantined(cluster: &Cluster, id: u32) {
 fn wait_repaired(cluster: &Cluster, id: u32) {
     let replica = cluster.replica(id);
     wait_until("the database is repaired", || replica.said().contains("was repaired with the copy"));
-    wait_until("the database is served", || replica.cluster_info().damaged.is_empty());
+    wait_until("the database is served", || replica.cluster_info().corrupt.is_empty());
     assert!(!replica.said().contains("is quarantined"));
     let expected = cluster.replica(cluster.ids_except(id)[0]).value("shop", "SELECT n FROM counter");
     assert_eq!(replica.value("shop", "SELECT n FROM counter"), expected);
@@ -157,7 +157,7 @@ fn a_replica_whose_catalogue_differs_is_quarantined() {
     wait_quarantined(&cluster, odd);
     check_quarantined(&cluster, odd);
     for id in &others {
-        cluster.replica(*id).post("/v1/admin/rebuild", &json!({})).expect_problem(Code::Precondition);
+        cluster.replica(*id).post("/v1/admin/rebuild", &json!({})).expect_error(Code::Precondition);
     }
     // The others go on. A restart does not end the quarantine.
     count_up(&cluster, others[1]);
@@ -292,11 +292,11 @@ fn a_broken_database_is_repaired_while_the_others_are_used() {
     let databases: Vec<String> = (0..20).map(|number| format!("other-{number}")).collect();
     databases.iter().for_each(|db| cluster.create_with(db, "t(x)"));
     fill(&cluster);
-    let damaged = cluster.follower();
-    cluster.replica_mut(damaged).stop();
-    tear(&shop_file(&cluster, damaged));
-    cluster.replica_mut(damaged).start_ready();
-    let replica = cluster.replica(damaged);
+    let corrupt = cluster.follower();
+    cluster.replica_mut(corrupt).stop();
+    tear(&shop_file(&cluster, corrupt));
+    cluster.replica_mut(corrupt).start_ready();
+    let replica = cluster.replica(corrupt);
     let mut written = 0;
     while !replica.said().contains("was repaired with the copy") {
         // Each answer must be a good one. If the replica cannot give it, another one does.
@@ -304,7 +304,7 @@ fn a_broken_database_is_repaired_while_the_others_are_used() {
         written += 1;
         assert_eq!(replica.value("shop", "SELECT count(*) FROM big"), 2000);
     }
-    wait_repaired(&cluster, damaged);
+    wait_repaired(&cluster, corrupt);
     assert_eq!(replica.value("shop", "SELECT count(*) FROM big"), 2000);
     for db in &databases {
         assert_eq!(replica.value(db, "SELECT count(*) FROM t"), written);
@@ -321,15 +321,15 @@ fn another_replica_answers_for_a_database_that_is_under_repair() {
     fill(&cluster);
     let wide = "INSERT INTO wide WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 4000) SELECT zeroblob(4000) FROM n";
     ["CREATE TABLE wide(x)", wide].iter().for_each(|sql| drop(cluster.replica(1).run("shop", sql)));
-    let damaged = cluster.follower();
-    cluster.replica_mut(damaged).stop();
-    tear(&shop_file(&cluster, damaged));
-    cluster.replica_mut(damaged).start_ready();
-    let replica = cluster.replica(damaged);
-    let is_damaged = || !replica.cluster_info().damaged.is_empty();
-    wait_until("the damage is found", is_damaged);
+    let corrupt = cluster.follower();
+    cluster.replica_mut(corrupt).stop();
+    tear(&shop_file(&cluster, corrupt));
+    cluster.replica_mut(corrupt).start_ready();
+    let replica = cluster.replica(corrupt);
+    let is_corrupt = || !replica.cluster_info().corrupt.is_empty();
+    wait_until("the damage is found", is_corrupt);
 
-    count_up(&cluster, damaged);
+    count_up(&cluster, corrupt);
     assert_eq!(replica.value("shop", "SELECT n FROM counter"), 11);
     assert!(replica.get("/v1/db/shop/file").expect(200).body.starts_with(b"SQLite format 3"));
     let cat = Noise::new(1, 300_000).bytes();
@@ -349,7 +349,7 @@ fn another_replica_answers_for_a_database_that_is_under_repair() {
         socket.value(sql);
     }
     assert_eq!(socket.value("SELECT n FROM counter"), "13");
-    replica.try_sql("shop", "SELECT * FROM missing", json!([])).expect_problem(Code::SqlError);
+    replica.try_sql("shop", "SELECT * FROM missing", json!([])).expect_error(Code::SqlError);
 
     // The other replica learns who the client is from this one, and not from the client.
     let sender =
@@ -363,7 +363,7 @@ fn another_replica_answers_for_a_database_that_is_under_repair() {
     wait_until("the entry reaches this replica", || replica.get(&path).status == 200);
     let entry: LogEntryInfo = replica.get(&path).expect(200).json();
     assert_eq!(entry.address.as_deref(), Some("203.0.113.9"));
-    assert!(is_damaged(), "all this was during the repair");
+    assert!(is_corrupt(), "all this was during the repair");
 }
 
 /// No replica has a page of the database, so there is nothing to repair it with.
@@ -386,14 +386,14 @@ fn what_is_left_of_a_database_that_is_damaged_everywhere_can_be_read() {
     cluster.start_all();
     // Other tables can be written.
     count_up(&cluster, 1);
-    cluster.replica(1).try_sql("shop", "UPDATE big SET x = x || 'y'", json!([])).expect_problem(Code::OutcomeUnknown);
+    cluster.replica(1).try_sql("shop", "UPDATE big SET x = x || 'y'", json!([])).expect_error(Code::OutcomeUnknown);
     for id in cluster.ids() {
         let replica = cluster.replica(id);
         let query = json!({ "sql": "SELECT n FROM counter" });
         wait_until("what is left is served", || replica.post("/v1/db/shop/query?level=stale", &query).status == 200);
-        let refused = replica.post("/v1/db/shop/query", &query).expect_problem(Code::DatabaseFenced);
+        let refused = replica.post("/v1/db/shop/query", &query).expect_error(Code::DatabaseFenced);
         assert!(refused.hint.unwrap_or_default().contains("level=stale"));
-        replica.try_sql("shop", "UPDATE counter SET n = 0", json!([])).expect_problem(Code::DatabaseFenced);
+        replica.try_sql("shop", "UPDATE counter SET n = 0", json!([])).expect_error(Code::DatabaseFenced);
     }
 }
 
@@ -404,17 +404,17 @@ fn the_scrubber_replaces_a_media_file_that_the_disk_has_changed() {
     for (index, bytes) in files.iter().enumerate() {
         cluster.replica(1).put(&format!("/v1/db/shop/media/{index}"), bytes).expect(201);
     }
-    let damaged = cluster.follower();
+    let corrupt = cluster.follower();
     let digests: Vec<Digest> = files.iter().map(|bytes| Digest::of(bytes)).collect();
-    digests.iter().for_each(|digest| cluster.replica(damaged).wait_for_blob(digest));
-    let places: Vec<PathBuf> = digests.iter().map(|digest| cluster.replica(damaged).blob(digest)).collect();
-    cluster.replica_mut(damaged).stop();
+    digests.iter().for_each(|digest| cluster.replica(corrupt).wait_for_blob(digest));
+    let places: Vec<PathBuf> = digests.iter().map(|digest| cluster.replica(corrupt).blob(digest)).collect();
+    cluster.replica_mut(corrupt).stop();
     let mut wrong = files[0].clone();
     wrong[123_456] ^= 4;
     std::fs::write(&places[0], wrong).expect("the blob's file");
     // The second file is too short.
     std::fs::write(&places[1], &files[1][..1_000]).expect("the blob's file");
-    cluster.replica_mut(damaged).start();
+    cluster.replica_mut(corrupt).start();
     for (place, bytes) in places.iter().zip(&files) {
         let whole = || std::fs::read(place).is_ok_and(|found| found == *bytes);
         wait_until("it is whole again", whole);
@@ -429,21 +429,21 @@ fn the_scrubber_finds_a_damaged_record_of_the_log() {
     for _ in 0..5 {
         count_up(&cluster, 1);
     }
-    let damaged = cluster.follower();
-    cluster.replica_mut(damaged).stop();
-    let log = cluster.replica(damaged).open_log();
+    let corrupt = cluster.follower();
+    cluster.replica_mut(corrupt).stop();
+    let log = cluster.replica(corrupt).open_log();
     let sql = "UPDATE records SET entry = zeroblob(length(entry)) WHERE slot = 4";
     assert_eq!(log.execute(sql, []).expect("the log can be written"), 1);
     log.close().expect("it can be closed");
-    cluster.replica_mut(damaged).start_ready();
-    wait_until("it says so", || cluster.replica(damaged).said().contains("it is cut above it"));
+    cluster.replica_mut(corrupt).start_ready();
+    wait_until("it says so", || cluster.replica(corrupt).said().contains("it is cut above it"));
     wait_until("the log begins after it", || {
-        let answer = cluster.replica(damaged).get("/v1/log/4");
+        let answer = cluster.replica(corrupt).get("/v1/log/4");
         answer.status == 410 && answer.problem().code == Code::SlotCompacted
     });
-    cluster.replica(damaged).get("/v1/log/5").expect(200);
-    assert!(cluster.replica(damaged).is_ready());
-    count_up(&cluster, damaged);
+    cluster.replica(corrupt).get("/v1/log/5").expect(200);
+    assert!(cluster.replica(corrupt).is_ready());
+    count_up(&cluster, corrupt);
 }
 
 /// Runs `d3bd recover` on the data of a replica.
@@ -509,6 +509,6 @@ fn the_last_replica_becomes_a_new_cluster_with_its_data() {
 fn a_replica_without_others_is_not_rebuilt() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x)");
-    cluster.replica(1).post("/v1/admin/rebuild?force=true", &json!({})).expect_problem(Code::Precondition);
+    cluster.replica(1).post("/v1/admin/rebuild?force=true", &json!({})).expect_error(Code::Precondition);
     cluster.replica(1).get("/v1/db/shop").expect(200);
 }

@@ -36,7 +36,7 @@ fn a_database_uploaded_at_one_replica_is_usable_on_all() {
     assert_eq!(dump(&cluster.replica(1).get("/v1/db/shop/file").expect(200).body), dump(&downloads[0]));
     cluster.replica(1).delete("/v1/db/shop").expect(200);
     cluster.create("shop");
-    cluster.replica(2).try_sql("shop", "SELECT * FROM users", json!([])).expect_problem(Code::SqlError);
+    cluster.replica(2).try_sql("shop", "SELECT * FROM users", json!([])).expect_error(Code::SqlError);
     cluster.assert_same_everywhere();
 }
 

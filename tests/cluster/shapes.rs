@@ -136,8 +136,8 @@ fn values_keep_their_types_and_a_new_schema_ends_the_copy() {
         assert!(!client.position.ends_with(refusal.header("electric-handle").expect("the next handle")));
     }
     replica.get("/v1/db/shop/shape?table=t&offset=99999999_0&handle=0123abcd-1-0").expect(409);
-    replica.get("/v1/db/shop/shape?table=t&offset=1_0").expect_problem(Code::BadRequest);
-    replica.get("/v1/db/shop/shape?table=t&offset=-1&where=data").expect_problem(Code::SqlError);
+    replica.get("/v1/db/shop/shape?table=t&offset=1_0").expect_error(Code::BadRequest);
+    replica.get("/v1/db/shop/shape?table=t&offset=-1&where=data").expect_error(Code::SqlError);
 }
 
 #[test]
@@ -173,14 +173,14 @@ fn a_token_for_shapes_opens_nothing_else() {
     let answer = with(&token, first).expect(200);
     assert!(answer.header("cache-control").is_some_and(|kept| kept.starts_with("private")));
     assert!(answer.header("vary").is_some_and(|names| names.contains("authorization")));
-    replica.get(&client.next_path("&subset__where=secret")).expect_problem(Code::SqlError);
+    replica.get(&client.next_path("&subset__where=secret")).expect_error(Code::SqlError);
     for path in
         ["db/shop/shape?offset=-1&table=other", "db/shop/query?sql=SELECT+1", "db/shop/changes", "tokens", "log"]
     {
-        with(&token, &format!("/v1/{path}")).expect_problem(Code::Forbidden);
+        with(&token, &format!("/v1/{path}")).expect_error(Code::Forbidden);
     }
     let ordinary = as_ada(&["token", "create"]).expect("a token");
-    replica.get(&format!("{first}&token={ordinary}")).expect_problem(Code::BadRequest);
+    replica.get(&format!("{first}&token={ordinary}")).expect_error(Code::BadRequest);
 
     let printed = as_ada(&["token", "create", "--signing-key"]).expect("a key");
     let (id, key) = printed.split_once(' ').expect("an id and a key");
@@ -192,7 +192,7 @@ fn a_token_for_shapes_opens_nothing_else() {
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
     };
     for refused in [sign("another key", u32::MAX.into()), sign(key, 1), key.to_owned()] {
-        with(&refused, first).expect_problem(Code::Unauthorized);
+        with(&refused, first).expect_error(Code::Unauthorized);
     }
     let mut client = ShapeClient::new(&format!("table=t&columns=owner&token={}", sign(key, u32::MAX.into())));
     assert_eq!(client.catch_up(replica), json!([{ "id": 2, "owner": "bob" }]));
@@ -201,5 +201,5 @@ fn a_token_for_shapes_opens_nothing_else() {
     as_ada(&["token", "delete", id]).expect("it is deleted");
     as_ada(&["query", "shop", "UPDATE t SET owner = 'cid'"]).expect("it is written");
     assert_eq!(stream.next(), None);
-    replica.get(&client.next_path("")).expect_problem(Code::Unauthorized);
+    replica.get(&client.next_path("")).expect_error(Code::Unauthorized);
 }

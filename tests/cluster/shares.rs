@@ -58,7 +58,7 @@ fn reads_of_one_account_leave_places_for_others() {
             guarded.cluster.http.send("POST", &replica.url(path), &headers, body.to_string().as_bytes())
         };
         ask(&guarded.root, "/v1/db/shop/query").expect(200);
-        let refused = ask(&eve, "/v1/db/other/query?timeout=1s").expect_problem(Code::Overloaded);
+        let refused = ask(&eve, "/v1/db/other/query?timeout=1s").expect_error(Code::Overloaded);
         assert!(refused.detail.contains(&format!("the account eve holds {share} of")), "{refused}");
         drop(reads);
         wait_until("the reads have ended", || reads_running(&guarded) == 0);

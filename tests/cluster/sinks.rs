@@ -258,7 +258,7 @@ fn a_receiver_is_told_what_it_misses() {
     let hook = TestWebhook::new(Manner::Takes);
     let replica = cluster.replica(1);
     add(&cluster, &hook.url, &[]);
-    replica.delete("/v1/db/shop/changes").expect_problem(Code::Precondition);
+    replica.delete("/v1/db/shop/changes").expect_error(Code::Precondition);
     replica.run("shop", "INSERT INTO t VALUES(1, zeroblob(9000000)), (2, zeroblob(9000000))");
     hook.wait_for_ops(&["left-out"]);
     replica.put("/v1/db/shop/file", b"").expect(200);
@@ -332,8 +332,8 @@ fn there_are_no_sinks_before_every_member_knows_them() {
     let mut cluster = Cluster::with(ClusterOptions::replicas(1).environment(("D3B_TEST_EXECUTION", "1")));
     cluster.create("shop");
     let add = |cluster: &Cluster| cluster.replica(1).post("/v1/db/shop/sinks", &json!({ "url": "http://localhost:9" }));
-    add(&cluster).expect_problem(Code::Precondition);
-    cluster.replica(1).get("/v1/db/shop/changes").expect_problem(Code::Precondition);
+    add(&cluster).expect_error(Code::Precondition);
+    cluster.replica(1).get("/v1/db/shop/changes").expect_error(Code::Precondition);
     cluster.replica_mut(1).stop();
     cluster.replica_mut(1).set_environment("D3B_TEST_EXECUTION", "2");
     cluster.replica_mut(1).start_ready();

@@ -38,7 +38,7 @@ fn slow_reads_end_at_their_timeout_and_do_not_stop_the_leader() {
         leader.get("/livez").expect(200);
         assert!(reads.iter().all(|read| !read.is_finished()), "they still run when the leader answers");
         for read in reads {
-            read.join().expect("no panic").expect_problem(Code::RequestTimeout);
+            read.join().expect("no panic").expect_error(Code::RequestTimeout);
         }
     });
     wait_until("no read runs any more", || reads_running(leader) == 0);
@@ -65,7 +65,7 @@ fn d3bctl_sends_a_slow_read_once_and_says_how_to_allow_more_time() {
     let rows = ctl(&cluster, 0, &["-o", "line", "query", "shop", "SELECT 7 AS a; SELECT count(*) AS b FROM t"], "").out;
     assert!(rows.contains('7') && rows.contains('0'), "{rows}");
     let write = json!({ "statements": [{ "sql": "SELECT 1" }, { "sql": "INSERT INTO t VALUES(1)" }] });
-    let refused = replica.post("/v1/db/shop/batch?read_only=true", &write).expect_problem(Code::StatementDenied);
+    let refused = replica.post("/v1/db/shop/batch?read_only=true", &write).expect_error(Code::StatementDenied);
     assert_eq!(refused.statement, Some(1));
     assert_eq!(replica.cluster_info().applied, applied, "no read went through the log");
 }

@@ -52,7 +52,7 @@ fn a_transaction_works_through_every_replica() {
         // A client that asks again gets the same answer.
         let slots: Vec<Value> = urls.iter().map(|url| client.commit(url).unwrap().expect(200).json()).collect();
         assert!(slots.iter().all(|slot| *slot == slots[0]), "{slots:?}");
-        client.run(&urls[0], "SELECT 1", json!([])).unwrap().expect_problem(Code::TransactionNotFound);
+        client.run(&urls[0], "SELECT 1", json!([])).unwrap().expect_error(Code::TransactionNotFound);
     }
     assert_eq!(cluster.replica(2).value("shop", "SELECT count(*) FROM t"), 9);
     cluster.assert_same_everywhere();
@@ -75,7 +75,7 @@ fn a_transaction_outlives_the_leader_but_not_its_replica() {
     cluster.replica_mut(leader).kill();
     wait_until("another replica leads", || cluster.replica(others[0]).is_ready());
     kept.commit(&last).unwrap().expect(200);
-    lost.commit(&last).unwrap().expect_problem(Code::TransactionNotFound);
+    lost.commit(&last).unwrap().expect_error(Code::TransactionNotFound);
     assert_eq!(cluster.replica(others[1]).value("shop", "SELECT count(*) FROM t"), 1);
 }
 
@@ -203,11 +203,11 @@ fn transactions_end_when_the_write_ahead_log_has_grown_too_long() {
     let problem = wait_for("the transaction ends", || {
         cluster.replica(1).run("shop", "INSERT INTO t VALUES(randomblob(100000))");
         let answer = reader.run(&url, "SELECT 1", json!([])).unwrap();
-        (answer.status != 200).then(|| answer.expect_problem(Code::Conflict))
+        (answer.status != 200).then(|| answer.expect_error(Code::Conflict))
     });
     assert!(problem.detail.contains("write-ahead log") && problem.hint.is_some(), "{problem:?}");
     wait_until("the other one ends, too", || writer.run(&url, "SELECT 1", json!([])).unwrap().status == 409);
-    reader.commit(&url).unwrap().expect_problem(Code::Conflict);
+    reader.commit(&url).unwrap().expect_error(Code::Conflict);
     let next = TransactionClient::begin(&cluster.http, &url).unwrap();
     next.value(&url, "SELECT count(*) FROM t", json!([])).unwrap();
     next.commit(&url).unwrap().expect(200);
@@ -219,6 +219,6 @@ fn one_client_gets_half_of_the_places_for_transactions() {
     cluster.create_with("shop", "t(x)");
     let url = cluster.replica(1).url("/v1/db/shop/transactions?timeout=1ms");
     let answers = std::iter::repeat_with(|| cluster.http.post(&url, &json!({})));
-    let refused = answers.take(200).find(|answer| answer.status != 201).unwrap().expect_problem(Code::Overloaded);
+    let refused = answers.take(200).find(|answer| answer.status != 201).unwrap().expect_error(Code::Overloaded);
     assert!(refused.detail.contains("holds 128 of 256"), "{refused:?}");
 }

@@ -97,11 +97,11 @@ impl DriverCluster {
     }
 
     /// Replaces a replica by one on a disk that the configuration does not name.
-    pub fn make_outcast(&mut self, id: ReplicaId) {
+    pub fn make_evicted(&mut self, id: ReplicaId) {
         let node = self.node(id, DiskId([0xee; 16]), true);
         self.nodes.insert(id, node);
         self.settle(id);
-        assert!(matches!(self.phase(id), Phase::Outcast { .. }));
+        assert!(matches!(self.phase(id), Phase::Evicted { .. }));
     }
 
     /// Removes a replica and the messages to it. The others notice that its connections broke.

@@ -134,11 +134,9 @@ impl Forge {
                 PeerMessage::Gossip { applied: self.slot(), fingerprints }
             }
             19 => self.start(from),
-            20 => PeerMessage::TurnRequest {
-                ticket: Ticket(self.number()),
-                turn: self.turn(),
-                patience_ms: self.number(),
-            },
+            20 => {
+                PeerMessage::TurnRequest { ticket: Ticket(self.number()), turn: self.turn(), timeout_ms: self.number() }
+            }
             21 => PeerMessage::TurnReply {
                 ticket: Ticket(self.number()),
                 slot: self.random.percent(50).then(|| self.slot()),

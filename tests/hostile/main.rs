@@ -107,20 +107,20 @@ fn a_cluster_forms_despite_lies() {
 }
 
 #[test]
-fn an_outcast_stays_silent_whatever_it_hears() {
+fn an_evicted_stays_silent_whatever_it_hears() {
     over_seeds(20, |seed| {
         let mut cluster = DriverCluster::new(seed, true);
-        let outcast = ReplicaId(3);
-        cluster.make_outcast(outcast);
+        let evicted = ReplicaId(3);
+        cluster.make_evicted(evicted);
         for _ in 0..500 {
             let from = ReplicaId(1 + u32::try_from(cluster.random.below(2)).expect("small"));
-            let lie = cluster.forge.lie(from, outcast);
-            cluster.hear(from, outcast, lie);
-            let sent = cluster.forge.has_sent(outcast, |message| matches!(message, PeerMessage::Paxos(_)));
-            assert!(!sent, "an outcast has sent a message of the protocol");
-            assert!(matches!(cluster.phase(outcast), Phase::Outcast { .. }));
+            let lie = cluster.forge.lie(from, evicted);
+            cluster.hear(from, evicted, lie);
+            let sent = cluster.forge.has_sent(evicted, |message| matches!(message, PeerMessage::Paxos(_)));
+            assert!(!sent, "an evicted replica has sent a message of the protocol");
+            assert!(matches!(cluster.phase(evicted), Phase::Evicted { .. }));
         }
-        cluster.demand_progress("beside an outcast");
+        cluster.demand_progress("beside an evicted replica");
     });
 }
 

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use d3b::{Code, Hasher, Problem};
+use d3b::{ApiError, Code, Hasher};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::{HeaderMap, Request};
@@ -183,7 +183,7 @@ impl TestResponse {
 
     /// Demands an error with this code.
     #[track_caller]
-    pub fn expect_problem(&self, code: Code) -> Problem {
+    pub fn expect_error(&self, code: Code) -> ApiError {
         let problem = self.problem();
         assert_eq!((self.status, problem.code), (code.status(), code), "{}: {}", self.what, self.text());
         problem
@@ -191,7 +191,7 @@ impl TestResponse {
 
     /// The error in the body.
     #[track_caller]
-    pub fn problem(&self) -> Problem {
+    pub fn problem(&self) -> ApiError {
         assert_eq!(
             self.header("content-type"),
             Some("application/problem+json"),
@@ -200,7 +200,7 @@ impl TestResponse {
             self.status,
             self.text()
         );
-        Problem::from_json(&self.body).unwrap_or_else(|| panic!("{}: not a problem: {}", self.what, self.text()))
+        ApiError::from_json(&self.body).unwrap_or_else(|| panic!("{}: not a problem: {}", self.what, self.text()))
     }
 
     /// The body as JSON.

@@ -269,7 +269,7 @@ impl TestReplica {
         self.try_get("/v1/cluster").filter(|answer| answer.status == 200).map(|answer| answer.json())
     }
 
-    /// Waits until it reports this state, such as `outcast`.
+    /// Waits until it reports this state, such as `evicted`.
     #[track_caller]
     pub fn wait_for_state(&self, state: &str) {
         wait_until(&format!("replica {} is {state}", self.id), || {

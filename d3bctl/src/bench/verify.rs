@@ -121,14 +121,14 @@ fn media(given: Given, ledger: &Ledger, found: &FoundContents, problems: &mut Ve
         problems.push(format!("{invented} files were never stored"));
     }
     let step = there.len().div_ceil(DIGESTS_MAX).max(1);
-    let damaged = there.values().enumerate().filter(|(at, file)| {
+    let corrupt = there.values().enumerate().filter(|(at, file)| {
         let size = given.media_size.max(file.file_id.len() + 1);
         file.size != size as u64
             || (at % step == 0 && Digest::of(&content(&file.file_id, given.media_size)).to_string() != file.sha256)
     });
-    let damaged = damaged.count();
-    if damaged > 0 {
-        problems.push(format!("{damaged} files are not what was stored"));
+    let corrupt = corrupt.count();
+    if corrupt > 0 {
+        problems.push(format!("{corrupt} files are not what was stored"));
     }
 }
 

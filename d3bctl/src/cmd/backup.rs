@@ -9,7 +9,7 @@ use d3b::api::{self, access::CredentialList};
 use d3b::archive::{self, ArchiveError, Header};
 use d3b::client::{Request, Response};
 
-use super::bucket::{self, report_damaged_copies, report_left_out};
+use super::bucket::{self, report_corrupt_copies, report_left_out};
 use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
 use crate::error::{CliError, Exit, at};
 use crate::output::{Output, columns, fields};
@@ -56,7 +56,7 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
     let header = read_archive(&mut tee, "backing up", &path, session)?;
     let length = target.finish(&Expected::default())?;
     session.note(&format!("{} in {} bytes: {}", summary(&header), length, path.display()));
-    report_damage(&header)
+    report_corruption(&header)
 }
 
 /// Refuses what was meant for the continuous backup: `backup status` would write all data to a file with that name.
@@ -76,8 +76,8 @@ fn check_is_file(file: &Path) -> Result<(), CliError> {
 }
 
 /// Names the damaged databases of a backup.
-fn report_damage(header: &Header) -> Result<(), CliError> {
-    report_damaged_copies(header);
+fn report_corruption(header: &Header) -> Result<(), CliError> {
+    report_corrupt_copies(header);
     report_left_out(&header.left_out)
 }
 
@@ -93,8 +93,8 @@ fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
     let summary = summary(&header);
     let first = header.slot_min();
     session.note(&format!("{}: no damage; {summary}; can be restored to slot {first} and later", file.display()));
-    report_damage(&header)?;
-    check_no_damaged_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
+    report_corruption(&header)?;
+    check_no_corrupt_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
 }
 
 /// Verifies an archive, and shows the progress. Its length is known after the header.
@@ -105,10 +105,10 @@ fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Sessi
         // The header does not have the length of the log, which comes last.
         progress.get_or_insert_with(new).set(bytes.min(header.bytes()));
     };
-    let damaged = "take another backup, or use an older one; d3b restores no part of a damaged one";
+    let corrupt = "take another backup, or use an older one; d3b restores no part of a damaged one";
     archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show).map_err(|error| match error {
         ArchiveError::Source(error) => error.downcast().unwrap_or_else(at(path)),
-        ArchiveError::Cut(_) | ArchiveError::Damaged(_) => Exit::Integrity.with_hint(error, damaged),
+        ArchiveError::Cut(_) | ArchiveError::Corrupt(_) => Exit::Integrity.with_hint(error, corrupt),
         _ => Exit::Rejected.with_hint(error, "use a file that d3bctl backup has written"),
     })
 }
@@ -178,10 +178,10 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
         print_error(&format!("database {name} was restored from a corrupt copy: {problem}"));
     }
     report_left_out(&restored.left_out)?;
-    check_no_damaged_copies(restored.unverified.len())
+    check_no_corrupt_copies(restored.unverified.len())
 }
 
-fn check_no_damaged_copies(count: usize) -> Result<(), CliError> {
+fn check_no_corrupt_copies(count: usize) -> Result<(), CliError> {
     if count == 0 {
         return Ok(());
     }

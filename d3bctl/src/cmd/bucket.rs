@@ -12,7 +12,7 @@ use d3b::archive::{self, LogRange, StagedRestore};
 use d3b::client::{Body, HttpClient, Method, Request};
 use d3b::restore::RestorePoint;
 use d3b::time::{now_ms, rfc3339};
-use d3b::{Code, Digest, Problem};
+use d3b::{ApiError, Code, Digest};
 use d3b_bucket::cipher::Cipher;
 use d3b_bucket::repository::Repository;
 use d3b_bucket::restore::{Inventory, RestorePlan};
@@ -30,8 +30,8 @@ const MEMORY_BYTES_MAX: u64 = 32 << 20;
 /// About how many bytes of the log the cluster gets in one file.
 const LOG_BYTES: usize = 8 << 20;
 
-impl From<Problem> for CliError {
-    fn from(problem: Problem) -> CliError {
+impl From<ApiError> for CliError {
+    fn from(problem: ApiError) -> CliError {
         let exit = match problem.code {
             Code::NotFound => Exit::NotFound,
             Code::NotReady => Exit::Unreachable,
@@ -194,7 +194,7 @@ pub(super) fn stage(
         rfc3339(header.time_ms),
         plan.slot - header.from
     ));
-    report_damaged_copies(header);
+    report_corrupt_copies(header);
     if session.settings.flags.dry_run {
         return Ok(None);
     }
@@ -301,7 +301,7 @@ impl Stager<'_> {
     }
 }
 
-pub(super) fn report_damaged_copies(header: &archive::Header) {
+pub(super) fn report_corrupt_copies(header: &archive::Header) {
     for database in &header.databases {
         if let Some(damage) = &database.damage {
             print_error(&format!("database {} is damaged, and was copied as it is: {damage}", database.name));

@@ -107,10 +107,10 @@ fn report_problems(cluster: &ClusterInfo) {
     for Divergence { id, replica, slot, .. } in &cluster.divergent {
         print_error(&format!("database {id} differs from that of replica {replica} after slot {slot}"));
     }
-    for damaged in &cluster.damaged {
+    for corrupt in &cluster.corrupt {
         print_error(&format!(
             "database {} is out of service on replica {}: {}",
-            damaged.id, cluster.replica, damaged.problem
+            corrupt.id, cluster.replica, corrupt.problem
         ));
     }
     for (name, Complaint { problem, hint }) in &cluster.complaints {
@@ -132,7 +132,7 @@ fn report_problems(cluster: &ClusterInfo) {
             print_error(&format!("replica {} is stalled at slot {slot}: see d3b-recovery(7)", replica.id));
         }
     }
-    if !cluster.damaged.is_empty() {
+    if !cluster.corrupt.is_empty() {
         print_error("hint: the replica repairs it with the copy of another one; if it does not, see d3b-recovery(7)");
     }
 }
@@ -171,7 +171,7 @@ fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
             databases: Some(verified.databases),
             compared: verified.compared.iter().map(|compared| compared.databases).min(),
             divergent: verified.divergent.into_iter().map(|divergence| divergence.id).collect(),
-            problem: matches!(verified.state.as_str(), "quarantined" | "outcast")
+            problem: matches!(verified.state.as_str(), "quarantined" | "evicted")
                 .then(|| format!("it is {}", verified.state)),
             state: Some(verified.state),
         },

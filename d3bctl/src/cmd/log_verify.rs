@@ -50,9 +50,9 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliEr
     drop(progress);
     output.list(&json(&logs), COLUMNS, &logs)?;
     output.flush()?;
-    let damaged = logs.iter().filter(|log| log.damage.is_some()).count();
-    if damaged > 0 {
-        let cause = format!("the logs of {damaged} replicas are damaged or differ from the others");
+    let corrupt = logs.iter().filter(|log| log.damage.is_some()).count();
+    if corrupt > 0 {
+        let cause = format!("the logs of {corrupt} replicas are damaged or differ from the others");
         return Err(Exit::Integrity.with_hint(cause, "see d3b-recovery(7) for what to do about a damaged log"));
     }
     all_serve(cluster.replicas.iter().zip(&logs).filter(|(of, log)| !of.is_reader() && log.problem.is_some()).count())
@@ -72,7 +72,7 @@ fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
         Ok((client, Verified { applied, log: Some(read), .. })) => {
             log.base = Some(read.base);
             log.last = Some(read.last);
-            log.damage = read.damaged.map(|damage| format!("slot {}: {}", damage.slot, damage.problem));
+            log.damage = read.corrupt.map(|damage| format!("slot {}: {}", damage.slot, damage.problem));
             log.applied = applied;
             log.client = Some(client);
         }

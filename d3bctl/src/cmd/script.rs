@@ -19,7 +19,7 @@ pub(super) fn send(request: Request, session: &Session) -> Result<Option<Respons
     let wait = timeout(request.body.length());
     let mut sent = session.upload(request, "running SQL".to_owned(), wait, &[]);
     // The replica counts the lines of the request, which are not those of the user's file.
-    if let Err(CliError::Client(ClientError::Problem { problem, .. })) = &mut sent
+    if let Err(CliError::Client(ClientError::ApiError { problem, .. })) = &mut sent
         && let Some((_, detail)) = problem.detail.strip_prefix("line ").and_then(|rest| rest.split_once(": "))
     {
         problem.detail = detail.to_owned();

@@ -30,7 +30,7 @@ pub(super) struct EndpointStatus {
     applied: Option<u64>,
     divergent: bool,
     /// The number of databases that are damaged on this replica.
-    pub(super) damaged: usize,
+    pub(super) corrupt: usize,
     /// Whether the replica refuses writes, because its disk is full.
     disk_full: bool,
     /// The age of the continuous backup, in milliseconds.
@@ -78,7 +78,7 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.commit = Some(cluster.commit);
     status.applied = Some(cluster.applied);
     status.divergent = !cluster.divergent.is_empty();
-    status.damaged = cluster.damaged.len();
+    status.corrupt = cluster.corrupt.len();
     status.disk_full = cluster.replicas.iter().any(|replica| replica.id == cluster.replica && replica.disk_full);
     status.backup_age_ms = cluster.backup.as_ref().map(|backup| backup.age_ms);
     let ready = ask(&["readyz"]);
@@ -86,7 +86,7 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     let mut needed = cluster.replicas.iter().filter(|replica| !replica.is_reader());
     let link = needed.find_map(|replica| Some(replica.link.as_ref()?.problem.clone()));
     let sinks = cluster.sinks.filter(|sinks| sinks.failing + sinks.paused > 0).map(|sinks| sinks.to_string());
-    status.problem = match (ready, status.damaged) {
+    status.problem = match (ready, status.corrupt) {
         (Err(error), _) if error.problem().is_some_and(|it| it.code == Code::NoQuorum) && link.is_some() => link,
         (Err(error), _) => Some(cause(&error)),
         _ if status.disk_full => Some("the disk is full, and writes are refused: see d3b-recovery(7)".to_owned()),

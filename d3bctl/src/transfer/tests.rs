@@ -46,11 +46,11 @@ fn a_damaged_download_leaves_the_target_as_it_was() {
     std::fs::write(&path, b"old").unwrap();
     let wrong = Expected { digest: Some(Digest::of(b"something else")), ..expected() };
     let error = download(&path, answer("", CONTENT.len(), CONTENT), wrong).unwrap_err();
-    assert!(matches!(error, CliError::Damaged(DownloadDamage::Digest { .. })), "{error}");
+    assert!(matches!(error, CliError::Corrupt(DownloadCorruption::Digest { .. })), "{error}");
     assert_eq!(error.exit_code(), 9);
     let short = Expected { size: Some(99), digest: None };
     let error = download(&path, answer("", CONTENT.len(), CONTENT), short).unwrap_err();
-    assert!(matches!(error, CliError::Damaged(DownloadDamage::Size { expected: 99, .. })), "{error}");
+    assert!(matches!(error, CliError::Corrupt(DownloadCorruption::Size { expected: 99, .. })), "{error}");
     assert_eq!(std::fs::read(&path).unwrap(), b"old");
     assert_eq!(names(directory.path()), ["target"]);
 }

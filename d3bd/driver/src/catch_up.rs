@@ -11,7 +11,7 @@ use crate::DurabilityProof;
 use crate::message::PeerMessage;
 
 /// How long a catch-up may go without progress before it is given up.
-const SNAPSHOT_PATIENCE: Ticks = Ticks(30_000);
+const SNAPSHOT_TIMEOUT: Ticks = Ticks(30_000);
 
 /// How long this replica waits after a snapshot could not be fetched.
 const RETRY_INTERVAL: Ticks = Ticks(5_000);
@@ -70,7 +70,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
             return;
         }
         tracing::info!(peer = %from, "asks for a snapshot");
-        let deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
+        let deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
         *self.catch_up =
             Some(CatchUp { from, missing: 0..0, deadline, ask_at, manifest: None, rebuild, vouched: None });
         self.local.effects.push(Effect::Send { to: from, message: PeerMessage::SnapshotRequest });
@@ -157,7 +157,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
         catch_up.manifest = Some(manifest.digest);
         catch_up.vouched = vouched;
-        catch_up.deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
+        catch_up.deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
         self.local.effects.push(Effect::FetchSnapshot { from, manifest });
     }
 
@@ -196,7 +196,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         let now = self.local.now.ticks;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
             catch_up.missing = missing;
-            catch_up.deadline = Ticks(now.0 + SNAPSHOT_PATIENCE.0);
+            catch_up.deadline = Ticks(now.0 + SNAPSHOT_TIMEOUT.0);
         }
     }
 

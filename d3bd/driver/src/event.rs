@@ -107,7 +107,7 @@ pub enum Event<D> {
         problem: String,
     },
     /// The engine serves all databases but these, because they are corrupt or keep failing.
-    Damaged(BTreeSet<DatabaseId>),
+    Corrupt(BTreeSet<DatabaseId>),
     /// The engine repeatedly fails to apply these entries, and no others.
     FailedEntries(Vec<FailedEntry>),
     /// The engine has applied the change of accounts or tokens at this slot.
@@ -327,7 +327,7 @@ pub enum WriteFailure {
 pub enum RepairFailure {
     /// The peer does not have it whole, either.
     #[error("it is damaged there, too: {0}")]
-    Damaged(String),
+    Corrupt(String),
     #[error("{0}")]
     Other(String),
 }
@@ -346,7 +346,7 @@ pub enum Unavailable {
     },
     /// This disk belongs to no member of the cluster.
     #[error("{reason}")]
-    Outcast { reason: String },
+    Evicted { reason: String },
     /// This replica holds other data than the majority.
     #[error("this replica is quarantined: {reason}")]
     Quarantined { reason: String },

@@ -27,7 +27,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 None => self.local.tell_configuration(from),
                 Some(configuration) => self.membership().hear_configuration(from, hello.disk, &configuration),
             },
-            Stage::Adopting | Stage::Outcast(_) | Stage::Quarantined(_) => {}
+            Stage::Adopting | Stage::Evicted(_) | Stage::Quarantined(_) => {}
         }
     }
 
@@ -39,7 +39,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 self.local.stage = Stage::Adopting;
                 self.local.effects.push(Effect::PersistConfiguration(configuration));
             }
-            FormationState::Outcast { reason } => self.local.stage = Stage::Outcast(reason),
+            FormationState::Evicted { reason } => self.local.stage = Stage::Evicted(reason),
         }
     }
 
@@ -59,6 +59,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 pub(super) fn missing(formation: &Formation) -> Vec<ReplicaId> {
     match formation.state() {
         FormationState::Waiting { missing } => missing.into_iter().collect(),
-        FormationState::Spare { .. } | FormationState::Formed(_) | FormationState::Outcast { .. } => Vec::new(),
+        FormationState::Spare { .. } | FormationState::Formed(_) | FormationState::Evicted { .. } => Vec::new(),
     }
 }

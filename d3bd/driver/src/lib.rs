@@ -138,7 +138,7 @@ enum Stage<S> {
     /// The consensus core runs.
     Active(Box<Active<S>>),
     /// This disk belongs to no member, so the replica never votes. Holds the reason.
-    Outcast(String),
+    Evicted(String),
     /// The replica holds other data than the majority. It neither votes nor answers until it is rebuilt.
     Quarantined(Box<Quarantine>),
 }
@@ -230,7 +230,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let me = self.local.me();
         if let Some(reason) = self.starts.outdated().cloned() {
             tracing::error!(reason, "this replica takes no part");
-            self.local.stage = Stage::Outcast(reason);
+            self.local.stage = Stage::Evicted(reason);
             return Ok(());
         }
         let own_disk = configuration.members.get(&me).map(|member| member.disk);
@@ -243,7 +243,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 Some(_) => format!("the cluster knows replica {me} with another disk than this one, so it never votes"),
                 None => format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0),
             };
-            self.local.stage = Stage::Outcast(reason);
+            self.local.stage = Stage::Evicted(reason);
             return Ok(());
         }
         if let Some(reason) = self.local.start.repair.quarantined.clone() {
@@ -326,7 +326,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::TurnEnd { turn, committed } => self.requests().end_turn(turn, committed),
             Event::HandOver => self.local.step(Input::Transfer(None))?,
             Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
-            Event::Damaged(databases) => self.health().handle_damaged(&databases),
+            Event::Corrupt(databases) => self.health().handle_corrupt(&databases),
             Event::FailedEntries(entries) => self.local.handle_failed(entries),
             Event::AccountsChanged(slot) => self.local.send_to_members(|_| true, &PeerMessage::AccountsChanged(slot)),
             Event::DatabaseRepaired { database, result } => self.health().handle_repaired(database, result),
@@ -433,7 +433,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 let turns = [turns.next_deadline(), turn_requests.next_deadline()];
                 next = own.into_iter().chain(others).chain(turns).flatten().fold(next, Ticks::min);
             }
-            Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) => next = next.min(hello_at),
+            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => next = next.min(hello_at),
             Stage::Quarantined(_) => {}
         }
         next
@@ -559,8 +559,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             PeerMessage::Formation(message) => self.handle_formation(from, message),
             PeerMessage::Forward { ticket, command } => self.requests().propose_for_peer(from, ticket, command)?,
             PeerMessage::ForwardReply { ticket, result } => self.requests().handle_forward_reply(from, ticket, result),
-            PeerMessage::TurnRequest { ticket, turn, patience_ms } => {
-                self.requests().queue_turn((from, ticket), turn, patience_ms)
+            PeerMessage::TurnRequest { ticket, turn, timeout_ms } => {
+                self.requests().queue_turn((from, ticket), turn, timeout_ms)
             }
             PeerMessage::TurnReply { ticket, slot } => self.requests().handle_turn_reply(ticket, slot),
             PeerMessage::TurnEnd { turn, committed } => self.requests().handle_turn_end(&turn, committed),

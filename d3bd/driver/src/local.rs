@@ -36,7 +36,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(crate) fn step(&mut self, input: Input) -> Result<(), StorageError> {
         match &mut self.stage {
             Stage::Active(active) => active.core.step(self.now, input),
-            Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) | Stage::Quarantined(_) => Ok(()),
+            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) | Stage::Quarantined(_) => Ok(()),
         }
     }
 
@@ -61,7 +61,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         match &self.stage {
             Stage::Active(active) => active.core.configuration().is_reader(id),
             Stage::Quarantined(quarantine) => quarantine.configuration.is_reader(id),
-            Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) => {
+            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => {
                 id == self.me() && self.start.settings.disk.is_for_reader()
             }
         }
@@ -97,10 +97,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// Why this replica takes no requests; `None` if it does.
     pub(crate) fn unavailable(&self) -> Option<Unavailable> {
         match &self.stage {
-            Stage::Active(active) => active.removed.clone().map(|reason| Unavailable::Outcast { reason }),
+            Stage::Active(active) => active.removed.clone().map(|reason| Unavailable::Evicted { reason }),
             Stage::Forming(formation) => Some(Unavailable::Forming { missing: missing(formation) }),
             Stage::Adopting => Some(Unavailable::Forming { missing: Vec::new() }),
-            Stage::Outcast(reason) => Some(Unavailable::Outcast { reason: reason.clone() }),
+            Stage::Evicted(reason) => Some(Unavailable::Evicted { reason: reason.clone() }),
             Stage::Quarantined(quarantine) => Some(Unavailable::Quarantined { reason: quarantine.reason.clone() }),
         }
     }
@@ -115,7 +115,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// Stops taking part, for good.
     pub(crate) fn leave(&mut self, reason: String) {
         tracing::error!(reason, "this replica takes no part any more");
-        self.end_active(Stage::Outcast(reason));
+        self.end_active(Stage::Evicted(reason));
     }
 
     /// What this replica's build can do, and what it has on its disk.

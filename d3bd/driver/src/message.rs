@@ -33,7 +33,7 @@ pub enum PeerMessage {
         ticket: Ticket,
         turn: Turn,
         /// For how many milliseconds the transaction will wait.
-        patience_ms: u64,
+        timeout_ms: u64,
     },
     /// The answer to [`PeerMessage::TurnRequest`].
     TurnReply {

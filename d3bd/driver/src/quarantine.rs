@@ -161,7 +161,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         let (fingerprints, mut digests) =
             if self.local.is_reader(self.local.me()) { Default::default() } else { (chains.clone(), contents.clone()) };
         digests.extend(self.fingerprints.broken.iter().map(|(database, (slot, _))| (*database, *slot, BROKEN)));
-        digests.extend(self.repairs.damaged().map(|database| (database, Slot::ZERO, BROKEN)));
+        digests.extend(self.repairs.corrupt().map(|database| (database, Slot::ZERO, BROKEN)));
         self.local.send_to_members(|_| true, &PeerMessage::Gossip { applied: self.local.applied, fingerprints });
         if !digests.is_empty() {
             self.local.send_to_members(|_| true, &PeerMessage::Contents { digests });
@@ -318,7 +318,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         let configuration = match &self.local.stage {
             Stage::Active(active) => active.core.configuration(),
             Stage::Quarantined(quarantine) => &quarantine.configuration,
-            Stage::Forming(_) | Stage::Adopting | Stage::Outcast(_) => return Vec::new(),
+            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) => return Vec::new(),
         };
         let others: Vec<ReplicaId> = configuration.voters().filter(|id| *id != self.local.me()).collect();
         let is_heard = |id: &ReplicaId| *id != self.local.me() && self.local.is_reachable(*id);

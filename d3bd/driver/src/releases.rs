@@ -33,7 +33,7 @@ const PAUSE: (Ticks, Ticks) = (Ticks(2_000), Ticks(64_000));
 /// After such a pause, clients are served this many times as long.
 const REST: u64 = 3;
 /// An update goes on without a reader that is silent or lags for this long.
-const READER_PATIENCE: Ticks = Ticks(10_000);
+const READER_TIMEOUT: Ticks = Ticks(10_000);
 
 /// Knows whether this replica is a witness, and makes it one.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ pub(crate) struct Releases {
 /// How far readers must have applied the log to count in an update.
 #[derive(Debug)]
 struct ReaderPace {
-    /// The end of the log at least [`READER_PATIENCE`] ago; `None` while the leader is newer than that.
+    /// The end of the log at least [`READER_TIMEOUT`] ago; `None` while the leader is newer than that.
     due: Option<Slot>,
     /// The slot that is due next, and when the log ended there.
     next: (Slot, Ticks),
@@ -402,7 +402,7 @@ impl Releases {
     /// The members that an update waits for: all but the readers that do not keep up with the log, which ends at `last`.
     fn awaited(&mut self, configuration: &Configuration, last: Slot, now: Ticks) -> Vec<ReplicaId> {
         let pace = self.reader_pace.get_or_insert(ReaderPace { due: None, next: (last, now) });
-        if now.0 >= pace.next.1.0 + READER_PATIENCE.0 {
+        if now.0 >= pace.next.1.0 + READER_TIMEOUT.0 {
             *pace = ReaderPace { due: Some(pace.next.0), next: (last, now) };
         }
         let due = pace.due;

@@ -29,7 +29,7 @@ const STUCK: Ticks = Ticks(10_000);
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
     /// The databases that are not served here.
-    damaged: BTreeMap<DatabaseId, Attempts>,
+    corrupt: BTreeMap<DatabaseId, Attempts>,
     /// The database that is being repaired, and the giver.
     under_way: Option<(DatabaseId, ReplicaId)>,
 }
@@ -40,31 +40,31 @@ struct Attempts {
     /// Whether the log says that no voter can give a copy now.
     is_stuck: bool,
     /// The voters on which the database is damaged, too.
-    damaged_on: BTreeSet<ReplicaId>,
+    corrupt_on: BTreeSet<ReplicaId>,
     /// When the next one may begin; `None` until the engine has stopped serving the database.
     next_at: Option<Ticks>,
 }
 
 impl Repairs {
     pub(super) fn has(&self, database: DatabaseId) -> bool {
-        self.damaged.contains_key(&database)
+        self.corrupt.contains_key(&database)
     }
 
     /// The databases that are not served here.
-    pub(super) fn damaged(&self) -> impl Iterator<Item = DatabaseId> {
-        self.damaged.keys().copied()
+    pub(super) fn corrupt(&self) -> impl Iterator<Item = DatabaseId> {
+        self.corrupt.keys().copied()
     }
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     /// The engine does not serve these databases, and no others.
-    pub(super) fn handle_damaged(&mut self, databases: &BTreeSet<DatabaseId>) {
-        let damaged = &mut self.repairs.damaged;
-        let before = damaged.len();
-        damaged.retain(|database, attempts| attempts.next_at.is_none() || databases.contains(database));
-        self.fingerprints.incidents += (before - damaged.len()) as u64;
+    pub(super) fn handle_corrupt(&mut self, databases: &BTreeSet<DatabaseId>) {
+        let corrupt = &mut self.repairs.corrupt;
+        let before = corrupt.len();
+        corrupt.retain(|database, attempts| attempts.next_at.is_none() || databases.contains(database));
+        self.fingerprints.incidents += (before - corrupt.len()) as u64;
         for database in databases {
-            damaged.entry(*database).or_default().next_at.get_or_insert(self.local.now.ticks);
+            corrupt.entry(*database).or_default().next_at.get_or_insert(self.local.now.ticks);
             self.fingerprints.forget(*database);
         }
         self.repair_next();
@@ -74,7 +74,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     pub(super) fn stop_serving(&mut self, database: DatabaseId, problem: String) {
         self.fingerprints.forget(database);
         if !self.repairs.has(database) {
-            self.repairs.damaged.insert(database, Attempts::default());
+            self.repairs.corrupt.insert(database, Attempts::default());
             self.local.effects.push(Effect::StopServing { database, problem });
         }
     }
@@ -89,13 +89,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             let next_at = next_at.filter(|at| *at <= self.local.now.ticks)?;
             Some((next_at, *database, self.giver(*database, *failed)?))
         };
-        if let Some((_, database, from)) = self.repairs.damaged.iter().filter_map(due).min() {
+        if let Some((_, database, from)) = self.repairs.corrupt.iter().filter_map(due).min() {
             tracing::info!(%database, peer = %from, "a damaged database is repaired with the copy of a peer");
             self.repairs.under_way = Some((database, from));
             self.local.effects.push(Effect::RepairDatabase { database, from });
             return;
         }
-        for (database, attempts) in self.repairs.damaged.iter_mut().filter(|(_, attempts)| !attempts.is_stuck) {
+        for (database, attempts) in self.repairs.corrupt.iter_mut().filter(|(_, attempts)| !attempts.is_stuck) {
             if attempts.next_at.is_some_and(|at| at.0 + STUCK.0 <= self.local.now.ticks.0) {
                 attempts.is_stuck = true;
                 tracing::error!(
@@ -137,9 +137,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         let me = self.local.me();
         let voters: Vec<ReplicaId> =
             self.local.core().map(|core| core.configuration().voters().collect()).unwrap_or_default();
-        match (result, self.repairs.damaged.get_mut(&database)) {
+        match (result, self.repairs.corrupt.get_mut(&database)) {
             (Ok((slot, chain)), _) => {
-                self.repairs.damaged.remove(&database);
+                self.repairs.corrupt.remove(&database);
                 self.fingerprints.incidents += 1;
                 self.local.releases.note_copy(database, slot);
                 // The peers learn that it does not differ any more.
@@ -152,9 +152,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
                 attempts.next_at = Some(Ticks(now.0 + pause));
                 attempts.failed = attempts.failed + 1;
                 attempts.is_stuck = false;
-                if matches!(failure, RepairFailure::Damaged(_)) {
-                    attempts.damaged_on.insert(from);
-                    if voters.iter().all(|id| *id == me || attempts.damaged_on.contains(id)) {
+                if matches!(failure, RepairFailure::Corrupt(_)) {
+                    attempts.corrupt_on.insert(from);
+                    if voters.iter().all(|id| *id == me || attempts.corrupt_on.contains(id)) {
                         self.local.effects.push(Effect::ServeRemains { database });
                     }
                 }
@@ -204,11 +204,11 @@ mod tests {
     #[test]
     fn what_is_left_is_served_when_no_voter_has_the_database_whole() {
         let mut driver = driver(3, &[1, 1]);
-        driver.handle(now(2), Event::Damaged([shop()].into())).unwrap();
+        driver.handle(now(2), Event::Corrupt([shop()].into())).unwrap();
         for (ticks, expected) in [(10, false), (2_000, true)] {
             driver.local.now = now(ticks);
             driver.health().repair_next();
-            fail(&mut driver, ticks, RepairFailure::Damaged("a page is torn".to_owned()));
+            fail(&mut driver, ticks, RepairFailure::Corrupt("a page is torn".to_owned()));
             let serves = |effect: &Effect<Written>| matches!(effect, Effect::ServeRemains { .. });
             assert_eq!(std::mem::take(&mut driver.local.effects).iter().any(serves), expected);
         }
@@ -218,12 +218,12 @@ mod tests {
     fn a_copy_comes_from_a_voter_that_no_majority_contradicts() {
         let check = |voters: u32, told: &[u8], expected: &[u32]| {
             let mut driver = driver(voters, told);
-            driver.handle(now(2), Event::Damaged([shop()].into())).unwrap();
+            driver.handle(now(2), Event::Corrupt([shop()].into())).unwrap();
             let mut found = BTreeSet::new();
             for attempt in 0_u64..8 {
                 found.extend(asked(&mut driver));
                 fail(&mut driver, 2 + attempt, RepairFailure::Other("it hangs".to_owned()));
-                driver.repairs.damaged.get_mut(&shop()).unwrap().next_at = Some(Ticks(0));
+                driver.repairs.corrupt.get_mut(&shop()).unwrap().next_at = Some(Ticks(0));
                 driver.health().repair_next();
             }
             assert_eq!(found.into_iter().collect::<Vec<_>>(), expected, "{told:?}");
@@ -241,10 +241,10 @@ mod tests {
     fn databases_are_repaired_one_after_another() {
         let mut driver = driver(3, &[1, 1]);
         let other = DatabaseId::derive(&d3b::DatabaseName::new("other").unwrap(), "");
-        driver.handle(now(2), Event::Damaged([shop(), other].into())).unwrap();
+        driver.handle(now(2), Event::Corrupt([shop(), other].into())).unwrap();
         assert!(asked(&mut driver).is_some());
         let (first, _) = driver.repairs.under_way.unwrap();
-        driver.handle(now(3), Event::Damaged([shop(), other].into())).unwrap();
+        driver.handle(now(3), Event::Corrupt([shop(), other].into())).unwrap();
         assert_eq!(asked(&mut driver), None);
         driver.handle(now(4), Event::DatabaseRepaired { database: first, result: Ok((Slot(5), [1; 16])) }).unwrap();
         assert!(asked(&mut driver).is_some());

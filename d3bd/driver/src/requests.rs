@@ -155,20 +155,20 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
         let now = self.local.now.ticks;
         let Stage::Active(active) = &mut self.local.stage else { return };
         let Some(leader) = active.leadership.leader.filter(|_| active.turn_requests.has_unsent()) else { return };
-        for (ticket, turn, patience_ms) in active.turn_requests.take_unsent(now) {
+        for (ticket, turn, timeout_ms) in active.turn_requests.take_unsent(now) {
             if leader == me {
-                self.queue_turn((me, ticket), turn, patience_ms);
+                self.queue_turn((me, ticket), turn, timeout_ms);
             } else {
-                let message = PeerMessage::TurnRequest { ticket, turn, patience_ms };
+                let message = PeerMessage::TurnRequest { ticket, turn, timeout_ms };
                 self.local.effects.push(Effect::Send { to: leader, message });
             }
         }
     }
 
     /// The leader queues a transaction. Another replica ignores it: the sender will ask the next leader.
-    pub(crate) fn queue_turn(&mut self, (from, ticket): (ReplicaId, Ticket), turn: Turn, patience_ms: u64) {
+    pub(crate) fn queue_turn(&mut self, (from, ticket): (ReplicaId, Ticket), turn: Turn, timeout_ms: u64) {
         let me = self.local.me();
-        let until = Ticks(self.local.now.ticks.0.saturating_add(patience_ms));
+        let until = Ticks(self.local.now.ticks.0.saturating_add(timeout_ms));
         let Stage::Active(active) = &mut self.local.stage else { return };
         if active.leadership.leader == Some(me) && !active.turns.ask((from, ticket), turn, until) {
             self.answer_turn((from, ticket), None);

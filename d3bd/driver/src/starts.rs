@@ -297,7 +297,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
             Stage::Active(active) if active.removed.is_none() => Some(active.core.configuration()),
             Stage::Quarantined(quarantine) => Some(&quarantine.configuration),
             Stage::Forming(_) | Stage::Adopting => None,
-            Stage::Active(_) | Stage::Outcast(_) => return,
+            Stage::Active(_) | Stage::Evicted(_) => return,
         };
         let is_member = match configuration {
             Some(configuration) => configuration.members.get(&from).is_some_and(|member| member.disk == disk),
@@ -476,13 +476,13 @@ mod tests {
             let mut tested = driver(3, Starts::default());
             let start = told(&write_starts(&mut tested, 0));
             tested.handle(now(1), Event::Peer { from: ReplicaId(3), message: answer(start) }).unwrap();
-            assert!(matches!(tested.status().phase, Phase::Outcast { .. }));
+            assert!(matches!(tested.status().phase, Phase::Evicted { .. }));
             let written = std::mem::take(&mut tested.local.effects).into_iter().find_map(|effect| match effect {
                 Effect::PersistStarts(starts) => Some(*starts),
                 _ => None,
             });
             let mut again = driver(3, written.expect("it is written down"));
-            assert!(matches!(again.status().phase, Phase::Outcast { .. }));
+            assert!(matches!(again.status().phase, Phase::Evicted { .. }));
             assert!(write_starts(&mut again, 0).is_empty());
         };
         check(|start| PeerMessage::start(StartMessage::Forgotten { start }));

@@ -30,7 +30,7 @@ pub enum Phase {
     /// It leads.
     Leader,
     /// Its disk belongs to no member, so it never votes.
-    Outcast { reason: String },
+    Evicted { reason: String },
     /// It holds other data than the majority, and neither votes nor answers until it is rebuilt.
     Quarantined { reason: String },
 }
@@ -44,7 +44,7 @@ impl Phase {
             Phase::Follower => "follower",
             Phase::Candidate => "candidate",
             Phase::Leader => "leader",
-            Phase::Outcast { .. } => "outcast",
+            Phase::Evicted { .. } => "evicted",
             Phase::Quarantined { .. } => "quarantined",
         }
     }
@@ -282,7 +282,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let fixed = |phase| Outline { phase, leader: None, ballot, epoch: Epoch(0), start_known, takes_requests };
         match &self.local.stage {
             Stage::Active(active) => Outline {
-                phase: if active.removed.is_some() { "outcast" } else { phase(active.core.role()).name() },
+                phase: if active.removed.is_some() { "evicted" } else { phase(active.core.role()).name() },
                 leader: active.core.leader(),
                 ballot: active.core.promised(),
                 epoch: active.core.configuration().epoch,
@@ -290,7 +290,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 takes_requests,
             },
             Stage::Forming(_) | Stage::Adopting => fixed("forming"),
-            Stage::Outcast(_) => fixed("outcast"),
+            Stage::Evicted(_) => fixed("evicted"),
             Stage::Quarantined(quarantine) => Outline { epoch: quarantine.configuration.epoch, ..fixed("quarantined") },
         }
     }
@@ -344,7 +344,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 status.members = members.collect();
             }
             Stage::Adopting => {}
-            Stage::Outcast(reason) => status.phase = Phase::Outcast { reason: reason.clone() },
+            Stage::Evicted(reason) => status.phase = Phase::Evicted { reason: reason.clone() },
             Stage::Quarantined(quarantine) => {
                 let Quarantine { reason, configuration, base: _ } = &**quarantine;
                 status.phase = Phase::Quarantined { reason: reason.clone() };
@@ -365,7 +365,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         let configuration = active.core.configuration();
         status.set_configuration(configuration);
         if let Some(reason) = &active.removed {
-            status.phase = Phase::Outcast { reason: reason.clone() };
+            status.phase = Phase::Evicted { reason: reason.clone() };
         }
         status.leader = core.leader;
         status.ballot = core.promised;
@@ -431,7 +431,7 @@ impl DriverStatus {
             },
             Phase::Candidate => "campaigns".to_owned(),
             Phase::Leader => "leads".to_owned(),
-            Phase::Outcast { reason } => format!("takes no part: {reason}"),
+            Phase::Evicted { reason } => format!("takes no part: {reason}"),
             Phase::Quarantined { reason } => format!("is quarantined: {reason}"),
         };
         if let Some(slot) = self.stalled {

@@ -21,7 +21,7 @@ const FORWARD_TIMEOUT: Ticks = Ticks(1_000);
 /// for a grace period, and a write may have to wait longer than that for a leader.
 const HELD_MAX: Ticks = Ticks(500);
 /// How much time a write gets for its blob each time a peer says that it is still fetching the blob.
-const FETCH_PATIENCE: Ticks = Ticks(10_000);
+const FETCH_TIMEOUT: Ticks = Ticks(10_000);
 
 /// What a write waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +141,7 @@ impl Writes {
         for ticket in self.offering.get(digest).into_iter().flatten() {
             if let Some(pending) = self.pending.get_mut(ticket) {
                 self.by_deadline.remove(&(pending.deadline, *ticket));
-                pending.deadline = pending.deadline.max(Ticks(now.0 + FETCH_PATIENCE.0));
+                pending.deadline = pending.deadline.max(Ticks(now.0 + FETCH_TIMEOUT.0));
                 self.by_deadline.insert((pending.deadline, *ticket));
             }
         }

@@ -495,14 +495,14 @@ impl Engine {
 
     /// The databases that this replica does not serve, with the damage of their files.
     #[must_use]
-    pub fn damaged(&self) -> &BTreeMap<DatabaseId, String> {
+    pub fn corrupt(&self) -> &BTreeMap<DatabaseId, String> {
         &self.scheduler.fenced
     }
 
     /// The databases that a copy from a peer could return to service: the corrupt ones, and those whose jobs keep failing.
     #[must_use]
     pub fn out_of_service(&self) -> BTreeSet<DatabaseId> {
-        self.damaged().keys().copied().chain(self.scheduler.failures.out_of_service()).collect()
+        self.corrupt().keys().copied().chain(self.scheduler.failures.out_of_service()).collect()
     }
 
     /// The entries that keep their databases out of service, in slot order.
@@ -521,13 +521,13 @@ impl Engine {
     /// applied it in the meantime, its database needs a repair.
     ///
     /// # Errors
-    /// Those of [`Engine::set_damaged`].
+    /// Those of [`Engine::set_corrupt`].
     pub fn void(&mut self, entry: FailedEntry) -> Result<(), Fatal> {
         let FailedEntry { database, slot, .. } = entry;
         let is_queued = self.scheduler.record(database).and_then(DatabaseRecord::first).is_some_and(|it| it <= slot);
         if !is_queued && !entry.is_promised {
             return self
-                .set_damaged(database, format!("it may have applied slot {slot}, which the cluster has voided"));
+                .set_corrupt(database, format!("it may have applied slot {slot}, which the cluster has voided"));
         }
         self.scheduler.failures.voided.insert(slot);
         self.scheduler.retry_suspended(true);
@@ -539,7 +539,7 @@ impl Engine {
     pub fn take_corrupt(&self) -> Vec<(DatabaseId, String)> {
         let served = |found: checksum::Corruption| {
             let id = found.path.file_name()?.to_str()?.strip_suffix(".sqlite3")?.parse().ok()?;
-            (!self.damaged().contains_key(&id)).then_some((id, found.problem))
+            (!self.corrupt().contains_key(&id)).then_some((id, found.problem))
         };
         checksum::take_corrupt(&self.directory).into_iter().filter_map(served).collect()
     }
@@ -548,7 +548,7 @@ impl Engine {
     ///
     /// # Errors
     /// The database is the catalogue, without which the replica cannot serve anything; or the catalogue cannot be written.
-    pub fn set_damaged(&mut self, id: DatabaseId, problem: String) -> Result<(), Fatal> {
+    pub fn set_corrupt(&mut self, id: DatabaseId, problem: String) -> Result<(), Fatal> {
         if id == DatabaseId::catalogue() {
             return Err(Fatal::State { slot: self.queued, database: id, problem });
         }
@@ -560,17 +560,17 @@ impl Engine {
     /// replay may heal.
     ///
     /// # Errors
-    /// Those of [`Engine::set_damaged`].
+    /// Those of [`Engine::set_corrupt`].
     pub fn fence_regressed(&mut self) -> Result<Vec<DatabaseId>, Fatal> {
         for id in self.readers.watermarks.take_regressed() {
             // The database may have been repaired since the report.
-            if !self.damaged().contains_key(&id)
-                && let Err(DatabaseError::Damaged(problem)) = self.readers.watermarks.open_reader(id)
+            if !self.corrupt().contains_key(&id)
+                && let Err(DatabaseError::Corrupt(problem)) = self.readers.watermarks.open_reader(id)
             {
-                self.set_damaged(id, problem)?;
+                self.set_corrupt(id, problem)?;
             }
         }
-        Ok(self.damaged().iter().filter(|(_, problem)| watermarks::is_replayable(problem)).map(|(id, _)| *id).collect())
+        Ok(self.corrupt().iter().filter(|(_, problem)| watermarks::is_replayable(problem)).map(|(id, _)| *id).collect())
     }
 
     /// Like [`Engine::begin_repair`], for a database from [`Engine::fence_regressed`] whose copy is made from this replica's log.
@@ -594,7 +594,7 @@ impl Engine {
         let exists = catalogue::exists(&self.router.catalogue, id).map_err(failed(after))?;
         let state = self.scheduler.record(id).map_or(RecordState::Idle, |record| record.state);
         let is_repairable = match state {
-            RecordState::Idle => self.damaged().contains_key(&id),
+            RecordState::Idle => self.corrupt().contains_key(&id),
             RecordState::Suspended => self.scheduler.failures.is_out_of_service(id),
             _ => false,
         };
@@ -632,7 +632,7 @@ impl Engine {
                 .and_then(|()| checksum::rename(copy, &path))
                 .and_then(|()| files::sync_directory(&self.directory));
             if let Err(error) = installed {
-                self.set_damaged(id, format!("its repaired file could not be installed: {error}"))?;
+                self.set_corrupt(id, format!("its repaired file could not be installed: {error}"))?;
                 self.scheduler.end_repair(id);
                 return Ok(None);
             }

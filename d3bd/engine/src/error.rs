@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use d3b::{BlobReference, DatabaseId, Rejection, Slot};
-use d3b_sqlite::error::{describe, is_damage, is_full, sqlite_error};
+use d3b_sqlite::error::{describe, is_corruption, is_full, sqlite_error};
 use rusqlite::{ErrorCode, ffi};
 
 /// The replica must stop, because its catalogue has failed or its log cannot be applied. A failure of any other database only
@@ -65,7 +65,7 @@ impl Fatal {
 pub(crate) enum DatabaseError {
     /// Its file is damaged, missing, or that of another database. Other databases are not affected.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// SQLite failed on this replica.
     #[error("{0}")]
     Failed(rusqlite::Error),
@@ -73,7 +73,7 @@ pub(crate) enum DatabaseError {
 
 impl From<rusqlite::Error> for DatabaseError {
     fn from(error: rusqlite::Error) -> DatabaseError {
-        if is_damage(&error) { DatabaseError::Damaged(describe(&error)) } else { DatabaseError::Failed(error) }
+        if is_corruption(&error) { DatabaseError::Corrupt(describe(&error)) } else { DatabaseError::Failed(error) }
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) enum InstallError {
     Io(PathBuf, io::Error),
     /// The uploaded file on this replica does not match its digest. Other replicas have the right one.
     #[error("blob {} is corrupt", .0.digest)]
-    Damaged(BlobReference),
+    Corrupt(BlobReference),
     /// Retrying cannot help: this replica needs a copy from a peer.
     #[error("{0}")]
     Unusable(String),
@@ -178,10 +178,10 @@ impl ApplyError {
             ApplyError::Database(DatabaseError::Failed(error)) | ApplyError::Install(InstallError::Sqlite(error)) => {
                 FailureKind::of(error)
             }
-            ApplyError::Database(DatabaseError::Damaged(_))
+            ApplyError::Database(DatabaseError::Corrupt(_))
             | ApplyError::Install(InstallError::Rejected(_) | InstallError::Unusable(_)) => FailureKind::Corruption,
             ApplyError::Install(InstallError::Io(_, error)) if is_disk_full(error) => FailureKind::DiskFull,
-            ApplyError::Install(InstallError::Io(..) | InstallError::Damaged(_)) => FailureKind::Environment,
+            ApplyError::Install(InstallError::Io(..) | InstallError::Corrupt(_)) => FailureKind::Environment,
             ApplyError::Internal(_) => FailureKind::Unexpected,
         }
     }
@@ -204,7 +204,7 @@ pub(crate) fn sqlite_failed(source: rusqlite::Error, slot: Slot, database: Datab
 pub(crate) fn database_failed(error: DatabaseError, slot: Slot, database: DatabaseId) -> Fatal {
     match error {
         DatabaseError::Failed(error) => sqlite_failed(error, slot, database),
-        DatabaseError::Damaged(problem) => Fatal::State { slot, database, problem },
+        DatabaseError::Corrupt(problem) => Fatal::State { slot, database, problem },
     }
 }
 

@@ -7,7 +7,7 @@
 //! other replica has seen the first one.
 //!
 //! A replica that lost its disk finds that the cluster knows its id with another disk. It has forgotten its promises
-//! and must never vote again. It is an outcast.
+//! and must never vote again. It is an evicted replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,7 @@ pub enum FormationState {
     /// The configuration to write to the disk. The replica takes part when it is durable.
     Formed(Configuration),
     /// This replica never votes.
-    Outcast {
+    Evicted {
         /// An explanation for people.
         reason: String,
     },
@@ -66,7 +66,7 @@ pub struct Formation {
     sqlite: Release,
     /// The newest configuration seen that does not name this replica.
     without: Option<Configuration>,
-    /// The end of the formation, which never changes: the configuration, or why this replica is an outcast.
+    /// The end of the formation, which never changes: the configuration, or why this replica is an evicted replica.
     end: Option<Result<Configuration, String>>,
 }
 
@@ -180,7 +180,7 @@ impl Formation {
     pub fn state(&self) -> FormationState {
         match &self.end {
             Some(Ok(configuration)) => FormationState::Formed(configuration.clone()),
-            Some(Err(reason)) => FormationState::Outcast { reason: reason.clone() },
+            Some(Err(reason)) => FormationState::Evicted { reason: reason.clone() },
             None => match &self.without {
                 Some(met) => FormationState::Spare { met: met.clone() },
                 None => {
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_disk_that_meets_a_formed_cluster_is_an_outcast() {
+    fn a_fresh_disk_that_meets_a_formed_cluster_is_an_evicted() {
         let mut first = fresh(1);
         first.step(ReplicaId(2), fresh(2).hello());
         first.step(ReplicaId(3), fresh(3).hello());
@@ -300,10 +300,10 @@ mod tests {
 
         let mut wiped = Formation::new(ReplicaId(1), disk(9), replicas(3), 8, 2, Release::FIRST);
         wiped.step(ReplicaId(2), Hello { disk: disk(2), formed: Some(configuration.clone()) });
-        assert!(matches!(wiped.state(), FormationState::Outcast { .. }));
+        assert!(matches!(wiped.state(), FormationState::Evicted { .. }));
         wiped.step(ReplicaId(2), fresh(2).hello());
         wiped.step(ReplicaId(3), fresh(3).hello());
-        assert!(matches!(wiped.state(), FormationState::Outcast { .. }), "for good");
+        assert!(matches!(wiped.state(), FormationState::Evicted { .. }), "for good");
     }
 
     #[test]
@@ -327,7 +327,7 @@ mod tests {
 
         let mut second = Formation::join(ReplicaId(2), disk(8), replicas(3));
         second.step(ReplicaId(1), Hello { disk: disk(1), formed: Some(four.clone()) });
-        assert!(matches!(second.state(), FormationState::Outcast { .. }));
+        assert!(matches!(second.state(), FormationState::Evicted { .. }));
     }
 
     #[test]
@@ -343,8 +343,8 @@ mod tests {
     #[test]
     fn a_list_without_this_replica_or_with_too_many_is_refused() {
         let absent = Formation::new(ReplicaId(4), disk(4), replicas(3), 7, 2, Release::FIRST);
-        assert!(matches!(absent.state(), FormationState::Outcast { .. }));
+        assert!(matches!(absent.state(), FormationState::Evicted { .. }));
         let many = Formation::new(ReplicaId(1), disk(1), replicas(10), 7, 2, Release::FIRST);
-        assert!(matches!(many.state(), FormationState::Outcast { .. }));
+        assert!(matches!(many.state(), FormationState::Evicted { .. }));
     }
 }

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use d3b::{Code, Problem, Rejection};
+use d3b::{ApiError, Code, Rejection};
 use tokio::sync::oneshot;
 
 /// Starts work that may block, and returns a future for its result. The work goes on if the future is dropped.
@@ -64,8 +64,8 @@ impl From<NoResult> for Rejection {
     }
 }
 
-impl From<NoResult> for Problem {
-    fn from(error: NoResult) -> Problem {
+impl From<NoResult> for ApiError {
+    fn from(error: NoResult) -> ApiError {
         Rejection::from(error).into()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use d3b::{Code, Problem, ReplicaId};
+use d3b::{ApiError, Code, ReplicaId};
 
 use crate::log::LogError;
 use crate::snapshot;
@@ -96,17 +96,17 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
 }
 
 /// Translates an I/O error of one of this replica's files for the client.
-pub(crate) fn io_problem(error: std::io::Error) -> Problem {
+pub(crate) fn io_error(error: std::io::Error) -> ApiError {
     match error.kind() {
         std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-            Problem::new(Code::DiskFull, "this replica's disk is full").with_hint("free space, or ask another replica")
+            ApiError::new(Code::DiskFull, "this replica's disk is full").with_hint("free space, or ask another replica")
         }
-        std::io::ErrorKind::FileTooLarge => Problem::new(Code::TooLarge, error.to_string()),
+        std::io::ErrorKind::FileTooLarge => ApiError::new(Code::TooLarge, error.to_string()),
         _ => {
             // Nothing was proposed, and another replica may succeed. So the client gets `not-ready` and not `internal`.
             // The operator finds the error in the log.
             tracing::error!(%error, "a file of this replica failed");
-            Problem::new(Code::NotReady, format!("a file of this replica failed: {error}"))
+            ApiError::new(Code::NotReady, format!("a file of this replica failed: {error}"))
                 .with_hint("ask another replica")
         }
     }

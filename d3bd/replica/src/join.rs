@@ -131,7 +131,7 @@ pub(crate) fn ask(
                     tracing::info!(replica = %id, epoch = changed.cluster.epoch, "the cluster has added this replica");
                     return;
                 }
-                Err(ClientError::Problem { problem, .. }) if may_change_id && problem.code == Code::Exists => {
+                Err(ClientError::ApiError { problem, .. }) if may_change_id && problem.code == Code::Exists => {
                     tracing::info!(replica = %id, problem = problem.detail, "another replica has this id");
                     stop.ask_for_id();
                     return;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use d3b::api::{LogEntryInfo, LogPage};
-use d3b::{Code, DatabaseName, Problem, Slot};
+use d3b::{ApiError, Code, DatabaseName, Slot};
 use d3b_driver::DriverStatus;
 use d3b_engine::reader::Readers;
 use d3b_paxos::types::Record;
@@ -62,7 +62,7 @@ impl LogView {
     ///
     /// # Errors
     /// `slot-compacted` if the range begins below the log base, `internal` if the log cannot be read.
-    pub fn page(&self, query: &LogQuery, select: &dyn Fn(&mut LogEntryInfo) -> bool) -> Result<LogPage, Problem> {
+    pub fn page(&self, query: &LogQuery, select: &dyn Fn(&mut LogEntryInfo) -> bool) -> Result<LogPage, ApiError> {
         let base = self.log.base();
         let last = self.log.last();
         let entries = Vec::new();
@@ -84,13 +84,13 @@ impl LogView {
     ///
     /// # Errors
     /// `not-found` above the last slot, `slot-compacted` below the log base.
-    pub fn entry(&self, slot: Slot) -> Result<LogEntryInfo, Problem> {
+    pub fn entry(&self, slot: Slot) -> Result<LogEntryInfo, ApiError> {
         if slot < self.log.base() {
             return Err(compacted(slot, self.log.base()));
         }
         let Some(mut entry) = self.read(slot, slot)?.first().map(describe_record) else {
             let detail = format!("the log has no slot {slot} yet; its last one is {}", self.log.last());
-            return Err(Problem::new(Code::NotFound, detail));
+            return Err(ApiError::new(Code::NotFound, detail));
         };
         entry.gone = self.is_gone(&entry, &mut HashMap::new());
         let keeper = keeper(&entry);
@@ -98,10 +98,10 @@ impl LogView {
         Ok(entry)
     }
 
-    fn read(&self, from: Slot, upto: Slot) -> Result<Vec<Record>, Problem> {
+    fn read(&self, from: Slot, upto: Slot) -> Result<Vec<Record>, ApiError> {
         self.log.records(from, upto, READ_BYTES).map_err(|error| match error {
             LogError::Compacted { slot, base } => compacted(slot, base),
-            error => Problem::new(Code::Internal, error.to_string()),
+            error => ApiError::new(Code::Internal, error.to_string()),
         })
     }
 
@@ -139,11 +139,11 @@ fn keeper(entry: &LogEntryInfo) -> Option<DatabaseName> {
     }
 }
 
-fn compacted(slot: Slot, base: Slot) -> Problem {
+fn compacted(slot: Slot, base: Slot) -> ApiError {
     if slot == Slot::ZERO {
-        return Problem::new(Code::BadRequest, "slots are counted from 1");
+        return ApiError::new(Code::BadRequest, "slots are counted from 1");
     }
-    Problem::new(Code::SlotCompacted, format!("slot {slot} was cut; the log begins at slot {base}"))
+    ApiError::new(Code::SlotCompacted, format!("slot {slot} was cut; the log begins at slot {base}"))
 }
 
 /// The search for the entries of one page.
@@ -161,7 +161,7 @@ struct LogSearch<'a> {
 
 impl LogSearch<'_> {
     /// Searches the slots `next..=last`. Returns the first slot that was not searched.
-    fn forwards(&mut self, mut next: Slot, last: Slot) -> Result<Slot, Problem> {
+    fn forwards(&mut self, mut next: Slot, last: Slot) -> Result<Slot, ApiError> {
         loop {
             let records = self.view.read(next, last)?;
             if records.is_empty() {
@@ -177,7 +177,7 @@ impl LogSearch<'_> {
     }
 
     /// Searches from a slot down. Returns the slot before which the next page searches; `None` if nothing is left.
-    fn backwards(&mut self, mut end: Slot) -> Result<Option<Slot>, Problem> {
+    fn backwards(&mut self, mut end: Slot) -> Result<Option<Slot>, ApiError> {
         let mut window_length = 1;
         while end >= self.view.log.base() && end > Slot::ZERO {
             let start = Slot((end.0 + 1).saturating_sub(window_length).max(1)).max(self.view.log.base());

@@ -43,7 +43,7 @@ enum CopyAnswer {
     /// The blob that holds the copy.
     Blob(BlobReference),
     /// The database is damaged here, too.
-    Damaged(String),
+    Corrupt(String),
     Failed(String),
 }
 
@@ -98,7 +98,7 @@ impl Copier {
                 Ok((reference, _kept)) => CopyAnswer::Blob(reference),
                 Err(error) => CopyAnswer::Failed(error.to_string()),
             },
-            Err(damaged @ SnapshotError::Damaged { .. }) => CopyAnswer::Damaged(damaged.to_string()),
+            Err(corrupt @ SnapshotError::Corrupt { .. }) => CopyAnswer::Corrupt(corrupt.to_string()),
             Err(error) => CopyAnswer::Failed(with_causes(&error)),
         }
     }
@@ -154,7 +154,7 @@ impl Repairer {
     async fn fetch(&self, database: DatabaseId, after: Slot, from: ReplicaId) -> Result<PathBuf, RepairFailure> {
         let reference = match self.ask_for_copy(database, after, from).await.map_err(RepairFailure::Other)? {
             CopyAnswer::Blob(reference) => reference,
-            CopyAnswer::Damaged(problem) => return Err(RepairFailure::Damaged(problem)),
+            CopyAnswer::Corrupt(problem) => return Err(RepairFailure::Corrupt(problem)),
             CopyAnswer::Failed(problem) => return Err(RepairFailure::Other(problem)),
         };
         let _kept = self.blobs.keep(&reference.digest);

@@ -261,7 +261,7 @@ impl ScrubRound {
     fn takes_part(&self) -> bool {
         match self.scrubber.status.borrow().phase {
             Phase::Follower | Phase::Candidate | Phase::Leader => true,
-            Phase::Forming { .. } | Phase::Outcast { .. } | Phase::Quarantined { .. } => false,
+            Phase::Forming { .. } | Phase::Evicted { .. } | Phase::Quarantined { .. } => false,
         }
     }
 
@@ -280,11 +280,11 @@ impl ScrubRound {
                     }
                     next = last.next();
                 }
-                LogCheck::Damaged { slot, problem } => {
+                LogCheck::Corrupt { slot, problem } => {
                     // The log may have been cut in the meantime, so that the record is gone and not damaged.
                     let base = status.borrow().base;
                     if slot >= base {
-                        return self.log_damaged(slot, &problem);
+                        return self.log_corrupt(slot, &problem);
                     }
                     next = base;
                 }
@@ -295,7 +295,7 @@ impl ScrubRound {
         }
     }
 
-    fn log_damaged(&mut self, slot: Slot, problem: &str) {
+    fn log_corrupt(&mut self, slot: Slot, problem: &str) {
         // The applier knows who else needs the record: the databases, a published snapshot, a backup under way.
         let (reply, done) = oneshot::channel();
         if self.scrubber.applier_requests.try_send(ApplierRequest::Cut { upto: slot.next(), reply }).is_err() {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use d3b::shares::may_take;
-use d3b::{Client, Code, Problem};
+use d3b::{ApiError, Client, Code};
 use tokio::sync::oneshot;
 
 /// A number of places, or an amount of memory, of which every client can have a share. Clones share it.
@@ -66,7 +66,7 @@ impl Shares {
     ///
     /// # Errors
     /// `overloaded`, with what the client holds.
-    pub fn take(&self, client: &Client, amount: u64) -> Result<Share, Problem> {
+    pub fn take(&self, client: &Client, amount: u64) -> Result<Share, ApiError> {
         let taken = self.pool.lock().take(client, amount);
         if taken { Ok(self.share(client, amount)) } else { Err(self.pool.refusal(client)) }
     }
@@ -76,7 +76,7 @@ impl Shares {
     ///
     /// # Errors
     /// `overloaded`, with what the client holds.
-    pub async fn wait(&self, client: &Client, amount: u64, deadline: Instant) -> Result<Share, Problem> {
+    pub async fn wait(&self, client: &Client, amount: u64, deadline: Instant) -> Result<Share, ApiError> {
         let answer = {
             let mut state = self.pool.lock();
             if state.take(client, amount) {
@@ -107,7 +107,7 @@ impl Share {
     ///
     /// # Errors
     /// `overloaded`, with what the client holds.
-    pub fn grow(&mut self, more: u64) -> Result<(), Problem> {
+    pub fn grow(&mut self, more: u64) -> Result<(), ApiError> {
         let taken = self.pool.lock().take(&self.client, more);
         if !taken {
             return Err(self.pool.refusal(&self.client));
@@ -146,13 +146,13 @@ impl SharePool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn refusal(&self, client: &Client) -> Problem {
+    fn refusal(&self, client: &Client) -> ApiError {
         let what = self.what;
         let total = self.total;
         match self.lock().clients.get(client).map_or(0, |holder| holder.held) {
-            0 => Problem::new(Code::Overloaded, format!("other clients hold too many of the {total} {what}"))
+            0 => ApiError::new(Code::Overloaded, format!("other clients hold too many of the {total} {what}"))
                 .with_hint("try again soon, or ask another replica"),
-            held => Problem::new(Code::Overloaded, format!("{client} holds {held} of {total} {what}"))
+            held => ApiError::new(Code::Overloaded, format!("{client} holds {held} of {total} {what}"))
                 .with_hint("the rest is for other clients: wait until some of these requests have ended"),
         }
     }

@@ -27,7 +27,7 @@ impl From<rusqlite::Error> for OperationError {
 }
 
 /// Whether an error says that a database's file is damaged.
-pub fn is_damage(error: &rusqlite::Error) -> bool {
+pub fn is_corruption(error: &rusqlite::Error) -> bool {
     is_checksum_mismatch(error)
         || sqlite_error(error)
             .is_some_and(|error| matches!(error.code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))

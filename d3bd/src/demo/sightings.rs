@@ -62,7 +62,7 @@ impl Sightings {
         let sent = self.client.send(&self.batch(statements).waiting(ATTEMPT_MAX, true));
         let news = match sent.and_then(|response| Ok((self.client.only(response.endpoint()), response.json()?))) {
             Ok((replica, answer)) => self.acknowledged(&replica, &answer),
-            Err(ClientError::Problem { problem, .. }) if problem.code.retry() == Retry::Never => {
+            Err(ClientError::ApiError { problem, .. }) if problem.code.retry() == Retry::Never => {
                 let is_news = !std::mem::replace(&mut self.is_refused, true);
                 is_news.then(|| format!("The demo cannot add rows to sightings now: {problem}"))
             }

@@ -1,4 +1,4 @@
-//! Who may do what. Every request passes [`Gate::admit`] before its handler runs: it finds out who sends the request, and
+//! Who may do what. Every request passes [`Authenticator::admit`] before its handler runs: it finds out who sends the request, and
 //! whether the operation lets them in. Where the database is named in the body, the handler asks the [`Caller`].
 
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use d3b::access::{Accounts, Proof};
 use d3b::api::LogEntryInfo;
 use d3b::shape::ShapeGrant;
 use d3b::time::now_ms;
-use d3b::{AccountName, Author, Client, Code, DatabaseName, Identity, Problem, Rights, Role};
+use d3b::{AccountName, ApiError, Author, Client, Code, DatabaseName, Identity, Rights, Role};
 use d3b_replica::Handle;
 use hyper::header::{AUTHORIZATION, COOKIE, HeaderValue};
 use hyper::{HeaderMap, Uri, Version};
@@ -150,7 +150,7 @@ impl Caller {
     }
 
     /// Checks that the caller has a role for a database.
-    pub(crate) fn check(&self, role: Role, db: &DatabaseName) -> Result<(), Problem> {
+    pub(crate) fn check(&self, role: Role, db: &DatabaseName) -> Result<(), ApiError> {
         if self.rights.include(role, db) {
             return Ok(());
         }
@@ -163,15 +163,15 @@ impl Caller {
     }
 
     /// What the caller may see of a table of a database that it may read; `None` for everything.
-    pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>, Problem> {
+    pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>, ApiError> {
         let Some(ShapeAccess { grants, .. }) = &self.grants else { return Ok(None) };
         let found = grants.iter().find(|grant| grant.db == *db && grant.table.eq_ignore_ascii_case(table));
-        let refusal = || Problem::new(Code::Forbidden, format!("the token is not for the table {table} of {db}"));
+        let refusal = || ApiError::new(Code::Forbidden, format!("the token is not for the table {table} of {db}"));
         found.cloned().map(Some).ok_or_else(|| refusal().with_hint("d3bctl token create --shape makes one"))
     }
 
     /// The author of a write to a database, or why the caller may not write to it.
-    pub(crate) fn author_for(&self, db: &DatabaseName) -> Result<Author, Box<Problem>> {
+    pub(crate) fn author_for(&self, db: &DatabaseName) -> Result<Author, Box<ApiError>> {
         self.check(Role::Writer, db).map_err(Box::new)?;
         Ok(self.author.clone())
     }
@@ -193,12 +193,12 @@ impl Caller {
     }
 
     /// Checks that the caller may name this account as the owner of a database.
-    pub(crate) fn check_owner(&self, owner: &str) -> Result<(), Problem> {
+    pub(crate) fn check_owner(&self, owner: &str) -> Result<(), ApiError> {
         let is_own = self.account().is_some_and(|name| name.as_str() == owner);
         if owner.is_empty() || is_own || self.is_admin() {
             return Ok(());
         }
-        Err(Problem::new(Code::Forbidden, "only an admin of all databases may name another owner")
+        Err(ApiError::new(Code::Forbidden, "only an admin of all databases may name another owner")
             .with_hint("without an owner, the database belongs to the account that creates it"))
     }
 
@@ -221,28 +221,28 @@ impl Caller {
         entry.address = None;
     }
 
-    fn lacks(&self, role: &str) -> Problem {
+    fn lacks(&self, role: &str) -> ApiError {
         let who = self.account().map_or_else(|| "this caller".to_owned(), ToString::to_string);
-        Problem::new(Code::Forbidden, format!("this needs {role}, and {who} is {}", self.rights))
+        ApiError::new(Code::Forbidden, format!("this needs {role}, and {who} is {}", self.rights))
             .with_hint("an admin can change that: d3bctl account rights")
     }
 }
 
 /// Decides about every request.
-pub(crate) struct Gate {
+pub(crate) struct Authenticator {
     handle: Handle,
     pub(crate) passwords: Passwords,
     /// Whether a cluster without accounts serves clients on other machines.
     insecure: bool,
 }
 
-impl Gate {
-    pub(crate) fn new(handle: Handle, insecure: bool) -> Gate {
-        Gate { handle, passwords: Passwords::default(), insecure }
+impl Authenticator {
+    pub(crate) fn new(handle: Handle, insecure: bool) -> Authenticator {
+        Authenticator { handle, passwords: Passwords::default(), insecure }
     }
 
     /// The accounts, unless this replica no longer receives changes to them.
-    pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, Problem> {
+    pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
         self.handle.members().check_member()?;
         self.handle.accounts().await
     }
@@ -254,7 +254,7 @@ impl Gate {
         need: Permission,
         uri: &Uri,
         headers: &HeaderMap,
-    ) -> Result<Caller, Problem> {
+    ) -> Result<Caller, ApiError> {
         let address = sender.address;
         if need == Permission::Nothing {
             let author = Author::anyone(address);
@@ -267,7 +267,7 @@ impl Gate {
         let in_url = if need == Permission::Shape { token_in(uri)? } else { None };
         let caller = self.identify(sender, (headers, in_url), &accounts).await?;
         if caller.grants.is_some() && need != Permission::Shape {
-            return Err(Problem::new(Code::Forbidden, "this token is only for shapes")
+            return Err(ApiError::new(Code::Forbidden, "this token is only for shapes")
                 .with_hint("GET /v1/db/DB/shape takes it"));
         }
         let role = match need {
@@ -290,7 +290,7 @@ impl Gate {
         sender: Sender,
         (headers, in_url): (&HeaderMap, Option<String>),
         accounts: &Arc<Accounts>,
-    ) -> Result<Caller, Problem> {
+    ) -> Result<Caller, ApiError> {
         let caller = |identity, proof, rights, grants| {
             let author = Author { identity, address: sender.address, proof, checked_at: accounts.changed };
             Caller { author, rights, sender, grants }
@@ -301,7 +301,7 @@ impl Gate {
             }
             let detail = "this cluster has no accounts yet, so it serves only clients on its own machines, \
                           which use its address or localhost, and no proxy";
-            return Err(Problem::new(Code::Forbidden, detail)
+            return Err(ApiError::new(Code::Forbidden, detail)
                 .with_hint("create the first account on one of them: d3bctl account create NAME"));
         }
         let sent =
@@ -318,17 +318,17 @@ impl Gate {
             Some(SentCredentials::Token(secret)) => {
                 let token = accounts.token(&secret, now_ms());
                 let token = token
-                    .ok_or_else(|| Problem::new(Code::Unauthorized, "there is no such token, or it has expired"))?;
+                    .ok_or_else(|| ApiError::new(Code::Unauthorized, "there is no such token, or it has expired"))?;
                 (token.account.clone(), token.proof(), None)
             }
             None if sender.is_operator => return Ok(caller(Identity::Operator, Proof::None, Rights::ADMIN, None)),
             None => {
-                return Err(Problem::new(Code::Unauthorized, "this cluster has accounts, and the request names none")
+                return Err(ApiError::new(Code::Unauthorized, "this cluster has accounts, and the request names none")
                     .with_hint("d3bctl takes a token from D3B_TOKEN; other clients send it as Authorization: Bearer"));
             }
         };
         let Some(account) = accounts.by_name.get(&name) else {
-            return Err(Problem::new(Code::Unauthorized, format!("there is no account {name} any more")));
+            return Err(ApiError::new(Code::Unauthorized, format!("there is no account {name} any more")));
         };
         let role = if grants.is_some() { Role::Reader } else { account.rights.role };
         Ok(caller(Identity::Account(name), proof, Rights { role, ..account.rights.clone() }, grants))
@@ -336,7 +336,7 @@ impl Gate {
 }
 
 /// The parameter `token`. URLs end up in logs, so it takes only tokens for shapes.
-fn token_in(uri: &Uri) -> Result<Option<String>, Problem> {
+fn token_in(uri: &Uri) -> Result<Option<String>, ApiError> {
     match Parameters::parse(uri.query().unwrap_or_default())?.text("token") {
         Some(token) if !shape_token::is_one(&token) => Err(bad_request("the parameter token takes a token for shapes")
             .with_hint("send any other token as Authorization: Bearer")),
@@ -360,7 +360,7 @@ enum SentCredentials {
 
 impl SentCredentials {
     /// Reads `Authorization`, or else the cookie of a browser.
-    fn read(headers: &HeaderMap) -> Result<Option<SentCredentials>, Problem> {
+    fn read(headers: &HeaderMap) -> Result<Option<SentCredentials>, ApiError> {
         let Some(value) = headers.get(AUTHORIZATION) else {
             return Ok(session_of(headers).map(|secret| SentCredentials::Token(secret.to_owned())));
         };

@@ -8,7 +8,7 @@ use d3b::api::access::{
     TokenList, TokenRequest,
 };
 use d3b::time::{now_ms, rfc3339};
-use d3b::{AccessChange, AccountName, Author, Code, DatabaseName, Digest, Identity, Problem, Rights, Slot};
+use d3b::{AccessChange, AccountName, ApiError, Author, Code, DatabaseName, Digest, Identity, Rights, Slot};
 use d3b_replica::WriteOptions;
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
@@ -26,7 +26,7 @@ const NOTE_MAX: usize = 200;
 const DAYS_MAX: u32 = 3_650;
 
 /// `GET /v1/accounts`.
-pub(crate) async fn list_accounts(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn list_accounts(call: &Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
     let is_shown = |name: &AccountName| call.caller.is_admin() || call.caller.account() == Some(name);
     let shown = known.by_name.iter().filter(|(name, _)| is_shown(name));
@@ -36,7 +36,7 @@ pub(crate) async fn list_accounts(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `POST /v1/accounts`.
-pub(crate) async fn create_account(call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn create_account(call: &mut Call) -> Result<Response, ApiError> {
     let NewAccount { account: name, password, role, databases } = call.read_json().await?;
     let rights = Rights { role, databases };
     let password = call.shared.gate.passwords.hash(&call.caller.client(), password).await?;
@@ -46,12 +46,12 @@ pub(crate) async fn create_account(call: &mut Call) -> Result<Response, Problem>
 }
 
 /// `PATCH /v1/accounts/{account}`.
-pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result<Response, ApiError> {
     let AccountChanges { password, role, databases, keep_tokens: kept } = call.read_json().await?;
     let rights = if role.is_some() || databases.is_some() {
         let known = call.handle().accounts().await?;
         let before = known.by_name.get(&name).map(|account| account.rights.clone());
-        let before = before.ok_or_else(|| Problem::new(Code::NotFound, format!("there is no account {name}")))?;
+        let before = before.ok_or_else(|| ApiError::new(Code::NotFound, format!("there is no account {name}")))?;
         Some(Rights { role: role.unwrap_or(before.role), databases: databases.unwrap_or(before.databases) })
     } else if password.is_none() {
         return Err(bad_request("a change has a password, a role or databases"));
@@ -69,13 +69,13 @@ pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result
 }
 
 /// `DELETE /v1/accounts/{account}`.
-pub(crate) async fn delete_account(name: AccountName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn delete_account(name: AccountName, call: &Call) -> Result<Response, ApiError> {
     let options = options(call, &["delete", name.as_str()])?;
     Ok(changed(StatusCode::OK, call.handle().change_access(AccessChange::DeleteAccount { name }, options).await?))
 }
 
 /// `GET /v1/tokens`.
-pub(crate) async fn list_tokens(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn list_tokens(call: &Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
     let mut shown: Vec<&Token> = known.tokens.values().filter(|token| may_manage(call, token)).collect();
     shown.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
@@ -87,7 +87,7 @@ fn may_manage(call: &Call, token: &Token) -> bool {
 }
 
 /// `POST /v1/tokens`.
-pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn post_token(call: &mut Call) -> Result<Response, ApiError> {
     let TokenRequest { account, note, days, shapes, signing_key } = call.read_json().await?;
     if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
         return Err(bad_request(format!("a note is a line of at most {NOTE_MAX} characters")));
@@ -116,9 +116,9 @@ pub(crate) async fn post_token(call: &mut Call) -> Result<Response, Problem> {
 }
 
 /// A token and its secret.
-fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Result<(NewToken, String), Problem> {
+fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Result<(NewToken, String), ApiError> {
     let mut bytes = [0; 38];
-    getrandom::fill(&mut bytes).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    getrandom::fill(&mut bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     let (id, secret) = bytes.split_at(6);
     let id = data_encoding::HEXLOWER.encode(id);
     let token = format!("d3b_{}", URL_SAFE_NO_PAD.encode(secret));
@@ -126,7 +126,7 @@ fn new_token(account: AccountName, note: String, expires_ms: Option<u64>) -> Res
 }
 
 /// Stores a token. The author of a login is not the caller: a user who logs in is not a caller with an account yet.
-async fn create_token(call: &Call, new: NewToken, author: Author) -> Result<Slot, Problem> {
+async fn create_token(call: &Call, new: NewToken, author: Author) -> Result<Slot, ApiError> {
     if call.idempotency_key()?.is_some() {
         return Err(bad_request("a request for a token takes no idempotency key")
             .with_hint("each request makes another secret; delete a token whose answer was lost"));
@@ -136,14 +136,14 @@ async fn create_token(call: &Call, new: NewToken, author: Author) -> Result<Slot
 }
 
 /// `DELETE /v1/tokens/{id}`.
-pub(crate) async fn delete_token(id: String, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn delete_token(id: String, call: &Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
     let token = known.tokens.values().find(|token| token.new.id == id && may_manage(call, token));
-    let token = token.ok_or_else(|| Problem::new(Code::NotFound, format!("there is no token {id}")))?;
+    let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("there is no token {id}")))?;
     Ok(changed(StatusCode::OK, remove(call, &known, token).await?))
 }
 
-async fn remove(call: &Call, known: &Accounts, token: &Token) -> Result<(Slot, u64), Problem> {
+async fn remove(call: &Call, known: &Accounts, token: &Token) -> Result<(Slot, u64), ApiError> {
     let NewToken { id, account, .. } = token.new.clone();
     let mut options = options(call, &["delete token", &id])?;
     // A user who logs out is not a caller with an account. The cookie proves whose session it is.
@@ -161,24 +161,24 @@ fn author(call: &Call, known: &Accounts, account: &AccountName, proof: Proof) ->
 }
 
 /// `GET /v1/session`: tells which account the caller has, and what it may do.
-pub(crate) async fn session(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn session(call: &Call) -> Result<Response, ApiError> {
     let account = call.caller.account().map(ToString::to_string);
     let access = call.caller.author().identity != Identity::Anyone;
     Ok(json(StatusCode::OK, &SessionInfo { access, account, rights: call.caller.rights().clone() }))
 }
 
 /// `POST /v1/session`: logs a browser in.
-pub(crate) async fn log_in(call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn log_in(call: &mut Call) -> Result<Response, ApiError> {
     let Login { account, password } = call.read_json().await?;
     let known = call.handle().accounts().await?;
     if known.by_name.is_empty() {
-        return Err(Problem::new(Code::Precondition, "this cluster has no accounts: everybody may do everything"));
+        return Err(ApiError::new(Code::Precondition, "this cluster has no accounts: everybody may do everything"));
     }
     let proof = call.shared.gate.passwords.check(&known, &account, &password, call.caller.author().address).await?;
     let (new, secret) = new_token(account.clone(), String::new(), Some(now_ms() + SESSION_SECONDS * 1_000))?;
     create_token(call, NewToken { is_session: true, ..new }, author(call, &known, &account, proof)).await?;
     let rights = known.by_name.get(&account).map(|account| account.rights.clone());
-    let rights = rights.ok_or_else(|| Problem::new(Code::Internal, "the account has vanished"))?;
+    let rights = rights.ok_or_else(|| ApiError::new(Code::Internal, "the account has vanished"))?;
     let session = SessionInfo { access: true, account: Some(account.to_string()), rights };
     let mut response = json(StatusCode::OK, &session);
     set_cookie(&mut response, call, &secret, SESSION_SECONDS);
@@ -186,7 +186,7 @@ pub(crate) async fn log_in(call: &mut Call) -> Result<Response, Problem> {
 }
 
 /// `DELETE /v1/session`: logs a browser out.
-pub(crate) async fn log_out(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn log_out(call: &Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
     if let Some(token) = session_of(&call.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes()))) {
         remove(call, &known, token).await?;
@@ -205,7 +205,7 @@ fn set_cookie(response: &mut Response, call: &Call, secret: &str, seconds: u64) 
 }
 
 /// The options of a change. `request` has no password: the digest is stored, and would help to guess it.
-fn options(call: &Call, request: &[&str]) -> Result<WriteOptions, Problem> {
+fn options(call: &Call, request: &[&str]) -> Result<WriteOptions, ApiError> {
     let parts: Vec<&[u8]> = std::iter::once(&b"access"[..]).chain(request.iter().map(|part| part.as_bytes())).collect();
     let options = call.write_options(&DatabaseName::catalogue(), request_digest(&parts))?;
     // The rights are checked when the change is applied.

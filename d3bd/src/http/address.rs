@@ -1,6 +1,6 @@
 //! Finds the database that a client of libsql means: by the path of its URL, by the host name, or the default one.
 
-use d3b::{Code, DatabaseName, Problem};
+use d3b::{ApiError, Code, DatabaseName};
 use hyper::header::{HOST, SEC_WEBSOCKET_KEY};
 use hyper::{HeaderMap, Method, Uri};
 
@@ -19,7 +19,7 @@ impl Addressing {
     ///
     /// # Errors
     /// The request names no database, or asks for a route of libsql-server that d3b lacks.
-    pub(super) fn resolve(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, Problem> {
+    pub(super) fn resolve(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, ApiError> {
         // No path of these clients has more than five.
         let mut first = [""; 6];
         let segments = uri.path().split('/').filter(|segment| !segment.is_empty());
@@ -31,7 +31,7 @@ impl Addressing {
                 Some(name) => DatabaseName::new(name)?,
                 None => self.default_database.clone().ok_or_else(no_database)?,
             };
-            Ok::<_, Problem>(format!("/v1/db/{}/{}", db.in_path(), rest.join("/")))
+            Ok::<_, ApiError>(format!("/v1/db/{}/{}", db.in_path(), rest.join("/")))
         };
         let path = match &first[..count] {
             ["v1", "db", ..] if has_empty && uri.path().contains("/v1/db//") => return Ok(None),
@@ -42,11 +42,11 @@ impl Addressing {
             ["v1", "db", rest @ ..] if is_hrana(rest) && matches!(rest, [_, last] if *last != "batch") => {
                 let detail = "the client has dropped the name of the database from its URL";
                 let hint = "end the URL with a slash: http://HOST:PORT/v1/db/DATABASE/";
-                return Err(Problem::new(Code::NotFound, detail).with_hint(hint));
+                return Err(ApiError::new(Code::NotFound, detail).with_hint(hint));
             }
             ["v1", "db", _, "health"] | ["health"] => "/readyz".to_owned(),
             ["v1", "db", _, "dump"] | ["dump"] => {
-                let problem = Problem::new(Code::NotFound, "this server makes no dumps");
+                let problem = ApiError::new(Code::NotFound, "this server makes no dumps");
                 return Err(problem.with_hint("d3bctl dump DATABASE makes one"));
             }
             ["v1", "db", _, "version"] => "/version".to_owned(),
@@ -88,8 +88,8 @@ pub(super) fn wants_websocket(method: &Method, headers: &HeaderMap) -> bool {
     method == Method::GET && headers.contains_key(SEC_WEBSOCKET_KEY)
 }
 
-pub(super) fn no_database() -> Problem {
-    Problem::new(Code::NotFound, "the URL names no database").with_hint(
+pub(super) fn no_database() -> ApiError {
+    ApiError::new(Code::NotFound, "the URL names no database").with_hint(
         "use http://HOST:PORT/v1/db/DATABASE/; if the client drops the path, start d3bd with --domain or --default-database",
     )
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use d3b::api::Restore;
 use d3b::restore::RestorePoint;
-use d3b::{Code, DatabaseName, Digest, Problem, archive};
+use d3b::{ApiError, Code, DatabaseName, Digest, archive};
 use hyper::StatusCode;
 use warp::reply::{Reply as _, Response};
 
@@ -20,7 +20,7 @@ use d3b_replica::RestoreWish;
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// `GET /v1/backup`.
-pub(crate) async fn backup(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn backup(call: &Call) -> Result<Response, ApiError> {
     let whole = call.parameters.flag("whole")?;
     let backup = call.handle().backups().take(whole, call.timeout.deadline()).await?;
     let slot = d3b::Slot(backup.header().slot);
@@ -32,17 +32,17 @@ pub(crate) async fn backup(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `POST /v1/backup/check`.
-pub(crate) async fn check(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn check(call: &Call) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &call.handle().backups().on_store(|it| Ok(d3b_bucket::store::check(&*it.store))).await?))
 }
 
 /// `GET /v1/backup/list`.
-pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &call.handle().backups().on_store(|it| Ok(Inventory::read(it)?.spans())).await?))
 }
 
 /// `POST /v1/backup/verify`.
-pub(crate) async fn verify(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn verify(call: &Call) -> Result<Response, ApiError> {
     let all = call.parameters.flag("all")?;
     let verified =
         call.handle().backups().on_store(move |it| Inventory::read(it)?.verify(all, d3b::time::now_ms(), &drop));
@@ -50,7 +50,7 @@ pub(crate) async fn verify(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `PUT /v1/restore/files/{sha256}`.
-pub(crate) async fn put_file(digest: Digest, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn put_file(digest: Digest, call: &mut Call) -> Result<Response, ApiError> {
     check_encoding(&call.headers)?;
     // A database may have grown beyond the limit of uploads. The room on the disk bounds it.
     let mut body = call.take_body();
@@ -63,13 +63,13 @@ pub(crate) async fn put_file(digest: Digest, call: &mut Call) -> Result<Response
 }
 
 /// `POST /v1/restore/files/{sha256}`.
-pub(crate) async fn keep_file(digest: Digest, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn keep_file(digest: Digest, call: &Call) -> Result<Response, ApiError> {
     let kept = call.handle().backups().stage(digest).then(|| StatusCode::NO_CONTENT.into_response());
-    kept.ok_or_else(|| Problem::new(Code::NotFound, "this replica has no such file").with_hint("send it with PUT"))
+    kept.ok_or_else(|| ApiError::new(Code::NotFound, "this replica has no such file").with_hint("send it with PUT"))
 }
 
 /// `POST /v1/restore`.
-pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn restore(call: &mut Call) -> Result<Response, ApiError> {
     let slot = call.parameters.number("slot")?;
     let time = call.parameters.text("time");
     let more = call.parameters.flag("log")?;
@@ -122,7 +122,7 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, Problem> {
     Ok(of_write(json(StatusCode::OK, &body), &restored.write))
 }
 
-fn milliseconds(time: &str) -> Result<u64, Problem> {
+fn milliseconds(time: &str) -> Result<u64, ApiError> {
     d3b::time::parse(time)
         .ok_or_else(|| bad_request(format!("time must be a moment such as 2026-11-24T08:15:00Z, not {time:?}")))
 }

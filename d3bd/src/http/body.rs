@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use d3b::{BlobReference, Code, Digest, Problem};
+use d3b::{ApiError, BlobReference, Code, Digest};
 use futures_util::{Stream, StreamExt, TryStreamExt as _};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyDataStream, BodyExt as _};
@@ -138,7 +138,7 @@ impl RequestBody {
     ///
     /// # Errors
     /// `request-timeout`, or `bad-request` for a body that was cut short.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
         self.pieces().try_next().await
     }
 
@@ -155,7 +155,7 @@ impl RequestBody {
         headers: &HeaderMap,
         bytes_max: u64,
         memory: &mut Memory,
-    ) -> Result<Bytes, Problem> {
+    ) -> Result<Bytes, ApiError> {
         check_encoding(headers)?;
         let announced = check_length(headers, bytes_max)?;
         let whole = gather(self.pieces(), announced, bytes_max, memory).await?;
@@ -173,7 +173,7 @@ impl RequestBody {
         handle: &Handle,
         bytes_max: u64,
         keep_empty: bool,
-    ) -> Result<Option<BlobReference>, Problem> {
+    ) -> Result<Option<BlobReference>, ApiError> {
         check_encoding(headers)?;
         // `curl -C` continues an upload that was cut off. The part would replace the whole file.
         if headers.contains_key(CONTENT_RANGE) {
@@ -198,9 +198,9 @@ impl RequestBody {
 }
 
 /// The bytes of a body, or of a part of a form.
-pub(super) trait BodyPieces: Stream<Item = Result<Bytes, Problem>> + Unpin {}
+pub(super) trait BodyPieces: Stream<Item = Result<Bytes, ApiError>> + Unpin {}
 
-impl<S: Stream<Item = Result<Bytes, Problem>> + Unpin> BodyPieces for S {}
+impl<S: Stream<Item = Result<Bytes, ApiError>> + Unpin> BodyPieces for S {}
 
 /// Collects at most `bytes_max` bytes. `announced` is their number, if it is known.
 pub(super) async fn gather(
@@ -208,7 +208,7 @@ pub(super) async fn gather(
     announced: Option<u64>,
     bytes_max: u64,
     memory: &mut Memory,
-) -> Result<Bytes, Problem> {
+) -> Result<Bytes, ApiError> {
     let mut whole = BytesMut::new();
     while let Some(piece) = pieces.try_next().await? {
         if (whole.len() + piece.len()) as u64 > bytes_max {
@@ -228,7 +228,7 @@ pub(super) async fn upload(
     mut pieces: impl BodyPieces,
     handle: &Handle,
     bytes_max: u64,
-) -> Result<BlobUpload, Problem> {
+) -> Result<BlobUpload, ApiError> {
     let mut upload = handle.begin_blob(bytes_max).await?;
     let mut length = 0;
     while let Some(piece) = pieces.try_next().await? {
@@ -242,11 +242,11 @@ pub(super) async fn upload(
 }
 
 /// The problem for a body that did not arrive.
-pub(crate) fn arrival_problem(error: &(dyn std::error::Error + 'static)) -> Problem {
+pub(crate) fn arrival_problem(error: &(dyn std::error::Error + 'static)) -> ApiError {
     let mut cause = Some(error);
     while let Some(error) = cause {
         match error.downcast_ref::<BodyError>() {
-            Some(BodyError::TooSlow) => return Problem::new(Code::RequestTimeout, BodyError::TooSlow.to_string()),
+            Some(BodyError::TooSlow) => return ApiError::new(Code::RequestTimeout, BodyError::TooSlow.to_string()),
             Some(error @ BodyError::BrokenOff(source)) => return bad_request(format!("{error}: {source}")),
             Some(error @ BodyError::Reset) => return bad_request(error.to_string()),
             None => cause = error.source(),
@@ -256,28 +256,28 @@ pub(crate) fn arrival_problem(error: &(dyn std::error::Error + 'static)) -> Prob
 }
 
 /// The announced length, if there is one. An error if it is above the bound.
-pub(crate) fn check_length(headers: &HeaderMap, bytes_max: u64) -> Result<Option<u64>, Problem> {
+pub(crate) fn check_length(headers: &HeaderMap, bytes_max: u64) -> Result<Option<u64>, ApiError> {
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if length.is_some_and(|length| length > bytes_max) { Err(too_large(bytes_max)) } else { Ok(length) }
 }
 
-pub(crate) fn too_large(bytes_max: u64) -> Problem {
-    Problem::new(Code::TooLarge, format!("the body is larger than {bytes_max} bytes, the limit of this route"))
+pub(crate) fn too_large(bytes_max: u64) -> ApiError {
+    ApiError::new(Code::TooLarge, format!("the body is larger than {bytes_max} bytes, the limit of this route"))
 }
 
 /// Refuses compressed bodies. They would be stored compressed, which no client intends.
-pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Problem> {
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
     match headers.get(CONTENT_ENCODING) {
         Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
             let detail = format!("Content-Encoding {encoding:?} is not supported; send the bytes themselves");
-            Err(Problem::new(Code::UnsupportedMediaType, detail))
+            Err(ApiError::new(Code::UnsupportedMediaType, detail))
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// The SHA-256 that the headers announce for the body (`Repr-Digest` or `Content-Digest`, RFC 9530).
-pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, Problem> {
+pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, ApiError> {
     static NAMES: [HeaderName; 2] = [HeaderName::from_static("repr-digest"), HeaderName::from_static("content-digest")];
     for name in &NAMES {
         for value in headers.get_all(name) {
@@ -291,18 +291,18 @@ pub(crate) fn announced_digest(headers: &HeaderMap) -> Result<Option<Digest>, Pr
 }
 
 /// Compares the announced digest with that of the received body.
-pub(crate) fn check_digest(announced: Option<Digest>, found: Digest) -> Result<(), Problem> {
+pub(crate) fn check_digest(announced: Option<Digest>, found: Digest) -> Result<(), ApiError> {
     match announced {
         Some(announced) if announced != found => {
             let detail = format!("the body has the SHA-256 {found}, not {announced} as its header says");
-            Err(Problem::new(Code::DigestMismatch, detail).with_hint("it was damaged on the way; send it again"))
+            Err(ApiError::new(Code::DigestMismatch, detail).with_hint("it was damaged on the way; send it again"))
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// The text of a JSON body, which must not be empty.
-pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>, Problem> {
+pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>, ApiError> {
     if body.is_empty() {
         return Err(bad_request("the body is empty; a JSON object is expected"));
     }
@@ -312,7 +312,7 @@ pub(crate) fn utf8(body: &Bytes) -> Result<Cow<'_, str>, Problem> {
 }
 
 /// The media type of a body or part. The file will be served with it.
-pub(crate) fn media_type(headers: &HeaderMap) -> Result<String, Problem> {
+pub(crate) fn media_type(headers: &HeaderMap) -> Result<String, ApiError> {
     let Some(value) = headers.get(CONTENT_TYPE) else {
         return Ok("application/octet-stream".to_owned());
     };

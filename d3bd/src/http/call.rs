@@ -5,14 +5,14 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use d3b::sink::StoredSink;
-use d3b::{Code, DatabaseName, Digest, Hasher, IdempotencyKey, Problem, Slot};
+use d3b::{ApiError, Code, DatabaseName, Digest, Hasher, IdempotencyKey, Slot};
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use warp::reply::Response;
 
-use super::access::{Caller, Gate, Permission};
+use super::access::{Authenticator, Caller, Permission};
 use super::body::{JSON_BYTES_MAX, RelayedBody, RequestBody, STRANGERS_BYTES_MAX, utf8};
 use super::encode::Form;
 use super::feeds::Feeds;
@@ -29,7 +29,7 @@ static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// What all requests share.
 pub(crate) struct Shared {
     pub(crate) handle: Handle,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) gate: Arc<Authenticator>,
     /// The largest file that may be uploaded.
     pub(crate) upload_max: u64,
     /// A description of all settings, for bug reports.
@@ -133,7 +133,7 @@ impl Call {
     }
 
     /// Reads a whole body of JSON or protobuf. The memory of all such bodies together is bounded.
-    pub(crate) async fn json_body(&mut self) -> Result<Bytes, Problem> {
+    pub(crate) async fn json_body(&mut self) -> Result<Bytes, ApiError> {
         let body = self.take_body().collect(&self.head.headers, self.json_bytes_max, &mut self.body_memory).await?;
         // A second body is empty.
         let _ = self.head.json.set(body.clone());
@@ -141,7 +141,7 @@ impl Call {
     }
 
     /// Reads the JSON object in the body. An empty body counts as `{}`.
-    pub(crate) async fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, Problem> {
+    pub(crate) async fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         let body = self.json_body().await?;
         statement::read(&if body.is_empty() { "{}".into() } else { utf8(&body)? })
     }
@@ -153,17 +153,17 @@ impl Call {
     }
 
     /// The text of a header.
-    pub(crate) fn header(&self, name: &HeaderName) -> Result<Option<&str>, Problem> {
+    pub(crate) fn header(&self, name: &HeaderName) -> Result<Option<&str>, ApiError> {
         let text = self.headers.get(name).map(HeaderValue::to_str).transpose();
         text.map_err(|_| bad_request(format!("the header {name} is not plain text")))
     }
 
-    pub(crate) fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, Problem> {
+    pub(crate) fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, ApiError> {
         Ok(self.header(&IDEMPOTENCY_KEY)?.map(IdempotencyKey::new).transpose()?)
     }
 
     /// The options of a write to a database. The timeout runs from now, so the body must have been read.
-    pub(crate) fn write_options(&self, db: &DatabaseName, request: Digest) -> Result<WriteOptions, Problem> {
+    pub(crate) fn write_options(&self, db: &DatabaseName, request: Digest) -> Result<WriteOptions, ApiError> {
         Ok(WriteOptions { request, ..self.make_write_options(db, move || request)?() })
     }
 
@@ -172,7 +172,7 @@ impl Call {
         &self,
         db: &DatabaseName,
         request: F,
-    ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>, Problem> {
+    ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>, ApiError> {
         let key = self.idempotency_key()?;
         let author = self.caller.author_for(db);
         let deadline = self.timeout.deadline();
@@ -183,7 +183,7 @@ impl Call {
     }
 
     /// The form of the result, chosen by the `Accept` header.
-    pub(crate) fn form(&self) -> Result<Form, Problem> {
+    pub(crate) fn form(&self) -> Result<Form, ApiError> {
         let (rows, integers) = self.parameters.form()?;
         for media_type in self.accepted() {
             match media_type.as_str() {
@@ -203,15 +203,15 @@ impl Call {
     }
 
     /// The options of a read whose result is collected in memory. The timeout runs from now.
-    pub(crate) fn read_options(&self) -> Result<ReadOptions, Problem> {
+    pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
         Ok(self.parameters.read()?.options())
     }
 
     /// Refuses preconditions where they are not supported: a client that sends one relies on it.
-    pub(crate) fn refuse_preconditions(&self) -> Result<(), Problem> {
+    pub(crate) fn refuse_preconditions(&self) -> Result<(), ApiError> {
         let sent = [IF_MATCH, IF_NONE_MATCH].into_iter().find(|name| self.headers.contains_key(name));
         let Some(name) = sent else { return Ok(()) };
-        let problem = Problem::new(Code::Precondition, format!("{} {} takes no {name}", self.method, self.uri.path()));
+        let problem = ApiError::new(Code::Precondition, format!("{} {} takes no {name}", self.method, self.uri.path()));
         Err(problem.with_hint("a batch with \"expect\" makes a change depend on what is there"))
     }
 }

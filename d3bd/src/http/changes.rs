@@ -6,7 +6,7 @@ use bytes::Bytes;
 use d3b::api::SlotAnswer;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::sink::SinkSource;
-use d3b::{Code, DatabaseName, Problem, Role, Slot, Value};
+use d3b::{ApiError, Code, DatabaseName, Role, Slot, Value};
 use d3b_replica::{ChangedEntry, ChangesPage, Handle, Shares, WriteOptions};
 use hyper::header::HeaderName;
 use hyper::{Method, StatusCode};
@@ -30,11 +30,11 @@ const PIECE_BYTES: usize = 1 << 20;
 const EVENTS: &str = "text/event-stream";
 
 /// `PUT /v1/db/{db}/changes` and `DELETE /v1/db/{db}/changes`.
-pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     let keep = call.method == Method::PUT;
     let options = write_options(&db, keep, call)?;
     if !keep && has_sinks(&db, call).await? {
-        return Err(Problem::new(Code::Precondition, format!("the database {db} has sinks, which need its changes"))
+        return Err(ApiError::new(Code::Precondition, format!("the database {db} has sinks, which need its changes"))
             .with_hint("an admin can remove them: d3bctl sink list, d3bctl sink remove"));
     }
     let slot = call.handle().databases().keep_changes(db, keep, options).await?;
@@ -42,17 +42,17 @@ pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, 
 }
 
 /// The options for the write that makes a database keep its changes, or drop them.
-pub(super) fn write_options(db: &DatabaseName, keep: bool, call: &Call) -> Result<WriteOptions, Problem> {
+pub(super) fn write_options(db: &DatabaseName, keep: bool, call: &Call) -> Result<WriteOptions, ApiError> {
     call.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]))
 }
 
-async fn has_sinks(db: &DatabaseName, call: &Call) -> Result<bool, Problem> {
+async fn has_sinks(db: &DatabaseName, call: &Call) -> Result<bool, ApiError> {
     let sinks = call.handle().sinks().list(call.read_options()?).await?;
     Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
 }
 
 /// `GET /v1/db/{db}/changes`.
-pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     let from = call.parameters.number("from")?;
     let to = call.parameters.number("to")?.map(Slot);
     let table = call.parameters.text("table");
@@ -102,7 +102,7 @@ struct Unsent {
 }
 
 impl Lines for Feed {
-    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, Problem> {
+    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, ApiError> {
         let mut lines = Vec::new();
         let mut memory = Memory::new(&self.memory, caller.client());
         while lines.is_empty() && self.next <= applied && !self.is_complete() {
@@ -138,7 +138,7 @@ impl Lines for Feed {
         format!("{{\"next\":{}}}\n", self.next).into()
     }
 
-    fn last(&self, problem: Option<&Problem>) -> Bytes {
+    fn last(&self, problem: Option<&ApiError>) -> Bytes {
         let line = match problem {
             Some(problem) => json!({ "error": problem.to_json(), "next": self.next.0 }),
             None => json!({ "end": true, "next": self.next.0 }),
@@ -158,7 +158,7 @@ impl Feed {
         out: &mut Vec<u8>,
         unsent: &mut Unsent,
         memory: &mut Memory,
-    ) -> Result<Option<Slot>, Problem> {
+    ) -> Result<Option<Slot>, ApiError> {
         let is_wanted = |entry: &&ChangedEntry| self.to.is_none_or(|to| entry.slot <= to);
         while let Some(entry) = unsent.page.entries.get(unsent.entry).filter(is_wanted) {
             let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use d3b::{Code, Digest, Problem};
+use d3b::{ApiError, Code, Digest};
 use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
 use warp::reply::{Reply, Response};
@@ -54,9 +54,9 @@ impl ConsoleFile {
 }
 
 /// `GET /`: the page, if a browser asks. Other clients of this path want the original API, which has no GET.
-pub(crate) async fn page(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn page(call: &Call) -> Result<Response, ApiError> {
     if !call.accepted().any(|media_type| media_type == "text/html") {
-        return Err(Problem::new(Code::MethodNotAllowed, "this path has a page for browsers only")
+        return Err(ApiError::new(Code::MethodNotAllowed, "this path has a page for browsers only")
             .with_hint("open it in a browser; the API is below /v1, and /openapi.json describes it"));
     }
     let mut response = file(PAGE.to_owned(), call).await?;
@@ -65,9 +65,9 @@ pub(crate) async fn page(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `GET /console/{file}`.
-pub(crate) async fn file(name: String, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn file(name: String, call: &Call) -> Result<Response, ApiError> {
     let file = FILES.iter().find(|file| file.name == name);
-    let file = file.ok_or_else(|| Problem::new(Code::NotFound, "the console has no such file"))?;
+    let file = file.ok_or_else(|| ApiError::new(Code::NotFound, "the console has no such file"))?;
     let known = call.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));
     let mut response = if known {
         StatusCode::NOT_MODIFIED.into_response()

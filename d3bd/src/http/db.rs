@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use d3b::api::RequestOutcome;
-use d3b::{Answer, Code, DatabaseName, IdempotencyKey, InsertMode, Problem};
+use d3b::{Answer, ApiError, Code, DatabaseName, IdempotencyKey, InsertMode};
 use hyper::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
 use warp::reply::{Reply, Response};
@@ -22,7 +22,7 @@ const PAGE_MAX: u32 = 1_000;
 const OWNER_MAX: usize = 255;
 
 /// `GET /v1/db`.
-pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
     let after = call.parameters.text("after").unwrap_or_default();
     let find = call.parameters.text("find").unwrap_or_default();
     let limit = call.parameters.limit(PAGE_MAX)?;
@@ -37,13 +37,13 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `GET /v1/db/{db}`.
-pub(crate) async fn info(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn info(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     let info = call.handle().databases().full_info(db, call.read_options()?).await?;
     Ok(with_slot(json(StatusCode::OK, &info), call.newest_slot()))
 }
 
 /// `DELETE /v1/db/{db}`.
-pub(crate) async fn delete(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn delete(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     call.refuse_preconditions()?;
     let options = call.write_options(&db, request_digest(&[b"drop", db.as_str().as_bytes()]))?;
     let answer = call.handle().databases().delete(db, options).await?;
@@ -55,32 +55,32 @@ fn changed(status: StatusCode, answer: &WriteAnswer) -> Response {
 }
 
 /// `GET /v1/db/{db}/schema`.
-pub(crate) async fn schema(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn schema(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     let schema = call.handle().databases().schema(db, call.read_options()?).await?;
     Ok(with_slot(json(StatusCode::OK, &schema), call.newest_slot()))
 }
 
 /// `GET /v1/db/{db}/requests/{key}`.
-pub(crate) async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &Call) -> Result<Response, ApiError> {
     let Recorded { key, slot, time, outcome } =
         call.handle().databases().request_outcome(db, key, call.read_options()?).await?;
     let (outcome, answer) = match outcome {
         Ok(answer) => ("ok".to_owned(), serde_json::from_slice(&encode::answer(&answer, slot)).expect("it is JSON")),
-        Err(rejection) => (rejection.code.to_string(), Problem::from(rejection).to_json()),
+        Err(rejection) => (rejection.code.to_string(), ApiError::from(rejection).to_json()),
     };
     let found = RequestOutcome { key: key.as_str().to_owned(), slot: slot.0, time, outcome, answer };
     Ok(with_slot(json(StatusCode::OK, &found), call.newest_slot()))
 }
 
 /// `GET /v1/db/{db}/file`.
-pub(crate) async fn download(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn download(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     // Waits for the consistency level with the usual timeout. The copy itself may take longer, and needs no leader.
     call.handle().databases().info(db.clone(), call.read_options()?).await?;
     send_copy(call, db).await
 }
 
 /// Answers with a copy of a database in this replica's current state.
-pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response, Problem> {
+pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response, ApiError> {
     let deadline = call.timeout.deadline_or(EXPORT_TIMEOUT);
     let options = ReadOptions { level: Level::AtLeast(call.newest_slot()), deadline, result_bytes_max: None };
     let exported = call.handle().databases().export(db.clone(), options).await?;
@@ -110,14 +110,14 @@ pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response,
 }
 
 /// `PUT /v1/db/{db}/file`.
-pub(crate) async fn upload(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn upload(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let owner = call.parameters.text("owner").unwrap_or_default();
     if owner.chars().count() > OWNER_MAX || owner.contains('\0') {
         return Err(bad_request(format!("owner is text of at most {OWNER_MAX} characters")));
     }
     call.caller.check_owner(&owner)?;
     if multipart::is_form(call) {
-        return Err(Problem::new(Code::UnsupportedMediaType, "PUT takes the database file as its body, not a form")
+        return Err(ApiError::new(Code::UnsupportedMediaType, "PUT takes the database file as its body, not a form")
             .with_hint("curl: --data-binary @FILE or -T FILE instead of -F"));
     }
     let mode = insert_mode(call)?;
@@ -138,9 +138,9 @@ pub(crate) async fn upload(db: DatabaseName, call: &mut Call) -> Result<Response
     Ok(response)
 }
 
-fn insert_mode(call: &Call) -> Result<InsertMode, Problem> {
+fn insert_mode(call: &Call) -> Result<InsertMode, ApiError> {
     if call.headers.contains_key(IF_MATCH) {
-        return Err(Problem::new(Code::Precondition, "If-Match is not honoured here: databases have no entity tags"));
+        return Err(ApiError::new(Code::Precondition, "If-Match is not honoured here: databases have no entity tags"));
     }
     match call.headers.get(IF_NONE_MATCH).map(HeaderValue::as_bytes) {
         None => Ok(InsertMode::Replace),
@@ -151,7 +151,7 @@ fn insert_mode(call: &Call) -> Result<InsertMode, Problem> {
 
 /// Refuses an upload early if it may only create a database and this one exists. Requests with an idempotency key are
 /// not refused here: they may be repetitions of a successful one, which must get its answer.
-async fn refuse_existing(call: &Call, db: &DatabaseName, mode: InsertMode) -> Result<(), Problem> {
+async fn refuse_existing(call: &Call, db: &DatabaseName, mode: InsertMode) -> Result<(), ApiError> {
     if mode == InsertMode::Replace || call.idempotency_key()?.is_some() {
         return Ok(());
     }
@@ -168,6 +168,6 @@ async fn refuse_existing(call: &Call, db: &DatabaseName, mode: InsertMode) -> Re
             return Ok(());
         }
     }
-    let problem = Problem::new(Code::Exists, format!("the database {db} exists")).with_db(db.as_str());
+    let problem = ApiError::new(Code::Exists, format!("the database {db} exists")).with_db(db.as_str());
     Err(problem.with_hint("without If-None-Match it would be replaced"))
 }

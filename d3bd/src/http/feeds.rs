@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use d3b::shape::{Shape, ShapeOffset};
-use d3b::{Client, DatabaseName, Problem, Slot};
+use d3b::{ApiError, Client, DatabaseName, Slot};
 use d3b_replica::{Handle, Level, ReadOptions, ShapePage, ShapePlan, Share, Shares, client};
 use tokio::sync::watch;
 
@@ -118,7 +118,7 @@ impl Feeds {
         key: &FeedKey,
         plan: &Arc<ShapePlan>,
         after: Slot,
-    ) -> Result<watch::Receiver<RecentChanges>, Problem> {
+    ) -> Result<watch::Receiver<RecentChanges>, ApiError> {
         let mut running = self.running();
         if let Some(feed) = running.get(key) {
             return Ok(feed.subscribe());
@@ -214,7 +214,7 @@ impl FeedTask {
     }
 
     /// Reads the next changes when the entry of a slot is applied, and pauses. Returns up to which slot it has seen all entries.
-    async fn read(&self, newest: Slot) -> Result<Slot, Problem> {
+    async fn read(&self, newest: Slot) -> Result<Slot, ApiError> {
         let options = options(Level::AtLeast(newest));
         self.handle.wait_until_fresh(options, Some(&self.key.db)).await?;
         let (plan, after) = (Arc::clone(&self.recent.borrow().plan), self.recent.borrow().last);
@@ -231,11 +231,11 @@ impl FeedTask {
                 // A feed keeps many small pages, so each is charged exactly.
                 drop(growing);
                 let share = memory.take(&client, bytes.capacity().div_ceil(1 << 10) as u64)?;
-                Ok::<_, Problem>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, share)), starts })
+                Ok::<_, ApiError>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, share)), starts })
             };
             let elements = encode(MessageFrame::Element)?;
             let events = encode(MessageFrame::Event)?;
-            Ok::<_, Problem>((EncodedChanges { read_at: Instant::now(), last, elements, events }, last >= page.newest))
+            Ok::<_, ApiError>((EncodedChanges { read_at: Instant::now(), last, elements, events }, last >= page.newest))
         };
         let db = self.key.db.clone();
         let offset = ShapeOffset::Following(after);

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::{Problem, Slot};
+use d3b::{ApiError, Slot};
 use d3b_replica::Share;
 use tokio::sync::watch;
 use warp::reply::Response;
 
-use super::access::{Caller, Gate, Permission};
+use super::access::{Authenticator, Caller, Permission};
 use super::call::{Call, Head, draining};
 use super::streams;
 
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// What a client follows.
 pub(super) trait Lines: Send + 'static {
     /// The lines that have come since the last call, for a caller who may have lost rights since; empty if there are none.
-    fn read(&mut self, caller: &Caller, applied: Slot) -> impl Future<Output = Result<Bytes, Problem>> + Send;
+    fn read(&mut self, caller: &Caller, applied: Slot) -> impl Future<Output = Result<Bytes, ApiError>> + Send;
 
     /// Whether the client has got everything that it asked for.
     fn is_complete(&self) -> bool {
@@ -33,14 +33,14 @@ pub(super) trait Lines: Send + 'static {
 
     /// The last line, which says from where to go on. `problem` is what ends the response; `None` if the client has everything
     /// or the daemon stops.
-    fn last(&self, problem: Option<&Problem>) -> Bytes;
+    fn last(&self, problem: Option<&ApiError>) -> Bytes;
 }
 
 /// Answers a call with lines. `need` is what the operation demands.
 ///
 /// # Errors
 /// `overloaded` if the client follows too much already.
-pub(super) fn response(call: &Call, need: Permission, lines: impl Lines) -> Result<Response, Problem> {
+pub(super) fn response(call: &Call, need: Permission, lines: impl Lines) -> Result<Response, ApiError> {
     let following = Following {
         _place: call.shared.followers.take(&call.caller.client(), 1)?,
         lines,
@@ -68,7 +68,7 @@ struct Following<L> {
 
 impl<L: Lines> Following<L> {
     /// Waits for the next lines. `None` if the client has everything, or the daemon stops.
-    async fn next(&mut self) -> Result<Option<Bytes>, Problem> {
+    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
         let mut is_quiet = false;
         loop {
             let applied = *self.progress.borrow_and_update();
@@ -92,7 +92,7 @@ impl<L: Lines> Following<L> {
 
 /// The caller of a request that lasts long enough to lose its rights.
 pub(super) struct Admitted {
-    gate: Arc<Gate>,
+    gate: Arc<Authenticator>,
     need: Permission,
     head: Arc<Head>,
     caller: Caller,
@@ -109,7 +109,7 @@ impl Admitted {
     }
 
     /// Checks the rights again if the accounts have changed, or the token has expired.
-    pub async fn caller(&mut self) -> Result<&Caller, Problem> {
+    pub async fn caller(&mut self) -> Result<&Caller, ApiError> {
         if !self.caller.is_checked_by(&*self.gate.accounts().await?) {
             let Head { uri, headers, .. } = &*self.head;
             self.caller = self.gate.admit(self.caller.sender(), self.need, uri, headers).await?;

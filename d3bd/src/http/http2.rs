@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use d3b_replica::Share;
 use d3b_replica::client::ClientLink;
 use http_body_util::BodyExt as _;
@@ -92,7 +92,7 @@ async fn answer(
             let work = async move { (client.layer.answer(request, client.sender, link).await, held) };
             let answered = tokio::spawn(work).await;
             reset.disarm();
-            answered.map(|(response, _)| response).map_err(|error| Problem::new(Code::Internal, error.to_string()))
+            answered.map(|(response, _)| response).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
         }
     };
     let mut response = answered.unwrap_or_else(|problem| problem::write_out(problem::response(problem), ""));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use d3b::api::LogEntryInfo;
-use d3b::{DatabaseName, Problem, Slot};
+use d3b::{ApiError, DatabaseName, Slot};
 use d3b_replica::{EntryForm, LogQuery, PageAnchor};
 use hyper::StatusCode;
 use warp::reply::Response;
@@ -28,7 +28,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn of(call: &Call) -> Result<Filter, Problem> {
+    fn of(call: &Call) -> Result<Filter, ApiError> {
         Ok(Filter {
             db: call.parameters.text("db").map(DatabaseName::new).transpose()?,
             account: call.parameters.text("account"),
@@ -58,7 +58,7 @@ impl Filter {
 }
 
 /// `GET /v1/log`.
-pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
     let from = call.parameters.number("from")?;
     let before = call.parameters.number("before")?;
     let limit = call.parameters.limit(LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
@@ -79,7 +79,7 @@ pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `GET /v1/log/{slot}`.
-pub(crate) async fn entry(slot: String, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn entry(slot: String, call: &Call) -> Result<Response, ApiError> {
     let slot = slot.parse().map_err(|_| bad_request(format!("a slot is a whole number, not {slot:?}")))?;
     let mut entry = call.handle().log().entry(slot).await?;
     call.caller.redact(&mut entry);
@@ -87,7 +87,7 @@ pub(crate) async fn entry(slot: String, call: &Call) -> Result<Response, Problem
 }
 
 /// `GET /v1/log/follow`.
-pub(crate) async fn follow(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn follow(call: &Call) -> Result<Response, ApiError> {
     let from = call.parameters.number("from")?;
     let filter = Filter::of(call)?;
     let next = from.unwrap_or_else(|| call.newest_slot().0 + 1);
@@ -108,7 +108,7 @@ struct FollowedEntries {
 }
 
 impl Lines for FollowedEntries {
-    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, Problem> {
+    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, ApiError> {
         let mut lines = Vec::new();
         while lines.is_empty() && self.next <= applied.0 {
             let query = self.filter.query(PageAnchor::AppliedFrom(Slot(self.next)), LIMIT_DEFAULT);
@@ -124,7 +124,7 @@ impl Lines for FollowedEntries {
         json_line(&serde_json::json!({ "next": self.next })).into()
     }
 
-    fn last(&self, problem: Option<&Problem>) -> Bytes {
+    fn last(&self, problem: Option<&ApiError>) -> Bytes {
         json_line(&match problem {
             Some(problem) => serde_json::json!({ "error": problem.to_json() }),
             None => serde_json::json!({ "end": true, "next": self.next }),

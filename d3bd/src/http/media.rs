@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/media`: files that belong to a database.
 
 use d3b::api::MediaInfo;
-use d3b::{BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Problem, Slot, Statement};
+use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Slot, Statement};
 use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
 use schemars::JsonSchema;
@@ -27,7 +27,7 @@ const PAGE_DEFAULT: u32 = 1_000;
 const PAGE_MAX: u32 = 10_000;
 
 /// `GET /v1/db/{db}/media`.
-pub(crate) async fn list(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn list(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     let after = call.parameters.text("after");
     let limit = call.parameters.limit(PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
     let list = call.handle().media().list(db, after, limit, call.read_options()?).await?;
@@ -35,7 +35,7 @@ pub(crate) async fn list(db: DatabaseName, call: &Call) -> Result<Response, Prob
 }
 
 /// `GET /v1/db/{db}/media/{file_id}`. Without `level`, this replica answers from its own state.
-pub(crate) async fn get(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn get(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, ApiError> {
     let media = match call.parameters.level()? {
         Some(_) => call.handle().media().info(db, file_id, call.read_options()?).await?,
         None => call.handle().media().open(db, file_id).await?,
@@ -44,11 +44,11 @@ pub(crate) async fn get(db: DatabaseName, file_id: FileId, call: &Call) -> Resul
 }
 
 /// Answers with a file's bytes, or with the part that `Range`, `If-None-Match` and `HEAD` select.
-pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Problem> {
+pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, ApiError> {
     let tag = entity_tag(&media.digest);
     let size = media.info.size;
     if call.header(&IF_MATCH)?.is_some_and(|tags| !range::matches(tags, &tag)) {
-        return Err(Problem::new(Code::Precondition, format!("the file's entity tag is {tag}")));
+        return Err(ApiError::new(Code::Precondition, format!("the file's entity tag is {tag}")));
     }
     if let Some(tags) = call.header(&IF_NONE_MATCH)?
         && range::matches(tags, &tag)
@@ -63,7 +63,7 @@ pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Pr
         Selected::Whole => (StatusCode::OK, 0, size),
         Selected::Part { offset, length } => (StatusCode::PARTIAL_CONTENT, offset, length),
         Selected::Unsatisfiable => {
-            let problem = Problem::new(Code::Range, format!("the file has {size} bytes"));
+            let problem = ApiError::new(Code::Range, format!("the file has {size} bytes"));
             let mut response = problem::response(problem);
             set_header(&mut response, "content-range", &format!("bytes */{size}"));
             return Ok(response);
@@ -116,10 +116,10 @@ fn is_shown(media_type: &str) -> bool {
 }
 
 /// `PUT /v1/db/{db}/media/{file_id}`.
-pub(crate) async fn put(db: DatabaseName, file_id: FileId, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn put(db: DatabaseName, file_id: FileId, call: &mut Call) -> Result<Response, ApiError> {
     call.refuse_preconditions()?;
     if multipart::is_form(call) {
-        return Err(Problem::new(Code::UnsupportedMediaType, "PUT takes the file's bytes as its body, not a form")
+        return Err(ApiError::new(Code::UnsupportedMediaType, "PUT takes the file's bytes as its body, not a form")
             .with_hint(format!("send the form to POST /v1/db/{}/media", db.in_path())));
     }
     let media_type = media_type(&call.headers)?;
@@ -138,7 +138,7 @@ pub(crate) async fn put(db: DatabaseName, file_id: FileId, call: &mut Call) -> R
 
 /// Whether this replica knows a file with this id. If the database does not exist, the client learns it before the file
 /// is received.
-async fn existed(call: &Call, db: &DatabaseName, file_id: &FileId) -> Result<bool, Problem> {
+async fn existed(call: &Call, db: &DatabaseName, file_id: &FileId) -> Result<bool, ApiError> {
     match call.handle().media().open(db.clone(), file_id.clone()).await {
         Ok(_) => Ok(true),
         Err(problem) if problem.code == Code::DatabaseNotFound => {
@@ -171,10 +171,10 @@ pub(super) struct MediaForm {
 }
 
 /// `POST /v1/db/{db}/media`.
-pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let (rows, integers) = call.parameters.form()?;
     if !multipart::is_form(call) {
-        return Err(Problem::new(Code::UnsupportedMediaType, "this route takes multipart/form-data")
+        return Err(ApiError::new(Code::UnsupportedMediaType, "this route takes multipart/form-data")
             .with_hint("with the parts \"json\" and \"file\"; a file without SQL goes to PUT .../media/FILE_ID"));
     }
     let received = multipart::receive(call, read_post).await?;
@@ -189,7 +189,7 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
     Ok(stored.respond(respond(StatusCode::CREATED, "application/json", body), &answer))
 }
 
-fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), Problem> {
+fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), ApiError> {
     let body: MediaStatement<'_> = statement::read(text)?;
     let statements = match body.sql {
         Some(sql) => vec![statement::statement(sql, body.args)?],
@@ -200,7 +200,7 @@ fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), Problem> {
 }
 
 /// `DELETE /v1/db/{db}/media/{file_id}`.
-pub(crate) async fn delete(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn delete(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, ApiError> {
     call.refuse_preconditions()?;
     let parts = [&b"media delete"[..], db.as_str().as_bytes(), file_id.as_str().as_bytes()];
     let options = call.write_options(&db, request_digest(&parts))?;

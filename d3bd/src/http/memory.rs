@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use d3b::{Client, Problem};
+use d3b::{ApiError, Client};
 use d3b_replica::{Share, Shares};
 
 /// Memory is taken in steps of this many KiB.
@@ -31,7 +31,7 @@ impl Memory {
     ///
     /// # Errors
     /// `overloaded` at the deadline.
-    pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory, Problem> {
+    pub(crate) async fn wait_for_more(&self, bytes: usize, deadline: Instant) -> Result<Memory, ApiError> {
         let share = self.shares.wait(&self.client, (bytes as u64).div_ceil(1 << 10), deadline).await?;
         Ok(Memory { shares: self.shares.clone(), client: self.client.clone(), held: Some(share) })
     }
@@ -40,7 +40,7 @@ impl Memory {
     ///
     /// # Errors
     /// `overloaded` if that is more than the client's share.
-    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Problem> {
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
         if bytes <= SMALL {
             return Ok(());
         }

@@ -152,10 +152,14 @@ fn state(page: &mut Page, cluster: &ClusterInfo) {
         ("d3b_reader", "1 if this replica is a read replica.", u64::from(own.is_some_and(ReplicaInfo::is_reader))),
         ("d3b_has_leader", "1 while this replica knows of a leader.", u64::from(cluster.leader.is_some())),
         ("d3b_quarantined", "1 while this replica is quarantined.", is("quarantined")),
-        ("d3b_outcast", "1 while this replica may not vote, because its disk went back in time.", is("outcast")),
+        ("d3b_evicted", "1 while this replica may not vote, because its disk went back in time.", is("evicted")),
         ("d3b_stalled", "1 while this replica does not apply an entry that ended its processes.", u64::from(stalled)),
         ("d3b_disk_full", "1 while this replica refuses writes, because its disk is full.", u64::from(disk_full)),
-        ("d3b_databases_damaged", "Databases that are out of service on this replica.", cluster.damaged.len() as u64),
+        (
+            "d3b_databases_out_of_service",
+            "Databases that are out of service on this replica.",
+            cluster.corrupt.len() as u64,
+        ),
         ("d3b_divergent", "How often the data of a database differs from a peer's.", cluster.divergent.len() as u64),
     ];
     for (name, help, value) in numbers {

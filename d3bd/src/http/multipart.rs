@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use d3b::{BlobReference, Problem};
+use d3b::{ApiError, BlobReference};
 use futures_util::{Stream, StreamExt as _};
 use hyper::header::CONTENT_TYPE;
 use multer::Multipart;
@@ -41,8 +41,8 @@ pub(crate) fn is_form(call: &Call) -> bool {
 /// after it is received.
 pub(crate) async fn receive<T>(
     call: &mut Call,
-    read: impl Fn(&str) -> Result<T, Problem>,
-) -> Result<Received<T>, Problem> {
+    read: impl Fn(&str) -> Result<T, ApiError>,
+) -> Result<Received<T>, ApiError> {
     body::check_encoding(&call.headers)?;
     if announced_digest(&call.headers)?.is_some() {
         return Err(bad_request("with multipart, Repr-Digest is a header of the part \"file\""));
@@ -119,7 +119,7 @@ impl<S: Stream<Item = Result<Bytes, BodyError>> + Unpin> Stream for Bounded<S> {
 }
 
 /// The problem for a form that cannot be read.
-fn form_problem(error: &multer::Error) -> Problem {
+fn form_problem(error: &multer::Error) -> ApiError {
     match error {
         multer::Error::StreamReadFailed(cause) if cause.is::<Unparsed>() => bad_request(cause.to_string()),
         multer::Error::StreamReadFailed(cause) => arrival_problem(cause.as_ref()),

@@ -25,7 +25,7 @@ pub(super) fn describe(operations: &[Route]) -> Value {
     for operation in operations {
         paths[operation.path][operation.method.to_ascii_lowercase()] = operation.describe(&mut generator);
     }
-    let problem = generator.subschema_for::<d3b::ProblemBody>();
+    let problem = generator.subschema_for::<d3b::ApiErrorBody>();
     let schemas = generator.take_definitions(true);
     json!({
         "openapi": "3.1.0",

@@ -3,7 +3,7 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use schemars::{Schema, SchemaGenerator};
@@ -31,7 +31,7 @@ pub(super) struct Route {
 }
 
 /// Handles a call. It also gets the segments of the path for which the table has names in braces.
-type RouteHandler = for<'a> fn([&str; 2], &'a mut Call) -> Result<BoxFuture<'a, Result<Response, Problem>>, Problem>;
+type RouteHandler = for<'a> fn([&str; 2], &'a mut Call) -> Result<BoxFuture<'a, Result<Response, ApiError>>, ApiError>;
 
 /// A parameter of the query.
 pub(super) struct Parameter {
@@ -98,12 +98,12 @@ impl Route {
         let handled = AssertUnwindSafe(self.handle(call)).catch_unwind().await.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
             tracing::error!(panic = text, "a handler panicked");
-            Err(Problem::new(Code::Internal, "a bug in the server stopped this request"))
+            Err(ApiError::new(Code::Internal, "a bug in the server stopped this request"))
         });
         handled.unwrap_or_else(problem::response)
     }
 
-    async fn handle(&self, call: &mut Call) -> Result<Response, Problem> {
+    async fn handle(&self, call: &mut Call) -> Result<Response, ApiError> {
         if let Some(query) = call.uri.query().filter(|_| !self.ignores_query) {
             call.parameters = Parameters::parse(query)?;
             call.parameters.check(self.parameters.iter().copied().flatten().map(|parameter| parameter.name))?;

@@ -1,7 +1,7 @@
 //! Routes for operators: `/v1/cluster`, its history, `/v1/requests`, `/livez`, `/readyz`, `/metrics`, `/version`.
 
 use d3b::api::{Cancelled, ClusterInfo};
-use d3b::{DatabaseName, Problem, Role};
+use d3b::{ApiError, DatabaseName, Role};
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -18,7 +18,7 @@ fn cluster_with_sinks(call: &Call) -> ClusterInfo {
 }
 
 /// `GET /v1/cluster`.
-pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn cluster(call: &Call) -> Result<Response, ApiError> {
     let mut cluster = cluster_with_sinks(call);
     let may_read = |db: &str| DatabaseName::new(db).is_ok_and(|db| call.caller.rights().include(Role::Reader, &db));
     let complaints = std::mem::take(&mut cluster.complaints);
@@ -35,41 +35,41 @@ pub(crate) async fn cluster(call: &Call) -> Result<Response, Problem> {
 }
 
 /// `GET /v1/cluster/history`. It names no database, and tells no more than `/metrics`.
-pub(crate) async fn history(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn history(call: &Call) -> Result<Response, ApiError> {
     let since_ms = call.parameters.moment("since")?.unwrap_or(0);
     Ok(json(StatusCode::OK, &call.handle().admin().history(since_ms)))
 }
 
 /// `GET /v1/requests`.
-pub(crate) async fn requests(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn requests(call: &Call) -> Result<Response, ApiError> {
     let requests = call.handle().admin().requests(|identity| call.caller.may_see_requests_of(identity));
     Ok(json(StatusCode::OK, &requests))
 }
 
 /// `DELETE /v1/requests/{id}`.
-pub(crate) async fn cancel(id: String, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn cancel(id: String, call: &Call) -> Result<Response, ApiError> {
     call.handle().admin().cancel_request(&id, |identity| call.caller.may_see_requests_of(identity))?;
     Ok(json(StatusCode::OK, &Cancelled { cancelled: id }))
 }
 
 /// `GET /version`.
-pub(crate) async fn version(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn version(call: &Call) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &call.handle().admin().version()))
 }
 
 /// `GET /livez`: succeeds as long as the process answers.
-pub(crate) async fn livez(_call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn livez(_call: &Call) -> Result<Response, ApiError> {
     Ok(respond(StatusCode::OK, "text/plain", "ok\n"))
 }
 
 /// `GET /metrics`: measurements for Prometheus.
-pub(crate) async fn metrics(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn metrics(call: &Call) -> Result<Response, ApiError> {
     let text = text(&cluster_with_sinks(call), &call.handle().admin().measurements(), &call.shared.requests);
     Ok(respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text))
 }
 
 /// `GET /readyz`: succeeds if a linearizable read would succeed now.
-pub(crate) async fn readyz(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn readyz(call: &Call) -> Result<Response, ApiError> {
     let verbose = call.parameters.flag("verbose")?;
     let slot = call.handle().ready().await?;
     if !verbose {

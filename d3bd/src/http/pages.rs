@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
     ACCESS_CONTROL_REQUEST_METHOD, HOST, HeaderName, HeaderValue, ORIGIN,
@@ -25,16 +25,16 @@ impl AllowedPages {
     /// Refuses requests that another web page makes in the browser of a user of this machine or network. Such a request
     /// carries the page's own origin. If the page lets its host name resolve to this server (DNS rebinding), it carries the
     /// page's host. With TLS, the client has compared the host with the certificate.
-    pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap, is_encrypted: bool) -> Result<(), Problem> {
+    pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
         let header = |name: HeaderName| match headers.get(&name).map(HeaderValue::to_str) {
             None => Ok(None),
             Some(Ok(text)) => Ok(Some(text)),
-            Some(Err(_)) => Err(Problem::new(Code::BadRequest, format!("the header {name} is not plain text"))),
+            Some(Err(_)) => Err(ApiError::new(Code::BadRequest, format!("the header {name} is not plain text"))),
         };
         let host = header(HOST)?;
         for authority in [host, uri.authority().map(|authority| authority.as_str())].into_iter().flatten() {
             if !is_encrypted && !is_ours(authority, &self.hosts) {
-                return Err(Problem::new(Code::WrongHost, format!("{authority:?} is not a name of this server"))
+                return Err(ApiError::new(Code::WrongHost, format!("{authority:?} is not a name of this server"))
                     .with_hint("use its address or localhost, or list the name with --hosts"));
             }
         }
@@ -44,7 +44,7 @@ impl AllowedPages {
             }
             let authority = origin.split_once("://").map(|(_, authority)| authority);
             if authority.is_none() || authority != host {
-                return Err(Problem::new(Code::Forbidden, format!("requests of the web page {origin:?} are refused"))
+                return Err(ApiError::new(Code::Forbidden, format!("requests of the web page {origin:?} are refused"))
                     .with_hint("--origins allows the pages of other servers"));
             }
         }
@@ -54,7 +54,7 @@ impl AllowedPages {
         let is_foreign = headers.get(&SITE).is_some_and(|site| site == "cross-site" || site == "same-site");
         let has = |name: &str, value: &str| headers.get(name).is_some_and(|found| found == value);
         if is_foreign && !(has("sec-fetch-mode", "navigate") && has("sec-fetch-dest", "document")) {
-            return Err(Problem::new(Code::Forbidden, "requests of other web pages are refused"));
+            return Err(ApiError::new(Code::Forbidden, "requests of other web pages are refused"));
         }
         Ok(())
     }

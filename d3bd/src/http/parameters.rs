@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::json::Integers;
-use d3b::{DatabaseName, Problem, Slot, parse_duration};
+use d3b::{ApiError, DatabaseName, Slot, parse_duration};
 use percent_encoding::percent_decode_str;
 
 use super::encode::Rows;
@@ -22,7 +22,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// How many bytes of values a result may have that is collected in memory.
 pub(crate) const RESULT_BYTES_MAX: u64 = 64 << 20;
 
-fn decode(segment: &str) -> Result<Cow<'_, str>, Problem> {
+fn decode(segment: &str) -> Result<Cow<'_, str>, ApiError> {
     if !segment.bytes().any(|byte| byte == b'%') {
         return Ok(segment.into());
     }
@@ -31,18 +31,18 @@ fn decode(segment: &str) -> Result<Cow<'_, str>, Problem> {
 }
 
 /// The same for a part of a query string. As in HTML forms, `+` is a space.
-fn decode_form(text: &str) -> Result<String, Problem> {
+fn decode_form(text: &str) -> Result<String, ApiError> {
     let spaced = if text.bytes().any(|byte| byte == b'+') { text.replace('+', " ").into() } else { Cow::from(text) };
     Ok(decode(&spaced)?.into_owned())
 }
 
 /// Reads a segment of a path.
-pub(crate) fn segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T, Problem> {
+pub(crate) fn segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T, ApiError> {
     decode(segment)?.parse().map_err(|error: T::Err| bad_request(error.to_string()))
 }
 
 /// The database that a segment of a path names.
-pub(crate) fn database(name: &str) -> Result<DatabaseName, Problem> {
+pub(crate) fn database(name: &str) -> Result<DatabaseName, ApiError> {
     segment(name)
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Parameters {
 }
 
 impl Parameters {
-    pub(crate) fn parse(query: &str) -> Result<Parameters, Problem> {
+    pub(crate) fn parse(query: &str) -> Result<Parameters, ApiError> {
         let mut pairs: Vec<(String, String)> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -82,14 +82,14 @@ impl Parameters {
     }
 
     /// Reads `limit`, the size of a page.
-    pub(crate) fn limit(&self, limit_max: u32) -> Result<Option<u32>, Problem> {
+    pub(crate) fn limit(&self, limit_max: u32) -> Result<Option<u32>, ApiError> {
         let Some(limit) = self.number("limit")? else { return Ok(None) };
         let limit = u32::try_from(limit).ok().filter(|limit| (1..=limit_max).contains(limit));
         limit.map(Some).ok_or_else(|| bad_request(format!("limit must be between 1 and {limit_max}")))
     }
 
     /// Reads a boolean parameter. Without a value it is true.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             None | Some("false" | "0") => Ok(false),
             Some("" | "true" | "1") => Ok(true),
@@ -97,20 +97,20 @@ impl Parameters {
         }
     }
 
-    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
+    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let number = text.parse().map_err(|_| bad_request(format!("{name} must be a whole number, not {text:?}")))?;
         Ok(Some(number))
     }
 
-    fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
+    fn duration(&self, name: &str) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let problem = || bad_request(format!("{name} must be a duration such as 500ms, 5s or 2m, not {text:?}"));
         parse_duration(&text).map(Some).ok_or_else(problem)
     }
 
     /// Reads a moment: a time in RFC 3339, or how long ago it was. Returns milliseconds since 1970.
-    pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Problem> {
+    pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let ago = parse_duration(&text).and_then(|ago| SystemTime::now().checked_sub(ago)).map(time::milliseconds);
         ago.or_else(|| time::parse(&text)).map(Some).ok_or_else(|| {
@@ -118,7 +118,7 @@ impl Parameters {
         })
     }
 
-    pub(crate) fn timeout(&self) -> Result<Timeout, Problem> {
+    pub(crate) fn timeout(&self) -> Result<Timeout, ApiError> {
         let told = self.duration("timeout")?;
         if told.is_some_and(|told| told.is_zero() || told > TIMEOUT_MAX) {
             return Err(bad_request(format!("timeout must be above zero, and at most {} s", TIMEOUT_MAX.as_secs())));
@@ -127,7 +127,7 @@ impl Parameters {
     }
 
     /// Reads `level`, `slot` and `max_staleness`. `None` if none of them is given.
-    pub(crate) fn level(&self) -> Result<Option<Level>, Problem> {
+    pub(crate) fn level(&self) -> Result<Option<Level>, ApiError> {
         let slot = self.number("slot")?;
         let max_staleness = self.duration("max_staleness")?;
         match (self.get("level"), slot, max_staleness) {
@@ -148,11 +148,11 @@ impl Parameters {
     }
 
     /// Reads the parameters that every read has.
-    pub(crate) fn read(&self) -> Result<ReadParameters, Problem> {
+    pub(crate) fn read(&self) -> Result<ReadParameters, ApiError> {
         Ok(ReadParameters { level: self.level()?.unwrap_or(Level::Linearizable), timeout: self.timeout()? })
     }
 
-    pub(crate) fn form(&self) -> Result<(Rows, Integers), Problem> {
+    pub(crate) fn form(&self) -> Result<(Rows, Integers), ApiError> {
         let rows = match self.get("format") {
             None | Some("arrays") => Rows::Arrays,
             Some("objects") => Rows::Objects,
@@ -165,7 +165,7 @@ impl Parameters {
     }
 
     /// Reads how integers are written.
-    pub(crate) fn integers(&self) -> Result<Integers, Problem> {
+    pub(crate) fn integers(&self) -> Result<Integers, ApiError> {
         match self.get("ints") {
             None | Some("number") => Ok(Integers::Numbers),
             Some("string") => Ok(Integers::Strings),
@@ -174,7 +174,7 @@ impl Parameters {
     }
 
     /// Refuses parameters with other names, so that a misspelled parameter is never ignored.
-    pub(crate) fn check(&self, known: impl Iterator<Item = &'static str> + Clone) -> Result<(), Problem> {
+    pub(crate) fn check(&self, known: impl Iterator<Item = &'static str> + Clone) -> Result<(), ApiError> {
         let unknown = self.pairs.iter().find(|(name, _)| !known.clone().any(|known| known == name));
         let Some((unknown, _)) = unknown else { return Ok(()) };
         let known = known.collect::<Vec<_>>().join(", ");

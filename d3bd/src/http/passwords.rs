@@ -9,7 +9,7 @@ use argon2::password_hash::{self, PasswordHasher as _, PasswordVerifier as _, Sa
 use argon2::{Argon2, Params};
 use d3b::access::{Accounts, PasswordHash, Proof};
 use d3b::shares::network;
-use d3b::{AccountName, Client, Code, Digest, Identity, Problem};
+use d3b::{AccountName, ApiError, Client, Code, Digest, Identity};
 use d3b_replica::{Shares, blocking};
 
 /// The fewest characters of a new password.
@@ -58,7 +58,7 @@ impl Passwords {
         name: &AccountName,
         password: &str,
         address: Option<IpAddr>,
-    ) -> Result<Proof, Problem> {
+    ) -> Result<Proof, ApiError> {
         let hash = accounts.by_name.get(name).map(|account| account.password.clone());
         let proven = Proof::Password(hash.as_ref().map_or(0, PasswordHash::id));
         let proof = hash.as_ref().map(|hash| Digest::of(format!("{}\0{password}", hash.0).as_bytes()));
@@ -73,7 +73,7 @@ impl Passwords {
         let password = password.to_owned();
         let is_right = blocking(move || is_right(hash.as_ref(), &password)).await?;
         let Some(proof) = proof.filter(|_| is_right) else {
-            return Err(Problem::new(Code::Unauthorized, "the account or its password is wrong"));
+            return Err(ApiError::new(Code::Unauthorized, "the account or its password is wrong"));
         };
         // The wrong ones still count: they may have been guesses for another account.
         if let Some(forgotten) = lock(&self.attempts).get_mut(&network) {
@@ -91,13 +91,13 @@ impl Passwords {
     ///
     /// # Errors
     /// It is too short or too long, or the system has no random bytes.
-    pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash, Problem> {
+    pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash, ApiError> {
         if password.chars().count() < LENGTH_MIN || password.len() > LENGTH_MAX {
             let detail = format!("a password has at least {LENGTH_MIN} characters, and at most {LENGTH_MAX} bytes");
-            return Err(Problem::new(Code::BadRequest, detail));
+            return Err(ApiError::new(Code::BadRequest, detail));
         }
         let _place = self.places.wait(client, 1, Instant::now() + PATIENCE).await?;
-        let internal = |error: String| Problem::new(Code::Internal, error);
+        let internal = |error: String| ApiError::new(Code::Internal, error);
         let mut salt = [0; 16];
         getrandom::fill(&mut salt).map_err(|error| internal(error.to_string()))?;
         blocking(move || hash(&password, &salt)).await?.map_err(|error| internal(error.to_string()))
@@ -121,7 +121,7 @@ fn is_right(hash: Option<&PasswordHash>, password: &str) -> bool {
 }
 
 /// Counts a wrong password, or refuses to check it because there were too many.
-fn count_wrong(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<(), Problem> {
+fn count_wrong(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<(), ApiError> {
     if attempts.len() >= ADDRESSES_MAX && !attempts.contains_key(&network) {
         attempts.retain(|_, forgotten| *forgotten > now);
         if attempts.len() >= ADDRESSES_MAX {
@@ -132,7 +132,7 @@ fn count_wrong(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: In
     let next = (*forgotten).max(now) + ATTEMPT;
     let early = next.duration_since(now).saturating_sub(ATTEMPT * ATTEMPTS_MAX);
     if !early.is_zero() {
-        let mut problem = Problem::new(Code::Overloaded, "too many wrong passwords came from this address");
+        let mut problem = ApiError::new(Code::Overloaded, "too many wrong passwords came from this address");
         problem.retry_after = Some(u32::try_from(early.as_secs()).unwrap_or(u32::MAX).saturating_add(1));
         return Err(problem.with_hint("wait, or use a token"));
     }

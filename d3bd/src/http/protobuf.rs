@@ -1,7 +1,7 @@
 //! Fields of protobuf, one by one. Rows are written as they come, and the bounds of a request are checked before its parts take
 //! memory. Derived messages could do neither.
 
-use d3b::Problem;
+use d3b::ApiError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
 
 use super::problem::bad_request;
@@ -46,7 +46,7 @@ pub(crate) enum WireValue<'a> {
 }
 
 impl<'a> WireMessage<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Result<WireMessage<'a>, Problem> {
+    pub(crate) fn new(bytes: &'a [u8]) -> Result<WireMessage<'a>, ApiError> {
         let mut rest = bytes;
         while !rest.is_empty() {
             take_field(&mut rest).ok_or_else(|| bad_request("the message is not protobuf, or was cut short"))?;
@@ -74,7 +74,7 @@ impl<'a> WireMessage<'a> {
         self.repeated(tag).last()
     }
 
-    pub(crate) fn text(self, tag: u32) -> Result<Option<String>, Problem> {
+    pub(crate) fn text(self, tag: u32) -> Result<Option<String>, ApiError> {
         let text = self.bytes(tag).map(|bytes| String::from_utf8(bytes.to_vec()));
         text.transpose().map_err(|_| bad_request("a text is not UTF-8"))
     }

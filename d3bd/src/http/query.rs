@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: runs SQL.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{Answer, Counters, DatabaseName, Digest, Operation, Problem};
+use d3b::{Answer, ApiError, Counters, DatabaseName, Digest, Operation};
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -13,7 +13,7 @@ use super::results::{MakeWriteOptions, Run, of_write};
 use super::{statement, transactions};
 
 /// `GET /v1/db/{db}/query`.
-pub(crate) async fn get(db: DatabaseName, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn get(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
     let sql = call.parameters.text("sql").ok_or_else(|| bad_request("the parameter sql is missing"))?;
     let args = call.parameters.text("args");
     let read = call.parameters.read()?;
@@ -22,7 +22,7 @@ pub(crate) async fn get(db: DatabaseName, call: &Call) -> Result<Response, Probl
 }
 
 /// `POST /v1/db/{db}/query`.
-pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let transaction = call.parameters.text("transaction");
     let read = call.parameters.read()?;
     let form = call.form()?;
@@ -38,7 +38,7 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
 }
 
 /// `POST /v1/db/{db}/batch`.
-pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let (rows, integers) = call.parameters.form()?;
     let body = call.json_body().await?;
     let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
@@ -62,7 +62,7 @@ pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response,
 }
 
 /// `POST /v1/db/{db}/script`.
-pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let (rows, integers) = call.parameters.form()?;
     let counter = |name| {
         let number = call.parameters.text(name).map_or(Ok(0), |text| text.parse());

@@ -2,7 +2,7 @@
 //! console.
 
 use d3b::{
-    Arguments, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Problem, Role, RowSink, SinkClosed,
+    ApiError, Arguments, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Role, RowSink, SinkClosed,
     Statement, Value, ValueRef,
 };
 use serde::Deserialize;
@@ -47,7 +47,7 @@ enum MediaRequest {
 }
 
 /// `POST /`.
-pub(crate) async fn post(call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn post(call: &mut Call) -> Result<Response, ApiError> {
     let read = call.parameters.read()?;
     if multipart::is_form(call) {
         return Box::pin(upload(call)).await;
@@ -77,7 +77,7 @@ async fn with_media(
     media: MediaRequest,
     request: Digest,
     call: &Call,
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     match media {
         MediaRequest::Get(file_id) if table.is_catalogue() => {
             let db = database_of(call, &file_id).await?;
@@ -104,13 +104,13 @@ async fn with_media(
 }
 
 /// Older clients of libsql send their statements to the same path.
-async fn of_libsql(body: &str, call: &Call) -> Result<Response, Problem> {
+async fn of_libsql(body: &str, call: &Call) -> Result<Response, ApiError> {
     let db = call.default_database.clone().ok_or_else(no_database)?;
     call.caller.check(Role::Reader, &db)?;
     older::run_plain(db, body, call).await
 }
 
-async fn upload(call: &mut Call) -> Result<Response, Problem> {
+async fn upload(call: &mut Call) -> Result<Response, ApiError> {
     let caller = call.caller.clone();
     let received = multipart::receive(call, |text| {
         let request = read_request(text)?;
@@ -141,7 +141,7 @@ async fn upload(call: &mut Call) -> Result<Response, Problem> {
 
 /// The database that was uploaded under this file id, as far as this replica knows. In the original wire form,
 /// databases are the media of the catalogue.
-async fn database_of(call: &Call, file_id: &FileId) -> Result<DatabaseName, Problem> {
+async fn database_of(call: &Call, file_id: &FileId) -> Result<DatabaseName, ApiError> {
     let statement = Statement {
         sql: "SELECT name FROM tables WHERE fileid = ?".to_owned(),
         arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
@@ -150,7 +150,7 @@ async fn database_of(call: &Call, file_id: &FileId) -> Result<DatabaseName, Prob
     let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..call.read_options()? };
     let (FirstText(name), _) =
         call.handle().read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
-    let missing = || Problem::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));
+    let missing = || ApiError::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));
     Ok(DatabaseName::new(name.ok_or_else(missing)?)?)
 }
 
@@ -175,7 +175,7 @@ impl RowSink for FirstText {
     }
 }
 
-fn catalogue_query(example: &str) -> Problem {
+fn catalogue_query(example: &str) -> ApiError {
     bad_request("on \"schemas\", \"query\" must not be empty").with_hint(format!("it is {example}"))
 }
 
@@ -184,7 +184,7 @@ fn operation(db: DatabaseName, statement: Option<Statement>, media: MediaChange)
     Operation::Sql { db, statements, deferred_foreign_keys: false, media: Some(media) }
 }
 
-fn read_request(text: &str) -> Result<RawRequest, Problem> {
+fn read_request(text: &str) -> Result<RawRequest, ApiError> {
     let body: RawBody<'_> = statement::read(text)?;
     let missing = |name: &str| bad_request(format!("{name:?} is missing"));
     let table = body.table.ok_or_else(|| missing("table"))?;
@@ -192,7 +192,7 @@ fn read_request(text: &str) -> Result<RawRequest, Problem> {
     let args = body.args.ok_or_else(|| missing("args"))?;
     let table = DatabaseName::new(table)?;
     let statement = if query.is_empty() { None } else { Some(statement::statement(query, Some(args))?) };
-    let file_id = || Ok::<_, Problem>(FileId::new(body.file_id.ok_or_else(|| missing("file_id"))?)?);
+    let file_id = || Ok::<_, ApiError>(FileId::new(body.file_id.ok_or_else(|| missing("file_id"))?)?);
     let media = match body.media_op.as_deref() {
         None => None,
         Some("upload") => Some(MediaRequest::Upload(file_id()?)),

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use d3b::{Code, DatabaseName, Problem, ReplicaId};
+use d3b::{ApiError, Code, DatabaseName, ReplicaId};
 use d3b_replica::{Handle, Share, Shares};
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, Empty};
@@ -215,10 +215,10 @@ fn respond(
 }
 
 /// The problem of a request that another replica has got, and to which there is no answer.
-fn broken(to: ReplicaId) -> Problem {
+fn broken(to: ReplicaId) -> ApiError {
     let detail = format!(
         "replica {to} was to answer this request, because it serves the database, and cannot be reached any more"
     );
-    Problem::new(Code::OutcomeUnknown, detail)
+    ApiError::new(Code::OutcomeUnknown, detail)
         .with_hint("read what a write would have changed; one with an Idempotency-Key can simply be sent again")
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::operation::StatementResult;
-use d3b::{Code, DatabaseName, Problem, RowSink, Slot, Statement};
+use d3b::{ApiError, Code, DatabaseName, RowSink, Slot, Statement};
 use futures_util::StreamExt as _;
 use hyper::StatusCode;
 use tokio::sync::mpsc;
@@ -38,11 +38,11 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) async fn run(self, call: &Call) -> Result<Response, Problem> {
+    pub(crate) async fn run(self, call: &Call) -> Result<Response, ApiError> {
         if self.form.is_streamed() { Box::pin(self.run_streamed(call)).await } else { self.run_buffered(call).await }
     }
 
-    async fn run_buffered(self, call: &Call) -> Result<Response, Problem> {
+    async fn run_buffered(self, call: &Call) -> Result<Response, ApiError> {
         let form = self.form;
         let handle = call.handle();
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fit");
@@ -61,7 +61,7 @@ impl Run {
     }
 
     /// Begins a statement whose result is sent piece by piece.
-    pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult, Problem> {
+    pub(crate) async fn begin(self, handle: Handle, memory: Memory) -> Result<StreamedResult, ApiError> {
         // Waits for the consistency level with the usual timeout. The long timeout of a stream applies to its rows
         // only.
         let level = handle.wait_until_fresh(self.read.options(), Some(&self.db)).await?;
@@ -73,7 +73,7 @@ impl Run {
         Ok(StreamedResult { receiver, work, form })
     }
 
-    async fn run_streamed(self, call: &Call) -> Result<Response, Problem> {
+    async fn run_streamed(self, call: &Call) -> Result<Response, ApiError> {
         let form = self.form;
         let request_id = call.request_id.clone();
         let mut result = self.begin(call.handle().clone(), call.result_memory()).await?;
@@ -98,7 +98,7 @@ impl Run {
         handle: &Handle,
         options: ReadOptions,
         sink: S,
-    ) -> Result<Executed<S>, Problem> {
+    ) -> Result<Executed<S>, ApiError> {
         let Some(write) = self.write else {
             let (sink, slot) = handle.read(self.db, self.statement, options, sink).await?;
             return Ok(Executed::Read { sink, slot });
@@ -107,7 +107,7 @@ impl Run {
     }
 }
 
-type StatementWork = Pin<Box<dyn Future<Output = Result<Executed<StreamSink>, Problem>> + Send>>;
+type StatementWork = Pin<Box<dyn Future<Output = Result<Executed<StreamSink>, ApiError>> + Send>>;
 
 /// The body of a streamed response. If the client goes away, this is dropped, and the read ends because nothing
 /// receives its pieces.
@@ -119,7 +119,7 @@ pub(crate) struct StreamedResult {
 
 impl StreamedResult {
     /// The next full piece, or the end of the statement.
-    pub(crate) async fn next(&mut self) -> Result<ControlFlow<Executed<StreamSink>, Bytes>, Problem> {
+    pub(crate) async fn next(&mut self) -> Result<ControlFlow<Executed<StreamSink>, Bytes>, ApiError> {
         let result = tokio::select! {
             biased;
             Some(piece) = self.receiver.recv() => return Ok(Continue(piece)),
@@ -138,7 +138,7 @@ impl StreamedResult {
             Ok(Break(Executed::Read { sink, slot })) => Ok(sink.finish(ended(slot))),
             Ok(Break(Executed::Write(_))) => return None,
             Err(problem) => {
-                let problem = Problem { request_id: Some(request_id), ..problem };
+                let problem = ApiError { request_id: Some(request_id), ..problem };
                 encode::Encoder::new(self.form).broken_off(&problem).ok_or_else(|| std::io::Error::other(problem))
             }
         };
@@ -179,7 +179,7 @@ pub(crate) fn of_write(mut response: Response, answer: &WriteAnswer) -> Response
     with_slot(response, answer.slot)
 }
 
-fn too_large() -> Problem {
-    Problem::new(Code::TooLarge, format!("the result is larger than {} MiB", RESULT_BYTES_MAX >> 20))
+fn too_large() -> ApiError {
+    ApiError::new(Code::TooLarge, format!("the result is larger than {} MiB", RESULT_BYTES_MAX >> 20))
         .with_hint("ask for less with LIMIT, or for a streamed form: Accept: application/x-ndjson or text/csv")
 }

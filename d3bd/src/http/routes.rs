@@ -16,7 +16,7 @@ use d3b::api::{
     SlotAnswer, Snapshotted, TransferRequest, Verified, Version,
 };
 use d3b::sink::SinkTarget;
-use d3b::{Code, Problem, Role};
+use d3b::{ApiError, Code, Role};
 use hyper::header::{ALLOW, HeaderValue};
 use hyper::{Method, StatusCode};
 use warp::reply::{Reply as _, Response};
@@ -257,7 +257,7 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 /// `GET /openapi.json`.
-async fn document(_call: &Call) -> Result<Response, Problem> {
+async fn document(_call: &Call) -> Result<Response, ApiError> {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(ROUTES).to_string());
     Ok(respond(StatusCode::OK, "application/json", DOCUMENT.as_str()))
 }
@@ -274,7 +274,7 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<usize, Box<Response>> 
     }
     let mut allowed: Vec<&str> = ROUTES.iter().filter(|it| fits(it)).map(|operation| operation.method).collect();
     if allowed.is_empty() {
-        let problem = Problem::new(Code::NotFound, "there is no such route");
+        let problem = ApiError::new(Code::NotFound, "there is no such route");
         return Err(Box::new(problem::response(problem.with_hint("d3b-http(7) lists the routes"))));
     }
     if allowed.contains(&"GET") {
@@ -285,7 +285,7 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<usize, Box<Response>> 
     let mut response = if *method == Method::OPTIONS {
         StatusCode::NO_CONTENT.into_response()
     } else {
-        let problem = Problem::new(Code::MethodNotAllowed, format!("{path} does not take {method}"));
+        let problem = ApiError::new(Code::MethodNotAllowed, format!("{path} does not take {method}"));
         problem::response(problem.with_hint(format!("it takes {allowed}")))
     };
     response.headers_mut().insert(ALLOW, HeaderValue::from_str(&allowed).expect("methods are plain text"));

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use d3b::{Client, Code, Identity, Problem};
+use d3b::{ApiError, Client, Code, Identity};
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::either::Either;
 
-use super::access::{Gate, Sender};
+use super::access::{Authenticator, Sender};
 use super::address::Addressing;
 use super::call::{Shared, draining};
 use super::feeds::Feeds;
@@ -86,7 +86,7 @@ pub async fn serve(
     let sending = sinks::run(handle.clone(), known_sinks, SINK_CONNECTIONS_MAX.min(connections_max / 2), drain.clone());
     let shared = Shared {
         sinks,
-        gate: Arc::new(Gate::new(handle.clone(), options.insecure)),
+        gate: Arc::new(Authenticator::new(handle.clone(), options.insecure)),
         handle,
         upload_max: options.upload_max,
         settings: options.settings,
@@ -132,7 +132,7 @@ pub async fn serve(
                 Spoken::Tls(stream) => server.connect_tcp(Either::Right(stream), false),
                 Spoken::Plain(stream) => server.refuse(
                     Either::Left(Either::Left(stream)),
-                    Problem::new(Code::BadRequest, "this port serves HTTPS, and the request came without TLS")
+                    ApiError::new(Code::BadRequest, "this port serves HTTPS, and the request came without TLS")
                         .with_hint("use https:// instead of http://"),
                 ),
             },
@@ -235,7 +235,7 @@ impl HttpServer {
         });
     }
 
-    fn refuse(&mut self, stream: ClientStream, problem: Problem) {
+    fn refuse(&mut self, stream: ClientStream, problem: ApiError) {
         if let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() {
             self.tasks.spawn(refuse(stream, problem, permit));
         }
@@ -304,7 +304,7 @@ async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin, patience: Durat
 }
 
 /// Answers a connection with a problem and closes it.
-async fn refuse(mut stream: ClientStream, problem: Problem, permit: OwnedSemaphorePermit) {
+async fn refuse(mut stream: ClientStream, problem: ApiError, permit: OwnedSemaphorePermit) {
     let status = super::problem::status(&problem);
     let retry_after = problem.retry_after.map(|seconds| format!("Retry-After: {seconds}\r\n")).unwrap_or_default();
     let body = problem.to_json().to_string();

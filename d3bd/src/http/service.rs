@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{
@@ -36,7 +36,7 @@ use super::upgrade;
 use d3b_replica::client::{self, ClientLink, ClientRequest};
 
 /// How long a request waits for a replica whose release of SQLite counts, and how often it looks for one.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_LOOK: Duration = Duration::from_millis(25);
 
 /// The largest head of a request.
@@ -250,13 +250,13 @@ impl Layer {
             Concern::Database(db) => handle.relay().serves(Some(&db)).await,
             Concern::All => handle.relay().serves(None).await,
         };
-        let deadline = Instant::now() + RELEASE_PATIENCE;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         while !handle.takes_requests() {
             if let Some(response) = self.relay(call).await {
                 return Some(response);
             }
             if Instant::now() >= deadline {
-                let problem = Problem::new(Code::NotReady, "SQLite is being updated, and no replica answers now");
+                let problem = ApiError::new(Code::NotReady, "SQLite is being updated, and no replica answers now");
                 return Some(problem::response(
                     problem.with_hint("try again; d3bctl cluster status shows the releases"),
                 ));
@@ -293,7 +293,7 @@ impl Layer {
             Ok(share) => streams::holding(share, bytes, response),
             Err(refusal) => {
                 let detail = format!("the request was carried out, but its answer cannot be sent: {refusal}");
-                problem::response(Problem::new(Code::OutcomeUnknown, detail).with_hint("read earlier answers sooner"))
+                problem::response(ApiError::new(Code::OutcomeUnknown, detail).with_hint("read earlier answers sooner"))
             }
         }
     }

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use d3b::access::{Accounts, NewToken, Proof, Token};
 use d3b::shape::ShapeGrant;
-use d3b::{Code, Digest, Problem, Slot};
+use d3b::{ApiError, Code, Digest, Slot};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -83,9 +83,9 @@ pub(super) fn is_one(token: &str) -> bool {
 }
 
 /// Turns a new token into a signing key, and returns the key. It is no digest of anything, so it opens no other route.
-pub(super) fn make_key(new: &mut NewToken) -> Result<String, Problem> {
+pub(super) fn make_key(new: &mut NewToken) -> Result<String, ApiError> {
     new.id.insert_str(0, KEY_PREFIX);
-    getrandom::fill(&mut new.secret.0).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    getrandom::fill(&mut new.secret.0).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     Ok(new.secret.to_string())
 }
 
@@ -102,8 +102,8 @@ pub(super) fn verify<'a>(
     token: &str,
     accounts: &'a Accounts,
     now_ms: u64,
-) -> Result<(&'a NewToken, Proof, ShapeAccess), Problem> {
-    let refusal = |cause: &str| Problem::new(Code::Unauthorized, format!("the token {cause}"));
+) -> Result<(&'a NewToken, Proof, ShapeAccess), ApiError> {
+    let refusal = |cause: &str| ApiError::new(Code::Unauthorized, format!("the token {cause}"));
     let malformed = |cause: String| refusal(&format!("is no token for shapes: {cause}"));
     let (signed, signature) = token.rsplit_once('.').unwrap_or_default();
     let (header, claims) = signed.split_once('.').unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Reads SQL statements from JSON bodies.
 
 use d3b::json::parse_arguments;
-use d3b::{Code, Expectation, Problem, Statement};
+use d3b::{ApiError, Code, Expectation, Statement};
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
@@ -85,7 +85,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
 }
 
 /// Reads a JSON object.
-pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Problem> {
+pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {
     match serde_json::from_str(text) {
         Ok(Object(body)) => Ok(body),
         Err(error) => Err(bad_request(format!("the body is not what this route takes: {error}"))),
@@ -98,7 +98,7 @@ pub(crate) fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Problem> 
 pub(super) struct SqlValue;
 
 /// Makes a statement from its text and its JSON arguments.
-pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statement, Problem> {
+pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statement, ApiError> {
     let arguments = parse_arguments(args).map_err(|error| bad_request(error.to_string()))?;
     let statement = Statement { sql, arguments, expect: None };
     check_size(&statement)?;
@@ -106,44 +106,44 @@ pub(crate) fn statement(sql: String, args: Option<&RawValue>) -> Result<Statemen
 }
 
 /// Refuses a statement that is too large for the log.
-pub(crate) fn check_size(statement: &Statement) -> Result<(), Problem> {
+pub(crate) fn check_size(statement: &Statement) -> Result<(), ApiError> {
     let size = statement.size();
     if size <= STATEMENT_BYTES_MAX {
         return Ok(());
     }
     let detail = format!("the statement and its arguments have {size} bytes, more than {STATEMENT_BYTES_MAX}");
-    Err(Problem::new(Code::TooLarge, detail)
+    Err(ApiError::new(Code::TooLarge, detail)
         .with_hint("store large contents as media, and their ids in rows; split large inserts into a batch"))
 }
 
 /// Reads the body of a query.
-pub(crate) fn read_query(text: &str) -> Result<Statement, Problem> {
+pub(crate) fn read_query(text: &str) -> Result<Statement, ApiError> {
     let body: QueryBody<'_> = read(text)?;
     statement(body.sql, body.args)
 }
 
 /// Reads a statement from the parameters `sql` and `args` of a query string.
-pub(crate) fn read_query_string(sql: String, args: Option<&str>) -> Result<Statement, Problem> {
+pub(crate) fn read_query_string(sql: String, args: Option<&str>) -> Result<Statement, ApiError> {
     let args = args.map(serde_json::from_str).transpose();
     statement(sql, args.map_err(|error| bad_request(format!("args must be a JSON array or object: {error}")))?)
 }
 
-pub(crate) fn read_batch(text: &str) -> Result<Batch, Problem> {
+pub(crate) fn read_batch(text: &str) -> Result<Batch, ApiError> {
     let body: BatchBody<'_> = read(text)?;
     if body.statements.is_empty() {
         return Err(bad_request("the batch has no statements"));
     }
     if body.statements.len() > STATEMENTS_MAX {
         let detail = format!("the batch has {} statements, more than {STATEMENTS_MAX}", body.statements.len());
-        return Err(Problem::new(Code::TooLarge, detail).with_hint("send it as several batches"));
+        return Err(ApiError::new(Code::TooLarge, detail).with_hint("send it as several batches"));
     }
     let statements = body.statements.into_iter().enumerate().map(|(index, Object(statement))| {
-        batch_statement(statement).map_err(|problem| Problem { statement: u32::try_from(index).ok(), ..problem })
+        batch_statement(statement).map_err(|problem| ApiError { statement: u32::try_from(index).ok(), ..problem })
     });
     Ok(Batch { statements: statements.collect::<Result<_, _>>()?, deferred_foreign_keys: body.deferred_foreign_keys })
 }
 
-fn batch_statement(body: BatchStatement<'_>) -> Result<Statement, Problem> {
+fn batch_statement(body: BatchStatement<'_>) -> Result<Statement, ApiError> {
     let expect = match body.expect.map(|Object(expect)| expect) {
         None => None,
         Some(ExpectBody { rows_affected: Some(rows), rows_returned: None }) => Some(Expectation::RowsAffected(rows)),
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check_refused<T>(result: Result<T, Problem>, code: Code, detail: &str) {
+    fn check_refused<T>(result: Result<T, ApiError>, code: Code, detail: &str) {
         let Err(problem) = result else { panic!("{detail}: accepted") };
         assert_eq!(problem.code, code, "{problem}");
         assert!(problem.detail.contains(detail), "{problem}");

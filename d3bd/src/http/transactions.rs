@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use d3b::api::{Begun, SlotAnswer};
 use d3b::time::{milliseconds, rfc3339};
-use d3b::{Counters, DatabaseName, Problem, Statement};
+use d3b::{ApiError, Counters, DatabaseName, Statement};
 use d3b_replica::{Answered, BeginOptions, TRANSACTION_IDLE_MAX};
 use hyper::StatusCode;
 use schemars::JsonSchema;
@@ -38,7 +38,7 @@ enum BeginMode {
 }
 
 /// `POST /v1/db/{db}/transactions`.
-pub(crate) async fn begin(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn begin(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let BeginTransaction { mode, foreign_keys, last_insert_rowid, changes } = call.read_json().await?;
     let counters = Counters { last_insert_rowid, changes, total_changes: 0 };
     let client = call.caller.client();
@@ -55,13 +55,13 @@ pub(crate) async fn begin(db: DatabaseName, call: &mut Call) -> Result<Response,
 }
 
 /// `DELETE /v1/db/{db}/transactions/{id}`.
-pub(crate) async fn roll_back(db: DatabaseName, id: String, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn roll_back(db: DatabaseName, id: String, call: &Call) -> Result<Response, ApiError> {
     call.handle().transactions().roll_back(db, &id.parse()?, call.timeout.deadline()).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `POST /v1/db/{db}/transactions/{id}/commit`.
-pub(crate) async fn commit(db: DatabaseName, id: String, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn commit(db: DatabaseName, id: String, call: &Call) -> Result<Response, ApiError> {
     let author = call.caller.author_for(&db);
     let slot = call.handle().transactions().commit(db, &id.parse()?, author, call.timeout.deadline()).await?;
     Ok(with_slot(json(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
@@ -74,7 +74,7 @@ pub(crate) async fn query(
     statement: Statement,
     form: Form,
     call: &Call,
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     if call.idempotency_key()?.is_some() {
         return Err(bad_request("a statement in a transaction takes no idempotency key")
             .with_hint("the commit of a transaction happens once, however often it is asked for"));
@@ -83,7 +83,7 @@ pub(crate) async fn query(
     let Answered { result, open } =
         call.handle().transactions().run(db.clone(), &id.parse()?, (statement, form.shown()), None, deadline).await?;
     let result = result.map_err(|rejection| {
-        let problem = Problem::from(rejection).with_db(db.as_str());
+        let problem = ApiError::from(rejection).with_db(db.as_str());
         if open {
             return problem;
         }

@@ -1,6 +1,6 @@
 //! The handshake that makes a WebSocket of a connection.
 
-use d3b::{DatabaseName, Problem};
+use d3b::{ApiError, DatabaseName};
 use hyper::header::{
     AUTHORIZATION, ORIGIN, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, USER_AGENT,
 };
@@ -28,7 +28,7 @@ pub(crate) struct Upgrade {
 }
 
 /// Answers a handshake at the URL of a database. The client says who it is in its first message.
-pub(super) fn accept(head: &Head, version: Version, sender: Sender) -> Result<Response, Problem> {
+pub(super) fn accept(head: &Head, version: Version, sender: Sender) -> Result<Response, ApiError> {
     let db = parameters::database(head.uri.path().split('/').nth(3).unwrap_or_default())?;
     let is_current =
         version == Version::HTTP_11 && head.headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|sent| sent == "13");

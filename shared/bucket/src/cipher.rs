@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use d3b::{Code, Digest, Problem};
+use d3b::{ApiError, Code, Digest};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::{hkdf, rand};
 
@@ -26,8 +26,8 @@ impl std::fmt::Debug for Cipher {
 
 impl Cipher {
     /// Reads a file with 64 hexadecimal digits.
-    pub fn read(path: &Path) -> Result<Cipher, Problem> {
-        let refuse = |cause: &str| Problem::new(Code::BadRequest, format!("the key file {} {cause}", path.display()));
+    pub fn read(path: &Path) -> Result<Cipher, ApiError> {
+        let refuse = |cause: &str| ApiError::new(Code::BadRequest, format!("the key file {} {cause}", path.display()));
         let text = std::fs::read_to_string(path).map_err(|error| refuse(&format!("cannot be read: {error}")))?;
         let key = text.trim().to_ascii_lowercase().parse::<Digest>();
         Ok(Cipher::new(&key.map_err(|_| refuse("must have 64 hexadecimal digits, as from openssl rand -hex 32"))?.0))
@@ -58,9 +58,9 @@ impl Cipher {
 }
 
 /// Makes the object with a name from its content.
-pub fn seal(cipher: Option<&Cipher>, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, Problem> {
+pub fn seal(cipher: Option<&Cipher>, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, ApiError> {
     if let Some(cipher) = cipher {
-        let failed = |_| Problem::new(Code::Internal, "an object cannot be encrypted");
+        let failed = |_| ApiError::new(Code::Internal, "an object cannot be encrypted");
         let salt: [u8; 32] = rand::generate(&rand::SystemRandom::new()).map_err(failed)?.expose();
         let (key, nonce) = cipher.key(&salt);
         key.seal_in_place_append_tag(nonce, Aad::from(name), &mut bytes).map_err(failed)?;
@@ -74,10 +74,10 @@ pub fn seal(cipher: Option<&Cipher>, name: &str, mut bytes: Vec<u8>) -> Result<V
 ///
 /// # Errors
 /// `bad-request` if the key does not fit, `digest-mismatch` if the object is damaged.
-pub fn open(cipher: Option<&Cipher>, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, Problem> {
-    let damaged = || Problem::new(Code::DigestMismatch, format!("the object {name} is damaged, or was changed"));
+pub fn open(cipher: Option<&Cipher>, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+    let corrupt = || ApiError::new(Code::DigestMismatch, format!("the object {name} is damaged, or was changed"));
     let misfit = |cause: &str| {
-        Problem::new(Code::BadRequest, format!("the objects in the store are {cause}"))
+        ApiError::new(Code::BadRequest, format!("the objects in the store are {cause}"))
             .with_hint("give the key that wrote them, with --key-file or key_file; a new key needs a new URL")
     };
     match (bytes.pop(), cipher) {
@@ -86,17 +86,17 @@ pub fn open(cipher: Option<&Cipher>, name: &str, mut bytes: Vec<u8>) -> Result<V
         (Some(PLAIN), Some(_)) => Err(misfit("not encrypted, but a key was given")),
         (Some(ENCRYPTED), None) => Err(misfit("encrypted")),
         (Some(ENCRYPTED), Some(cipher)) => {
-            let (rest, id) = bytes.split_last_chunk_mut().ok_or_else(damaged)?;
-            let (sealed, salt) = rest.split_last_chunk_mut().ok_or_else(damaged)?;
+            let (rest, id) = bytes.split_last_chunk_mut().ok_or_else(corrupt)?;
+            let (sealed, salt) = rest.split_last_chunk_mut().ok_or_else(corrupt)?;
             if *id != cipher.id() {
                 return Err(misfit("encrypted with another key"));
             }
             let (key, nonce) = cipher.key(salt);
-            let length = key.open_in_place(nonce, Aad::from(name), sealed).map_err(|_| damaged())?.len();
+            let length = key.open_in_place(nonce, Aad::from(name), sealed).map_err(|_| corrupt())?.len();
             bytes.truncate(length);
             Ok(bytes)
         }
-        _ => Err(damaged()),
+        _ => Err(corrupt()),
     }
 }
 

@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::io::Read;
 
 use d3b::archive::Header;
-use d3b::{BlobReference, Code, Digest, Problem};
+use d3b::{ApiError, BlobReference, Code, Digest};
 
 use crate::planted::BackupBug;
 use crate::repository::{BackupFile, FileIndex, Repository, SegmentName, SnapshotList, SnapshotName, gaps, run_folder};
@@ -40,7 +40,7 @@ pub trait DatabaseSource: LogSource {
         false
     }
     /// Copies all databases into `upload`. Returns the header of the snapshot.
-    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem>;
+    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError>;
 }
 
 /// A whole snapshot that the log continues. `from` and `slot` are those of [`SnapshotName`].
@@ -68,7 +68,7 @@ pub struct Keeper {
     /// The newest snapshot, if the last round has found that the log continues it.
     pub base: Option<BaseSnapshot>,
     /// The databases of which this snapshot has no sound copy.
-    pub damaged: Vec<String>,
+    pub corrupt: Vec<String>,
     /// When the last rounds began, and what was shipped then.
     rounds: VecDeque<(u64, u64)>,
     /// The slots that the log of the base had in the last round, and the [`FileIndex::checksum`] of their files.
@@ -78,11 +78,16 @@ pub struct Keeper {
 impl Keeper {
     /// `settled` is that of the last keeper, or 0.
     pub fn new(keep_ms: u64, settled: u64) -> Keeper {
-        Keeper { keep_ms, settled, base: None, damaged: Vec::new(), rounds: VecDeque::new(), listed: ((0, 0), 0) }
+        Keeper { keep_ms, settled, base: None, corrupt: Vec::new(), rounds: VecDeque::new(), listed: ((0, 0), 0) }
     }
 
     /// Makes one round. The shipper has come up to `shipped`.
-    pub fn round(&mut self, repository: &Repository, source: &dyn DatabaseSource, shipped: u64) -> Result<(), Problem> {
+    pub fn round(
+        &mut self,
+        repository: &Repository,
+        source: &dyn DatabaseSource,
+        shipped: u64,
+    ) -> Result<(), ApiError> {
         let now_ms = source.now_ms();
         let snapshots = repository.snapshots()?;
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
@@ -108,7 +113,7 @@ impl Keeper {
         (snapshots, segments, files): (&[SnapshotName], &[SegmentName], &FileIndex),
         (after, shipped): (u64, u64),
         now_ms: u64,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ApiError> {
         let from = snapshots.last().map_or(shipped, |newest| newest.from);
         let had_base = self.base.is_some();
         // The store may have lost the base, or a file of a settled entry. Without a base, all segments are read again.
@@ -119,15 +124,15 @@ impl Keeper {
         }
         let broken = self.mend(repository, source, (segments, files), (after, shipped))?;
         let newest =
-            snapshots.last().map(|newest| unless_damaged(repository.read_snapshot(newest))).transpose()?.flatten();
+            snapshots.last().map(|newest| unless_corrupt(repository.read_snapshot(newest))).transpose()?.flatten();
         let usable = newest.as_ref().filter(|list| broken <= from && is_whole(repository, files, list));
         self.set_base(usable.map(|list| &list.header), shipped);
         if had_base && usable.is_none() {
             // A snapshot may take hours, and the status must tell the truth meanwhile.
-            return Err(Problem::new(Code::NotReady, "the backup lacks objects, and needs a new snapshot"));
+            return Err(ApiError::new(Code::NotReady, "the backup lacks objects, and needs a new snapshot"));
         }
         let taken_ms = snapshots.last().map_or(0, |newest| newest.taken_ms);
-        let may_be_repaired = !self.damaged.is_empty() && taken_ms.saturating_add(RETAKE_MS) <= now_ms;
+        let may_be_repaired = !self.corrupt.is_empty() && taken_ms.saturating_add(RETAKE_MS) <= now_ms;
         if may_be_repaired
             || source.distrusts_snapshot()
             || usable.is_none_or(|list| self.is_due(list, segments, now_ms))
@@ -135,7 +140,10 @@ impl Keeper {
             let header = take_snapshot(repository, source, newest.as_ref(), files, snapshots.last())?;
             let least = snapshots.last().map_or(broken, |newest| broken.max(newest.from));
             if header.from < least {
-                return Err(Problem::new(Code::NotReady, format!("no snapshot after slot {least} could be taken yet")));
+                return Err(ApiError::new(
+                    Code::NotReady,
+                    format!("no snapshot after slot {least} could be taken yet"),
+                ));
             }
             // The databases may be at an older slot than the one with which the first shipper began.
             let segments = repository.segments(header.from, after)?;
@@ -154,7 +162,7 @@ impl Keeper {
 
     fn set_base(&mut self, header: Option<&Header>, checked: u64) {
         self.base = header.map(|header| BaseSnapshot { from: header.from, slot: header.slot, checked });
-        self.damaged = header.into_iter().flat_map(Header::damaged).map(str::to_owned).collect();
+        self.corrupt = header.into_iter().flat_map(Header::corrupt).map(str::to_owned).collect();
     }
 
     /// Called before a missing object is uploaded. The upload may fail, and the new object must settle, too.
@@ -170,7 +178,7 @@ impl Keeper {
         log: &dyn LogSource,
         (segments, files): (&[SegmentName], &FileIndex),
         (after, upto): (u64, u64),
-    ) -> Result<u64, Problem> {
+    ) -> Result<u64, ApiError> {
         // Settled entries may lack files that the base does not need. Another snapshot may need them.
         let checked = self.base.map_or(0, |_| self.settled);
         let mut broken = 0;
@@ -179,7 +187,7 @@ impl Keeper {
             if !segment.has_files {
                 continue;
             }
-            let Some(read) = unless_damaged(repository.read_segment(segment))? else {
+            let Some(read) = unless_corrupt(repository.read_segment(segment))? else {
                 broken = broken.max(segment.last);
                 continue;
             };
@@ -229,14 +237,14 @@ impl Keeper {
         source: &dyn DatabaseSource,
         (snapshots, files): (&[SnapshotName], &FileIndex),
         now_ms: u64,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ApiError> {
         let mut durable =
             snapshots.iter().filter(|it| it.taken_ms.saturating_add(SETTLE_MS.min(self.keep_ms)) <= now_ms);
         let kept = durable.rfind(|snapshot| snapshot.time_ms.saturating_add(self.keep_ms) <= now_ms);
         let Some(kept) = kept.filter(|kept| snapshots[0].from < kept.from) else {
             return Ok(());
         };
-        if unless_damaged(repository.read_snapshot(kept))?.is_some_and(|list| is_whole(repository, files, &list))
+        if unless_corrupt(repository.read_snapshot(kept))?.is_some_and(|list| is_whole(repository, files, &list))
             && gaps(&repository.segments(kept.from, kept.slot)?, kept.from, kept.slot).is_empty()
         {
             // The grace period begins now. The round may have begun hours ago.
@@ -246,7 +254,7 @@ impl Keeper {
     }
 
     /// Deletes what has expired at least a grace period ago, and what no restore reads.
-    fn delete(&self, repository: &Repository, now_ms: u64) -> Result<(), Problem> {
+    fn delete(&self, repository: &Repository, now_ms: u64) -> Result<(), ApiError> {
         let announced = repository.list::<2>("expired")?;
         let grace_ms = DAY_MS.min(self.keep_ms);
         let Some(due) = announced.iter().rfind(|it| it.numbers[1].saturating_add(grace_ms) <= now_ms) else {
@@ -269,7 +277,7 @@ impl Keeper {
             return Ok(());
         }
         for snapshot in &kept {
-            let files = unless_damaged(repository.read_snapshot(snapshot))?.into_iter().flat_map(|list| list.files);
+            let files = unless_corrupt(repository.read_snapshot(snapshot))?.into_iter().flat_map(|list| list.files);
             used.extend(files.filter(|file| file.tag <= limit).map(|file| (file.tag, repository.id(&file.blob))));
         }
         let mut keys: Vec<String> = ended.into_iter().map(|it| it.key).collect();
@@ -297,7 +305,7 @@ fn is_whole(repository: &Repository, files: &FileIndex, list: &SnapshotList) -> 
     list.files.iter().all(|file| repository.parts(files, file).is_ok())
 }
 
-pub(crate) fn unless_damaged<T>(read: Result<T, Problem>) -> Result<Option<T>, Problem> {
+pub(crate) fn unless_corrupt<T>(read: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     read.map(Some).or_else(|problem| if problem.code == Code::DigestMismatch { Ok(None) } else { Err(problem) })
 }
 
@@ -307,7 +315,7 @@ fn take_snapshot(
     previous: Option<&SnapshotList>,
     index: &FileIndex,
     newest: Option<&SnapshotName>,
-) -> Result<Header, Problem> {
+) -> Result<Header, ApiError> {
     let whole = previous.iter().flat_map(|list| &list.files).filter(|file| repository.parts(index, file).is_ok());
     let tags = whole.map(|file| (file.blob.digest, file.tag)).collect();
     let after = newest.map_or(0, |newest| newest.from);
@@ -354,14 +362,14 @@ impl SnapshotUpload<'_> {
         db: Option<&str>,
         (blob, content): (BlobReference, &mut dyn Read),
         media: &[BlobReference],
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ApiError> {
         if let Some(new) = self.note(db, blob, false) {
             self.repository.put_file(&new, content)?;
         }
         let new: Vec<BackupFile> = media.iter().filter_map(|blob| self.note(db, *blob, true)).collect();
         if put_files(self.repository, self.log, &new.iter().collect::<Vec<_>>())? > 0 {
             let detail = format!("no replica has a media file of the database {}", db.unwrap_or_default());
-            return Err(Problem::new(Code::MediaNotFound, detail).with_hint("upload the file again, or delete it"));
+            return Err(ApiError::new(Code::MediaNotFound, detail).with_hint("upload the file again, or delete it"));
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use d3b::{BlobReference, Code, Digest, Hasher, Problem};
+use d3b::{ApiError, BlobReference, Code, Digest, Hasher};
 
 use crate::cipher::{self, Cipher};
 use crate::store::Bucket;
@@ -54,20 +54,20 @@ impl MediaFolder {
     }
 
     /// The folders of other clusters. `d3bd recover` gives a cluster a new id, and its files are still under the old one.
-    pub fn others(&self) -> Result<Vec<MediaFolder>, Problem> {
+    pub fn others(&self) -> Result<Vec<MediaFolder>, ApiError> {
         let names = self.store.list("")?.folders.into_iter().filter(|name| *name != self.name);
         Ok(names.map(|name| MediaFolder { name, ..self.clone() }).collect())
     }
 
     /// Fails if this cluster has stored files with another key, or with none. A forgotten key would show all files to the store.
-    pub fn check_key(&self) -> Result<(), Problem> {
+    pub fn check_key(&self) -> Result<(), ApiError> {
         let cluster = self.name.split('-').next();
         for other in self.others()?.iter().filter(|other| other.name.split('-').next() == cluster) {
             // Some servers still list a folder that is empty.
             for id in other.ids()? {
                 if !other.copies(&id)?.is_empty() {
                     let detail = format!("the folder {} has files of this cluster with another key_file", other.name);
-                    return Err(Problem::new(Code::Precondition, detail)
+                    return Err(ApiError::new(Code::Precondition, detail)
                         .with_hint("set media.key_file as before; docs/media.md says how to change it"));
                 }
             }
@@ -81,12 +81,12 @@ impl MediaFolder {
     }
 
     /// The ids of all files.
-    pub fn ids(&self) -> Result<Vec<Digest>, Problem> {
+    pub fn ids(&self) -> Result<Vec<Digest>, ApiError> {
         Ok(self.store.list(&self.name)?.folders.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// All copies with an id, the oldest first.
-    pub fn copies(&self, id: &Digest) -> Result<Vec<MediaCopy>, Problem> {
+    pub fn copies(&self, id: &Digest) -> Result<Vec<MediaCopy>, ApiError> {
         let folder = format!("{}/{id}", self.name);
         let mut copies = std::collections::BTreeMap::new();
         for (name, size) in self.store.list(&folder)?.objects {
@@ -103,7 +103,7 @@ impl MediaFolder {
     }
 
     /// The copies of a file that have its size, first those without a tombstone. Some servers keep half of an upload.
-    pub fn whole(&self, blob: &BlobReference) -> Result<Vec<MediaCopy>, Problem> {
+    pub fn whole(&self, blob: &BlobReference) -> Result<Vec<MediaCopy>, ApiError> {
         let mut copies = self.copies(&self.id(&blob.digest))?;
         copies.retain(|copy| copy.size == self.stored_bytes(blob.size));
         copies.sort_by_key(|copy| copy.tombstones.len());
@@ -111,7 +111,7 @@ impl MediaFolder {
     }
 
     /// A whole copy without a tombstone.
-    pub fn lasting(&self, blob: &BlobReference) -> Result<Option<MediaCopy>, Problem> {
+    pub fn lasting(&self, blob: &BlobReference) -> Result<Option<MediaCopy>, ApiError> {
         Ok(self.whole(blob)?.into_iter().find(|copy| copy.tombstones.is_empty()))
     }
 
@@ -121,13 +121,13 @@ impl MediaFolder {
     }
 
     /// Makes a new copy, unless the content has another digest. Returns its key.
-    pub fn put(&self, blob: &BlobReference, content: &mut dyn Read, now_ms: u64) -> Result<String, Problem> {
+    pub fn put(&self, blob: &BlobReference, content: &mut dyn Read, now_ms: u64) -> Result<String, ApiError> {
         let random = ring::rand::generate(&ring::rand::SystemRandom::new());
-        let random = random.map_err(|_| Problem::new(Code::Internal, "the system gives no random bytes"))?.expose();
+        let random = random.map_err(|_| ApiError::new(Code::Internal, "the system gives no random bytes"))?.expose();
         let key = format!("{}/{}/{now_ms:013}-{:016x}", self.name, self.id(&blob.digest), u64::from_be_bytes(random));
         let mut hasher = Hasher::new();
         let mut pieces = (0..blob.size.div_ceil(PIECE_BYTES)).map(|number| {
-            let unread = |cause: String| Problem::new(Code::Internal, format!("the file {}: {cause}", blob.digest));
+            let unread = |cause: String| ApiError::new(Code::Internal, format!("the file {}: {cause}", blob.digest));
             let mut piece = vec![0; PIECE_BYTES.min(blob.size - hasher.length()) as usize];
             content.read_exact(&mut piece).map_err(|error| unread(error.to_string()))?;
             hasher.update(&piece);
@@ -143,19 +143,19 @@ impl MediaFolder {
         Ok(key)
     }
 
-    pub fn put_tombstone(&self, key: &str, now_ms: u64) -> Result<(), Problem> {
+    pub fn put_tombstone(&self, key: &str, now_ms: u64) -> Result<(), ApiError> {
         self.store.put(&format!("{key}{TOMBSTONE}{now_ms}"), Bytes::from_static(b"d3b"))
     }
 
     /// Deletes a copy, by the first rule.
-    pub fn delete(&self, copy: &MediaCopy) -> Result<(), Problem> {
+    pub fn delete(&self, copy: &MediaCopy) -> Result<(), ApiError> {
         assert!(!copy.tombstones.is_empty(), "replicas rely on a copy without a tombstone");
         self.store.delete(&copy.key)?;
         copy.tombstones.iter().try_for_each(|time| self.store.delete(&format!("{}{TOMBSTONE}{time}", copy.key)))
     }
 
     /// Begins to read a range of a file from a copy, and has its first bytes.
-    pub fn open(&self, key: &str, blob: BlobReference, left: std::ops::Range<u64>) -> Result<MediaReader, Problem> {
+    pub fn open(&self, key: &str, blob: BlobReference, left: std::ops::Range<u64>) -> Result<MediaReader, ApiError> {
         let hasher = (left == (0..blob.size)).then(Hasher::new);
         let folder = self.clone();
         let key = key.to_owned();
@@ -181,12 +181,12 @@ impl MediaReader {
     ///
     /// # Errors
     /// `digest-mismatch` if the copy is damaged, or an error of the store.
-    pub fn next_bytes(&mut self) -> Result<Bytes, Problem> {
+    pub fn next_bytes(&mut self) -> Result<Bytes, ApiError> {
         if !self.ready.is_empty() || self.left.is_empty() {
             return Ok(std::mem::take(&mut self.ready));
         }
         let MediaReader { folder, key, blob, left, .. } = self;
-        let damaged = || Problem::new(Code::DigestMismatch, format!("the object {key} is damaged"));
+        let corrupt = || ApiError::new(Code::DigestMismatch, format!("the object {key} is damaged"));
         let first = left.start / PIECE_BYTES;
         let start = first * PIECE_BYTES;
         let end = blob.size.min(left.end.div_ceil(PIECE_BYTES).min(first + PIECES_MAX) * PIECE_BYTES);
@@ -195,13 +195,13 @@ impl MediaReader {
             let sealed = std::mem::take(&mut bytes);
             for (number, piece) in (first..).zip(sealed.chunks(folder.stored_bytes(PIECE_BYTES) as usize)) {
                 let piece = cipher::open(Some(cipher), &format!("{key}/{number}"), piece.to_vec());
-                bytes.append(&mut piece.map_err(|_| damaged())?);
+                bytes.append(&mut piece.map_err(|_| corrupt())?);
             }
         }
         self.hasher.iter_mut().for_each(|hasher| hasher.update(&bytes));
         let is_wrong = end == blob.size && self.hasher.clone().is_some_and(|hasher| hasher.finish() != blob.digest);
         if is_wrong || bytes.len() as u64 != end - start {
-            return Err(damaged());
+            return Err(corrupt());
         }
         let wanted = (left.start - start) as usize..(left.end.min(end) - start) as usize;
         left.start = end;

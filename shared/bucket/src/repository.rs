@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use d3b::archive::Header;
-use d3b::{BlobReference, Code, Digest, Hasher, Problem};
+use d3b::{ApiError, BlobReference, Code, Digest, Hasher};
 use serde::{Deserialize, Serialize};
 
 use crate::cipher::{self, Cipher};
@@ -142,29 +142,29 @@ impl FileIndex {
 
 impl Repository {
     /// Compresses, encrypts and stores an object.
-    pub(crate) fn put(&self, folder: &str, numbers: &[u64], content: &[u8]) -> Result<String, Problem> {
+    pub(crate) fn put(&self, folder: &str, numbers: &[u64], content: &[u8]) -> Result<String, ApiError> {
         let numbers: Vec<String> = numbers.iter().map(|number| format!("{number:013}")).collect();
         let name = format!("{}/{folder}/{}", self.cluster, numbers.join("-"));
         let compressed = zstd::bulk::Compressor::new(1).and_then(|mut zstd| {
             zstd.include_checksum(true)?;
             zstd.compress(content)
         });
-        let compressed = compressed.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+        let compressed = compressed.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
         let sealed = cipher::seal(self.cipher.as_deref(), &name, compressed)?;
         let key = format!("{name}.{}", sealed.len());
         self.store.put(&key, sealed.into()).map(|()| key)
     }
 
-    fn get(&self, key: &str) -> Result<Vec<u8>, Problem> {
+    fn get(&self, key: &str) -> Result<Vec<u8>, ApiError> {
         let name = key.rsplit_once('.').map_or(key, |(name, _)| name);
         let compressed = cipher::open(self.cipher.as_deref(), name, self.store.get(key)?)?;
         let size = zstd::zstd_safe::get_frame_content_size(&compressed).ok().flatten();
-        let size = size.filter(|size| *size <= OBJECT_BYTES_MAX).ok_or_else(|| damaged(key, "it is not zstd"))?;
-        zstd::bulk::decompress(&compressed, size as usize).map_err(|error| damaged(key, error))
+        let size = size.filter(|size| *size <= OBJECT_BYTES_MAX).ok_or_else(|| corrupt(key, "it is not zstd"))?;
+        zstd::bulk::decompress(&compressed, size as usize).map_err(|error| corrupt(key, error))
     }
 
     /// The objects of a folder, in the order of their numbers, and whether each is whole.
-    pub(crate) fn list_all<const N: usize>(&self, folder: &str) -> Result<Vec<(Named<N>, bool)>, Problem> {
+    pub(crate) fn list_all<const N: usize>(&self, folder: &str) -> Result<Vec<(Named<N>, bool)>, ApiError> {
         let folder = format!("{}/{folder}", self.cluster);
         let parse = |(name, size): (String, u64)| {
             let (numbers, due) = name.split_once('.')?;
@@ -178,12 +178,12 @@ impl Repository {
         Ok(all)
     }
 
-    pub(crate) fn list<const N: usize>(&self, folder: &str) -> Result<Vec<Named<N>>, Problem> {
+    pub(crate) fn list<const N: usize>(&self, folder: &str) -> Result<Vec<Named<N>>, ApiError> {
         Ok(self.list_all(folder)?.into_iter().filter_map(|(named, is_whole)| is_whole.then_some(named)).collect())
     }
 
     /// The first slots of all runs, in order.
-    pub(crate) fn runs(&self) -> Result<Vec<u64>, Problem> {
+    pub(crate) fn runs(&self) -> Result<Vec<u64>, ApiError> {
         let folders = self.store.list(&format!("{}/log", self.cluster))?.folders;
         let mut runs: Vec<u64> = folders.iter().filter_map(|name| name.parse().ok()).collect();
         runs.sort_unstable();
@@ -191,7 +191,7 @@ impl Repository {
         Ok(runs)
     }
 
-    fn segments_of(&self, run: u64) -> Result<Vec<SegmentName>, Problem> {
+    fn segments_of(&self, run: u64) -> Result<Vec<SegmentName>, ApiError> {
         let name = |Named { numbers: [first, last, time_ms, before, mark, files], key, size }| {
             let name = SegmentName { first, last, time_ms, before, mark, has_files: files > 0, key, size };
             (0 < first && first <= last && last < u64::MAX).then_some(name)
@@ -200,7 +200,7 @@ impl Repository {
     }
 
     /// The segments with entries after a slot and up to another one, in the order of their first slots.
-    pub fn segments(&self, after: u64, upto: u64) -> Result<Vec<SegmentName>, Problem> {
+    pub fn segments(&self, after: u64, upto: u64) -> Result<Vec<SegmentName>, ApiError> {
         let mut runs = self.runs()?;
         runs.retain(|run| *run <= upto);
         let runs = &runs[runs.partition_point(|run| *run <= after).saturating_sub(RUNS_BACK)..];
@@ -211,7 +211,7 @@ impl Repository {
     }
 
     /// The segment that reaches furthest.
-    pub fn last_segment(&self) -> Result<Option<SegmentName>, Problem> {
+    pub fn last_segment(&self) -> Result<Option<SegmentName>, ApiError> {
         for runs in self.runs()?.rchunks(RUNS_BACK) {
             let segments = self.each(runs, |run| self.segments_of(*run))?.concat();
             if let Some(last) = segments.into_iter().max_by_key(|segment| segment.last) {
@@ -221,21 +221,21 @@ impl Repository {
         Ok(None)
     }
 
-    pub fn read_segment(&self, name: &SegmentName) -> Result<LogSegment, Problem> {
+    pub fn read_segment(&self, name: &SegmentName) -> Result<LogSegment, ApiError> {
         let segment: LogSegment =
-            postcard::from_bytes(&self.get(&name.key)?).map_err(|error| damaged(&name.key, error))?;
+            postcard::from_bytes(&self.get(&name.key)?).map_err(|error| corrupt(&name.key, error))?;
         let fits = segment.entries.len() as u64 == name.last - name.first + 1
             && segment.entries.last().map(LoggedEntry::mark) == Some(name.mark);
-        if fits { Ok(segment) } else { Err(damaged(&name.key, "it has other entries than its name says")) }
+        if fits { Ok(segment) } else { Err(corrupt(&name.key, "it has other entries than its name says")) }
     }
 
     /// The first slot from which snapshots have not expired.
-    pub(crate) fn horizon(&self) -> Result<u64, Problem> {
+    pub(crate) fn horizon(&self) -> Result<u64, ApiError> {
         Ok(self.list::<2>("expired")?.last().map_or(0, |newest| newest.numbers[0]))
     }
 
     /// The snapshots from a slot on, the oldest first.
-    pub(crate) fn snapshots_from(&self, least: u64) -> Result<Vec<SnapshotName>, Problem> {
+    pub(crate) fn snapshots_from(&self, least: u64) -> Result<Vec<SnapshotName>, ApiError> {
         let name = |Named { numbers: [from, slot, time_ms, mark, taken_ms], key, .. }| {
             (least <= from && from <= slot && slot < u64::MAX).then_some(SnapshotName {
                 from,
@@ -250,15 +250,15 @@ impl Repository {
     }
 
     /// The snapshots that have not expired, the oldest first.
-    pub fn snapshots(&self) -> Result<Vec<SnapshotName>, Problem> {
+    pub fn snapshots(&self) -> Result<Vec<SnapshotName>, ApiError> {
         self.snapshots_from(self.horizon()?)
     }
 
-    pub fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, Problem> {
+    pub fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, ApiError> {
         let list: SnapshotList =
-            serde_json::from_slice(&self.get(&name.key)?).map_err(|error| damaged(&name.key, error))?;
+            serde_json::from_slice(&self.get(&name.key)?).map_err(|error| corrupt(&name.key, error))?;
         let fits = (list.header.from, list.header.slot) == (name.from, name.slot);
-        if fits { Ok(list) } else { Err(damaged(&name.key, "it has other slots than its name says")) }
+        if fits { Ok(list) } else { Err(corrupt(&name.key, "it has other slots than its name says")) }
     }
 
     /// What names a file in the store. With a key, the owner of the bucket cannot tell which content has it.
@@ -266,7 +266,7 @@ impl Repository {
         numbers_of(&self.cipher.as_ref().map_or(blob.digest, |cipher| cipher.name(&blob.digest)))
     }
 
-    pub fn files(&self) -> Result<FileIndex, Problem> {
+    pub fn files(&self) -> Result<FileIndex, ApiError> {
         let mut index = FileIndex(HashMap::new());
         for Named { numbers: [tag, high, low, part], key, .. } in self.list("files")? {
             index.0.entry([high, low]).or_default().insert((tag, part), key);
@@ -278,18 +278,18 @@ impl Repository {
     ///
     /// # Errors
     /// One is missing.
-    pub fn parts<'i>(&self, index: &'i FileIndex, file: &BackupFile) -> Result<Vec<&'i String>, Problem> {
+    pub fn parts<'i>(&self, index: &'i FileIndex, file: &BackupFile) -> Result<Vec<&'i String>, ApiError> {
         let stored = index.0.get(&self.id(&file.blob));
         let parts = (0..file.blob.size.div_ceil(PART_BYTES)).map(|part| stored?.get(&(file.tag, part)));
         parts.collect::<Option<_>>().ok_or_else(|| {
             let of = file.db.as_ref().map(|db| format!(" of the database {db}")).unwrap_or_default();
             let detail = format!("the backup lacks a file{of} with {} bytes, from slot {}", file.blob.size, file.tag);
-            Problem::new(Code::DigestMismatch, detail).with_hint("another moment, or --db, may not need it")
+            ApiError::new(Code::DigestMismatch, detail).with_hint("another moment, or --db, may not need it")
         })
     }
 
     /// Uploads a file. Its last part is only stored if the content has the right digest.
-    pub fn put_file(&self, file: &BackupFile, from: &mut dyn std::io::Read) -> Result<(), Problem> {
+    pub fn put_file(&self, file: &BackupFile, from: &mut dyn std::io::Read) -> Result<(), ApiError> {
         let ([high, low], mut hasher) = (self.id(&file.blob), Hasher::new());
         while hasher.length() < file.blob.size {
             let mut parts = Vec::new();
@@ -297,12 +297,12 @@ impl Repository {
                 let number = hasher.length() / PART_BYTES;
                 let left = file.blob.size - hasher.length();
                 let mut part = vec![0; left.min(PART_BYTES) as usize];
-                from.read_exact(&mut part).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+                from.read_exact(&mut part).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
                 hasher.update(&part);
                 parts.push((number, part));
             }
             if hasher.length() == file.blob.size && hasher.clone().finish() != file.blob.digest {
-                return Err(Problem::new(
+                return Err(ApiError::new(
                     Code::Internal,
                     format!("the file {} is damaged on this disk", file.blob.digest),
                 ));
@@ -313,7 +313,7 @@ impl Repository {
     }
 
     /// Reads a file from the keys of its parts. It is only right if this succeeds.
-    pub fn read_file<E: From<Problem>>(
+    pub fn read_file<E: From<ApiError>>(
         &self,
         file: &BackupFile,
         keys: &[&String],
@@ -330,7 +330,7 @@ impl Repository {
         if hasher.finish() == file.blob.digest {
             Ok(())
         } else {
-            Err(damaged(key, "its file has another digest").into())
+            Err(corrupt(key, "its file has another digest").into())
         }
     }
 
@@ -377,13 +377,13 @@ fn numbers_of(digest: &Digest) -> [u64; 2] {
     [0, 1].map(|at| u64::from_be_bytes(digest.0.as_chunks().0[at]))
 }
 
-fn damaged(key: &str, cause: impl std::fmt::Display) -> Problem {
-    Problem::new(Code::DigestMismatch, format!("the object {key} is damaged: {cause}"))
+fn corrupt(key: &str, cause: impl std::fmt::Display) -> ApiError {
+    ApiError::new(Code::DigestMismatch, format!("the object {key} is damaged: {cause}"))
         .with_hint("another moment may not need it")
 }
 
 /// Two clusters with the same id have written different entries for a slot.
-pub(crate) fn fork(slot: u64) -> Problem {
-    Problem::new(Code::Precondition, format!("the backup has a fork: there are two different entries for slot {slot}"))
+pub(crate) fn fork(slot: u64) -> ApiError {
+    ApiError::new(Code::Precondition, format!("the backup has a fork: there are two different entries for slot {slot}"))
         .with_hint("a copy or an older state of this cluster uses the same URL; see \"A fork\" in docs/backups.md")
 }

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 use d3b::api::backup::{BackupSpan, BackupVerified};
 use d3b::restore::RestorePoint;
 use d3b::time::rfc3339;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 
-use crate::keeper::unless_damaged;
+use crate::keeper::unless_corrupt;
 use crate::planted::BackupBug;
 use crate::repository::{
     BackupFile, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
@@ -27,7 +27,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    pub fn read(repository: &Repository) -> Result<Inventory, Problem> {
+    pub fn read(repository: &Repository) -> Result<Inventory, ApiError> {
         let snapshots = repository.snapshots()?;
         let segments = snapshots.first().map(|oldest| repository.segments(oldest.from, u64::MAX)).transpose()?;
         Ok(Inventory {
@@ -40,7 +40,7 @@ impl Inventory {
 
     /// Reads a snapshot. A copy is marked as corrupt if the newest snapshot has other rows at the same slot: then it was taken before a
     /// repair.
-    fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, Problem> {
+    fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, ApiError> {
         let mut list = self.repository.read_snapshot(name)?;
         for copy in list.header.databases.iter_mut().filter(|copy| copy.contents.is_some() && copy.damage.is_none()) {
             let newest = self.newest_contents()?.get(&(copy.id.clone(), copy.slot));
@@ -51,11 +51,11 @@ impl Inventory {
         Ok(list)
     }
 
-    fn newest_contents(&self) -> Result<&BTreeMap<(String, u64), String>, Problem> {
+    fn newest_contents(&self) -> Result<&BTreeMap<(String, u64), String>, ApiError> {
         if let Some(known) = self.newest_contents.get() {
             return Ok(known);
         }
-        let newest = self.snapshots.last().map(|name| unless_damaged(self.repository.read_snapshot(name)));
+        let newest = self.snapshots.last().map(|name| unless_corrupt(self.repository.read_snapshot(name)));
         let copies = newest.transpose()?.flatten().into_iter().flat_map(|list| list.header.databases);
         let trusted = copies.filter(|copy| copy.damage.is_none());
         let contents = trusted.filter_map(|copy| Some(((copy.id, copy.slot), copy.contents?))).collect();
@@ -101,7 +101,7 @@ impl Inventory {
     }
 
     /// The last slot whose log time is not after a moment.
-    fn slot_at(&self, time_ms: u64) -> Result<u64, Problem> {
+    fn slot_at(&self, time_ms: u64) -> Result<u64, ApiError> {
         let Some(later) = self.segments.iter().find(|segment| segment.time_ms > time_ms) else { return Ok(self.end()) };
         let entries = self.repository.read_segment(later)?.entries;
         Ok(later.first - 1 + entries.iter().take_while(|entry| entry.time_ms <= time_ms).count() as u64)
@@ -111,7 +111,7 @@ impl Inventory {
     ///
     /// # Errors
     /// The backup does not reach that moment, or has a gap before it.
-    pub fn plan(&self, point: RestorePoint, db: Option<&str>, now_ms: u64) -> Result<RestorePlan, Problem> {
+    pub fn plan(&self, point: RestorePoint, db: Option<&str>, now_ms: u64) -> Result<RestorePlan, ApiError> {
         let (slot, time_ms) = match point {
             RestorePoint::End => (self.end(), u64::MAX),
             RestorePoint::Slot(slot) => (slot, u64::MAX),
@@ -122,7 +122,7 @@ impl Inventory {
         // An older snapshot and the log since then bring back what was damaged on the leader's disk.
         let is_sound = |name: &&SnapshotName| {
             let list = self.read_snapshot(name);
-            !list.is_ok_and(|list| list.header.damaged().any(|damaged| db.is_none_or(|db| db == damaged)))
+            !list.is_ok_and(|list| list.header.corrupt().any(|corrupt| db.is_none_or(|db| db == corrupt)))
         };
         let mut first_problem = None;
         for snapshot in before.clone().filter(is_sound).chain(before.filter(|name| !is_sound(name))) {
@@ -132,12 +132,18 @@ impl Inventory {
             }
         }
         Err(first_problem.unwrap_or_else(|| {
-            Problem::new(Code::NotFound, "the backup does not reach that moment")
+            ApiError::new(Code::NotFound, "the backup does not reach that moment")
                 .with_hint("d3bctl backup list shows from when to when it can restore; times without an offset are UTC")
         }))
     }
 
-    fn plan_from(&self, name: &SnapshotName, slot: u64, db: Option<&str>, now_ms: u64) -> Result<RestorePlan, Problem> {
+    fn plan_from(
+        &self,
+        name: &SnapshotName,
+        slot: u64,
+        db: Option<&str>,
+        now_ms: u64,
+    ) -> Result<RestorePlan, ApiError> {
         let repository = &self.repository;
         if !BackupBug::GapIgnored.is_planted() {
             check_gaps(&self.segments, name.from, slot)?;
@@ -146,7 +152,7 @@ impl Inventory {
         let reader = repository.put("readers", &[name.from, now_ms], &[]).ok();
         let reader = ReaderLease { repository: repository.clone(), key: reader };
         if repository.horizon()? > name.from {
-            return Err(Problem::new(Code::NotFound, "that moment has expired just now"));
+            return Err(ApiError::new(Code::NotFound, "that moment has expired just now"));
         }
         let mut snapshot = self.read_snapshot(name)?;
         let index = repository.files()?;
@@ -169,11 +175,11 @@ impl Inventory {
     }
 
     /// The voided slots, for the restore of a slot. The cluster voids an entry later than it chooses it, so the last segment knows best.
-    fn voided(&self, slot: u64) -> Result<Vec<u64>, Problem> {
+    fn voided(&self, slot: u64) -> Result<Vec<u64>, ApiError> {
         let mut later: Vec<_> = self.segments.iter().filter(|it| it.last >= slot).collect();
         later.sort_by_key(|it| it.last);
         for name in later.iter().rev().take(SEGMENTS_TRIED).chain(later.first()) {
-            if let Some(segment) = unless_damaged(self.repository.read_segment(name))? {
+            if let Some(segment) = unless_corrupt(self.repository.read_segment(name))? {
                 return Ok(segment.voided);
             }
         }
@@ -181,25 +187,25 @@ impl Inventory {
     }
 
     /// Reads and checks every object that the newest moment needs, or with `all` that any moment needs. `progress` gets the bytes.
-    pub fn verify(&self, all: bool, now_ms: u64, progress: &(dyn Fn(u64) + Sync)) -> Result<BackupVerified, Problem> {
+    pub fn verify(&self, all: bool, now_ms: u64, progress: &(dyn Fn(u64) + Sync)) -> Result<BackupVerified, ApiError> {
         let repository = &self.repository;
         let newest = self.plan(RestorePoint::End, None, now_ms)?;
         let first = newest.snapshot.header.from;
         let mut seen = HashSet::new();
         let mut entries = 0;
-        let mut damaged = None;
+        let mut corrupt = None;
         let mut check = |plan: &RestorePlan| {
             let copies = &plan.snapshot.header.databases;
-            damaged =
-                damaged.take().or_else(|| copies.iter().find_map(|it| Some((it.name.clone(), it.damage.clone()?))));
+            corrupt =
+                corrupt.take().or_else(|| copies.iter().find_map(|it| Some((it.name.clone(), it.damage.clone()?))));
             let mut files = plan.read_log(|_, _| {
                 entries += 1;
-                Ok::<(), Problem>(())
+                Ok::<(), ApiError>(())
             })?;
             files.retain(|file| seen.insert((file.tag, file.blob.digest, file.blob.size)));
             let count = |part: Vec<u8>| {
                 progress(part.len() as u64);
-                Ok::<(), Problem>(())
+                Ok::<(), ApiError>(())
             };
             repository.each(&files, |file| plan.read_file(file, count))
         };
@@ -207,11 +213,11 @@ impl Inventory {
         for pair in self.snapshots.windows(2).filter(|pair| all && pair[0].from < first) {
             check(&self.plan_from(&pair[0], pair[1].slot.min(self.end()), None, now_ms)?)?;
         }
-        if let Some((db, damage)) = damaged {
+        if let Some((db, damage)) = corrupt {
             let detail =
                 format!("all objects are right, but the database {db} was damaged when it was copied: {damage}");
             return Err(
-                Problem::new(Code::DigestMismatch, detail).with_hint("see A DATABASE IS DAMAGED in d3b-recovery(7)")
+                ApiError::new(Code::DigestMismatch, detail).with_hint("see A DATABASE IS DAMAGED in d3b-recovery(7)")
             );
         }
         Ok(BackupVerified {
@@ -225,9 +231,9 @@ impl Inventory {
     }
 }
 
-fn check_gaps(segments: &[SegmentName], after: u64, upto: u64) -> Result<(), Problem> {
+fn check_gaps(segments: &[SegmentName], after: u64, upto: u64) -> Result<(), ApiError> {
     let Some(&(first, last)) = gaps(segments, after, upto).first() else { return Ok(()) };
-    Err(Problem::new(Code::DigestMismatch, format!("the backup has a gap: the slots {first} to {last} are missing"))
+    Err(ApiError::new(Code::DigestMismatch, format!("the backup has a gap: the slots {first} to {last} are missing"))
         .with_hint(format!("--to-slot {} restores the state before it", first - 1)))
 }
 
@@ -266,7 +272,7 @@ pub struct RestorePlan {
 impl RestorePlan {
     /// Passes each entry with its slot to `visit`, in order. They are only right if this succeeds. Returns the files that the snapshot
     /// and the entries need, each once.
-    pub fn read_log<E: From<Problem>>(
+    pub fn read_log<E: From<ApiError>>(
         &self,
         mut visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
     ) -> Result<Vec<BackupFile>, E> {
@@ -306,7 +312,7 @@ impl RestorePlan {
     }
 
     /// Reads a file in parts. They are only right if this succeeds.
-    pub fn read_file<E: From<Problem>>(
+    pub fn read_file<E: From<ApiError>>(
         &self,
         file: &BackupFile,
         write: impl FnMut(Vec<u8>) -> Result<(), E>,

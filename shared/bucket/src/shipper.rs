@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use d3b::{BlobReference, Code, Problem};
+use d3b::{ApiError, BlobReference, Code};
 
 use crate::repository::{BackupFile, LogSegment, LoggedEntry, Repository, fork, run_folder};
 
@@ -14,9 +14,9 @@ pub trait LogSource {
     /// The first and the last slot of the chosen entries that it has.
     fn range(&self) -> (u64, u64);
     /// The entries from `first` on: at least one, at most up to `last`, and about 4 MiB.
-    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, Problem>;
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError>;
     /// The content of a file; `None` if no replica has it any more.
-    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, Problem>;
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError>;
     /// The slots that the cluster has voided.
     fn voided(&self) -> Vec<u64>;
 }
@@ -42,7 +42,7 @@ impl Shipper {
     ///
     /// # Errors
     /// The store fails, or has another history or another key.
-    pub fn resume(repository: &Repository, log: &dyn LogSource) -> Result<Shipper, Problem> {
+    pub fn resume(repository: &Repository, log: &dyn LogSource) -> Result<Shipper, ApiError> {
         let last = repository.last_segment()?;
         if let Some(last) = &last {
             check_history(log, last.last, last.mark)?;
@@ -58,7 +58,7 @@ impl Shipper {
     }
 
     /// Uploads the next segment, which ends at `upto` or before. Does nothing if the store has that slot.
-    pub fn ship(&mut self, repository: &Repository, log: &dyn LogSource, upto: u64) -> Result<(), Problem> {
+    pub fn ship(&mut self, repository: &Repository, log: &dyn LogSource, upto: u64) -> Result<(), ApiError> {
         let gone = last_unavailable(log);
         if self.shipped < gone {
             tracing::error!(from = self.shipped + 1, to = gone, "these slots have left the log before their upload");
@@ -92,16 +92,16 @@ pub fn last_unavailable(log: &dyn LogSource) -> u64 {
 }
 
 /// The mark of the entry at a slot; 0 for the slot 0.
-pub(crate) fn mark_at(log: &dyn LogSource, slot: u64) -> Result<u64, Problem> {
+pub(crate) fn mark_at(log: &dyn LogSource, slot: u64) -> Result<u64, ApiError> {
     Ok(if slot == 0 { 0 } else { log.entries(slot, slot)?.first().map_or(0, LoggedEntry::mark) })
 }
 
 /// Checks that the mark of a slot belongs to the history of this log, as far as the log reaches back.
-pub(crate) fn check_history(log: &dyn LogSource, slot: u64, mark: u64) -> Result<(), Problem> {
+pub(crate) fn check_history(log: &dyn LogSource, slot: u64, mark: u64) -> Result<(), ApiError> {
     let (base, chosen) = log.range();
     if slot > chosen {
         let detail = format!("the backup has slot {slot}, and this replica has only {chosen}");
-        return Err(Problem { detail, ..fork(slot) });
+        return Err(ApiError { detail, ..fork(slot) });
     }
     if slot >= base && mark_at(log, slot)? != mark { Err(fork(slot)) } else { Ok(()) }
 }
@@ -112,9 +112,9 @@ pub(crate) fn put_segment(
     log: &dyn LogSource,
     run: u64,
     (first, upto): (u64, u64),
-) -> Result<(u64, u64), Problem> {
+) -> Result<(u64, u64), ApiError> {
     let segment = LogSegment { entries: log.entries(first, upto)?, voided: log.voided() };
-    let end = segment.entries.last().ok_or_else(|| Problem::new(Code::Internal, "the log has no such entry"))?;
+    let end = segment.entries.last().ok_or_else(|| ApiError::new(Code::Internal, "the log has no such entry"))?;
     let files: Vec<&BackupFile> = segment.entries.iter().flat_map(|entry| &entry.files).collect();
     let last = first + segment.entries.len() as u64 - 1;
     let name = [first, last, end.time_ms, mark_at(log, first - 1)?, end.mark(), files.len() as u64];
@@ -124,7 +124,7 @@ pub(crate) fn put_segment(
 }
 
 /// Uploads files of the replica. Returns the greatest tag of those that are gone; 0 if none is.
-pub(crate) fn put_files(repository: &Repository, log: &dyn LogSource, files: &[&BackupFile]) -> Result<u64, Problem> {
+pub(crate) fn put_files(repository: &Repository, log: &dyn LogSource, files: &[&BackupFile]) -> Result<u64, ApiError> {
     let mut lost = 0;
     for files in files.chunks(repository.threads) {
         let mut open = Vec::new();

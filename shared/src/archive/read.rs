@@ -28,7 +28,7 @@ pub enum ArchiveError {
     Cut(String),
     /// The archive is not what d3b wrote.
     #[error("the backup is damaged: {0}")]
-    Damaged(String),
+    Corrupt(String),
     /// An I/O error of the source.
     #[error("the backup cannot be read")]
     Source(#[source] io::Error),
@@ -138,7 +138,7 @@ pub fn verify(from: &mut dyn BufRead, progress: &mut dyn FnMut(&Header, u64)) ->
 }
 
 fn data_after_end() -> ArchiveError {
-    ArchiveError::Damaged("there is data after its end".to_owned())
+    ArchiveError::Corrupt("there is data after its end".to_owned())
 }
 
 /// Reads the zeros after the last entry, and with them the end of the zstd frame, which checks its own checksum.
@@ -156,7 +156,7 @@ fn decoding_error(error: &io::Error) -> ArchiveError {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         ArchiveError::Cut("the file ends too early".to_owned())
     } else {
-        ArchiveError::Damaged(error.to_string())
+        ArchiveError::Corrupt(error.to_string())
     }
 }
 
@@ -204,7 +204,7 @@ impl ArchiveReader<'_> {
         let header = match entries.next() {
             Some(Ok(entry)) => self.read_header(entry)?,
             // If not even the first entry can be read, the file is not an archive.
-            Some(Err(ArchiveError::Damaged(problem))) => return Err(ArchiveError::Foreign(problem)),
+            Some(Err(ArchiveError::Corrupt(problem))) => return Err(ArchiveError::Foreign(problem)),
             Some(Err(error)) => return Err(error),
             None => return Err(ArchiveError::Foreign("it is empty".to_owned())),
         };
@@ -222,10 +222,10 @@ impl ArchiveReader<'_> {
             let name = name_of(&entry)?;
             let last = name.strip_prefix(&format!("log/{slot}-")).and_then(|last| last.parse::<u64>().ok());
             let Some(last) = last.filter(|last| (slot..=header.log.last).contains(last)) else {
-                return Err(ArchiveError::Damaged(format!("it has {name} instead of the log from slot {slot} on")));
+                return Err(ArchiveError::Corrupt(format!("it has {name} instead of the log from slot {slot} on")));
             };
             if entry.size() > LOG_BYTES_MAX {
-                return Err(ArchiveError::Damaged(format!("{name} has {} bytes", entry.size())));
+                return Err(ArchiveError::Corrupt(format!("{name} has {} bytes", entry.size())));
             }
             self.read_part(entry, &name, &Part::Log { first: slot, last })?;
             slot = last + 1;
@@ -250,13 +250,13 @@ impl ArchiveReader<'_> {
         struct FormatField {
             format: u32,
         }
-        let malformed = |error: serde_json::Error| ArchiveError::Damaged(format!("its header is malformed: {error}"));
+        let malformed = |error: serde_json::Error| ArchiveError::Corrupt(format!("its header is malformed: {error}"));
         let FormatField { format } = serde_json::from_slice(&bytes).map_err(malformed)?;
         if format != FORMAT {
             return Err(ArchiveError::Format(format));
         }
         let header: Header = serde_json::from_slice(&bytes).map_err(malformed)?;
-        check(&header).map_err(|problem| ArchiveError::Damaged(format!("its header is inconsistent: {problem}")))?;
+        check(&header).map_err(|problem| ArchiveError::Corrupt(format!("its header is inconsistent: {problem}")))?;
         Ok(header)
     }
 
@@ -273,10 +273,10 @@ impl ArchiveReader<'_> {
         let found = name_of(&entry)?;
         let length = entry.size();
         if found != name {
-            return Err(ArchiveError::Damaged(format!("it has {found} instead of {name}")));
+            return Err(ArchiveError::Corrupt(format!("it has {found} instead of {name}")));
         }
         if let Some(file) = file.filter(|file| file.size != length) {
-            return Err(ArchiveError::Damaged(format!("{name} has {length} bytes instead of {}", file.size)));
+            return Err(ArchiveError::Corrupt(format!("{name} has {length} bytes instead of {}", file.size)));
         }
         self.checksum.begin(name, length);
         self.visitor.begin(part, length).map_err(ArchiveError::Visitor)?;
@@ -296,7 +296,7 @@ impl ArchiveReader<'_> {
         }
         let found: Digest = hasher.finish();
         if let Some(file) = file.filter(|file| file.sha256 != found) {
-            return Err(ArchiveError::Damaged(format!("{name} has SHA-256 {found} instead of {}", file.sha256)));
+            return Err(ArchiveError::Corrupt(format!("{name} has SHA-256 {found} instead of {}", file.sha256)));
         }
         self.visitor.end().map_err(ArchiveError::Visitor)
     }
@@ -305,15 +305,15 @@ impl ArchiveReader<'_> {
         let name = name_of(&entry)?;
         let length = entry.size();
         if name != END || length > END_BYTES_MAX {
-            return Err(ArchiveError::Damaged(format!("it has {name} instead of its end")));
+            return Err(ArchiveError::Corrupt(format!("it has {name} instead of its end")));
         }
         let bytes = read_all(&mut entry, length)?;
         let end: ArchiveEnd = serde_json::from_slice(&bytes)
-            .map_err(|error| ArchiveError::Damaged(format!("its end is malformed: {error}")))?;
+            .map_err(|error| ArchiveError::Corrupt(format!("its end is malformed: {error}")))?;
         let found = std::mem::take(&mut self.checksum).end();
         if (end.sha256, end.entries) != (found.sha256, found.entries) {
             let text = format!("its SHA-256 is {} instead of {}", found.sha256, end.sha256);
-            return Err(ArchiveError::Damaged(text));
+            return Err(ArchiveError::Corrupt(text));
         }
         Ok(())
     }
@@ -321,7 +321,7 @@ impl ArchiveReader<'_> {
 
 fn name_of<R: Read>(entry: &tar::Entry<'_, R>) -> Result<String, ArchiveError> {
     String::from_utf8(entry.path_bytes().into_owned())
-        .map_err(|_| ArchiveError::Damaged("it has an entry whose name is not UTF-8".to_owned()))
+        .map_err(|_| ArchiveError::Corrupt("it has an entry whose name is not UTF-8".to_owned()))
 }
 
 fn read_all(entry: &mut dyn Read, length: u64) -> Result<Vec<u8>, ArchiveError> {

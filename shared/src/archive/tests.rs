@@ -106,7 +106,7 @@ fn reading_ends_where_the_archive_ends() {
         read(&mut rest, &mut PartCollector::default()).unwrap();
     }
     assert!(rest.is_empty());
-    assert!(matches!(check(&both), Err(ArchiveError::Damaged(_))));
+    assert!(matches!(check(&both), Err(ArchiveError::Corrupt(_))));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_bit_flipped_anywhere_is_noticed_or_harmless() {
 
 #[test]
 fn other_files_and_formats_are_refused() {
-    assert!(matches!(check(b"SQLite format 3\0"), Err(ArchiveError::Foreign(_) | ArchiveError::Damaged(_))));
+    assert!(matches!(check(b"SQLite format 3\0"), Err(ArchiveError::Foreign(_) | ArchiveError::Corrupt(_))));
     assert!(check(b"").is_err());
     let newer = Header { format: 9, ..header() };
     assert!(matches!(check(&archive(&newer)), Err(ArchiveError::Format(9))));
@@ -164,7 +164,7 @@ fn inconsistent_headers_are_refused() {
         change(&mut header);
         let mut writer = ArchiveWriter::begin(Vec::new(), &header).unwrap();
         let _ = writer.log(8, 14, b"");
-        assert!(matches!(check(&writer.finish().unwrap()), Err(ArchiveError::Damaged(_))), "{number}");
+        assert!(matches!(check(&writer.finish().unwrap()), Err(ArchiveError::Corrupt(_))), "{number}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::endpoint::Endpoint;
 use super::request::WriteKey;
-use crate::{Code, Problem, tls};
+use crate::{ApiError, Code, tls};
 
 const MORE_TIME: &str = "allow more time with --timeout (such as --timeout 5m)";
 
@@ -14,11 +14,11 @@ const MORE_TIME: &str = "allow more time with --timeout (such as --timeout 5m)";
 pub enum ClientError {
     /// A replica answered with a problem.
     #[error("{problem}")]
-    Problem {
+    ApiError {
         /// The endpoint that answered.
         endpoint: Endpoint,
         /// The body of the answer.
-        problem: Box<Problem>,
+        problem: Box<ApiError>,
     },
     /// No endpoint could be reached.
     #[error("no endpoint can be reached: {}", listed(.0))]
@@ -94,7 +94,7 @@ impl ClientError {
     /// The exit code of `d3bctl` after this error.
     pub fn exit_code(&self) -> u8 {
         match self {
-            ClientError::Problem { problem, .. } => problem.code.exit_code(),
+            ClientError::ApiError { problem, .. } => problem.code.exit_code(),
             ClientError::Unreachable(_) => 3,
             ClientError::Timeout(_)
             | ClientError::SlowRead { .. }
@@ -111,10 +111,10 @@ impl ClientError {
     pub fn hint(&self) -> Option<String> {
         match self {
             // The server does not know how its client allows more time.
-            ClientError::Problem { problem, .. } if problem.code == Code::RequestTimeout => {
+            ClientError::ApiError { problem, .. } if problem.code == Code::RequestTimeout => {
                 problem.hint.as_ref().map(|hint| hint.replacen("allow more time", MORE_TIME, 1))
             }
-            ClientError::Problem { problem, .. } => problem.hint.clone(),
+            ClientError::ApiError { problem, .. } => problem.hint.clone(),
             ClientError::SlowRead { .. } => Some(format!("{MORE_TIME}, or ask for less")),
             ClientError::Unreachable(failures) => {
                 let usual = "check that d3bd runs there, or name other endpoints with -e or D3B_ENDPOINTS";
@@ -159,7 +159,7 @@ pub(super) struct FailedAttempt {
     pub(super) late: bool,
     pub(super) hint: Option<&'static str>,
     /// The answer of the replica, if there was one.
-    pub(super) problem: Option<Box<Problem>>,
+    pub(super) problem: Option<Box<ApiError>>,
 }
 
 impl FailedAttempt {

@@ -7,7 +7,7 @@ use ureq::http;
 
 use super::endpoint::Endpoint;
 use super::error::{ClientError, describe_io};
-use crate::{Digest, Problem};
+use crate::{ApiError, Digest};
 
 /// A body up to this size is received within the attempt, so that the client tries again if it breaks off.
 const SMALL_MAX: u64 = 1 << 20;
@@ -72,9 +72,9 @@ impl Response {
         Digest::from_repr_digest(self.header("repr-digest")?).ok().flatten()
     }
 
-    pub(super) fn problem(&self) -> Option<Problem> {
+    pub(super) fn problem(&self) -> Option<ApiError> {
         match &self.body {
-            ResponseBody::Whole(bytes) => Problem::from_json(bytes.get_ref()),
+            ResponseBody::Whole(bytes) => ApiError::from_json(bytes.get_ref()),
             ResponseBody::Stream(_) => None,
         }
     }

@@ -121,7 +121,7 @@ fn client(endpoints: &[&Endpoint]) -> HttpClient {
 }
 
 fn problem(code: Code) -> Act {
-    Act::Answer(code.status(), Problem::new(code, "so it is").to_json().to_string())
+    Act::Answer(code.status(), ApiError::new(code, "so it is").to_json().to_string())
 }
 
 fn read(wait: u64) -> Request {
@@ -179,7 +179,7 @@ fn a_long_read_goes_to_another_replica_only_if_the_first_one_has_stopped() {
     let slow = send(&[ready(), Act::Hang, ready()]);
     assert!(matches!(slow, (Err(ClientError::SlowRead { .. }), 0)), "{slow:?}");
     let ended = send(&[ready(), problem(Code::RequestTimeout)]);
-    assert!(matches!(ended, (Err(ClientError::Problem { .. }), 0)), "{ended:?}");
+    assert!(matches!(ended, (Err(ClientError::ApiError { .. }), 0)), "{ended:?}");
     let stopped = send(&[ready(), Act::Hang, Act::Close]);
     assert!(matches!(stopped, (Ok(()), 1)), "{stopped:?}");
 }
@@ -266,7 +266,7 @@ fn an_error_of_the_request_is_final() {
     let first = TestServer::start(&[problem(Code::Constraint)]);
     let second = TestServer::answering(200, "done");
     let error = client(&[&first.endpoint, &second.endpoint]).send(&write(5_000)).unwrap_err();
-    let ClientError::Problem { endpoint, problem } = &error else { panic!("{error}") };
+    let ClientError::ApiError { endpoint, problem } = &error else { panic!("{error}") };
     assert_eq!((endpoint, problem.code), (&first.endpoint, Code::Constraint));
     assert_eq!((error.exit_code(), error.to_string().as_str()), (1, "so it is"));
     assert!(second.seen().is_empty());
@@ -368,7 +368,7 @@ fn an_empty_body_is_sent_with_its_length() {
 fn after_a_failed_head_a_get_fetches_the_problem() {
     let server = TestServer::start(&[Act::Answer(404, String::new()), problem(Code::MediaNotFound)]);
     let error = client(&[&server.endpoint]).send(&read(5_000).head_only()).unwrap_err();
-    assert!(matches!(&error, ClientError::Problem { problem, .. } if problem.code == Code::MediaNotFound), "{error}");
+    assert!(matches!(&error, ClientError::ApiError { problem, .. } if problem.code == Code::MediaNotFound), "{error}");
     let lines: Vec<String> = server.seen().into_iter().map(|seen| seen.line).collect();
     assert_eq!(lines, ["HEAD /v1/db HTTP/1.1", "GET /v1/db HTTP/1.1"]);
 }

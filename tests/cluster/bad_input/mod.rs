@@ -10,7 +10,7 @@ mod wire;
 use std::collections::BTreeMap;
 
 use d3b::api::{DatabaseInfo, MediaList};
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use d3b_tests::process::last_lines;
 use d3b_tests::sample::{SHOP, database_bytes, dump};
 use d3b_tests::{Cluster, ClusterOptions, Http, TestReplica, wait_until};
@@ -58,7 +58,7 @@ impl Case {
             Ok(answer) => answer,
             Err(error) => return Some(format!("{}: no answer: {error}", self.name)),
         };
-        let found = Problem::from_json(&answer.body);
+        let found = ApiError::from_json(&answer.body);
         let wrong = |what: &str| Some(format!("{}: {what}: {} {}", self.name, answer.status, answer.text().trim()));
         match found {
             None => wrong(&format!("{} was expected, and this is not an error", self.expected)),

@@ -114,7 +114,7 @@ fn a_write_fits_on_the_disks_before_it_begins() {
     ["shop", "other"].iter().for_each(|db| cluster.create_with(db, "t(x)"));
     let insert = |rows: &str| format!("{ROWS} INSERT INTO t SELECT {rows} FROM n");
     let refused = cluster.replica(1).try_sql("shop", &insert("zeroblob(1500000)"), json!([]));
-    refused.expect_problem(Code::DiskFull);
+    refused.expect_error(Code::DiskFull);
     // Small writes go on until the disks are full.
     let mut written = 0;
     let last = loop {
@@ -124,7 +124,7 @@ fn a_write_fits_on_the_disks_before_it_begins() {
         }
         written += 30;
     };
-    last.expect_problem(Code::DiskFull);
+    last.expect_error(Code::DiskFull);
     assert!(written >= 400, "{written} rows");
     for id in cluster.ids() {
         assert!(cluster.replica_mut(id).has_ended().is_none(), "{}", cluster.replica(id).said());
@@ -174,10 +174,10 @@ fn io_errors_in_one_database_only_take_that_database_out_of_service() {
         faults.set(FaultRule { call, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) });
         // The write is in the log whether or not it is acknowledged.
         replica.post("/v1/db/shop/query?timeout=1s", &json!({ "sql": "INSERT INTO t VALUES(1)" }));
-        wait_until("the database is out of service", || replica.cluster_info().damaged.len() == 1);
+        wait_until("the database is out of service", || replica.cluster_info().corrupt.len() == 1);
         replica.run("other", "INSERT INTO t VALUES(1)");
         faults.clear();
-        wait_until("it is back in service", || replica.cluster_info().damaged.is_empty());
+        wait_until("it is back in service", || replica.cluster_info().corrupt.is_empty());
     }
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
 }
@@ -199,7 +199,7 @@ fn replacing_or_dropping_a_database_frees_a_full_disk() {
             cluster.http.try_post(&url, Some(&format!("{is_replaced} {number}")), &json!({ "sql": INSERT })).unwrap()
         };
         let refusal = (0..200).map(|number| insert("large", number)).find(|response| response.status != 200);
-        refusal.expect("the disks fill up").expect_problem(Code::DiskFull);
+        refusal.expect("the disks fill up").expect_error(Code::DiskFull);
         if is_replaced { replica.put("/v1/db/large/file", b"") } else { replica.delete("/v1/db/large") }.expect(200);
         let large_write = "INSERT INTO t VALUES(zeroblob(2000000))";
         wait_until("there is free space", || replica.try_sql("other", large_write, json!([])).status == 200);
@@ -233,10 +233,7 @@ fn a_file_whose_fsync_fails_is_not_acknowledged() {
             if cluster.replica_mut(id).has_ended().is_some() {
                 cluster.replica_mut(id).start_ready();
             }
-            cluster
-                .replica(id)
-                .get("/v1/db/shop/media/film.mp4?level=linearizable")
-                .expect_problem(Code::MediaNotFound);
+            cluster.replica(id).get("/v1/db/shop/media/film.mp4?level=linearizable").expect_error(Code::MediaNotFound);
         }
     }
     let bytes = Noise::new(9, 100_000).bytes();
@@ -356,20 +353,20 @@ fn a_log_record_with_a_flipped_bit_is_never_sent() {
         for n in 0..20 {
             cluster.replica(first).sql("shop", "INSERT INTO t VALUES(?, zeroblob(100))", json!([n]));
         }
-        let damaged = cluster.leader_among(&cluster.live());
-        let slot = cluster.replica(damaged).cluster_info().commit - random.below(10);
+        let corrupt = cluster.leader_among(&cluster.live());
+        let slot = cluster.replica(corrupt).cluster_info().commit - random.below(10);
         // Both running replicas have applied the record. Only the third one still needs it.
         cluster.live().into_iter().for_each(|id| cluster.replica(id).ask_to_stop());
         cluster.live().into_iter().for_each(|id| {
             let _ = cluster.replica_mut(id).wait_for_end();
         });
-        let connection = cluster.replica(damaged).open_log();
+        let connection = cluster.replica(corrupt).open_log();
         let entry: Vec<u8> = connection
             .query_row("SELECT entry FROM records WHERE slot = ?", [slot], |row| row.get(0))
             .expect("the record");
         let at = random.below(entry.len() as u64) as usize;
         let bit = random.below(8);
-        println!("replica {damaged}, slot {slot}: bit {bit} of byte {at} of {} is flipped", entry.len());
+        println!("replica {corrupt}, slot {slot}: bit {bit} of byte {at} of {} is flipped", entry.len());
         let mut wrong = entry;
         wrong[at] ^= 1 << bit;
         let changed = connection.execute("UPDATE records SET entry = ? WHERE slot = ?", (wrong, slot));
@@ -381,16 +378,16 @@ fn a_log_record_with_a_flipped_bit_is_never_sent() {
         }
         // The damaged replica may refuse to start, stop when it reads the record, never read it, or cut it away when
         // the scrubber finds it.
-        let healthy = cluster.ids_except(damaged);
+        let healthy = cluster.ids_except(corrupt);
         wait_until("the others go on", || {
-            let _ = cluster.live().contains(&damaged) && cluster.replica_mut(damaged).has_ended().is_some();
+            let _ = cluster.live().contains(&corrupt) && cluster.replica_mut(corrupt).has_ended().is_some();
             healthy.iter().all(|id| cluster.replica(*id).is_ready())
         });
         for id in &healthy {
             assert_eq!(cluster.replica(*id).value("shop", "SELECT count(*) || ' ' || sum(n) FROM t"), "20 190");
         }
-        if cluster.live().contains(&damaged) {
-            let url = cluster.replica(damaged).url(&format!("/v1/log/{slot}"));
+        if cluster.live().contains(&corrupt) {
+            let url = cluster.replica(corrupt).url(&format!("/v1/log/{slot}"));
             let told = cluster.http.try_send("GET", &url, &[], ureq::SendBody::none());
             assert!(
                 told.is_err() || told.is_ok_and(|told| told.status == 410 || told.status >= 500),
@@ -489,22 +486,22 @@ fn a_write_through_a_replica_with_a_damaged_file_is_refused_or_its_outcome_unkno
     let mut cluster = Cluster::start();
     ["single", "batch"].iter().for_each(|db| cluster.create_with(db, "t(n)"));
     cluster.assert_same_everywhere();
-    let damaged = cluster.follower();
-    let healthy = cluster.ids_except(damaged)[0];
-    cluster.replica_mut(damaged).stop();
+    let corrupt = cluster.follower();
+    let healthy = cluster.ids_except(corrupt)[0];
+    cluster.replica_mut(corrupt).stop();
     for db in ["single", "batch"] {
         let info: d3b::api::DatabaseInfo = cluster.replica(healthy).get(&format!("/v1/db/{db}")).expect(200).json();
-        let file = cluster.replica(damaged).database_file(&info.id);
+        let file = cluster.replica(corrupt).database_file(&info.id);
         assert!(file.exists());
         // A clean stop leaves a write-ahead log only if a reader had the database open.
         let _ = std::fs::remove_file(format!("{}-wal", file.display()));
         std::fs::write(file, [0; 4_096]).expect("it can be written");
     }
-    cluster.replica_mut(damaged).start_ready();
+    cluster.replica_mut(corrupt).start_ready();
     for db in ["single", "batch"] {
         let mut rows = 0;
         wait_until("the database is repaired", || {
-            let replica = cluster.replica(damaged);
+            let replica = cluster.replica(corrupt);
             let answer = match db {
                 "batch" => replica.post("/v1/db/batch/batch", &json!({ "statements": [{ "sql": INSERT }] })),
                 _ => replica.try_sql(db, INSERT, json!([])),
@@ -539,11 +536,11 @@ fn a_blob_with_a_flipped_bit_is_never_served() {
         for id in cluster.ids() {
             cluster.replica(id).wait_for_blob(&digest);
         }
-        let damaged = *random.pick(&cluster.ids());
+        let corrupt = *random.pick(&cluster.ids());
         let at = random.below(1_000_000);
         let bit = random.below(8) as u8;
-        println!("replica {damaged}: bit {bit} of byte {at} is flipped");
-        flip(&cluster.replica(damaged).blob(&digest), at, bit);
+        println!("replica {corrupt}: bit {bit} of byte {at} is flipped");
+        flip(&cluster.replica(corrupt).blob(&digest), at, bit);
         for id in cluster.ids() {
             let url = cluster.replica(id).url("/v1/db/shop/media/film.mp4?level=linearizable");
             // An error or a broken connection is fine. Status 200 with other bytes is not.
@@ -556,7 +553,7 @@ fn a_blob_with_a_flipped_bit_is_never_served() {
             }
         }
         // A replica that fetches the file must not accept the damaged one.
-        let other = cluster.ids_except(damaged)[0];
+        let other = cluster.ids_except(corrupt)[0];
         std::fs::remove_file(cluster.replica(other).blob(&digest)).expect("the blob's file");
         let answer = cluster.replica(other).get("/v1/db/shop/media/film.mp4?level=linearizable").expect(200);
         assert!(Digest::of(&answer.body) == digest, "replica {other} serves other bytes");
@@ -578,9 +575,9 @@ fn a_damaged_database_is_not_served_and_the_others_are() {
         let sum = "SELECT count(*) || ' ' || sum(length(filling)) FROM t";
         let right = cluster.replica(1).value("shop", sum);
         let shop = cluster.replica(1).databases().into_iter().find(|info| info.name == "shop").expect("it is there");
-        let damaged = *random.pick(&cluster.ids());
-        cluster.replica_mut(damaged).stop();
-        let path = cluster.replica(damaged).database_file(&shop.id);
+        let corrupt = *random.pick(&cluster.ids());
+        cluster.replica_mut(corrupt).stop();
+        let path = cluster.replica(corrupt).database_file(&shop.id);
         // SQLite would read pages in the write-ahead log from there, and not notice the damage.
         let database = rusqlite::Connection::open(&path).expect("the database");
         let truncated = database.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
@@ -592,18 +589,18 @@ fn a_damaged_database_is_not_served_and_the_others_are() {
         for page in pages / 2..pages / 2 + 10 {
             file.write_all_at(&Noise::new(random.word(), 4096).bytes(), page * 4096).expect("within the file");
         }
-        println!("replica {damaged}: ten of {pages} pages are noise");
-        cluster.replica_mut(damaged).start_ready();
+        println!("replica {corrupt}: ten of {pages} pages are noise");
+        cluster.replica_mut(corrupt).start_ready();
         for id in cluster.ids() {
             let answer = cluster.replica(id).try_sql("shop", sum, json!([]));
             // The damaged replica relays the request, or refuses it if it has met no other replica yet.
-            if id != damaged || answer.status < 500 {
+            if id != corrupt || answer.status < 500 {
                 assert_eq!(answer.expect(200).rows()[0][0], right);
             }
             assert_eq!(cluster.replica(id).value("other", sum), right, "the other database, on replica {id}");
         }
         // A write to the damaged database works at the others.
-        let healthy = cluster.ids_except(damaged)[0];
+        let healthy = cluster.ids_except(corrupt)[0];
         cluster.replica(healthy).run("shop", "UPDATE t SET filling = 'x'");
         cluster.replica(healthy).run("other", "UPDATE t SET filling = 'x'");
         assert_eq!(cluster.replica(healthy).value("shop", sum), "2000 2000");

@@ -164,7 +164,7 @@ fn random_flips_under_load_reach_no_client_and_no_backup() {
             told.write(&cluster, healthy);
             wait_until("the replica serves everything again", || {
                 told.check(&cluster, victim)
-                    && cluster.replica(victim).try_cluster_info().is_some_and(|info| info.damaged.is_empty())
+                    && cluster.replica(victim).try_cluster_info().is_some_and(|info| info.corrupt.is_empty())
                     && fs::read(&film).is_ok_and(|bytes| bytes == told.film)
             });
         }

@@ -164,12 +164,12 @@ fn a_majority_with_fresh_disks_does_not_form_a_new_cluster() {
         let order = if survivor_first { [1, 2, 3] } else { [2, 3, 1] };
         order.into_iter().for_each(|id| cluster.replica_mut(id).start());
         for id in [2, 3] {
-            cluster.replica(id).wait_for_state("outcast");
-            cluster.replica(id).get("/readyz").expect_problem(Code::NotReady);
+            cluster.replica(id).wait_for_state("evicted");
+            cluster.replica(id).get("/readyz").expect_error(Code::NotReady);
         }
         cluster.replica(1).wait_no_quorum();
         let write = json!({"sql": "INSERT INTO t VALUES(43)"});
-        cluster.replica(1).post("/v1/db/shop/query?timeout=2s", &write).expect_problem(Code::NoQuorum);
+        cluster.replica(1).post("/v1/db/shop/query?timeout=2s", &write).expect_error(Code::NoQuorum);
         let stale = cluster.replica(1).post("/v1/db/shop/query?level=stale", &json!({"sql": "SELECT n FROM t"}));
         assert_eq!(stale.expect(200).rows(), json!([[42]]));
     }

@@ -12,7 +12,7 @@ use d3b_paxos::{PersistBatch, Storage, StorageError};
 struct Stored {
     record: Record,
     /// Whether its checksum no longer matches.
-    damaged: bool,
+    corrupt: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -77,7 +77,7 @@ impl MemoryLog {
             return false;
         }
         self.cut(record.slot);
-        let fresh = Stored { record: record.clone(), damaged: false };
+        let fresh = Stored { record: record.clone(), corrupt: false };
         let stored = self.records.entry(record.slot).or_insert_with(|| fresh.clone());
         if stored.record.ballot < record.ballot {
             *stored = fresh;
@@ -114,7 +114,7 @@ impl MemoryLog {
             self.configuration = Some((Arc::new(configuration.clone()), true));
         }
         for record in &batch.records {
-            self.records.insert(record.slot, Stored { record: record.clone(), damaged: false });
+            self.records.insert(record.slot, Stored { record: record.clone(), corrupt: false });
         }
     }
 
@@ -122,7 +122,7 @@ impl MemoryLog {
     pub fn damage(&mut self, slot: Slot) -> bool {
         match self.records.get_mut(&slot) {
             Some(stored) => {
-                stored.damaged = true;
+                stored.corrupt = true;
                 true
             }
             None => false,
@@ -143,7 +143,7 @@ impl Storage for MemoryLog {
             });
         }
         for (slot, stored) in self.records.range(from..=upto) {
-            if stored.damaged {
+            if stored.corrupt {
                 return Err(StorageError { message: format!("the record of slot {slot} is damaged") });
             }
             bytes += stored.record.entry.size();

@@ -125,12 +125,12 @@ impl Machine for Real {
         self.engine.borrow().applied()
     }
 
-    fn damaged(&self) -> BTreeSet<DatabaseId> {
-        self.engine.borrow().damaged().keys().copied().collect()
+    fn corrupt(&self) -> BTreeSet<DatabaseId> {
+        self.engine.borrow().corrupt().keys().copied().collect()
     }
 
     fn stop_serving(&mut self, database: DatabaseId) -> Result<(), String> {
-        let stopped = self.engine.get_mut().set_damaged(database, "the driver says so".to_owned());
+        let stopped = self.engine.get_mut().set_corrupt(database, "the driver says so".to_owned());
         stopped.map_err(|fatal| fatal.to_string())
     }
 
@@ -163,7 +163,7 @@ impl Machine for Real {
     fn apply(&mut self, entries: &[ChosenEntry<'_>], _: &dyn Blobs) -> Result<ApplyResult, String> {
         self.work(entries).map_err(|fatal| format!("{fatal}: {:?}", std::error::Error::source(&fatal)))?;
         if self.engine.get_mut().load().suspended > 0 {
-            return Err(format!("a job keeps failing: {:?}", self.engine.get_mut().readers().damaged()));
+            return Err(format!("a job keeps failing: {:?}", self.engine.get_mut().readers().corrupt()));
         }
         Ok(ApplyResult { applied: self.results.take(), needs_blob: None })
     }
@@ -206,7 +206,7 @@ impl Machine for Real {
         });
         match copied {
             Ok(()) => Ok(Some(directory)),
-            Err(SnapshotError::Damaged { .. }) => Ok(None),
+            Err(SnapshotError::Corrupt { .. }) => Ok(None),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -278,7 +278,7 @@ impl Machine for Real {
 
     fn follow(&self, copy: &mut SimCopy) -> Result<(), String> {
         // The table may not exist yet, or be under repair.
-        let Some(table) = self.rows(DATABASE, LIVE_ROWS).ok().filter(|_| self.damaged().is_empty()) else {
+        let Some(table) = self.rows(DATABASE, LIVE_ROWS).ok().filter(|_| self.corrupt().is_empty()) else {
             return Ok(());
         };
         copy.step(&self.readers_of(DATABASE), table)
@@ -431,7 +431,7 @@ impl Real {
         if !readers.progress().ask(demand, self.applied()) {
             self.work(&[]).expect("files in memory can be written");
             assert!(
-                readers.progress().ask(demand, self.applied()) || !self.damaged().is_empty(),
+                readers.progress().ask(demand, self.applied()) || !self.corrupt().is_empty(),
                 "a read waits for ever"
             );
         }

@@ -207,7 +207,7 @@ impl<M: Machine> World<'_, M> {
                 if !node.disk.log.get_mut().damage(slot) {
                     return Ok(false);
                 }
-                node.damaged = true;
+                node.corrupt = true;
             }
             Fault::FlippedBlob => self.flips_blobs = true,
             Fault::Reset => {

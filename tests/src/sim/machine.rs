@@ -97,7 +97,7 @@ pub trait Machine: Sized {
 
     /// The databases that are not served because they are damaged. The stand-in has only the catalogue, which is not repaired
     /// alone.
-    fn damaged(&self) -> BTreeSet<DatabaseId> {
+    fn corrupt(&self) -> BTreeSet<DatabaseId> {
         BTreeSet::new()
     }
 

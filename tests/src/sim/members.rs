@@ -184,7 +184,7 @@ impl<M: Machine> World<'_, M> {
     fn ask(&mut self, change: Option<Change>, request: MemberRequest, wrong: bool) -> Result<(), Violation> {
         let ids = self.ids();
         let of = *self.operator.random.pick(&ids);
-        let patience_ms = self.operator.random.between(100, 5_000);
+        let timeout_ms = self.operator.random.between(100, 5_000);
         let time = self.time;
         let node = self.node(of);
         let now = node.now(time);
@@ -193,7 +193,7 @@ impl<M: Machine> World<'_, M> {
         }
         self.operator.ticket += 1;
         let ticket = Ticket(self.operator.ticket);
-        let deadline = Ticks(now.ticks.0 + patience_ms);
+        let deadline = Ticks(now.ticks.0 + timeout_ms);
         self.operator.asked.push(Asked { at: time, of, ticket, change, wrong });
         self.note(1_400 + u64::from(of.0), |_| format!("*** {of} is asked for {request:?}"));
         self.event(of, Event::MemberRequest { ticket, request, deadline })
@@ -252,7 +252,7 @@ impl<M: Machine> World<'_, M> {
                 last.members.contains_key(id) && !peer.stopped && !peer.condemned && !peer.is_lost()
             };
             let is_told = known.is_some_and(|known| known.members.keys().any(tells));
-            was_member && is_told && !node.stopped && !node.condemned && !matches!(phase, Some(Phase::Outcast { .. }))
+            was_member && is_told && !node.stopped && !node.condemned && !matches!(phase, Some(Phase::Evicted { .. }))
         };
         self.nodes.values().filter(ignorant).map(|node| node.id).collect()
     }

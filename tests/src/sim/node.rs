@@ -73,7 +73,7 @@ pub struct Node<M: Machine> {
     /// Whether its disk was replaced by an old copy. It must never vote again either.
     pub outdated: bool,
     /// Whether a record of its log is damaged. The replica must stop when it reads that record.
-    pub damaged: bool,
+    pub corrupt: bool,
     /// Whether its databases are corrupted: they hold something that no entry has written.
     pub rotten: bool,
     /// Why it is quarantined, as its disk says.
@@ -170,7 +170,7 @@ impl<M: Machine> Node<M> {
             room: AMPLE_ROOM,
             wiped: false,
             outdated: false,
-            damaged: false,
+            corrupt: false,
             rotten: false,
             quarantined: None,
             condemned: false,
@@ -190,7 +190,7 @@ impl<M: Machine> Node<M> {
     /// Whether the replica is lost for good.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.wiped || self.outdated || self.damaged
+        self.wiped || self.outdated || self.corrupt
     }
 
     /// Whether the replica must be rebuilt before it can be relied on.

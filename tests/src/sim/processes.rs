@@ -84,7 +84,7 @@ impl<M: Machine> World<'_, M> {
         };
         let pace = node.pace;
         let execution = node.execution;
-        let damaged = machine.damaged();
+        let corrupt = machine.corrupt();
         let now = d3b_paxos::types::Now { ticks: Ticks(0), ..node.now(time) };
         let driver = Driver::new(begin, node.disk.log.clone(), now);
         self.oracle.runs(id, execution);
@@ -94,7 +94,7 @@ impl<M: Machine> World<'_, M> {
             Err(error) => return self.lose(id, &error.message),
         };
         let phase = driver.status().phase;
-        let kept_away = matches!(phase, Phase::Quarantined { .. } | Phase::Outcast { .. });
+        let kept_away = matches!(phase, Phase::Quarantined { .. } | Phase::Evicted { .. });
         demand!(node.quarantined.is_none() || kept_away, "{id} is quarantined, and starts as a {}", phase.name());
         if let Some(prepare) = prepare {
             prepare(&mut driver);
@@ -132,8 +132,8 @@ impl<M: Machine> World<'_, M> {
         }
         let jitter = self.random.below(self.scenario.upkeep_us);
         self.after(jitter, Happening::Upkeep { at: id, start });
-        if !damaged.is_empty() {
-            self.answer(id, Event::Damaged(damaged))?;
+        if !corrupt.is_empty() {
+            self.answer(id, Event::Corrupt(corrupt))?;
         }
         self.settle(id)
     }
@@ -175,7 +175,7 @@ impl<M: Machine> World<'_, M> {
     /// A replica cannot read its log. It must not vote as if the log were empty, so it stays down.
     pub(super) fn lose(&mut self, id: ReplicaId, why: &str) -> Result<(), Violation> {
         let why = why.to_owned();
-        demand!(self.node(id).damaged, "{id} cannot read a log that nothing has damaged: {why}");
+        demand!(self.node(id).corrupt, "{id} cannot read a log that nothing has damaged: {why}");
         self.node(id).stopped = true;
         self.note(200 + u64::from(id.0), |_| format!("{id} stops for good: {why}"));
         self.crash(id, false)

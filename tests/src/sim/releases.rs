@@ -73,17 +73,17 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// Gives all replicas the same release, and demands that all become witnesses.
-    pub(super) fn finish_update(&mut self, patience_us: u64) -> Result<(), Violation> {
+    pub(super) fn finish_update(&mut self, timeout_us: u64) -> Result<(), Violation> {
         let release = *self.random.pick(&RELEASES);
         for id in self.ids() {
-            let may = self.run_until(self.time + patience_us, |world| world.may_update(id))?;
+            let may = self.run_until(self.time + timeout_us, |world| world.may_update(id))?;
             demand!(may, "{id} does not catch up: {}", self.complaints());
             if self.nodes[&id].release != release {
                 self.update(id, release)?;
             }
         }
         let standings = |world: &World<'_, M>| world.nodes.values().map(Node::standing).collect::<Vec<_>>();
-        let ended = self.run_until(self.time + patience_us, |world| {
+        let ended = self.run_until(self.time + timeout_us, |world| {
             standings(world).iter().all(|standing| standing.is_some_and(|standing| standing.takes_requests()))
         })?;
         demand!(ended, "the update does not end: {:?}; {}", standings(self), self.complaints());

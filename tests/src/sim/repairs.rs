@@ -160,9 +160,9 @@ impl<M: Machine> World<'_, M> {
         );
         let Some(process) = &mut node.process else { return Ok(()) };
         process.machine.stop_serving(database).map_err(Violation)?;
-        let damaged = process.machine.damaged();
+        let corrupt = process.machine.corrupt();
         self.note(1_650 + u64::from(id.0), |_| format!("*** {id} does not serve {database}: {problem}"));
-        self.answer(id, Event::Damaged(damaged))
+        self.answer(id, Event::Corrupt(corrupt))
     }
 
     /// Entries for a database wait from now on, until a copy of a peer is here.
@@ -212,7 +212,7 @@ impl<M: Machine> World<'_, M> {
         // The results of the entries that have waited.
         let progress = process.machine.apply(&[], &node.disk.blobs).map_err(Violation)?;
         let report = ApplyReport::new(process.identity, process.machine.settled(), progress.applied, false);
-        let damaged = process.machine.damaged();
+        let corrupt = process.machine.corrupt();
         if repaired.is_some() {
             node.rotten = taints;
             self.repaired += 1;
@@ -221,7 +221,7 @@ impl<M: Machine> World<'_, M> {
             format!("*** {id} repairs {database} with {from}: {}", repaired.is_some())
         });
         self.event(id, Event::Applied(report))?;
-        self.event(id, Event::Damaged(damaged))?;
+        self.event(id, Event::Corrupt(corrupt))?;
         let late = || RepairFailure::Other("it came too late".to_owned());
         let result = copy.map_err(RepairFailure::Other).and_then(|_| repaired.ok_or_else(late));
         self.event(id, Event::DatabaseRepaired { database, result })
@@ -249,11 +249,11 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// Demands that every corrupted member is quarantined, and that those that are to be rebuilt are rebuilt.
-    pub(super) fn demand_repairs(&mut self, patience_us: u64) -> Result<(), Violation> {
+    pub(super) fn demand_repairs(&mut self, timeout_us: u64) -> Result<(), Violation> {
         let undetected = |world: &World<'_, M>| -> Vec<ReplicaId> {
             world.ill().into_iter().filter(|id| !world.nodes[id].condemned).collect()
         };
-        let end = self.time + patience_us;
+        let end = self.time + timeout_us;
         let found = self.run_until(end, |world| undetected(world).is_empty())?;
         demand!(found, "{:?} are corrupted, and no replica finds it", undetected(self));
         let asks = self.random.percent(70);
@@ -265,7 +265,7 @@ impl<M: Machine> World<'_, M> {
                 self.ask_to_rebuild(id)?;
             }
         }
-        let end = self.time + patience_us;
+        let end = self.time + timeout_us;
         let rebuilt = self.run_until(end, |world| {
             let told = world.oracle.told();
             let back = |id: &ReplicaId| world.takes_part(*id) && world.nodes[id].applied() >= told;
@@ -276,25 +276,25 @@ impl<M: Machine> World<'_, M> {
     }
 
     /// Demands that every member with an old disk learns that it is old.
-    pub(super) fn demand_old_disks_found(&mut self, patience_us: u64) -> Result<(), Violation> {
+    pub(super) fn demand_old_disks_found(&mut self, timeout_us: u64) -> Result<(), Violation> {
         let unaware = |world: &World<'_, M>| -> Vec<ReplicaId> {
             let members = &world.oracle.core.last_configuration().members;
             let old =
                 world.nodes.values().filter(|node| node.outdated && !node.stopped && members.contains_key(&node.id));
             let takes_part = |node: &&super::node::Node<M>| {
                 let phase = node.process.as_ref().map(|process| process.driver.status().phase);
-                !matches!(phase, Some(Phase::Outcast { .. }))
+                !matches!(phase, Some(Phase::Evicted { .. }))
             };
             old.filter(takes_part).map(|node| node.id).collect()
         };
-        let end = self.time + patience_us;
+        let end = self.time + timeout_us;
         let found = self.run_until(end, |world| unaware(world).is_empty())?;
         demand!(found, "{:?} do not learn that their disks are old: {}", unaware(self), self.complaints());
         Ok(())
     }
 
     /// Demands that the execution version rises if every voter and learner has it and is healthy.
-    pub(super) fn demand_version(&mut self, patience_us: u64) -> Result<(), Violation> {
+    pub(super) fn demand_version(&mut self, timeout_us: u64) -> Result<(), Violation> {
         let last = self.oracle.core.last_configuration();
         let well = self.well();
         let builds = last.without_readers().map(|id| self.nodes[&id].execution);
@@ -302,7 +302,7 @@ impl<M: Machine> World<'_, M> {
         if lowest <= last.execution || last.without_readers().any(|id| !well.contains(&id)) {
             return Ok(());
         }
-        let end = self.time + patience_us;
+        let end = self.time + timeout_us;
         let risen = self.run_until(end, |world| world.oracle.core.last_configuration().execution >= lowest)?;
         demand!(risen, "every member has execution version {lowest}, and it does not begin: {}", self.complaints());
         Ok(())

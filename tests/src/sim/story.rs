@@ -34,7 +34,7 @@ pub(super) fn fact(event: &Event<Written>) -> u64 {
         Event::Turn(_) => 22 | 1 << 8,
         Event::TurnEnd { .. } => 23 | 1 << 8,
         Event::Disk(disk) => 24 | disk.writes << 8,
-        Event::Damaged(_) => 25 | 1 << 8,
+        Event::Corrupt(_) => 25 | 1 << 8,
         Event::DatabaseRepaired { .. } => 26 | 1 << 8,
         Event::ChainsRead { .. } => 27 | 1 << 8,
         Event::FailedEntries(_) => 25 | 2 << 8,
@@ -70,7 +70,7 @@ pub(super) fn describe(event: &Event<Written>) -> String {
         | Event::Rebuild { .. }
         | Event::ContentRead { .. }
         | Event::DatabaseBroken { .. }
-        | Event::Damaged(_)
+        | Event::Corrupt(_)
         | Event::FailedEntries(_)
         | Event::AccountsChanged(_)
         | Event::ChainsRead { .. }

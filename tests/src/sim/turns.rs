@@ -82,7 +82,7 @@ impl<M: Machine> World<'_, M> {
         {
             return self.transfer(index, id, request);
         }
-        let patience_ms = client.random.between(100, 5_000);
+        let timeout_ms = client.random.between(100, 5_000);
         let time = self.time;
         let relays = self.relays(id);
         let floor = self.oracle.told();
@@ -103,7 +103,7 @@ impl<M: Machine> World<'_, M> {
         }
         process.next_ticket += 1;
         let ticket = Ticket(process.next_ticket);
-        let deadline = Ticks(now.ticks.0 + patience_ms);
+        let deadline = Ticks(now.ticks.0 + timeout_ms);
         let event = match request.action {
             RegisterAction::Read => Event::Read(ReadRequest { ticket, deadline }),
             RegisterAction::Write(_) | RegisterAction::Swap { .. } | RegisterAction::Delete => {
@@ -145,7 +145,7 @@ impl<M: Machine> World<'_, M> {
         self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
         self.clients[index].turn += 1;
         let turn = self.clients[index].turn;
-        self.after(patience_ms * 1_000 + 1_000_000, Happening::Patience { index, turn });
+        self.after(timeout_ms * 1_000 + 1_000_000, Happening::Patience { index, turn });
         self.event(id, event)
     }
 
@@ -164,7 +164,7 @@ impl<M: Machine> World<'_, M> {
 
     /// A client waits for its turn before it looks at the accounts.
     fn ask_turn(&mut self, index: usize, id: ReplicaId, mut request: SimRequest) -> Result<(), Violation> {
-        let patience_ms = self.random.between(100, 5_000);
+        let timeout_ms = self.random.between(100, 5_000);
         let node = self.nodes.get_mut(&id).expect("a replica of this world");
         let now = node.now(self.time);
         let Some(process) = &mut node.process else {
@@ -182,8 +182,8 @@ impl<M: Machine> World<'_, M> {
         self.clients[index].stage = ClientStage::Waiting { request, replica: id, ticket };
         self.clients[index].turn += 1;
         let number = self.clients[index].turn;
-        self.after(patience_ms * 1_000 + 1_000_000, Happening::Patience { index, turn: number });
-        self.event(id, Event::Turn(TurnRequest { ticket, turn, deadline: Ticks(now.ticks.0 + patience_ms) }))
+        self.after(timeout_ms * 1_000 + 1_000_000, Happening::Patience { index, turn: number });
+        self.event(id, Event::Turn(TurnRequest { ticket, turn, deadline: Ticks(now.ticks.0 + timeout_ms) }))
     }
 
     /// A transaction has its turn, or goes on without. Some clients die now, and others think for longer than turns last.
@@ -376,7 +376,7 @@ impl<M: Machine> World<'_, M> {
                     return self.accounts_read(id, index, request);
                 }
                 let process = self.node(id).process.as_ref().expect("a process that has just answered");
-                if !process.machine.damaged().is_empty() {
+                if !process.machine.corrupt().is_empty() {
                     self.take_back(index, request, false);
                     return Ok(());
                 }

@@ -15,7 +15,7 @@ use super::{from_headers, head};
 use crate::arguments::statement;
 use crate::cli::MediaGet;
 use crate::cmd::in_parallel;
-use crate::error::{CliError, DownloadDamage, at, usage};
+use crate::error::{CliError, DownloadCorruption, at, usage};
 use crate::names::file_name;
 use crate::progress::Indicator;
 use crate::results::ResultReader;
@@ -124,7 +124,7 @@ impl FetchedFile<'_> {
         let digest = response.digest();
         let expected = self.expected.unwrap_or(Expected::of(&response));
         if digest.is_some() && digest != expected.digest {
-            return Err(CliError::Damaged(DownloadDamage::Replaced));
+            return Err(CliError::Corrupt(DownloadCorruption::Replaced));
         }
         if begin > 0 && response.status() != 206 {
             target.restart()?;

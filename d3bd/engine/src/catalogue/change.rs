@@ -88,7 +88,7 @@ impl CatalogueWork {
             ApplyError::Install(InstallError::Rejected(rejection)) => {
                 conclude(catalogue, entry, Err(rejection.into()), &change)
             }
-            ApplyError::Install(InstallError::Damaged(blob)) => {
+            ApplyError::Install(InstallError::Corrupt(blob)) => {
                 tracing::error!(digest = %blob.digest, "backup file is corrupt on this disk; fetching it from a peer");
                 blobs.set_aside(&blob.digest);
                 Ok(Execution::NeedsBlob(blob))

@@ -81,7 +81,7 @@ impl FileTask {
     ) -> Result<TaskProgress, InstallError> {
         let TaskKind::Drop(export) = &mut self.kind else {
             return match self.create(directory, watermarks, id, entry, blobs) {
-                Err(InstallError::Damaged(blob)) => {
+                Err(InstallError::Corrupt(blob)) => {
                     tracing::error!(digest = %blob.digest, "uploaded file is corrupt on this disk; fetching it from a peer");
                     blobs.set_aside(&blob.digest);
                     Ok(TaskProgress::NeedsBlob(blob))
@@ -189,7 +189,7 @@ fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<Connection, InstallEr
     match watermarks.open_reader(id) {
         Ok((connection, ..)) => Ok(connection),
         Err(DatabaseError::Failed(error)) => Err(InstallError::Sqlite(error)),
-        Err(DatabaseError::Damaged(problem)) => Err(unusable_source(&problem)),
+        Err(DatabaseError::Corrupt(problem)) => Err(unusable_source(&problem)),
     }
 }
 

@@ -273,7 +273,7 @@ fn copy((blob, from): (BlobReference, &Path), to: &Path) -> Result<(), InstallEr
         checksum::seal(to, to, &blob.digest)
     };
     copy().map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidData => InstallError::Damaged(blob),
+        io::ErrorKind::InvalidData => InstallError::Corrupt(blob),
         _ => InstallError::Io(to.to_owned(), error),
     })
 }

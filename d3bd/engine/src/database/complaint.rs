@@ -5,7 +5,7 @@ use std::ffi::CStr;
 
 use d3b::DatabaseId;
 use d3b::api::Complaint;
-use d3b_sqlite::error::{is_damage, sqlite_error};
+use d3b_sqlite::error::{is_corruption, sqlite_error};
 use d3b_sqlite::indexes::is_about;
 use d3b_sqlite::missing;
 use d3b_sqlite::text::quoted_name;
@@ -84,7 +84,9 @@ pub(crate) fn find(
     match looked {
         Err(error) if is_of_sql(&error) => Ok(worst.max(Some((Cause::Unchecked, error.to_string())))),
         // SQLite has said more about the same damage before it gave up.
-        Err(error) if is_damage(&error) && worst.as_ref().is_some_and(|(cause, _)| *cause >= Cause::Index) => Ok(worst),
+        Err(error) if is_corruption(&error) && worst.as_ref().is_some_and(|(cause, _)| *cause >= Cause::Index) => {
+            Ok(worst)
+        }
         result => result.map(|()| worst),
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Digest, Rejection, Slot};
-use d3b_sqlite::error::{describe, is_checksum_mismatch, is_damage, is_full, sqlite_error};
+use d3b_sqlite::error::{describe, is_checksum_mismatch, is_corruption, is_full, sqlite_error};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
 use d3b_sqlite::{checksum, connection, vfs};
@@ -168,7 +168,7 @@ pub(crate) fn fold_beside(path: &Path, is_open: bool) -> rusqlite::Result<()> {
     };
     match fold() {
         // On a full disk everything is still safe in the log.
-        Err(error) if path.exists() && !is_damage(&error) && !is_busy(&error) && !is_full(&error) => Err(error),
+        Err(error) if path.exists() && !is_corruption(&error) && !is_busy(&error) && !is_full(&error) => Err(error),
         Err(error) => {
             tracing::debug!(path = %path.display(), %error, "a write-ahead log could not be folded ahead");
             Ok(())

@@ -195,14 +195,14 @@ pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<Stat
         Some((FORMAT, database, _)) => format!("its file is that of database {database}"),
         Some((format, ..)) => format!("its file has format {format}, this build has {FORMAT}"),
     };
-    Err(DatabaseError::Damaged(problem))
+    Err(DatabaseError::Corrupt(problem))
 }
 
 impl Database {
     /// Opens the file of an existing database.
     pub fn open(path: &Path, id: DatabaseId) -> Result<Database, DatabaseError> {
         if !path.exists() {
-            return Err(DatabaseError::Damaged("its file is missing".to_owned()));
+            return Err(DatabaseError::Corrupt("its file is missing".to_owned()));
         }
         let (connection, guard) = connection::open_writer(path)?;
         Database::with(connection, guard, id)

@@ -123,7 +123,7 @@ impl Watermarks {
             return Ok(());
         };
         self.lock().regressed.insert(id);
-        Err(DatabaseError::Damaged(format!(
+        Err(DatabaseError::Corrupt(format!(
             "{REGRESSED}: it opens at slot {}, but had reached slot {slot} (a corrupt or deleted WAL, or an old copy)",
             state.slot
         )))

@@ -73,7 +73,7 @@ pub use sinks::{SinkPage, SinkReader};
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a check or a copy waits for the entries of a database.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(2);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How many databases may wait for a check out of turn.
 const SUSPECTS_MAX: usize = 64;
@@ -174,7 +174,7 @@ impl Readers {
     /// Waits until an existing database has committed its entries up to a slot. Returns its name; `None` if that takes too long.
     pub(crate) fn wait_committed(&self, id: DatabaseId, slot: Slot) -> Option<DatabaseName> {
         let name = DatabaseName::new(self.name_of(id).ok()??).ok()?;
-        self.progress().wait(Demand::All(Some(&name)), slot, Instant::now() + COMMIT_PATIENCE).then_some(name)
+        self.progress().wait(Demand::All(Some(&name)), slot, Instant::now() + COMMIT_TIMEOUT).then_some(name)
     }
 
     /// The damage of a database that this replica does not serve.
@@ -217,13 +217,13 @@ impl Readers {
 
     /// When a database was last found damaged.
     #[must_use]
-    pub fn damaged_at(&self) -> Option<Instant> {
+    pub fn corrupt_at(&self) -> Option<Instant> {
         self.shared.pool.fenced_at()
     }
 
     /// The databases that this replica does not serve, with the damage of their files.
     #[must_use]
-    pub fn damaged(&self) -> BTreeMap<DatabaseId, String> {
+    pub fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
         self.shared.pool.all_fenced()
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use d3b::{Code, DatabaseId, Rejection};
-use d3b_sqlite::error::{describe, is_damage, sqlite_error};
+use d3b_sqlite::error::{describe, is_corruption, sqlite_error};
 use foldhash::HashMap;
 use rusqlite::ErrorCode;
 
@@ -148,7 +148,7 @@ impl Pool {
             return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped just now"));
         }
         lease.connection = Some(ReadConnection::open(&self.watermarks, id).map_err(|error| match error {
-            DatabaseError::Damaged(problem) => fenced_rejection(&problem),
+            DatabaseError::Corrupt(problem) => fenced_rejection(&problem),
             DatabaseError::Failed(error) => failed(&error),
         })?);
         Ok(lease)
@@ -243,7 +243,7 @@ impl Drop for Lease<'_> {
 /// The answer to a client whose read failed on this replica.
 pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
     let code = match sqlite_error(error).map(|error| error.code) {
-        _ if is_damage(error) => return fenced_rejection(&describe(error)),
+        _ if is_corruption(error) => return fenced_rejection(&describe(error)),
         Some(ErrorCode::DiskFull) => Code::DiskFull,
         Some(ErrorCode::DatabaseBusy) => Code::Overloaded,
         Some(ErrorCode::OperationInterrupted) => return timed_out(),

@@ -9,7 +9,7 @@ use std::path::Path;
 use d3b::entry::ChainRead;
 use d3b::{DatabaseId, Release};
 use d3b_sqlite::connection;
-use d3b_sqlite::error::is_damage;
+use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
 
 use crate::database;
@@ -31,7 +31,7 @@ pub fn reindex_file(path: &Path) -> io::Result<()> {
         d3b_sqlite::indexes::rebuild(&connection)?;
         connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
     });
-    made.or_else(|error| if is_damage(&error) { Ok(()) } else { Err(error) }).map_err(|error| {
+    made.or_else(|error| if is_corruption(&error) { Ok(()) } else { Err(error) }).map_err(|error| {
         io::Error::other(format!("SQLite {} cannot make the indexes of {}: {error}", own(), path.display()))
     })
 }

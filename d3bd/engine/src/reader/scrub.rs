@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use d3b::{DatabaseId, Slot};
-use d3b_sqlite::error::{describe, is_damage, sqlite_error};
+use d3b_sqlite::error::{describe, is_corruption, sqlite_error};
 use d3b_sqlite::text::quoted_name;
 use d3b_sqlite::{checksum, missing};
 use rusqlite::types::ValueRef;
@@ -80,8 +80,8 @@ impl Readers {
         match PinnedSnapshot::open(&self.watermarks, id) {
             Ok(snapshot) => snapshot.scrub(self, pace),
             // The engine fences it without a verdict of the driver.
-            Err(DatabaseError::Damaged(problem)) if is_regression(&problem) => Scrubbed::Unread(problem),
-            Err(DatabaseError::Damaged(problem)) => {
+            Err(DatabaseError::Corrupt(problem)) if is_regression(&problem) => Scrubbed::Unread(problem),
+            Err(DatabaseError::Corrupt(problem)) => {
                 let problem = complaint::shorten(&problem);
                 set_complaint(self, id, Some((Cause::Structure, problem.clone())));
                 Scrubbed::Broken { slot: Slot::ZERO, problem }
@@ -128,7 +128,7 @@ impl PinnedSnapshot {
         };
         let scrubbed = read().unwrap_or_else(|error| {
             let interrupted = sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::OperationInterrupted);
-            if is_damage(&error) && !interrupted {
+            if is_corruption(&error) && !interrupted {
                 Scrubbed::Broken { slot, problem: describe(&error) }
             } else {
                 Scrubbed::Unread(error.to_string())
@@ -138,7 +138,7 @@ impl PinnedSnapshot {
             Scrubbed::Broken { slot, problem } => Scrubbed::Broken { slot, problem: complaint::shorten(&problem) },
             other => other,
         };
-        if readers.damaged_at().is_some_and(|fenced| fenced >= self.pinned_at) {
+        if readers.corrupt_at().is_some_and(|fenced| fenced >= self.pinned_at) {
             // The result may describe a file that a repair has replaced since.
             return Scrubbed::Unread("a database was fenced meanwhile".to_owned());
         }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use d3b::{DatabaseId, DatabaseName, Slot};
-use d3b_sqlite::error::is_damage;
+use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
 use d3b_sqlite::{checksum, connection, vfs};
@@ -50,7 +50,7 @@ pub type Pace<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
 pub enum SnapshotError {
     /// The file of the database is damaged on this replica. The snapshot must come from another one.
     #[error("the database {name} is not whole on this replica: {problem}")]
-    Damaged { database: DatabaseId, name: DatabaseName, problem: String },
+    Corrupt { database: DatabaseId, name: DatabaseName, problem: String },
     /// SQLite failed on this replica.
     #[error("SQLite failed while database {database} was copied")]
     Sqlite {
@@ -81,7 +81,7 @@ pub struct SnapshotSource {
     /// Encoded. They tell all repetitions after the slot.
     serials: Vec<u8>,
     readers: Readers,
-    accepts_damaged: bool,
+    accepts_corrupt: bool,
     disputed: BTreeSet<DatabaseId>,
     computes_digests: bool,
     /// The engine counts the clones of this value.
@@ -96,13 +96,13 @@ pub struct Listed {
 }
 
 impl Listed {
-    fn damaged(&self, problem: String) -> SnapshotError {
-        SnapshotError::Damaged { database: self.id, name: self.name.clone(), problem }
+    fn corrupt(&self, problem: String) -> SnapshotError {
+        SnapshotError::Corrupt { database: self.id, name: self.name.clone(), problem }
     }
 
     fn failed(&self, error: DatabaseError) -> SnapshotError {
         match error {
-            DatabaseError::Damaged(problem) => self.damaged(problem),
+            DatabaseError::Corrupt(problem) => self.corrupt(problem),
             DatabaseError::Failed(source) => SnapshotError::Sqlite { database: self.id, source },
         }
     }
@@ -156,7 +156,7 @@ impl SnapshotSource {
             slot,
             serials,
             readers,
-            accepts_damaged: false,
+            accepts_corrupt: false,
             disputed: BTreeSet::new(),
             computes_digests: false,
             _pin: pin,
@@ -165,8 +165,8 @@ impl SnapshotSource {
 
     /// Copies a database as it is if the structure of its file is broken. Without this, [`SnapshotSource::copy`] fails, so that
     /// the caller can ask a replica that has it whole. It also fails if the database cannot be copied at all.
-    pub fn accept_damaged(&mut self) {
-        self.accepts_damaged = true;
+    pub fn accept_corrupt(&mut self) {
+        self.accepts_corrupt = true;
     }
 
     /// Treats these databases as damaged: they differ from a peer's, and no majority confirms this replica's version.
@@ -181,8 +181,8 @@ impl SnapshotSource {
     }
 
     #[must_use]
-    pub fn accepts_damaged(&self) -> bool {
-        self.accepts_damaged
+    pub fn accepts_corrupt(&self) -> bool {
+        self.accepts_corrupt
     }
 
     /// The snapshot's slot. Every copy contains everything up to it.
@@ -215,7 +215,7 @@ impl SnapshotSource {
         };
         let name = DatabaseName::catalogue();
         let copied = self.copy_file(&Listed { id, name }, to, pace, |_| false, finish)?;
-        if !self.accepts_damaged {
+        if !self.accepts_corrupt {
             // A damaged database is reported before the others are copied, which may take long.
             listed.iter().try_for_each(|one| self.check_served(one))?;
         }
@@ -242,7 +242,7 @@ impl SnapshotSource {
     }
 
     fn check_served(&self, listed: &Listed) -> Result<(), SnapshotError> {
-        self.readers.fenced(listed.id).map_or(Ok(()), |problem| Err(listed.damaged(problem)))
+        self.readers.fenced(listed.id).map_or(Ok(()), |problem| Err(listed.corrupt(problem)))
     }
 
     fn copy_file(
@@ -257,7 +257,7 @@ impl SnapshotSource {
         let failed = |error| listed.failed(error);
         let from = database::path(&self.directory, id);
         if !from.exists() {
-            return Err(listed.damaged("its file is missing".to_owned()));
+            return Err(listed.corrupt("its file is missing".to_owned()));
         }
         let (source, guard) = connection::open_reader(&from).map_err(|error| failed(error.into()))?;
         guard.set(Mode::Internal);
@@ -266,15 +266,15 @@ impl SnapshotSource {
         let state = self.readers.watermarks.check(id, &source).map_err(failed)?;
         let State { slot, fingerprint, .. } = state;
         let dispute = self.disputed.contains(&id).then(|| DISPUTED.to_owned());
-        if dispute.is_some() && !self.accepts_damaged {
-            return Err(listed.damaged(DISPUTED.to_owned()));
+        if dispute.is_some() && !self.accepts_corrupt {
+            return Err(listed.corrupt(DISPUTED.to_owned()));
         }
         let digest = if self.computes_digests { content_digest(&source, pace)? } else { None };
         let copied = Copied { id, name: listed.name.clone(), slot, fingerprint, written: false, damage: None, digest };
         if dispute.is_none() && known(slot) {
             return Ok(copied);
         }
-        let copy = FileCopy { source: &source, to, pace, accepts_damaged: self.accepts_damaged };
+        let copy = FileCopy { source: &source, to, pace, accepts_corrupt: self.accepts_corrupt };
         let damage = copy.write(finish).map_err(|error| listed.not_copied(error, to))?;
         Ok(Copied { written: true, damage: damage.or(dispute), ..copied })
     }
@@ -317,7 +317,7 @@ pub(crate) fn copy_connection(
     to: &Path,
     pace: Pace<'_>,
 ) -> Result<(), SnapshotError> {
-    let written = FileCopy { source, to, pace, accepts_damaged: false }.write(|_| Ok(()));
+    let written = FileCopy { source, to, pace, accepts_corrupt: false }.write(|_| Ok(()));
     written.map(|_| ()).map_err(|error| Listed { id, name: name.clone() }.not_copied(error, to))
 }
 
@@ -345,7 +345,7 @@ struct FileCopy<'a> {
     source: &'a Connection,
     to: &'a Path,
     pace: Pace<'a>,
-    accepts_damaged: bool,
+    accepts_corrupt: bool,
 }
 
 impl FileCopy<'_> {
@@ -366,10 +366,10 @@ impl FileCopy<'_> {
             let version: i64 = self.source.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
             target.execute_batch(&format!("PRAGMA schema_version={version}"))?;
         }
-        let damage = find_damage(&target)?;
+        let damage = find_corruption(&target)?;
         checksum::check(&target)?;
-        if let Some(damage) = damage.clone().filter(|_| !self.accepts_damaged) {
-            return Err(CopyError::Database(DatabaseError::Damaged(damage)));
+        if let Some(damage) = damage.clone().filter(|_| !self.accepts_corrupt) {
+            return Err(CopyError::Database(DatabaseError::Corrupt(damage)));
         }
         finish(&target)?;
         target.close().map_err(|(_, error)| error)?;
@@ -402,11 +402,11 @@ impl FileCopy<'_> {
 
 /// Checks the structure of a copy, so that damage which this replica has not noticed yet does not spread. What users can have
 /// caused is ignored: it is the same on every replica.
-fn find_damage(copy: &Connection) -> Result<Option<String>, CopyError> {
+fn find_corruption(copy: &Connection) -> Result<Option<String>, CopyError> {
     match complaint::find(copy, "PRAGMA quick_check(1)", &[]) {
         Ok(Some((Cause::Structure, problem))) => Ok(Some(problem.replace('\n', " "))),
         Ok(_) => Ok(None),
-        Err(error) if is_damage(&error) => Ok(Some(error.to_string())),
+        Err(error) if is_corruption(&error) => Ok(Some(error.to_string())),
         Err(error) => Err(error.into()),
     }
 }

@@ -161,7 +161,7 @@ impl Job {
         // Entries that were answered and then rolled back are committed by themselves, so that readers see them soon.
         let only_repeats = self.backlog.next().is_some_and(|entry| entry.effect.is_some());
         let mut done = self.advance(blobs, only_repeats);
-        if let (Err(ApplyError::Database(DatabaseError::Damaged(problem))), None) = (&done, &self.catalogue)
+        if let (Err(ApplyError::Database(DatabaseError::Corrupt(problem))), None) = (&done, &self.catalogue)
             && !self.slice.has_preempted()
         {
             // An index may not match its table, for example because another release of SQLite computes other values.
@@ -313,7 +313,7 @@ impl Job {
             Some(before) if before == conclusion.fingerprint => {}
             Some(before) => {
                 queued.effect = Some(before);
-                return Err(DatabaseError::Damaged("an entry that was repeated had another effect".to_owned()).into());
+                return Err(DatabaseError::Corrupt("an entry that was repeated had another effect".to_owned()).into());
             }
         }
         *executed += 1;

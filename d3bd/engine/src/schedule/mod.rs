@@ -307,7 +307,7 @@ impl Scheduler {
         let is_voided = |applied: &Applied| self.failures.voided.contains(&applied.slot);
         if let Some(applied) = job.results.iter().find(|it| is_voided(it) && matches!(it.outcome, Some(Ok(_)))) {
             let error =
-                DatabaseError::Damaged(format!("it applied slot {}, which the cluster has voided", applied.slot));
+                DatabaseError::Corrupt(format!("it applied slot {}, which the cluster has voided", applied.slot));
             job.failure = Some(JobFailure { error: error.into(), entry: None });
         }
         if job.has_failed_sync && !is_catalogue {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use d3b::entry::ChosenEntry;
 use d3b::{DatabaseId, DatabaseName, Slot, command};
-use d3b_sqlite::error::is_damage;
+use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::{checksum, connection};
 use rusqlite::Connection;
@@ -67,7 +67,7 @@ pub enum ReplayError {
 impl From<DatabaseError> for ReplayError {
     fn from(error: DatabaseError) -> ReplayError {
         match error {
-            DatabaseError::Damaged(problem) => ReplayError::Corrupt(problem),
+            DatabaseError::Corrupt(problem) => ReplayError::Corrupt(problem),
             DatabaseError::Failed(error) => ReplayError::Sqlite(error),
         }
     }
@@ -156,8 +156,8 @@ impl Replay {
             });
         with_wal.or_else(|error| {
             let is_corrupt = match &error {
-                ReplayError::Sqlite(error) => is_damage(error),
-                other => matches!(other, ReplayError::Corrupt(_) | ReplayError::Copy(SnapshotError::Damaged { .. })),
+                ReplayError::Sqlite(error) => is_corruption(error),
+                other => matches!(other, ReplayError::Corrupt(_) | ReplayError::Copy(SnapshotError::Corrupt { .. })),
             };
             if !is_corrupt {
                 return Err(error);

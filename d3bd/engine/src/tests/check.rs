@@ -50,9 +50,9 @@ fn uploads_are_checked() {
     check_refused(&[b'x'; 4096], "does not begin");
     check_refused(&whole[..whole.len() - 4096], "truncated");
     check_refused(&whole[..whole.len() - 1], "truncated");
-    let mut damaged = whole.clone();
-    damaged[4096..8192].fill(0xa5);
-    check_refused(&damaged, "damaged");
+    let mut corrupt = whole.clone();
+    corrupt[4096..8192].fill(0xa5);
+    check_refused(&corrupt, "damaged");
     let mut page_size = whole.clone();
     page_size[16] = 0x11;
     check_refused(&page_size, "page size");

@@ -52,7 +52,7 @@ fn a_flip_in_any_page_takes_the_database_out_of_service_and_changes_no_outcome()
                 check_code(applied, Code::DatabaseFenced);
             }
         }
-        assert!(lab.engine().damaged().contains_key(&id), "page {page}");
+        assert!(lab.engine().corrupt().contains_key(&id), "page {page}");
     }
 }
 
@@ -67,7 +67,7 @@ fn a_flip_in_any_page_is_in_no_copy_and_is_reported() {
         let refused = readers.export(&name("shop"), &copies.path().join(format!("export-{page}")), &token);
         assert_eq!(refused.unwrap_err().code, Code::DatabaseFenced, "page {page}");
         let copied = readers.copy_database(id, Slot::ZERO, &copies.path().join(page.to_string()), &mut |_| Ok(()));
-        assert!(matches!(copied, Err(crate::SnapshotError::Damaged { .. })), "page {page}: {copied:?}");
+        assert!(matches!(copied, Err(crate::SnapshotError::Corrupt { .. })), "page {page}: {copied:?}");
         assert_eq!(lab.engine().take_corrupt(), [(id, format!("checksum mismatch in page {}", page + 1))]);
         drop(readers);
         lab.engine = None;

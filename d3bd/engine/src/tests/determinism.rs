@@ -1,6 +1,6 @@
 //! SQL whose results could differ between replicas: two databases use all of it, and every replica must have the same results.
 
-use super::generated::dice::Dice;
+use super::generated::rng::Rng;
 use super::generated::ways::{Way, apply_elsewhere, apply_otherwise, reference};
 use super::*;
 
@@ -114,7 +114,7 @@ fn the_same_entries_give_the_same_state() {
     for seed in 0..4 {
         for way in [Way::Restarts, Way::Crashes] {
             let files = Files(lab.files.0.clone());
-            let found = apply_otherwise(&lab.log, files, &mut Dice::new(seed), way).unwrap();
+            let found = apply_otherwise(&lab.log, files, &mut Rng::new(seed), way).unwrap();
             expected.compare(&found).unwrap_or_else(|problem| panic!("{way:?}, seed {seed}: {problem}"));
         }
         let found = apply_elsewhere(&lab, seed).unwrap();

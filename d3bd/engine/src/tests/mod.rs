@@ -6,8 +6,8 @@ mod changes;
 mod check;
 mod checksums;
 mod commit;
+mod corrupt;
 mod crash;
-mod damaged;
 mod determinism;
 #[cfg(target_os = "linux")]
 mod fault_injection;
@@ -59,7 +59,7 @@ use tempfile::TempDir;
 use crate::database::Database;
 use crate::reader::{CancelToken, Demand, Kind};
 use crate::{ApplyResult, Blobs, EXECUTION, Engine, Fatal, Fingerprint, Job, Options};
-use generated::dice::Dice;
+use generated::rng::Rng;
 
 /// Lowers the limits before the first test begins, so that ordinary statements reach them.
 #[used]
@@ -131,7 +131,7 @@ pub(crate) struct Lab {
     /// The jobs on this database take long: they only run in [`Lab::finish`].
     pub slow: Option<DatabaseId>,
     /// With it, jobs run and end in a random order, and some stay out for a while.
-    pub order: Option<Dice>,
+    pub order: Option<Rng>,
     /// The jobs that are out, and whether each has run.
     jobs: Vec<(Job, bool)>,
     options: Options,
@@ -300,7 +300,7 @@ impl Lab {
         let engine = self.engine.as_mut().expect("the engine is running");
         let from = usize::try_from(engine.queued().0).unwrap();
         let end = self.log.len().min(from + batch);
-        let mut below = |bound: usize| self.order.as_mut().map_or(0, |dice| dice.below(bound as u64) as usize);
+        let mut below = |bound: usize| self.order.as_mut().map_or(0, |rng| rng.below(bound as u64) as usize);
         engine.retry(&self.files);
         loop {
             engine.queue(self.log[engine.queued().0 as usize..end].iter().map(Entry::borrow))?;
@@ -389,7 +389,7 @@ impl Lab {
     pub fn fingerprints(&mut self) -> Vec<(DatabaseId, Slot, Fingerprint)> {
         let mut ids = self.engine().readers().ids().unwrap();
         let directory = self.databases();
-        ids.retain(|id| !self.engine().damaged().contains_key(id));
+        ids.retain(|id| !self.engine().corrupt().contains_key(id));
         ids.sort();
         let read = |id| {
             let (connection, _) = d3b_sqlite::connection::open_reader(&crate::database::path(&directory, id)).unwrap();

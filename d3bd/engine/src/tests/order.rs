@@ -1,7 +1,7 @@
 //! The results do not depend on the order of jobs, nor on which work is put off.
 
 use super::crash::content;
-use super::generated::dice::Dice;
+use super::generated::rng::Rng;
 use super::*;
 
 const DATABASES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -26,7 +26,7 @@ const TEXTS: &[&str] = &[
 
 /// Appends entries for several databases, and changes of the catalogue.
 fn busy(lab: &mut Lab, seed: u64) {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let image = lab.blob(&database_file(
         "CREATE TABLE t(id INTEGER PRIMARY KEY, x UNIQUE);
          CREATE TABLE stops(x);
@@ -37,22 +37,20 @@ fn busy(lab: &mut Lab, seed: u64) {
         lab.append(upload(database, Some(image), InsertMode::CreateOnly));
     }
     for _ in 0..400 {
-        let database = dice.one_of(&DATABASES);
-        lab.origin = ReplicaId(1 + dice.below(3) as u32);
+        let database = rng.one_of(&DATABASES);
+        lab.origin = ReplicaId(1 + rng.below(3) as u32);
         // Databases that were read are only eager for a while.
-        lab.clock_ms += dice.below(500);
-        match dice.below(40) {
+        lab.clock_ms += rng.below(500);
+        match rng.below(40) {
             0 => lab.append(upload(database, Some(image), InsertMode::Replace)),
             1 => lab.append(delete(database)),
             2 => lab.append(create(database)),
             3 => lab.append(sql("schemas", &["SELECT name FROM tables ORDER BY name"])),
             4 => lab.append_bytes(None),
             5 => lab.append_bytes(Some(vec![0xff])),
-            6 => {
-                lab.append_keyed(&format!("again {}", dice.below(4)), sql(database, &["INSERT INTO t DEFAULT VALUES"]))
-            }
+            6 => lab.append_keyed(&format!("again {}", rng.below(4)), sql(database, &["INSERT INTO t DEFAULT VALUES"])),
             _ => {
-                let texts: Vec<&str> = (0..=dice.below(3)).map(|_| dice.one_of(TEXTS)).collect();
+                let texts: Vec<&str> = (0..=rng.below(3)).map(|_| rng.one_of(TEXTS)).collect();
                 lab.append(sql(database, &texts));
             }
         }
@@ -61,15 +59,15 @@ fn busy(lab: &mut Lab, seed: u64) {
 
 /// A lab with the log of another one, random options, and a random order of jobs.
 fn shuffled(other: &Lab, seed: u64) -> Lab {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let options = Options {
-        connections_max: 1 << dice.below(6),
-        jobs_max: 1 << dice.below(6),
-        open_entries_max: dice.below(3) as usize * 20,
+        connections_max: 1 << rng.below(6),
+        jobs_max: 1 << rng.below(6),
+        open_entries_max: rng.below(3) as usize * 20,
         defers_on: Some(ReplicaId(1)),
         ..Options::default()
     };
-    Lab { order: Some(dice), ..Lab::in_memory(options).with_log_of(other) }
+    Lab { order: Some(rng), ..Lab::in_memory(options).with_log_of(other) }
 }
 
 /// All results, fingerprints and rows of a replica.
@@ -226,11 +224,11 @@ fn readers_see_what_they_are_told() {
             history.push(last_slots(&mut reference));
         }
         let mut lab = shuffled(&reference, seed);
-        let mut dice = Dice::new(seed);
+        let mut rng = Rng::new(seed);
         while (lab.engine().queued().0 as usize) < lab.log.len() {
-            lab.pull(dice.below(12) as usize);
-            if dice.one_in(3) {
-                let database = dice.one_of(&DATABASES);
+            lab.pull(rng.below(12) as usize);
+            if rng.one_in(3) {
+                let database = rng.one_of(&DATABASES);
                 let slot = lab.engine().queued().0;
                 assert!(
                     (0..200).any(|_| lab.pull(0).needs_blob.is_none() && lab.ask(database, slot)),

@@ -31,11 +31,11 @@ fn a_write_makes_indexes_anew_that_do_not_match() {
     let applied = lab.catch_up(100);
     assert!(applied.iter().all(|applied| matches!(applied.outcome, Some(Ok(_)))), "{applied:?}");
     assert_eq!(lab.value("shop", "SELECT group_concat(x) FROM t WHERE x + 2 > 0"), Value::Text("1,3,4".to_owned()));
-    assert!(lab.engine().damaged().is_empty());
+    assert!(lab.engine().corrupt().is_empty());
 }
 
 /// A lab whose database is damaged and not served, another one that has it whole, and the id of the database.
-fn damaged() -> (Lab, Lab, DatabaseId) {
+fn corrupt() -> (Lab, Lab, DatabaseId) {
     let mut lab = shop();
     let rows = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 300) SELECT i, 'x' || i FROM n";
     results(&lab.one(sql("shop", &[&format!("INSERT INTO t {rows}")])));
@@ -51,7 +51,7 @@ fn damaged() -> (Lab, Lab, DatabaseId) {
     lab.append(sql("shop", &["UPDATE t SET x = x || 'y'"]));
     let applied = lab.pull(100).applied;
     check_code(&applied[0], Code::DatabaseFenced);
-    assert_eq!(lab.engine().damaged().keys().collect::<Vec<_>>(), [&id]);
+    assert_eq!(lab.engine().corrupt().keys().collect::<Vec<_>>(), [&id]);
     (lab, healthy, id)
 }
 
@@ -68,7 +68,7 @@ fn copy_from(healthy: Lab, lab: &Lab, id: DatabaseId, after: Slot, upto: usize) 
 #[test]
 fn a_copy_takes_the_place_of_a_damaged_database_while_entries_wait() {
     for ahead in 0..=3 {
-        let (mut lab, healthy, id) = damaged();
+        let (mut lab, healthy, id) = corrupt();
         let after = lab.engine().begin_repair(id).unwrap().unwrap();
         assert_eq!(after, Slot(lab.log.len() as u64));
         for text in ["INSERT INTO t VALUES(1000, 'a')", "DELETE FROM t WHERE id < 10", "SELECT count(*) FROM t"] {
@@ -87,7 +87,7 @@ fn a_copy_takes_the_place_of_a_damaged_database_while_entries_wait() {
         assert_eq!(results(&applied[2])[0].rows, [[Value::Integer(292)]]);
         let mut healthy = healthy.with_log_of(&lab);
         for _ in 0..2 {
-            assert!(lab.engine().damaged().is_empty());
+            assert!(lab.engine().corrupt().is_empty());
             for text in ["UPDATE t SET x = 'z' || id", "DELETE FROM t WHERE id % 3 = 0"] {
                 results(&lab.one(sql("shop", &[text])));
             }
@@ -103,7 +103,7 @@ fn a_copy_takes_the_place_of_a_damaged_database_while_entries_wait() {
 /// In the mode in which SQLite creates files, a writer would wait for all readers.
 #[test]
 fn a_reader_of_a_repaired_database_does_not_stop_its_writer() {
-    let (mut lab, healthy, id) = damaged();
+    let (mut lab, healthy, id) = corrupt();
     let after = lab.engine().begin_repair(id).unwrap().unwrap();
     let (_, copy) = copy_from(healthy, &lab, id, after, after.0 as usize);
     assert!(lab.engine().end_repair(id, after, Some(&copy)).unwrap().is_some());
@@ -118,7 +118,7 @@ fn a_reader_of_a_repaired_database_does_not_stop_its_writer() {
 #[test]
 fn a_repair_is_given_up_for_a_change_of_the_database() {
     for change in [delete("shop"), upload("shop", None, InsertMode::Replace)] {
-        let (mut lab, healthy, id) = damaged();
+        let (mut lab, healthy, id) = corrupt();
         let after = lab.engine().begin_repair(id).unwrap().unwrap();
         lab.append(sql("shop", &["DELETE FROM t"]));
         lab.append(change);

@@ -112,13 +112,13 @@ fn a_database_with_a_broken_structure_is_fenced() {
     let (id, _) = shop_path(&mut lab);
     change_file(&mut lab, id, |bytes| bytes[4096 * 2..4096 * 3].fill(0xa5));
     let Scrubbed::Broken { problem, .. } = scrub(&mut lab, true).remove(1) else { panic!("it is broken") };
-    lab.engine().set_damaged(id, problem).unwrap();
+    lab.engine().set_corrupt(id, problem).unwrap();
     for _ in 0..2 {
         let refused = lab.engine().readers().describe().schema(&DatabaseName::new("shop").unwrap()).unwrap_err();
         assert_eq!(refused.code, Code::DatabaseFenced);
         lab.restart();
     }
-    assert!(lab.engine().set_damaged(DatabaseId::catalogue(), "broken".to_owned()).is_err());
+    assert!(lab.engine().set_corrupt(DatabaseId::catalogue(), "broken".to_owned()).is_err());
 }
 
 /// What SQLite's manual allows, and SQLite's own check complains about.

@@ -80,12 +80,12 @@ fn a_copy_in_parts_is_of_one_slot() {
         ("t(a REAL, b, c, e AS (b || c) STORED, PRIMARY KEY(a, b)) WITHOUT ROWID", ""),
     ] {
         let mut lab = lab_with(&[&format!("CREATE TABLE {definition}")]);
-        let mut dice = Dice::new(1);
+        let mut rng = Rng::new(1);
         let mut write = |lab: &mut Lab| {
-            let a = dice.below(12);
-            let b = dice.one_of(&["'x1'", "'X1'", "'y'", "7", "x'00'", "NULL"]);
-            let c = dice.below(5);
-            let text = match dice.below(6) {
+            let a = rng.below(12);
+            let b = rng.one_of(&["'x1'", "'X1'", "'y'", "7", "x'00'", "NULL"]);
+            let c = rng.below(5);
+            let text = match rng.below(6) {
                 0 => format!("DELETE FROM t WHERE a = {a} AND c < 2"),
                 1 => format!("UPDATE OR REPLACE t SET a = 12 - a WHERE c = {c}"),
                 2 => format!("UPDATE OR REPLACE t SET b = {b}, c = {c} WHERE a = {a}"),

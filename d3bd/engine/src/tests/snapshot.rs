@@ -228,7 +228,7 @@ fn a_damaged_database_is_not_copied() {
     check_code(&lab.one(sql("gone", &["SELECT 1"])), Code::DatabaseFenced);
     fs::write(&path, whole).unwrap();
     let taken = take(&mut lab, &mut |_, _| ());
-    assert!(matches!(taken, Err(SnapshotError::Damaged { database, .. }) if database == gone));
+    assert!(matches!(taken, Err(SnapshotError::Corrupt { database, .. }) if database == gone));
     // After it is dropped, a snapshot is possible.
     lab.one(delete("gone"));
     take(&mut lab, &mut |_, _| ()).unwrap();
@@ -250,5 +250,5 @@ fn a_damaged_database_is_not_copied() {
     fs::write(&path, bytes).unwrap();
     lab.restart();
     let taken = take(&mut lab, &mut |_, _| ());
-    assert!(matches!(taken, Err(SnapshotError::Damaged { database, .. }) if database == id));
+    assert!(matches!(taken, Err(SnapshotError::Corrupt { database, .. }) if database == id));
 }

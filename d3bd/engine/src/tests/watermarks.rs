@@ -74,7 +74,7 @@ fn check_unreadable(lab: &mut Lab) {
 
 #[track_caller]
 fn check_healed(lab: &mut Lab, rows: i64) {
-    assert!(lab.engine().damaged().is_empty());
+    assert!(lab.engine().corrupt().is_empty());
     assert_eq!(count(lab), Value::Integer(rows));
     assert_eq!(lab.fingerprints(), lab.replica(100).fingerprints());
 }
@@ -98,7 +98,7 @@ fn a_regressed_file_serves_nothing() {
         let branch = readers.branch(&db, true, Counters::default(), EXECUTION);
         assert_eq!(branch.err().map(|rejection| rejection.code), Some(Code::DatabaseFenced));
         let copied = readers.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
-        assert!(matches!(copied, Err(SnapshotError::Damaged { .. })), "{copied:?}");
+        assert!(matches!(copied, Err(SnapshotError::Corrupt { .. })), "{copied:?}");
         assert!(matches!(readers.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Unread(_)));
         assert_eq!(readers.chains(Some(vec![id])), Some(vec![(id, d3b::entry::ChainRead::Unserved)]));
         check_code(&lab.one(sql("shop", INSERT)), Code::DatabaseFenced);
@@ -166,7 +166,7 @@ fn a_wal_frame_that_is_corrupted_while_running_is_replayed() {
     fs::write(log_path(&path), wal).unwrap();
     check_unreadable(&mut lab);
     for (id, problem) in lab.engine().take_corrupt() {
-        lab.engine().set_damaged(id, problem).unwrap();
+        lab.engine().set_corrupt(id, problem).unwrap();
     }
     replay(&mut lab, id, 1).unwrap();
     check_healed(&mut lab, ROWS);

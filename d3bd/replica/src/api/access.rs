@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::access::Accounts;
-use d3b::{AccessChange, Answer, Operation, Problem, Slot};
+use d3b::{AccessChange, Answer, ApiError, Operation, Slot};
 
 use super::{Handle, WriteOptions};
 use crate::blocking::blocking;
@@ -17,7 +17,7 @@ impl Handle {
     ///
     /// # Errors
     /// The catalogue cannot be read.
-    pub async fn accounts(&self) -> Result<Arc<Accounts>, Problem> {
+    pub async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
         let readers = &self.parts().readers;
         if let Some(accounts) = readers.known_accounts() {
             return Ok(accounts);
@@ -31,7 +31,7 @@ impl Handle {
     ///
     /// # Errors
     /// The author has no right to the change, it contradicts what is there, or the cluster cannot answer.
-    pub async fn change_access(&self, change: AccessChange, options: WriteOptions) -> Result<(Slot, u64), Problem> {
+    pub async fn change_access(&self, change: AccessChange, options: WriteOptions) -> Result<(Slot, u64), ApiError> {
         let answer = self.write(Operation::Access(change), options).await?;
         let slot = answer.slot;
         let ended = match answer.answer {

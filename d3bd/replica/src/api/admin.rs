@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use d3b::api::{Compared, LogDamage, LogVerified, Verified, Version};
-use d3b::{Code, Problem, Slot};
+use d3b::api::{Compared, LogCorruption, LogVerified, Verified, Version};
+use d3b::{ApiError, Code, Slot};
 use tokio::sync::oneshot;
 
 use super::{Handle, stopping};
@@ -35,7 +35,7 @@ impl AdminApi<'_> {
     ///
     /// # Errors
     /// `overloaded`, `request-timeout`, or `not-ready` if this replica is stopping.
-    pub async fn checkpoint(self, deadline: Instant) -> Result<Slot, Problem> {
+    pub async fn checkpoint(self, deadline: Instant) -> Result<Slot, ApiError> {
         let (reply, done) = oneshot::channel();
         self.ask_applier(ApplierRequest::Checkpoint(reply), done, deadline).await
     }
@@ -44,7 +44,7 @@ impl AdminApi<'_> {
     ///
     /// # Errors
     /// `overloaded`, `request-timeout`, or `not-ready` if this replica is stopping.
-    pub async fn compact(self, upto: Slot, deadline: Instant) -> Result<Slot, Problem> {
+    pub async fn compact(self, upto: Slot, deadline: Instant) -> Result<Slot, ApiError> {
         let (reply, done) = oneshot::channel();
         let base = self.ask_applier(ApplierRequest::Cut { upto, reply }, done, deadline).await?;
         // The driver and then the log thread carry out the cut.
@@ -62,11 +62,11 @@ impl AdminApi<'_> {
         request: ApplierRequest,
         done: oneshot::Receiver<Slot>,
         deadline: Instant,
-    ) -> Result<Slot, Problem> {
+    ) -> Result<Slot, ApiError> {
         let requests = &self.handle.parts().applier_requests;
         requests
             .try_send(request)
-            .map_err(|_| Problem::new(Code::Overloaded, "too many maintenance requests are queued"))?;
+            .map_err(|_| ApiError::new(Code::Overloaded, "too many maintenance requests are queued"))?;
         match tokio::time::timeout_at(deadline.into(), done).await {
             Ok(done) => done.map_err(|_| stopping()),
             Err(_) => Err(late()),
@@ -78,11 +78,11 @@ impl AdminApi<'_> {
     ///
     /// # Errors
     /// `overloaded` while another request verifies the log, `internal` if the log cannot be read.
-    pub async fn verify(self, log: bool) -> Result<Verified, Problem> {
+    pub async fn verify(self, log: bool) -> Result<Verified, ApiError> {
         let parts = self.handle.parts();
         let readers = parts.readers.clone();
         let here = self.handle.cluster();
-        let databases = blocking(move || readers.ids()).await?.map_err(Problem::from)?.len() as u64;
+        let databases = blocking(move || readers.ids()).await?.map_err(ApiError::from)?.len() as u64;
         let status = DriverStatus::clone(&parts.status.borrow());
         // Readers tell no fingerprints.
         let others = status.members.iter().filter(|member| member.id != parts.replica && !member.is_reader);
@@ -91,7 +91,7 @@ impl AdminApi<'_> {
         let compared = compared.collect();
         let log = if log {
             let place = self.handle.inner.limits.log_check.begin();
-            let place = place.ok_or_else(|| Problem::new(Code::Overloaded, "another request is verifying the log"))?;
+            let place = place.ok_or_else(|| ApiError::new(Code::Overloaded, "another request is verifying the log"))?;
             let reader = parts.log.clone();
             let read = blocking(move || {
                 let _place = place;
@@ -112,20 +112,26 @@ impl AdminApi<'_> {
     ///
     /// # Errors
     /// `precondition` if this replica is not quarantined. With `force`, only if it can reach no other one, either.
-    pub fn rebuild(self, force: bool) -> Result<(), Problem> {
+    pub fn rebuild(self, force: bool) -> Result<(), ApiError> {
         let status = self.handle.status();
         if matches!(status.phase, Phase::Quarantined { .. }) {
             return self.handle.parts().send(Event::Rebuild { force });
         }
         if force {
             if !status.members.iter().any(|member| member.id != self.handle.replica() && member.reachable) {
-                return Err(Problem::new(Code::Precondition, "this replica can reach no other one to be rebuilt from")
-                    .with_hint("start another replica first"));
+                return Err(ApiError::new(
+                    Code::Precondition,
+                    "this replica can reach no other one to be rebuilt from",
+                )
+                .with_hint("start another replica first"));
             }
             return self.handle.parts().send(Event::Rebuild { force });
         }
-        Err(Problem::new(Code::Precondition, "this replica is not quarantined: it repairs damaged databases by itself")
-            .with_hint("force=true replaces its databases all the same"))
+        Err(ApiError::new(
+            Code::Precondition,
+            "this replica is not quarantined: it repairs damaged databases by itself",
+        )
+        .with_hint("force=true replaces its databases all the same"))
     }
 
     #[must_use]
@@ -144,33 +150,33 @@ impl AdminApi<'_> {
     }
 }
 
-fn late() -> Problem {
-    Problem::new(Code::RequestTimeout, "this replica has not finished yet").with_hint("it continues; ask again later")
+fn late() -> ApiError {
+    ApiError::new(Code::RequestTimeout, "this replica has not finished yet").with_hint("it continues; ask again later")
 }
 
 /// Reads every record and verifies its checksum.
-fn read_log(log: &LogReader) -> Result<LogVerified, Problem> {
+fn read_log(log: &LogReader) -> Result<LogVerified, ApiError> {
     let mut base = log.base();
     let last = log.last();
     let mut next = base;
-    let mut damaged = None;
+    let mut corrupt = None;
     while next <= last {
         match log.check(next, last, PIECE) {
             LogCheck::Sound { last: end, .. } if end >= next => next = end.next(),
             LogCheck::Sound { .. } => break,
-            LogCheck::Damaged { slot, .. } if slot < log.base() => {
+            LogCheck::Corrupt { slot, .. } if slot < log.base() => {
                 // The log was cut in the meantime, so this record is gone and not damaged.
                 base = log.base();
                 next = next.max(base);
             }
-            LogCheck::Damaged { slot, problem } => {
-                damaged = Some(LogDamage { slot: slot.0, problem });
+            LogCheck::Corrupt { slot, problem } => {
+                corrupt = Some(LogCorruption { slot: slot.0, problem });
                 break;
             }
             LogCheck::Unread(problem) => {
-                return Err(Problem::new(Code::Internal, format!("the log cannot be read: {problem}")));
+                return Err(ApiError::new(Code::Internal, format!("the log cannot be read: {problem}")));
             }
         }
     }
-    Ok(LogVerified { base: base.0, last: last.0, damaged })
+    Ok(LogVerified { base: base.0, last: last.0, corrupt })
 }

@@ -9,7 +9,7 @@ use d3b::api::LeftOut;
 use d3b::api::access::{AccountInfo, CredentialList};
 use d3b::api::backup::BackupStatus;
 use d3b::archive::{ArchivedMember, Header};
-use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Problem, Slot};
+use d3b::{ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, IdempotencyKey, Operation, Slot};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -95,7 +95,7 @@ impl Write for Pieces {
 pub struct Intake {
     wish: RestoreWish,
     sender: mpsc::Sender<Bytes>,
-    unpacked: BlockingTask<Result<Unpacked, Problem>>,
+    unpacked: BlockingTask<Result<Unpacked, ApiError>>,
     _place: OwnedSemaphorePermit,
 }
 
@@ -175,12 +175,12 @@ impl BackupApi<'_> {
     /// # Errors
     /// `database-fenced` if it must be whole, and a database is damaged on this replica; `overloaded` while this replica
     /// takes another backup; this replica cannot make a copy; or the cluster cannot answer.
-    pub async fn take(self, whole: bool, deadline: Instant) -> Result<BackupStream, Problem> {
+    pub async fn take(self, whole: bool, deadline: Instant) -> Result<BackupStream, ApiError> {
         self.handle.check_quarantine()?;
         let time = SystemTime::now();
         self.handle.read_index(deadline).await?;
         let place = self.handle.inner.limits.backup.begin();
-        let place = place.ok_or_else(|| Problem::new(Code::Overloaded, "this replica is already taking a backup"))?;
+        let place = place.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already taking a backup"))?;
         let (source, about) = self.begin(whole, time).await?;
         // `client` is dropped when the client gives up. The thread that makes the copies notices that and stops.
         let (abandoned, client) = oneshot::channel::<()>();
@@ -204,13 +204,13 @@ impl BackupApi<'_> {
     }
 
     /// Waits for the checkpoint with which a backup begins.
-    pub(super) async fn begin(self, whole: bool, time: SystemTime) -> Result<(BackupSource, BackupRequest), Problem> {
+    pub(super) async fn begin(self, whole: bool, time: SystemTime) -> Result<(BackupSource, BackupRequest), ApiError> {
         let (reply, source) = oneshot::channel();
         self.handle
             .parts()
             .applier_requests
             .try_send(ApplierRequest::Copy(CopyPurpose::Backup(reply)))
-            .map_err(|_| Problem::new(Code::Overloaded, "too many copies are being taken"))?;
+            .map_err(|_| ApiError::new(Code::Overloaded, "too many copies are being taken"))?;
         let source = source.await.map_err(|_| stopping())?;
         self.handle.check_release()?;
         let members = self.handle.cluster();
@@ -244,10 +244,10 @@ impl BackupApi<'_> {
     /// `precondition` without `backup.url`, or if the store fails; `overloaded` while another request reads it.
     pub async fn on_store<T: Send + 'static>(
         self,
-        read: impl FnOnce(&Repository) -> Result<T, Problem> + Send + 'static,
-    ) -> Result<T, Problem> {
+        read: impl FnOnce(&Repository) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
         let Some(settings) = &self.handle.parts().backup.settings else {
-            return Err(Problem::new(Code::Precondition, "this replica makes no continuous backups")
+            return Err(ApiError::new(Code::Precondition, "this replica makes no continuous backups")
                 .with_hint("set backup.url, or give d3bctl the URL of a store"));
         };
         let repository = settings.repository(self.handle.cluster().cluster);
@@ -281,7 +281,7 @@ impl BackupApi<'_> {
         (staged, more): (Option<Digest>, bool),
         key: Option<&IdempotencyKey>,
         deadline: Instant,
-    ) -> Result<Intake, Problem> {
+    ) -> Result<Intake, ApiError> {
         let read = ReadOptions { level: Level::Linearizable, deadline, result_bytes_max: None };
         wish.database.iter().flat_map(|(old, new)| [old, new]).try_for_each(super::databases::refuse_catalogue)?;
         let only = wish.database.iter().map(|(_, name)| name.clone()).collect();
@@ -297,14 +297,14 @@ impl BackupApi<'_> {
             };
             if !repeated {
                 return Err(match &wish.database {
-                    Some((_, name)) => Problem::new(Code::Exists, format!("there is a database {name} already")),
+                    Some((_, name)) => ApiError::new(Code::Exists, format!("there is a database {name} already")),
                     None => not_empty(databases.len()),
                 });
             }
         }
         let place = self.handle.inner.limits.restore.begin();
         let place =
-            place.ok_or_else(|| Problem::new(Code::Overloaded, "this replica is already restoring a backup"))?;
+            place.ok_or_else(|| ApiError::new(Code::Overloaded, "this replica is already restoring a backup"))?;
         let (sender, receiver) = mpsc::channel(PIECES_MAX);
         let blobs = self.handle.parts().blobs.clone();
         let unpacked = blocking(move || {
@@ -323,7 +323,7 @@ impl BackupApi<'_> {
             }
             match from.fill_buf() {
                 Ok([]) => Ok(unpacked),
-                Ok(_) | Err(_) => Err(Problem::new(Code::BadRequest, "there are more bytes after the archive")
+                Ok(_) | Err(_) => Err(ApiError::new(Code::BadRequest, "there are more bytes after the archive")
                     .with_hint("log=true announces that archives of later backups follow")),
             }
         });
@@ -338,8 +338,8 @@ impl BackupApi<'_> {
     pub async fn finish_restore(
         self,
         intake: Intake,
-        options: impl FnOnce(&Digest) -> Result<WriteOptions, Problem>,
-    ) -> Result<RestoreAnswer, Problem> {
+        options: impl FnOnce(&Digest) -> Result<WriteOptions, ApiError>,
+    ) -> Result<RestoreAnswer, ApiError> {
         let Intake { wish, sender, unpacked, _place } = intake;
         drop(sender);
         let unpacked = unpacked.await??;
@@ -347,7 +347,7 @@ impl BackupApi<'_> {
         // A repeated restore of the same archive must count as the same request, although the files that it makes may
         // differ in their bytes. So the identity of the request does not include these files.
         let identity = serde_json::to_vec(&(&unpacked.header, format!("{wish:?}")));
-        let identity = Digest::of(&identity.map_err(|error| Problem::new(Code::Internal, error.to_string()))?);
+        let identity = Digest::of(&identity.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?);
         let name = wish.database.as_ref().map(|(_, name)| name.clone());
         let restored = blocking(move || backup::replay(&unpacked, &wish, &blobs)).await??;
         let RestoredFiles { manifest, reference, time_ms, owner, accounts, left_out, unverified, kept } = restored;
@@ -355,7 +355,7 @@ impl BackupApi<'_> {
         let change = match (name, manifest.databases.first()) {
             (None, _) => CatalogueChange::Restore { manifest: reference },
             (Some(_), Some(_)) if manifest.media.len() > MEDIA_MAX => {
-                return Err(Problem::new(
+                return Err(ApiError::new(
                     Code::TooLarge,
                     format!("the database has more than {MEDIA_MAX} media files"),
                 )
@@ -371,7 +371,7 @@ impl BackupApi<'_> {
             }
             (Some(_), None) => {
                 let problem = left_out.first().map_or("", |it| &it.problem);
-                return Err(Problem::new(Code::DigestMismatch, format!("the database cannot be restored: {problem}")));
+                return Err(ApiError::new(Code::DigestMismatch, format!("the database cannot be restored: {problem}")));
             }
         };
         let options = options(&identity)?;
@@ -407,7 +407,7 @@ impl BackupApi<'_> {
     }
 
     /// Makes sure that a majority holds a blob. Each replica keeps it for its grace period.
-    async fn hold(self, blob: BlobReference, deadline: Instant) -> Result<(), Problem> {
+    async fn hold(self, blob: BlobReference, deadline: Instant) -> Result<(), ApiError> {
         let ticket = self.handle.ticket();
         let kept = self.handle.parts().keep_blob(&blob)?;
         let parts = self.handle.parts();
@@ -419,7 +419,7 @@ impl BackupApi<'_> {
         unsent.sent();
         match answer.await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(failure)) => Err(Problem::new(Code::NoQuorum, failure.to_string())),
+            Ok(Err(failure)) => Err(ApiError::new(Code::NoQuorum, failure.to_string())),
             Err(_) => Err(stopping()),
         }
     }
@@ -449,7 +449,7 @@ fn list_credentials(backup: &Accounts, current: &Accounts, slot: Slot) -> (Crede
     (revived, skipped)
 }
 
-fn not_empty(databases: usize) -> Problem {
-    Problem::new(Code::Exists, format!("this cluster is not empty: it has {databases} databases"))
+fn not_empty(databases: usize) -> ApiError {
+    ApiError::new(Code::Exists, format!("this cluster is not empty: it has {databases} databases"))
         .with_hint("a backup is restored into a new cluster; nothing was changed")
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use d3b::api::backup::BackupStatus;
 use d3b::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
-use d3b::{BlobReference, Code, Problem, ReplicaId, Slot};
+use d3b::{ApiError, BlobReference, Code, ReplicaId, Slot};
 use d3b_bucket::keeper::{BaseSnapshot, DatabaseSource, Keeper, SnapshotUpload};
 use d3b_bucket::repository::{BackupFile, LoggedEntry, Repository};
 use d3b_bucket::shipper::{LogSource, Shipper, last_unavailable};
@@ -26,7 +26,7 @@ use crate::backup::{self, BackupContext, CopySink, LOG_PATH, SEGMENT_BYTES, STAT
 use crate::blobs::FetchError;
 use crate::copies::Temporary;
 use crate::entry_files::blobs_needed_by;
-use crate::error::io_problem;
+use crate::error::io_error;
 use crate::process::Stop;
 use crate::settings::BackupSettings;
 use crate::snapshot::{PublishedSnapshot, Reservation};
@@ -59,7 +59,7 @@ pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held
                 stop: Arc::clone(&stop),
                 runtime: tokio::runtime::Handle::current(),
                 state: Mutex::default(),
-                has_met_damage: AtomicBool::new(false),
+                has_met_corruption: AtomicBool::new(false),
                 incidents: AtomicU64::new(0),
             };
             let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
@@ -117,7 +117,7 @@ struct Term {
     runtime: tokio::runtime::Handle,
     state: Mutex<TermState>,
     /// Whether a damaged database has ended the last snapshot. The next one takes it as it is, or leaves it out.
-    has_met_damage: AtomicBool,
+    has_met_corruption: AtomicBool,
     /// [`DriverStatus::incidents`](d3b_driver::DriverStatus::incidents) at the start of the last snapshot of this term.
     incidents: AtomicU64,
 }
@@ -143,7 +143,7 @@ impl Term {
         std::thread::scope(|scope| {
             let keeper = std::thread::Builder::new().name("d3bd-keeper".to_owned()).stack_size(d3b_engine::STACK_BYTES);
             if let Err(error) = keeper.spawn_scoped(scope, || self.keep()) {
-                self.report(1, Err(io_problem(error)));
+                self.report(1, Err(io_error(error)));
             }
             let mut shipper = None;
             while !self.is_over() {
@@ -170,14 +170,14 @@ impl Term {
     }
 
     /// Waits for a request to the replica. Its runtime may end meanwhile.
-    fn call<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Result<T, Problem> {
+    fn call<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Result<T, ApiError> {
         let (reply, answer) = tokio::sync::oneshot::channel();
         self.runtime.spawn(async move { drop(reply.send(request.await)) });
         answer.blocking_recv().map_err(|_| stopping())
     }
 
     /// Uploads all entries that were chosen at `began`.
-    fn ship(&self, shipper: &mut Option<Shipper>, began: Instant) -> Result<(), Problem> {
+    fn ship(&self, shipper: &mut Option<Shipper>, began: Instant) -> Result<(), ApiError> {
         // This also proves that no other replica leads, and waits until this one has the entries.
         let handle = self.handle.clone();
         let chosen = self.call(async move { handle.read_index(began + 5 * TICK).await })??;
@@ -221,9 +221,9 @@ impl Term {
             drop(state);
             let lacks = |db| {
                 let detail = format!("the newest snapshot has no sound copy of the damaged database {db}");
-                Err(Problem::new(Code::DatabaseFenced, detail))
+                Err(ApiError::new(Code::DatabaseFenced, detail))
             };
-            self.report(1, done.and(keeper.damaged.first().map_or(Ok(()), lacks)));
+            self.report(1, done.and(keeper.corrupt.first().map_or(Ok(()), lacks)));
             let due = Instant::now() + if back_off == TICK { round } else { back_off.min(round) };
             let must_retake = || back_off == TICK && self.distrusts_snapshot();
             self.wait(|| Instant::now() >= due || self.state().skipped > skipped || must_retake());
@@ -231,12 +231,12 @@ impl Term {
     }
 
     /// Publishes the state, with the last result of one of the two threads.
-    fn report(&self, thread: usize, result: Result<(), Problem>) {
+    fn report(&self, thread: usize, result: Result<(), ApiError>) {
         if self.is_over() {
             return;
         }
         let mut state = self.state();
-        let words = |it: Problem| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
+        let words = |it: ApiError| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
         let problem = result.err().map(words);
         match (&state.problems[thread], &problem) {
             (None, Some(problem)) => tracing::warn!(problem, "the backup fails, and is tried again"),
@@ -258,7 +258,7 @@ impl Term {
     }
 
     /// Makes sure that a file is on this disk. Returns false if no replica has it.
-    fn fetch(&self, blob: BlobReference) -> Result<bool, Problem> {
+    fn fetch(&self, blob: BlobReference) -> Result<bool, ApiError> {
         let parts = self.handle.parts();
         if parts.blobs.contains(&blob.digest) {
             return Ok(true);
@@ -267,13 +267,13 @@ impl Term {
         let others = parts.other_replicas();
         match self.call(async move { fetcher.fetch(blob, &others).await })? {
             Ok(()) => Ok(true),
-            Err(error @ FetchError::Disk(_)) => Err(Problem::new(Code::DiskFull, error.to_string())),
+            Err(error @ FetchError::Disk(_)) => Err(ApiError::new(Code::DiskFull, error.to_string())),
             // The keeper asks again. The log must not wait for a replica that is down.
             Err(_) => Ok(false),
         }
     }
 
-    fn logged(&self, record: Record) -> Result<LoggedEntry, Problem> {
+    fn logged(&self, record: Record) -> Result<LoggedEntry, ApiError> {
         let mut files = Vec::new();
         if let Some(operation) = operation_on_files(&record) {
             // The files of a restore are only known from its manifest.
@@ -296,17 +296,17 @@ impl LogSource for Term {
         (self.handle.parts().log.base().0, self.handle.newest_slot().0)
     }
 
-    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, Problem> {
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
         if self.is_over() {
             return Err(stopping());
         }
         let records = self.handle.parts().log.records(Slot(first), Slot(last), SEGMENT_BYTES);
         let records =
-            records.map_err(|error| Problem::new(Code::Internal, format!("the log cannot be read: {error}")))?;
+            records.map_err(|error| ApiError::new(Code::Internal, format!("the log cannot be read: {error}")))?;
         records.into_iter().map(|record| self.logged(record)).collect()
     }
 
-    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, Problem> {
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError> {
         if self.is_over() {
             return Err(stopping());
         }
@@ -324,7 +324,7 @@ impl LogSource for Term {
             Err(problem) if problem.code == Code::NotReady && !self.fetch(*blob)? => return Err(problem),
             Ok(None) | Err(_) => {}
         }
-        let file = self.fetch(*blob)?.then(|| blobs.open_file(&blob.digest)).transpose().map_err(io_problem)?;
+        let file = self.fetch(*blob)?.then(|| blobs.open_file(&blob.digest)).transpose().map_err(io_error)?;
         Ok(file.map(|file| Box::new(file) as _))
     }
 
@@ -345,7 +345,7 @@ impl LogSource for BorrowedLog<'_> {
         (self.records[0].slot.0, self.records[self.records.len() - 1].slot.0)
     }
 
-    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, Problem> {
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
         if self.term.is_over() {
             return Err(stopping());
         }
@@ -353,7 +353,7 @@ impl LogSource for BorrowedLog<'_> {
         wanted.map(|record| self.term.logged(record.clone())).collect()
     }
 
-    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, Problem> {
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError> {
         self.term.file(blob)
     }
 
@@ -371,10 +371,10 @@ impl DatabaseSource for Term {
         self.handle.parts().status.borrow().incidents > self.incidents.load(Ordering::Relaxed)
     }
 
-    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem> {
+    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError> {
         let incidents = self.handle.parts().status.borrow().incidents;
         let handle = self.handle.clone();
-        let whole = !self.has_met_damage.load(Ordering::Relaxed);
+        let whole = !self.has_met_corruption.load(Ordering::Relaxed);
         let (mut source, about) =
             self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
         source.source.compute_digests();
@@ -386,8 +386,8 @@ impl DatabaseSource for Term {
             abandoned: &|| self.is_over(),
         };
         let header = backup::copy_all(&mut source, about, &context, &mut BucketSink::new(upload, &self.handle));
-        let is_damaged = header.as_ref().is_err_and(|problem| problem.code == Code::DatabaseFenced);
-        self.has_met_damage.store(is_damaged, Ordering::Relaxed);
+        let is_corrupt = header.as_ref().is_err_and(|problem| problem.code == Code::DatabaseFenced);
+        self.has_met_corruption.store(is_corrupt, Ordering::Relaxed);
         header.inspect(|_| self.incidents.store(incidents, Ordering::Relaxed))
     }
 }
@@ -424,10 +424,10 @@ impl CopySink for BucketSink<'_, '_> {
         of: &ArchivedDatabase,
         copy: Option<Temporary>,
         media: Vec<BlobReference>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ApiError> {
         let _kept: Vec<_> = media.iter().map(|blob| self.handle.parts().blobs.keep(&blob.digest)).collect();
         let content: &mut dyn Read = match &copy {
-            Some(copy) => &mut File::open(&copy.0).map_err(io_problem)?,
+            Some(copy) => &mut File::open(&copy.0).map_err(io_error)?,
             None => &mut io::empty(),
         };
         let db = Some(&*of.name).filter(|name| *name != d3b::DatabaseName::CATALOGUE);

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use d3b::api::{DatabaseInfo, DatabaseList, Schema};
 use d3b::shape::{Shape, ShapeOffset};
 use d3b::{
-    BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode, Operation, Outcome,
-    Problem, Slot, Statement, StatementResult,
+    ApiError, BlobReference, CatalogueChange, Code, DatabaseName, Digest, FileId, IdempotencyKey, InsertMode,
+    Operation, Outcome, Slot, Statement, StatementResult,
 };
 use d3b_engine::checksum::VerifiedFile;
 use d3b_engine::reader::shape::{ShapePage, ShapePlan, ShapeReader};
@@ -19,7 +19,7 @@ use super::reads::run_cancellable;
 use super::running::StatementKind;
 use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, about, holding, place};
 use crate::copies::Temporary;
-use crate::error::io_problem;
+use crate::error::io_error;
 use crate::shares::Share;
 
 /// About how many bytes of changes are read at once.
@@ -42,7 +42,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// The cluster cannot answer.
-    pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, Problem> {
+    pub async fn list(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
         self.handle.wait_until_fresh(options, None).await?;
         self.read_list(page, options.deadline).await
     }
@@ -52,13 +52,13 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// The cluster cannot answer.
-    pub async fn list_at_once(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, Problem> {
+    pub async fn list_at_once(self, page: DatabasePage, options: ReadOptions) -> Result<DatabaseList, ApiError> {
         self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
         self.handle.wait_for_recent(None).await;
         self.read_list(page, options.deadline).await
     }
 
-    async fn read_list(self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, Problem> {
+    async fn read_list(self, page: DatabasePage, deadline: Instant) -> Result<DatabaseList, ApiError> {
         self.handle.on_readers(deadline, move |readers, token| Ok(readers.describe().databases(&page, token)?)).await
     }
 
@@ -66,7 +66,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `db-not-found`, or the cluster cannot answer.
-    pub async fn info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, Problem> {
+    pub async fn info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 readers.describe().database(db).map_err(|rejection| about(db, rejection))
@@ -78,7 +78,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `db-not-found`, or the cluster cannot answer.
-    pub async fn full_info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, Problem> {
+    pub async fn full_info(self, db: DatabaseName, options: ReadOptions) -> Result<DatabaseInfo, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, token| {
                 let complete = |info| Ok(DatabaseInfo { missing: readers.describe().missing(db, token)?, ..info });
@@ -91,7 +91,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `db-not-found`, or the cluster cannot answer.
-    pub async fn schema(self, db: DatabaseName, options: ReadOptions) -> Result<Schema, Problem> {
+    pub async fn schema(self, db: DatabaseName, options: ReadOptions) -> Result<Schema, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 readers.describe().schema(db).map_err(|rejection| about(db, rejection))
@@ -108,7 +108,7 @@ impl DatabaseApi<'_> {
         db: DatabaseName,
         statements: Vec<Statement>,
         options: ReadOptions,
-    ) -> Result<(Vec<StatementResult>, Slot), Problem> {
+    ) -> Result<(Vec<StatementResult>, Slot), ApiError> {
         let texts: Vec<&str> = statements.iter().map(|statement| statement.sql.as_str()).collect();
         let _running = self.handle.inner.running.begin(&db, StatementKind::read(&texts.join("; ")));
         self.handle
@@ -127,12 +127,12 @@ impl DatabaseApi<'_> {
         db: DatabaseName,
         key: IdempotencyKey,
         options: ReadOptions,
-    ) -> Result<Recorded, Problem> {
+    ) -> Result<Recorded, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 let stored = readers.describe().request(db, &key).map_err(|rejection| about(db, rejection))?;
                 let Some(stored) = stored else {
-                    return Err(Problem::new(Code::NotFound, "no request with this key was executed here")
+                    return Err(ApiError::new(Code::NotFound, "no request with this key was executed here")
                         .with_hint("it may still be under way, or its key was dropped after 24 hours")
                         .with_db(db.as_str()));
                 };
@@ -150,18 +150,18 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `db-not-found`, `disk-full`, or the cluster cannot answer.
-    pub async fn export(self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, Problem> {
+    pub async fn export(self, db: DatabaseName, options: ReadOptions) -> Result<ExportedFile, ApiError> {
         let place = place(&self.handle.inner.limits.exports, Some(options.deadline)).await?;
         let blobs = self.handle.parts().blobs.clone();
         self.handle
             .on_database(db, options, move |readers, db, token| {
                 let size = readers.describe().database(db).map_err(|rejection| about(db, rejection))?.size;
-                blobs.room().and_then(|room| room.for_file(size)).map_err(io_problem)?;
+                blobs.room().and_then(|room| room.for_file(size)).map_err(io_error)?;
                 let copy = Temporary::new(&blobs);
                 let slot = readers.progress().committed(db);
                 let suspended_indexes = readers.export(db, &copy.0, token).map_err(|rejection| about(db, rejection))?;
                 // The file is deleted when `copy` is dropped. The open handle keeps its bytes until the download ends.
-                let file = VerifiedFile::open(&copy.0).map_err(io_problem)?;
+                let file = VerifiedFile::open(&copy.0).map_err(io_error)?;
                 let size = file.size();
                 Ok(ExportedFile { file, size, slot, suspended_indexes, place })
             })
@@ -172,7 +172,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `db-not-found`, or the cluster cannot answer.
-    pub async fn keep_changes(self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, Problem> {
+    pub async fn keep_changes(self, db: DatabaseName, keep: bool, options: WriteOptions) -> Result<Slot, ApiError> {
         Ok(self.handle.write(Operation::KeepChanges { db, keep }, options).await?.slot)
     }
 
@@ -180,7 +180,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `precondition` if the database does not keep its changes; `slot-compacted` if it does not keep these any more.
-    pub async fn changes(self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, Problem> {
+    pub async fn changes(self, db: DatabaseName, from: Slot, deadline: Instant) -> Result<ChangesPage, ApiError> {
         let options = ReadOptions { level: Level::Stale { max_staleness: None }, deadline, result_bytes_max: None };
         self.handle
             .on_database(db, options, move |readers, db, token| {
@@ -193,7 +193,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// The shape does not fit, or the cluster cannot answer.
-    pub async fn plan_shape(self, db: DatabaseName, shape: Shape, options: ReadOptions) -> Result<ShapePlan, Problem> {
+    pub async fn plan_shape(self, db: DatabaseName, shape: Shape, options: ReadOptions) -> Result<ShapePlan, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, token| {
                 ShapeReader { readers, db, token }.plan(&shape).map_err(|rejection| about(db, rejection))
@@ -212,7 +212,7 @@ impl DatabaseApi<'_> {
         offset: ShapeOffset,
         options: ReadOptions,
         encode: impl FnOnce(&ShapePlan, ShapePage) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, token| {
                 let page = ShapeReader { readers, db, token }.read(&plan, &offset, PAGE_BYTES);
@@ -233,7 +233,7 @@ impl DatabaseApi<'_> {
         blob: Option<BlobReference>,
         mode: InsertMode,
         options: WriteOptions,
-    ) -> Result<WriteAnswer, Problem> {
+    ) -> Result<WriteAnswer, ApiError> {
         refuse_catalogue(&name)?;
         let _kept = blob.as_ref().map(|blob| self.handle.parts().keep_blob(blob)).transpose()?;
         let options = match &blob {
@@ -243,7 +243,7 @@ impl DatabaseApi<'_> {
         if mode == InsertMode::Replace {
             // A replacement inherits the media and the idempotency keys of the old database, so it must be able to read them.
             let hint = "to start over, drop the database, which also deletes its media, and upload the file again";
-            let explain = |problem: Problem| match problem.code {
+            let explain = |problem: ApiError| match problem.code {
                 Code::DatabaseFenced => problem.with_hint(hint),
                 _ => problem,
             };
@@ -258,7 +258,7 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `db-not-found`, or the cluster cannot answer.
-    pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteAnswer, Problem> {
+    pub async fn delete(self, name: DatabaseName, options: WriteOptions) -> Result<WriteAnswer, ApiError> {
         refuse_catalogue(&name)?;
         // The request would have been relayed if another replica served the database.
         let discard_keys = !self.handle.relay().serves(Some(&name)).await;
@@ -275,7 +275,7 @@ impl DatabaseApi<'_> {
         file_id: FileId,
         blob: BlobReference,
         options: WriteOptions,
-    ) -> Result<WriteAnswer, Problem> {
+    ) -> Result<WriteAnswer, ApiError> {
         let _kept = self.handle.parts().keep_blob(&blob)?;
         let options = self.check_file(&blob, options).await?;
         self.handle.write(Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, blob }), options).await
@@ -290,14 +290,14 @@ impl DatabaseApi<'_> {
         statement: Statement,
         file_id: FileId,
         options: WriteOptions,
-    ) -> Result<WriteAnswer, Problem> {
+    ) -> Result<WriteAnswer, ApiError> {
         self.handle.write(Operation::Catalogue(CatalogueChange::RawDelete { statement, file_id }), options).await
     }
 
     /// Checks an uploaded file before its operation is proposed. If the check fails, nothing refers to the file, so
     /// garbage collection deletes it. The time of the check does not count for the write: the returned options have a
     /// later deadline.
-    async fn check_file(self, blob: &BlobReference, options: WriteOptions) -> Result<WriteOptions, Problem> {
+    async fn check_file(self, blob: &BlobReference, options: WriteOptions) -> Result<WriteOptions, ApiError> {
         let begun = Instant::now();
         self.check_database(blob).await?;
         Ok(WriteOptions { deadline: options.deadline + begun.elapsed(), ..options })
@@ -307,17 +307,17 @@ impl DatabaseApi<'_> {
     ///
     /// # Errors
     /// `not-a-database`; `overloaded` or `request-timeout` if the check does not begin or end in time.
-    async fn check_database(self, blob: &BlobReference) -> Result<(), Problem> {
+    async fn check_database(self, blob: &BlobReference) -> Result<(), ApiError> {
         let Some(path) = self.handle.parts().blobs.path(&blob.digest) else {
-            return Err(Problem::new(Code::Internal, "the uploaded file is not in the blob store"));
+            return Err(ApiError::new(Code::Internal, "the uploaded file is not in the blob store"));
         };
         let place = place(&self.handle.inner.limits.checks, Some(Instant::now() + CHECK_TIME_MAX)).await?;
         let directory = self.handle.parts().blobs.temporary_directory().to_owned();
         run_cancellable(Instant::now() + CHECK_TIME_MAX, move |token| {
             let _place = place;
-            let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_problem)?;
+            let scratch = tempfile::Builder::new().prefix("check-").tempfile_in(directory).map_err(io_error)?;
             d3b_engine::check_upload(&path, scratch.path(), token)
-                .map_err(|error| Problem::from(error.into_rejection()))
+                .map_err(|error| ApiError::from(error.into_rejection()))
         })
         .await
     }
@@ -373,9 +373,9 @@ pub(super) fn file_id(name: &DatabaseName) -> FileId {
         .expect("a digest is a valid file id")
 }
 
-pub(super) fn refuse_catalogue(name: &DatabaseName) -> Result<(), Problem> {
+pub(super) fn refuse_catalogue(name: &DatabaseName) -> Result<(), ApiError> {
     if name.is_catalogue() {
-        return Err(Problem::new(
+        return Err(ApiError::new(
             Code::Forbidden,
             "schemas is the catalogue: it cannot be uploaded, replaced or dropped",
         )

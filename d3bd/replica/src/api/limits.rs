@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use d3b::Problem;
+use d3b::ApiError;
 
 use super::client::current_client;
 use crate::copies::OneAtATime;
@@ -64,7 +64,7 @@ pub(super) const SMALL_WRITE: usize = 16 << 10;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Waits for a place for the client of this task.
-pub(super) async fn place(of: &Shares, deadline: Option<Instant>) -> Result<Share, Problem> {
+pub(super) async fn place(of: &Shares, deadline: Option<Instant>) -> Result<Share, ApiError> {
     let deadline = deadline.unwrap_or_else(|| Instant::now() + PATIENCE);
     of.wait(&current_client(), 1, deadline).await
 }

@@ -1,7 +1,7 @@
 //! The requests that read the Paxos log.
 
 use d3b::api::{LogEntryInfo, LogPage};
-use d3b::{Problem, Slot};
+use d3b::{ApiError, Slot};
 use d3b_driver::DriverStatus;
 
 use super::{Handle, place};
@@ -23,7 +23,7 @@ impl LogApi<'_> {
         self,
         query: LogQuery,
         select: impl Fn(&mut LogEntryInfo) -> bool + Send + Sync + 'static,
-    ) -> Result<LogPage, Problem> {
+    ) -> Result<LogPage, ApiError> {
         let place = place(&self.handle.inner.limits.reads, None).await?;
         let view = self.view().await;
         blocking(move || {
@@ -37,7 +37,7 @@ impl LogApi<'_> {
     ///
     /// # Errors
     /// `not-found` above the last slot, `slot-compacted` below the log base.
-    pub async fn entry(self, slot: u64) -> Result<LogEntryInfo, Problem> {
+    pub async fn entry(self, slot: u64) -> Result<LogEntryInfo, ApiError> {
         let _place = place(&self.handle.inner.limits.reads, None).await?;
         let view = self.view().await;
         let mut entry = blocking(move || view.entry(Slot(slot))).await??;

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use d3b::api::{MediaInfo, MediaList};
-use d3b::{BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Problem};
+use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
 
 use super::{Handle, Level, ReadOptions, about, holding, place};
 use crate::blobs::Kept;
 use crate::blocking::{blocking, on_own_thread};
-use crate::error::io_problem;
+use crate::error::io_error;
 
 /// Reads media files.
 #[derive(Clone, Copy)]
@@ -31,7 +31,7 @@ impl MediaApi<'_> {
         after: Option<String>,
         limit: u32,
         options: ReadOptions,
-    ) -> Result<MediaList, Problem> {
+    ) -> Result<MediaList, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 readers.describe().media_list(db, after.as_deref(), limit).map_err(|rejection| about(db, rejection))
@@ -43,13 +43,13 @@ impl MediaApi<'_> {
     ///
     /// # Errors
     /// `media-not-found`, `db-not-found`, or the cluster cannot answer.
-    pub async fn info(self, db: DatabaseName, file_id: FileId, options: ReadOptions) -> Result<MediaFile, Problem> {
+    pub async fn info(self, db: DatabaseName, file_id: FileId, options: ReadOptions) -> Result<MediaFile, ApiError> {
         self.handle
             .on_database(db, options, move |readers, db, _| {
                 let row = readers.describe().media(db, &file_id).map_err(|rejection| about(db, rejection))?;
                 let Some((info, digest)) = row else {
                     let detail = format!("the database {db} has no media file {:?}", file_id.as_str());
-                    return Err(Problem::new(Code::MediaNotFound, detail).with_db(db.as_str()));
+                    return Err(ApiError::new(Code::MediaNotFound, detail).with_db(db.as_str()));
                 };
                 Ok(MediaFile { info, digest })
             })
@@ -61,7 +61,7 @@ impl MediaApi<'_> {
     ///
     /// # Errors
     /// `media-not-found` or `db-not-found`; this replica may only be behind.
-    pub async fn open(self, db: DatabaseName, file_id: FileId) -> Result<MediaFile, Problem> {
+    pub async fn open(self, db: DatabaseName, file_id: FileId) -> Result<MediaFile, ApiError> {
         let options = ReadOptions {
             level: Level::Stale { max_staleness: None },
             deadline: Instant::now() + Duration::from_secs(10),
@@ -79,7 +79,7 @@ impl MediaApi<'_> {
         media: &MediaFile,
         offset: u64,
         length: u64,
-    ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + Send + use<>, Problem> {
+    ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + Send + use<>, ApiError> {
         use futures_util::future::Either;
         let parts = self.handle.parts();
         let blobs = parts.blobs.clone();
@@ -109,22 +109,22 @@ impl MediaApi<'_> {
                 };
                 Ok(Either::Right(stream))
             }
-            Err(error) => Err(io_problem(error)),
+            Err(error) => Err(io_error(error)),
         }
     }
 
-    async fn read_peer(self, blob: BlobReference, offset: u64, length: u64) -> Result<MediaBytes, Problem> {
+    async fn read_peer(self, blob: BlobReference, offset: u64, length: u64) -> Result<MediaBytes, ApiError> {
         let parts = self.handle.parts();
         let place = place(&self.handle.inner.limits.remote, None).await?;
         let remote = parts.fetcher.open_remote(blob.digest, offset, length, &parts.other_replicas()).await;
         let remote = remote.map_err(|error| {
-            Problem::new(Code::NotReady, format!("no reachable replica has the file's bytes: {error}"))
+            ApiError::new(Code::NotReady, format!("no reachable replica has the file's bytes: {error}"))
         })?;
         Ok(holding(place, remote).boxed())
     }
 
     /// Returns `None` if no bucket has the file.
-    async fn read_bucket(self, blob: BlobReference, offset: u64, length: u64) -> Result<Option<MediaBytes>, Problem> {
+    async fn read_bucket(self, blob: BlobReference, offset: u64, length: u64) -> Result<Option<MediaBytes>, ApiError> {
         let blobs = &self.handle.parts().blobs;
         let Some(bucket) = blobs.bucket() else { return Ok(None) };
         // The threads hold the place, because they go on when the client gives up.
@@ -156,7 +156,7 @@ impl MediaApi<'_> {
         self,
         operation: &Operation,
         deadline: &mut Instant,
-    ) -> Result<Option<Kept>, Problem> {
+    ) -> Result<Option<Kept>, ApiError> {
         let Operation::Sql { media: Some(MediaChange::Upload { blob, .. }), .. } = *operation else { return Ok(None) };
         let blobs = self.handle.parts().blobs.clone();
         let began = Instant::now();
@@ -166,7 +166,7 @@ impl MediaApi<'_> {
         on_own_thread(move || {
             let _place = place;
             bucket.upload(&blob, &blobs).map_err(bucket_problem)?;
-            blobs.renew(&blob.digest).map_err(io_problem)
+            blobs.renew(&blob.digest).map_err(io_error)
         })
         .await??;
         *deadline += began.elapsed();
@@ -177,9 +177,9 @@ impl MediaApi<'_> {
 type MediaBytes = BoxStream<'static, std::io::Result<Bytes>>;
 
 /// The cause may name the operator's bucket and account, so only the log has it.
-fn bucket_problem(cause: Problem) -> Problem {
+fn bucket_problem(cause: ApiError) -> ApiError {
     tracing::warn!(problem = cause.detail, hint = cause.hint, "the bucket for media files fails");
-    Problem::new(Code::NotReady, "the bucket for media files fails")
+    ApiError::new(Code::NotReady, "the bucket for media files fails")
         .with_hint("try again later; d3bctl status or the log of this replica has the cause")
 }
 

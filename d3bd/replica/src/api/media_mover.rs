@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::time::now_ms;
-use d3b::{BlobReference, Code, Digest, Problem};
+use d3b::{ApiError, BlobReference, Code, Digest};
 use d3b_bucket::media::{MediaCopy, MediaFolder};
 use d3b_driver::Phase;
 
@@ -70,7 +70,7 @@ impl MediaMover {
         }
     }
 
-    fn handle(&self) -> Result<Handle, Problem> {
+    fn handle(&self) -> Result<Handle, ApiError> {
         self.replica.upgrade().map(|inner| Handle { inner }).ok_or_else(stopping)
     }
 
@@ -90,7 +90,7 @@ impl MediaMover {
         }
     }
 
-    fn round(&mut self, census: &Census, began: SystemTime) -> Result<(), Problem> {
+    fn round(&mut self, census: &Census, began: SystemTime) -> Result<(), ApiError> {
         let folder = self.bucket.folder()?;
         let status = self.handle()?.status();
         folder.check_key()?;
@@ -136,13 +136,13 @@ impl MediaMover {
         });
         self.bucket.cache_room.store(bound.saturating_sub(held), Ordering::Relaxed);
 
-        let is_sound = self.handle()?.parts().readers.damaged().is_empty() && status.divergences.is_empty();
+        let is_sound = self.handle()?.parts().readers.corrupt().is_empty() && status.divergences.is_empty();
         let referenced = census.referenced.as_ref().filter(|_| leads && is_sound);
         uploaded.and(evicted).and(referenced.map_or(Ok(()), |referenced| self.collect(&folder, ids, referenced)))
     }
 
     /// Works on all items, also after some have failed. Returns the first error.
-    fn each<T>(&self, items: &[T], mut work: impl FnMut(&T) -> Result<(), Problem>) -> Result<(), Problem> {
+    fn each<T>(&self, items: &[T], mut work: impl FnMut(&T) -> Result<(), ApiError>) -> Result<(), ApiError> {
         let mut first = Ok(());
         let mut failures = 0;
         for item in items {
@@ -157,7 +157,7 @@ impl MediaMover {
     }
 
     /// Whether the bucket has a copy without a tombstone, has had it for the grace period, and then sends the right bytes.
-    fn is_safe(&self, folder: &MediaFolder, blob: &BlobReference) -> Result<bool, Problem> {
+    fn is_safe(&self, folder: &MediaFolder, blob: &BlobReference) -> Result<bool, ApiError> {
         let Some(copy) = self.bucket.lasting(blob)?.filter(|copy| copy.seen.elapsed() >= self.bucket.grace) else {
             return Ok(false);
         };
@@ -183,7 +183,7 @@ impl MediaMover {
         folder: &MediaFolder,
         mut ids: HashSet<Digest>,
         used: &HashSet<Digest>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ApiError> {
         for digest in used {
             ids.remove(&folder.id(digest));
         }

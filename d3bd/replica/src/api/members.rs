@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use d3b::api::{AddReplica, MembersChanged};
-use d3b::{Code, DiskId, Problem, ReplicaId, Slot};
+use d3b::{ApiError, Code, DiskId, ReplicaId, Slot};
 use d3b_paxos::types::{Change, ChangeError};
 
 use super::{Handle, stopping, unavailable};
@@ -31,12 +31,12 @@ impl MemberApi<'_> {
     /// # Errors
     /// `exists` if another replica has the id or the disk,
     /// `bad-request`, or the cluster cannot answer.
-    pub async fn add_replica(self, request: AddReplica, deadline: Instant) -> Result<MembersChanged, Problem> {
+    pub async fn add_replica(self, request: AddReplica, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let AddReplica { id, disk, peer, replaces } = request;
-        let disk: DiskId = disk.parse().map_err(|_| Problem::new(Code::BadRequest, "disk is not a disk id"))?;
+        let disk: DiskId = disk.parse().map_err(|_| ApiError::new(Code::BadRequest, "disk is not a disk id"))?;
         if id == 0 || !crate::settings::is_address(&peer) {
             let hint = "GET /v1/cluster on the new replica tells its id, its disk and its peer address";
-            return Err(Problem::new(Code::BadRequest, "id must be above 0 and peer a host:port").with_hint(hint));
+            return Err(ApiError::new(Code::BadRequest, "id must be above 0 and peer a host:port").with_hint(hint));
         }
         let id = ReplicaId(id);
         // A new replica at the address of a reader that is gone is that reader with an empty disk.
@@ -56,7 +56,7 @@ impl MemberApi<'_> {
     ///
     /// # Errors
     /// `precondition` if too few reachable voters would be left, or the cluster cannot answer.
-    pub async fn remove_replica(self, id: ReplicaId, deadline: Instant) -> Result<MembersChanged, Problem> {
+    pub async fn remove_replica(self, id: ReplicaId, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let done = move |status: &DriverStatus| status.members.iter().all(|member| member.id != id);
         self.change_members(Change::Remove { id }, deadline, done).await
     }
@@ -66,7 +66,7 @@ impl MemberApi<'_> {
     ///
     /// # Errors
     /// `precondition` if no replica is stalled at the entry or a replica has applied it, or the cluster cannot answer.
-    pub async fn void(self, slot: Slot, deadline: Instant) -> Result<MembersChanged, Problem> {
+    pub async fn void(self, slot: Slot, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let done = move |status: &DriverStatus| status.voided.contains(slot);
         self.change_members(Change::Void { slot }, deadline, done).await
     }
@@ -75,12 +75,12 @@ impl MemberApi<'_> {
     ///
     /// # Errors
     /// `precondition` if no replica takes over before the deadline, or the cluster cannot answer.
-    pub async fn transfer(self, to: Option<ReplicaId>, deadline: Instant) -> Result<MembersChanged, Problem> {
+    pub async fn transfer(self, to: Option<ReplicaId>, deadline: Instant) -> Result<MembersChanged, ApiError> {
         let before = self.handle.status().leader;
         let may_lead = |id| to.map_or(Some(id) != before, |to| id == to);
         if !self.handle.status().members.iter().any(|member| member.votes && may_lead(member.id)) {
             let why = to.map_or("no other replica votes".to_owned(), |to| format!("replica {to} is not a voter"));
-            return Err(Problem::new(Code::Precondition, why));
+            return Err(ApiError::new(Code::Precondition, why));
         }
         let done = |status: &DriverStatus| match to {
             Some(to) => status.leader == Some(to),
@@ -95,7 +95,7 @@ impl MemberApi<'_> {
             // again after a second.
             let patience = (Instant::now() + Duration::from_secs(1)).min(deadline);
             if !self.wait_for(patience, &done).await? && Instant::now() >= deadline {
-                return Err(Problem::new(Code::Precondition, "the leader could not hand over in time")
+                return Err(ApiError::new(Code::Precondition, "the leader could not hand over in time")
                     .with_hint("see GET /v1/cluster for who is reachable and how far it is"));
             }
         }
@@ -106,15 +106,15 @@ impl MemberApi<'_> {
     ///
     /// # Errors
     /// `not-ready` if the replica was removed or evicted from the cluster.
-    pub fn check_member(self) -> Result<(), Problem> {
+    pub fn check_member(self) -> Result<(), ApiError> {
         let reason = match &self.handle.parts().status.borrow().phase {
-            Phase::Outcast { reason } => reason.clone(),
+            Phase::Evicted { reason } => reason.clone(),
             _ if self.handle.parts().removal.is_removed() => {
                 format!("replica {} was removed from the cluster", self.handle.replica())
             }
             _ => return Ok(()),
         };
-        Err(Problem::new(Code::NotReady, reason).with_hint("send the request to another replica"))
+        Err(ApiError::new(Code::NotReady, reason).with_hint("send the request to another replica"))
     }
 
     async fn change_members(
@@ -122,7 +122,7 @@ impl MemberApi<'_> {
         change: Change,
         deadline: Instant,
         done: impl Fn(&DriverStatus) -> bool,
-    ) -> Result<MembersChanged, Problem> {
+    ) -> Result<MembersChanged, ApiError> {
         loop {
             if !self.handle.status().members.is_empty() && done(&self.handle.status()) {
                 return Ok(self.changed(self.handle.status().configured_at));
@@ -130,16 +130,16 @@ impl MemberApi<'_> {
             let failure = match self.ask_for_members(MemberRequest::Change(change.clone()), deadline).await {
                 Ok(slot) => {
                     let adopted = |status: &DriverStatus| {
-                        status.configured_at >= slot || matches!(status.phase, Phase::Outcast { .. })
+                        status.configured_at >= slot || matches!(status.phase, Phase::Evicted { .. })
                     };
                     if !self.wait_for(deadline, adopted).await? {
-                        return Err(Problem::new(
+                        return Err(ApiError::new(
                             Code::OutcomeUnknown,
                             "the change was proposed, and is not chosen yet",
                         )
                         .with_hint("GET /v1/cluster tells who is a member; the same request again does no harm"));
                     }
-                    if matches!(self.handle.status().phase, Phase::Outcast { .. }) {
+                    if matches!(self.handle.status().phase, Phase::Evicted { .. }) {
                         return Ok(self.changed(slot));
                     }
                     // Another leader may have put another entry into that slot. Then the next round asks again.
@@ -170,7 +170,7 @@ impl MemberApi<'_> {
         answer.await.unwrap_or(Err(MemberFailure::NoLeader))
     }
 
-    async fn wait_for(self, deadline: Instant, reached: impl Fn(&DriverStatus) -> bool) -> Result<bool, Problem> {
+    async fn wait_for(self, deadline: Instant, reached: impl Fn(&DriverStatus) -> bool) -> Result<bool, ApiError> {
         let mut status = self.handle.parts().status.clone();
         let waited = status.wait_for(|status| reached(status));
         match tokio::time::timeout_at(tokio::time::Instant::from_std(deadline), waited).await {
@@ -185,17 +185,17 @@ impl MemberApi<'_> {
     }
 }
 
-fn problem(failure: MemberFailure) -> Problem {
+fn problem(failure: MemberFailure) -> ApiError {
     let detail = failure.to_string();
     match failure {
         MemberFailure::NoLeader | MemberFailure::HandingOver | MemberFailure::UnderWay => {
             unavailable(Unavailable::NoQuorum)
         }
-        MemberFailure::Overloaded => Problem::new(Code::Overloaded, detail),
+        MemberFailure::Overloaded => ApiError::new(Code::Overloaded, detail),
         MemberFailure::Refused(error) => match error {
-            ChangeError::IdUsed(..) | ChangeError::DiskUsed(_) => Problem::new(Code::Exists, detail),
-            ChangeError::NotMember(_) => Problem::new(Code::NotFound, detail),
-            ChangeError::Reader(_) => Problem::new(Code::Precondition, detail).with_hint(
+            ChangeError::IdUsed(..) | ChangeError::DiskUsed(_) => ApiError::new(Code::Exists, detail),
+            ChangeError::NotMember(_) => ApiError::new(Code::NotFound, detail),
+            ChangeError::Reader(_) => ApiError::new(Code::Precondition, detail).with_hint(
                 "--reader at the first start in an empty directory makes a reader; to change a role, remove the old replica \
                  and add a new one",
             ),
@@ -205,16 +205,16 @@ fn problem(failure: MemberFailure) -> Problem {
             | ChangeError::Execution(_)
             | ChangeError::UnderWay
             | ChangeError::Leads(_)
-            | ChangeError::Voided(_) => Problem::new(Code::Precondition, detail),
+            | ChangeError::Voided(_) => ApiError::new(Code::Precondition, detail),
         },
-        MemberFailure::Files(_) => Problem::new(Code::Precondition, detail)
+        MemberFailure::Files(_) => ApiError::new(Code::Precondition, detail)
             .with_hint("the others fetch them; to give up files that cannot be fetched, stop that replica first"),
         MemberFailure::Quorum { .. } => {
-            Problem::new(Code::Precondition, format!("the cluster would lose its quorum: {detail}"))
+            ApiError::new(Code::Precondition, format!("the cluster would lose its quorum: {detail}"))
                 .with_hint("start the replicas that are down, or remove those first")
         }
         MemberFailure::Applied(..) | MemberFailure::NotStalled(_) | MemberFailure::OnItsWay(..) => {
-            Problem::new(Code::Precondition, detail)
+            ApiError::new(Code::Precondition, detail)
                 .with_hint("GET /v1/cluster tells which replicas are stalled, and where")
         }
     }

@@ -32,8 +32,8 @@ use d3b::api::ByteSize;
 use d3b::command::{Command, Origin, REPLICAS_KEY};
 use d3b::operation::KeyedOperation;
 use d3b::{
-    Answer, Author, BlobReference, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation, Problem, Rejection,
-    ReplicaId, Slot, Ticket,
+    Answer, ApiError, Author, BlobReference, Code, Counters, DatabaseName, Digest, IdempotencyKey, Operation,
+    Rejection, ReplicaId, Slot, Ticket,
 };
 use d3b_engine::reader::Readers;
 use d3b_paxos::types::Ticks;
@@ -111,7 +111,7 @@ pub struct WriteOptions {
     /// Digest of route, database and body. It tells a repeated request from another request with the same key.
     pub request: Digest,
     /// Who writes, or why they may not.
-    pub author: Result<Author, Box<Problem>>,
+    pub author: Result<Author, Box<ApiError>>,
     /// When the client gives up.
     pub deadline: Instant,
     /// What the client's connection remembers of earlier operations.
@@ -182,15 +182,15 @@ impl Parts {
         Ticks(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn send(&self, event: crate::events::DriverEvent) -> Result<(), Problem> {
+    fn send(&self, event: crate::events::DriverEvent) -> Result<(), ApiError> {
         self.events.try_send(event).map_err(|refused| match refused {
-            Refused::Full => Problem::new(Code::Overloaded, "the queue of requests is full"),
+            Refused::Full => ApiError::new(Code::Overloaded, "the queue of requests is full"),
             Refused::Closed => stopping(),
         })
     }
 
     /// Refuses an operation before it is proposed if a disk has no room for it.
-    fn check_room(&self, need: Need, command_bytes: usize) -> Result<(), Problem> {
+    fn check_room(&self, need: Need, command_bytes: usize) -> Result<(), ApiError> {
         // The disks are not known before there is a cluster.
         let Some((replica, disk)) = self.status.borrow().least_room else { return Ok(()) };
         let Some(room) = disk.left_for(need, command_bytes) else { return Ok(()) };
@@ -208,20 +208,20 @@ impl Parts {
         } else {
             "free space there, or drop databases; see d3b-recovery(7)"
         };
-        Err(Problem::new(Code::DiskFull, detail).with_hint(hint))
+        Err(ApiError::new(Code::DiskFull, detail).with_hint(hint))
     }
 
     /// Protects an uploaded file from garbage collection until the returned guard is dropped.
     ///
     /// # Errors
     /// `not-ready` if the file was collected already.
-    fn keep_blob(&self, blob: &BlobReference) -> Result<Kept, Problem> {
+    fn keep_blob(&self, blob: &BlobReference) -> Result<Kept, ApiError> {
         let blobs = &self.blobs;
         let kept = blobs.keep(&blob.digest);
         if blobs.contains(&blob.digest) {
             Ok(kept)
         } else {
-            Err(Problem::new(Code::NotReady, "the uploaded file was deleted when its grace period ended")
+            Err(ApiError::new(Code::NotReady, "the uploaded file was deleted when its grace period ended")
                 .with_hint("upload it again"))
         }
     }
@@ -318,7 +318,7 @@ impl Handle {
     /// # Errors
     /// The replicated outcome is a rejection, or there is no outcome. `outcome-unknown` carries the key with which the
     /// client can ask for the outcome later.
-    pub async fn write(&self, operation: Operation, mut options: WriteOptions) -> Result<WriteAnswer, Problem> {
+    pub async fn write(&self, operation: Operation, mut options: WriteOptions) -> Result<WriteAnswer, ApiError> {
         self.check_quarantine()?;
         client::check(client::current().as_deref())?;
         let author = Some(options.author.map_err(|refusal| *refusal)?);
@@ -377,7 +377,7 @@ impl Handle {
         db: &DatabaseName,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<Option<Share>, Problem> {
+    ) -> Result<Option<Share>, ApiError> {
         let readers = &self.parts().readers;
         if readers.progress().is_crowded(db) {
             self.wait_for_engine(deadline, || !readers.progress().is_crowded(db)).await?;
@@ -392,15 +392,15 @@ impl Handle {
     /// Refuses a database that is damaged here. If the others have it whole, they would execute a write whose outcome this replica
     /// could not tell, and a read would miss their writes. Only requests come here that no other replica could answer, or that began
     /// before the damage was found. Most databases are repaired within moments, for which this waits.
-    async fn check_served(&self, db: &DatabaseName, deadline: Instant) -> Result<(), Problem> {
+    async fn check_served(&self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         loop {
-            if self.parts().readers.damaged().is_empty() {
+            if self.parts().readers.corrupt().is_empty() {
                 return Ok(());
             }
             let readers = self.parts().readers.clone();
             let name = db.clone();
             let Err(rejection) = blocking(move || readers.check_served(&name)).await? else { return Ok(()) };
-            let is_recent = self.parts().readers.damaged_at().is_some_and(|at| at.elapsed() < REPAIR_MAX);
+            let is_recent = self.parts().readers.corrupt_at().is_some_and(|at| at.elapsed() < REPAIR_MAX);
             if rejection.code != Code::DatabaseFenced || !is_recent || Instant::now() >= deadline {
                 return Err(about(db, rejection));
             }
@@ -430,49 +430,49 @@ fn holding<T>(place: Share, stream: impl Stream<Item = T> + Send) -> impl Stream
 }
 
 /// The key of a write that came without one, and whose outcome is stored. It is random, because it opens the answer.
-fn secret_key() -> Result<IdempotencyKey, Problem> {
+fn secret_key() -> Result<IdempotencyKey, ApiError> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    getrandom::fill(&mut bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     Ok(IdempotencyKey::new(format!("{REPLICAS_KEY}{:032x}", u128::from_be_bytes(bytes)))?)
 }
 
-fn about(db: &DatabaseName, rejection: Rejection) -> Problem {
-    Problem::from(rejection).with_db(db.as_str())
+fn about(db: &DatabaseName, rejection: Rejection) -> ApiError {
+    ApiError::from(rejection).with_db(db.as_str())
 }
 
-fn stopping() -> Problem {
-    Problem::new(Code::NotReady, "this replica is stopping").with_hint("ask another replica")
+fn stopping() -> ApiError {
+    ApiError::new(Code::NotReady, "this replica is stopping").with_hint("ask another replica")
 }
 
-fn unavailable(unavailable: Unavailable) -> Problem {
+fn unavailable(unavailable: Unavailable) -> ApiError {
     let detail = unavailable.to_string();
     match unavailable {
-        Unavailable::NoQuorum => Problem::new(Code::NoQuorum, detail)
+        Unavailable::NoQuorum => ApiError::new(Code::NoQuorum, detail)
             .with_hint("see GET /v1/cluster for who is reachable; level=stale reads what this replica has"),
-        Unavailable::Forming { .. } => Problem::new(Code::NotReady, detail).with_hint(
+        Unavailable::Forming { .. } => ApiError::new(Code::NotReady, detail).with_hint(
             "every replica that --replicas names must be started once; a cluster that exists needs --join or d3bctl cluster add",
         ),
-        Unavailable::Outcast { .. } => Problem::new(Code::NotReady, detail),
-        Unavailable::Quarantined { .. } => Problem::new(Code::Quarantined, detail)
+        Unavailable::Evicted { .. } => ApiError::new(Code::NotReady, detail),
+        Unavailable::Quarantined { .. } => ApiError::new(Code::Quarantined, detail)
             .with_hint("ask another replica; d3bctl cluster rebuild repairs this one, see d3b-recovery(7)"),
-        Unavailable::Stalled { .. } => Problem::new(Code::NotReady, detail)
+        Unavailable::Stalled { .. } => ApiError::new(Code::NotReady, detail)
             .with_hint("ask another replica; see d3b-recovery(7) if all are stalled"),
-        Unavailable::DiskFull => Problem::new(Code::DiskFull, detail)
+        Unavailable::DiskFull => ApiError::new(Code::DiskFull, detail)
             .with_hint("ask another replica, and free space here; see d3b-recovery(7)"),
         Unavailable::Release => {
-            Problem::new(Code::NotReady, detail).with_hint("try again; d3bctl cluster status shows the releases")
+            ApiError::new(Code::NotReady, detail).with_hint("try again; d3bctl cluster status shows the releases")
         }
-        Unavailable::Overloaded => Problem::new(Code::Overloaded, detail),
+        Unavailable::Overloaded => ApiError::new(Code::Overloaded, detail),
     }
 }
 
 /// The problem of a write without an outcome. `key` is the key under which its outcome will be stored.
-fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&IdempotencyKey>) -> Problem {
+fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&IdempotencyKey>) -> ApiError {
     let detail = failure.to_string();
     match failure {
         WriteFailure::Unavailable(reason) => unavailable(reason).with_db(db.as_str()),
-        WriteFailure::Overloaded => Problem::new(Code::Overloaded, detail).with_db(db.as_str()),
-        WriteFailure::BlobNotHeld => Problem::new(Code::NoQuorum, detail).with_db(db.as_str()),
+        WriteFailure::Overloaded => ApiError::new(Code::Overloaded, detail).with_db(db.as_str()),
+        WriteFailure::BlobNotHeld => ApiError::new(Code::NoQuorum, detail).with_db(db.as_str()),
         WriteFailure::OutcomeUnknown => {
             let hint = match key {
                 Some(key) => {
@@ -481,7 +481,7 @@ fn write_failure(failure: WriteFailure, db: &DatabaseName, key: Option<&Idempote
                 None => "read what it would have written; a write with an Idempotency-Key can simply be sent again"
                     .to_owned(),
             };
-            let mut problem = Problem::new(Code::OutcomeUnknown, detail).with_hint(hint).with_db(db.as_str());
+            let mut problem = ApiError::new(Code::OutcomeUnknown, detail).with_hint(hint).with_db(db.as_str());
             problem.idempotency_key = key.map(|key| key.as_str().to_owned());
             problem
         }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use d3b::api::{ClusterInfo, DamagedDatabase, ReplicaInfo};
-use d3b::{Code, Problem, Slot};
+use d3b::api::{ClusterInfo, OutOfServiceDatabase, ReplicaInfo};
+use d3b::{ApiError, Code, Slot};
 
 use super::{Handle, unavailable};
 use d3b_driver::{CatchUp, DriverStatus, MemberStatus, Phase, Unavailable};
@@ -45,7 +45,7 @@ impl Handle {
                 relays: member.sqlite.is_some_and(|standing| !standing.is_witness),
             }
         });
-        let damaged = parts.readers.damaged();
+        let corrupt = parts.readers.corrupt();
         ClusterInfo {
             cluster: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
             replica: parts.replica.0,
@@ -59,9 +59,12 @@ impl Handle {
             catching_up: status.catch_up.as_ref().map(CatchUp::to_api),
             commit: status.commit.0,
             applied: status.applied.0,
-            state: if parts.removal.is_removed() { "outcast" } else { status.phase.name() }.to_owned(),
+            state: if parts.removal.is_removed() { "evicted" } else { status.phase.name() }.to_owned(),
             replicas: replicas.collect(),
-            damaged: damaged.into_iter().map(|(id, problem)| DamagedDatabase { id: id.to_string(), problem }).collect(),
+            corrupt: corrupt
+                .into_iter()
+                .map(|(id, problem)| OutOfServiceDatabase { id: id.to_string(), problem })
+                .collect(),
             backup: parts.backup.status(),
             sinks: None,
             media_problem: parts.blobs.bucket().and_then(|bucket| bucket.problem().clone()),
@@ -75,7 +78,7 @@ impl Handle {
     ///
     /// # Errors
     /// This replica is not ready.
-    pub async fn ready(&self) -> Result<Slot, Problem> {
+    pub async fn ready(&self) -> Result<Slot, ApiError> {
         self.members().check_member()?;
         self.check_quarantine()?;
         let deadline = Instant::now() + Duration::from_secs(1);
@@ -92,16 +95,16 @@ impl Handle {
             // The next replica may be the last one with the old release of SQLite, which is needed until the new one counts.
             Ok(Ok(now)) if !now.sqlite.is_witness && !relays_for_long(&now) => Err(unavailable(Unavailable::Release)),
             Ok(_) => Ok(slot),
-            Err(_) => Err(Problem::new(Code::NotReady, "too few replicas know yet that this one has started")),
+            Err(_) => Err(ApiError::new(Code::NotReady, "too few replicas know yet that this one has started")),
         }
     }
 
     /// Refuses a request while this replica is quarantined. Its data differs from the majority's, so that even a stale
     /// read must not return it.
-    pub(super) fn check_quarantine(&self) -> Result<(), Problem> {
+    pub(super) fn check_quarantine(&self) -> Result<(), ApiError> {
         match &self.parts().status.borrow().phase {
             Phase::Quarantined { reason } => Err(unavailable(Unavailable::Quarantined { reason: reason.clone() })),
-            Phase::Forming { .. } | Phase::Follower | Phase::Candidate | Phase::Leader | Phase::Outcast { .. } => {
+            Phase::Forming { .. } | Phase::Follower | Phase::Candidate | Phase::Leader | Phase::Evicted { .. } => {
                 Ok(())
             }
         }

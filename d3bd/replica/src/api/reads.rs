@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use d3b::{Code, DatabaseName, Operation, Problem, Rejection, RowSink, Slot, Statement};
+use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, RowSink, Slot, Statement};
 use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
 use super::running::{Counted, StatementKind};
@@ -15,13 +15,13 @@ use crate::measure;
 use d3b_driver::{CLIENTS_STAY, Event, ReadRequest};
 
 /// How long a streamed read waits for its place.
-const STREAM_PATIENCE: Duration = Duration::from_secs(10);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a stale read waits for work that the engine has put off.
-const RECENT_PATIENCE: Duration = Duration::from_secs(1);
+const RECENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request waits for its cancelled read to end.
-const CANCEL_PATIENCE: Duration = Duration::from_millis(100);
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Cancels a read when the task that waits for it is dropped. That happens when the client has gone away.
 struct CancelOnDrop(CancelToken);
@@ -44,7 +44,7 @@ impl Handle {
         read: ReadOptions,
         write: impl FnOnce() -> WriteOptions,
         sink: S,
-    ) -> Result<Executed<S>, Problem> {
+    ) -> Result<Executed<S>, ApiError> {
         self.check_quarantine()?;
         let write = match self.classify(&db, &statement, read.deadline).await {
             Ok(Kind::Read) => None,
@@ -77,7 +77,7 @@ impl Handle {
         rejection: Rejection,
         read: ReadOptions,
         write: &WriteOptions,
-    ) -> Result<Kind, Problem> {
+    ) -> Result<Kind, ApiError> {
         if matches!(rejection.code, Code::StatementDenied | Code::Overloaded) {
             return Err(about(db, rejection));
         }
@@ -122,11 +122,11 @@ impl Handle {
         statement: Statement,
         options: ReadOptions,
         sink: S,
-    ) -> Result<(S, Slot), Problem> {
+    ) -> Result<(S, Slot), ApiError> {
         self.check_quarantine()?;
         match self.classify(&db, &statement, options.deadline).await {
             Ok(Kind::Write) => {
-                Err(Problem::new(Code::MethodNotAllowed, "the statement writes, and this route only reads")
+                Err(ApiError::new(Code::MethodNotAllowed, "the statement writes, and this route only reads")
                     .with_hint(format!("send it with POST /v1/db/{}/query", db.in_path())))
             }
             Err(rejection) if rejection.code == Code::Overloaded => Err(about(&db, rejection)),
@@ -139,7 +139,7 @@ impl Handle {
     ///
     /// # Errors
     /// The statement is wrong or not allowed, or the cluster cannot answer.
-    pub async fn inspect(&self, db: DatabaseName, sql: String, options: ReadOptions) -> Result<Inspection, Problem> {
+    pub async fn inspect(&self, db: DatabaseName, sql: String, options: ReadOptions) -> Result<Inspection, ApiError> {
         self.on_database(db, options, move |readers, db, token| {
             readers.inspect(db, &sql, token).map_err(|rejection| about(db, rejection))
         })
@@ -152,7 +152,7 @@ impl Handle {
         statement: Statement,
         options: ReadOptions,
         mut sink: S,
-    ) -> Result<(S, Slot), Problem> {
+    ) -> Result<(S, Slot), ApiError> {
         let _stopwatch = measure::QUERIES.stopwatch();
         let options = match options.result_bytes_max {
             None => options,
@@ -178,11 +178,11 @@ impl Handle {
         statement: Statement,
         options: ReadOptions,
         mut sink: S,
-    ) -> Result<(S, Slot), Problem> {
+    ) -> Result<(S, Slot), ApiError> {
         let stream = match options.result_bytes_max {
             Some(_) => None,
             None => {
-                let deadline = options.deadline.min(Instant::now() + STREAM_PATIENCE);
+                let deadline = options.deadline.min(Instant::now() + STREAM_TIMEOUT);
                 Some(place(&self.inner.limits.streams, Some(deadline)).await?)
             }
         };
@@ -204,8 +204,8 @@ impl Handle {
         &self,
         db: DatabaseName,
         options: ReadOptions,
-        work: impl FnOnce(&Readers, &DatabaseName, &CancelToken) -> Result<T, Problem> + Send + 'static,
-    ) -> Result<T, Problem> {
+        work: impl FnOnce(&Readers, &DatabaseName, &CancelToken) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
         self.wait_until_fresh(options, Some(&db)).await?;
         self.check_release()?;
         let read = self.on_readers(options.deadline, move |readers, token| work(readers, &db, token)).await;
@@ -217,8 +217,8 @@ impl Handle {
     pub(super) async fn on_readers<T: Send + 'static>(
         &self,
         deadline: Instant,
-        work: impl FnOnce(&Readers, &CancelToken) -> Result<T, Problem> + Send + 'static,
-    ) -> Result<T, Problem> {
+        work: impl FnOnce(&Readers, &CancelToken) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
         let place = place(&self.inner.limits.reads, Some(deadline)).await?;
         let readers = self.parts().readers.clone();
         run_cancellable(deadline, move |token| {
@@ -234,7 +234,7 @@ impl Handle {
     ///
     /// # Errors
     /// The cluster cannot answer, or not before the deadline.
-    pub async fn wait_until_fresh(&self, options: ReadOptions, db: Option<&DatabaseName>) -> Result<Level, Problem> {
+    pub async fn wait_until_fresh(&self, options: ReadOptions, db: Option<&DatabaseName>) -> Result<Level, ApiError> {
         self.check_quarantine()?;
         if options.level != Level::Linearizable {
             self.note_local_read();
@@ -272,12 +272,12 @@ impl Handle {
         let demand = Demand::Quick(db);
         let slot = progress.reported();
         if !progress.ask(demand, slot) && !self.has_full_disk() {
-            let _ = self.wait(demand, slot, Instant::now() + RECENT_PATIENCE).await;
+            let _ = self.wait(demand, slot, Instant::now() + RECENT_TIMEOUT).await;
         }
     }
 
     /// The one place in which a read waits for entries.
-    pub(super) async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), Problem> {
+    pub(super) async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), ApiError> {
         let progress = self.parts().readers.progress();
         if progress.ask(demand, slot) {
             return Ok(());
@@ -301,24 +301,24 @@ impl Handle {
         let takes_long = || matches!(demand, Demand::All(db) if self.has_full_disk() || is_held(db));
         if waited.is_err() && (here < slot || !takes_long()) {
             let detail = format!("slot {slot} is not applied here yet; this replica has the entries up to slot {here}");
-            return Err(Problem::new(Code::NotReady, detail).with_hint("try again, or ask another replica"));
+            return Err(ApiError::new(Code::NotReady, detail).with_hint("try again, or ask another replica"));
         }
         waited
     }
 
     /// Waits until a condition holds that depends on what the engine has done.
-    pub(super) async fn wait_for_engine(&self, deadline: Instant, holds: impl Fn() -> bool) -> Result<(), Problem> {
+    pub(super) async fn wait_for_engine(&self, deadline: Instant, holds: impl Fn() -> bool) -> Result<(), ApiError> {
         let mut progress = self.parts().progress.clone();
         let done = progress.wait_for(|_| holds());
         match tokio::time::timeout_at(deadline.into(), done).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(stopping()),
             Err(_) if self.has_full_disk() => {
-                Err(Problem::new(Code::DiskFull, "the database waits for room on the disk of this replica")
+                Err(ApiError::new(Code::DiskFull, "the database waits for room on the disk of this replica")
                     .with_hint("ask another replica, or use level=stale; free space here, see d3b-recovery(7)"))
             }
             Err(_) => {
-                Err(Problem::new(Code::RequestTimeout, "the request waited too long for a long write to the database")
+                Err(ApiError::new(Code::RequestTimeout, "the request waited too long for a long write to the database")
                     .with_hint("allow more time, or use level=stale to read the data from before the write"))
             }
         }
@@ -328,7 +328,7 @@ impl Handle {
         self.status().members.iter().any(|member| member.id == self.replica() && member.is_disk_full)
     }
 
-    fn check_staleness(&self, bound: Duration) -> Result<(), Problem> {
+    fn check_staleness(&self, bound: Duration) -> Result<(), ApiError> {
         let status = self.status();
         let now = self.parts().ticks(Instant::now());
         let age = status.leader_heard_at.map(|heard| Duration::from_millis(now.0.saturating_sub(heard.0)));
@@ -340,9 +340,9 @@ impl Handle {
                     age.as_millis(),
                     bound.as_millis()
                 );
-                Err(Problem::new(Code::NotReady, detail))
+                Err(ApiError::new(Code::NotReady, detail))
             }
-            None => Err(Problem::new(Code::NotReady, "no leader has been heard from yet")),
+            None => Err(ApiError::new(Code::NotReady, "no leader has been heard from yet")),
         }
     }
 
@@ -350,7 +350,7 @@ impl Handle {
     ///
     /// # Errors
     /// `no-quorum`, `not-ready` or `overloaded`; `unauthorized` or `forbidden` if the client has lost its rights meanwhile.
-    pub async fn read_index(&self, deadline: Instant) -> Result<Slot, Problem> {
+    pub async fn read_index(&self, deadline: Instant) -> Result<Slot, ApiError> {
         let ticket = self.ticket();
         let answer = self.parts().replies.reads.expect(ticket);
         self.parts().send(Event::Read(ReadRequest { ticket, deadline: self.parts().ticks(deadline) }))?;
@@ -363,7 +363,7 @@ impl Handle {
 }
 
 /// Runs a read on a thread for blocking work. The read ends at its deadline, when its client closes the connection, or
-/// when a user cancels the request. If SQLite does not end the read within [`CANCEL_PATIENCE`] after that, this returns
+/// when a user cancels the request. If SQLite does not end the read within [`CANCEL_TIMEOUT`] after that, this returns
 /// without waiting longer.
 pub(super) async fn run_cancellable<T: Send + 'static, E: From<Rejection> + Send + 'static>(
     deadline: Instant,
@@ -383,7 +383,7 @@ pub(super) async fn run_cancellable<T: Send + 'static, E: From<Rejection> + Send
         Some(ended) => ended,
         None => {
             cancel.0.cancel();
-            let ended = tokio::time::timeout(CANCEL_PATIENCE, running).await;
+            let ended = tokio::time::timeout(CANCEL_TIMEOUT, running).await;
             client::check(request.as_deref())?;
             match ended {
                 Ok(ended) => ended,

@@ -1,6 +1,6 @@
 //! What the server of HTTP needs to have a request answered by another replica.
 
-use d3b::{Code, DatabaseName, Problem, ReplicaId};
+use d3b::{ApiError, Code, DatabaseName, ReplicaId};
 use d3b_driver::Unavailable;
 use tokio::sync::mpsc;
 
@@ -18,7 +18,7 @@ impl RelayApi<'_> {
     /// Whether no database is damaged here.
     #[must_use]
     pub fn serves_all(self) -> bool {
-        self.handle.parts().readers.damaged().is_empty()
+        self.handle.parts().readers.corrupt().is_empty()
     }
 
     /// Whether this replica serves a database, or all of them without `db`. It does not serve one that is under repair.
@@ -91,7 +91,7 @@ impl Handle {
     }
 
     /// Refuses to show data that a release of SQLite may have computed which does not count.
-    pub(super) fn check_release(&self) -> Result<(), Problem> {
+    pub(super) fn check_release(&self) -> Result<(), ApiError> {
         if self.parts().status.borrow().sqlite.is_witness { Ok(()) } else { Err(unavailable(Unavailable::Release)) }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use d3b::api::{RequestList, RunningRequest};
-use d3b::{Answer, Code, DatabaseName, Identity, Outcome, Problem, RowSink, SinkClosed, Slot, ValueRef};
+use d3b::{Answer, ApiError, Code, DatabaseName, Identity, Outcome, RowSink, SinkClosed, Slot, ValueRef};
 
 use super::AdminApi;
 use super::client::{self, ClientRequest};
@@ -171,20 +171,20 @@ impl AdminApi<'_> {
     ///
     /// # Errors
     /// `not-found`; `precondition` if it waits for the outcome of a write.
-    pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), Problem> {
+    pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
         let statements = self.handle.inner.running.statements();
         let of_request = |statement: &&Arc<RunningStatement>| {
             statement.request.as_ref().is_some_and(|request| request.id == id && is_visible(&request.author.identity))
         };
         let Some(statement) = statements.values().find(of_request) else {
-            return Err(Problem::new(
+            return Err(ApiError::new(
                 Code::NotFound,
                 format!("no request {id} runs on replica {}", self.handle.replica()),
             )
             .with_hint("it has ended, or runs on another replica: the id begins with that replica's"));
         };
         if matches!(statement.work, StatementKind::Write(_)) {
-            return Err(Problem::new(Code::Precondition, "this write was proposed, and cannot be taken back")
+            return Err(ApiError::new(Code::Precondition, "this write was proposed, and cannot be taken back")
                 .with_hint("its outcome will be in the log: d3bctl log tail"));
         }
         if let Some(request) = &statement.request {

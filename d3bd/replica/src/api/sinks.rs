@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use d3b::api::sinks::SinkChanged;
 use d3b::sink::{SINKS_EXECUTION, SinkBacklog, SinkChange, StoredSink};
-use d3b::{Answer, Code, DatabaseId, DatabaseName, Operation, Problem, Rejection, Slot};
+use d3b::{Answer, ApiError, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot};
 use d3b_driver::Phase;
 use d3b_engine::reader::{Demand, SinkPage, SinkReader};
 
@@ -12,7 +12,7 @@ use super::{Handle, ReadOptions, WriteOptions, place};
 use crate::blocking::blocking;
 
 /// How long a read for a sink waits for a long write. Then it reads the changes before that write.
-const WRITE_PATIENCE: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The slots that a read for a sink is about.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +34,7 @@ impl SinkApi<'_> {
     ///
     /// # Errors
     /// The cluster cannot answer.
-    pub async fn list(self, options: ReadOptions) -> Result<Vec<StoredSink>, Problem> {
+    pub async fn list(self, options: ReadOptions) -> Result<Vec<StoredSink>, ApiError> {
         self.handle.wait_until_fresh(options, Some(&DatabaseName::catalogue())).await?;
         self.handle.on_readers(options.deadline, |readers, _| Ok(SinkReader(readers).all()?)).await
     }
@@ -43,14 +43,14 @@ impl SinkApi<'_> {
     ///
     /// # Errors
     /// `precondition` while a member has a build without sinks; the change is refused, or the cluster cannot answer.
-    pub async fn change(self, change: SinkChange, options: WriteOptions) -> Result<SinkChanged, Problem> {
+    pub async fn change(self, change: SinkChange, options: WriteOptions) -> Result<SinkChanged, ApiError> {
         let is_too_early = || self.handle.status().execution < SINKS_EXECUTION;
         if is_too_early() {
             // This replica may only be behind.
             self.handle.read_index(options.deadline).await?;
         }
         if is_too_early() {
-            return Err(Problem::new(Code::Precondition, "sinks need a newer d3bd on every replica")
+            return Err(ApiError::new(Code::Precondition, "sinks need a newer d3bd on every replica")
                 .with_hint("finish the update, or remove the replicas that are gone"));
         }
         if let SinkChange::Add { db, .. } = &change {
@@ -91,7 +91,7 @@ impl SinkApi<'_> {
         SinkSlots { from, written }: SinkSlots,
         bytes_max: usize,
         encode: impl FnOnce(SinkPage) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, ApiError> {
         self.on_changes(source, written, move |reader, source| reader.page(source, from, bytes_max).map(encode)).await
     }
 
@@ -103,7 +103,7 @@ impl SinkApi<'_> {
         self,
         source: (&DatabaseName, DatabaseId),
         SinkSlots { from, written }: SinkSlots,
-    ) -> Result<SinkBacklog, Problem> {
+    ) -> Result<SinkBacklog, ApiError> {
         self.on_changes(source, written, move |reader, source| reader.backlog(source, from)).await
     }
 
@@ -113,9 +113,9 @@ impl SinkApi<'_> {
         (db, id): (&DatabaseName, DatabaseId),
         written: Slot,
         read: impl FnOnce(SinkReader<'_>, (&DatabaseName, DatabaseId)) -> Result<T, Rejection> + Send + 'static,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, ApiError> {
         let handle = self.handle;
-        let _ = handle.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_PATIENCE).await;
+        let _ = handle.wait(Demand::All(Some(db)), written, Instant::now() + WRITE_TIMEOUT).await;
         let place = place(&handle.inner.limits.sink_reads, None).await?;
         let readers = handle.parts().readers.clone();
         let db = db.clone();

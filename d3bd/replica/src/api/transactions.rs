@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use d3b::{
-    Author, Code, Counters, DatabaseName, Digest, Operation, Problem, Rejection, Shown, Slot, Statement, Transaction,
+    ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, Rejection, Shown, Slot, Statement, Transaction,
 };
 use d3b_driver::{Event, Turn, TurnRequest};
 use d3b_engine::branch::Answered;
@@ -22,9 +22,9 @@ use crate::transactions::{
 };
 
 /// How long a transaction waits for its turn. Then it goes on without.
-const TURN_PATIENCE: Duration = Duration::from_secs(10);
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a transaction with a turn waits for the writes before it. They may be lost with the leader.
-const WRITES_PATIENCE: Duration = Duration::from_secs(1);
+const WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs interactive transactions.
 #[derive(Clone, Copy)]
@@ -37,7 +37,7 @@ impl TransactionApi<'_> {
     ///
     /// # Errors
     /// `overloaded`, `db-not-found`, or the cluster cannot answer.
-    pub async fn begin(self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, Problem> {
+    pub async fn begin(self, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
         self.handle.check_quarantine()?;
         self.check_branches(&db, options.deadline).await?;
         self.handle
@@ -49,7 +49,7 @@ impl TransactionApi<'_> {
     }
 
     /// Checks that a database can have transactions. If this replica does not know it, it may only be behind.
-    async fn check_branches(self, db: &DatabaseName, deadline: Instant) -> Result<(), Problem> {
+    async fn check_branches(self, db: &DatabaseName, deadline: Instant) -> Result<(), ApiError> {
         let check = || {
             let readers = self.handle.parts().readers.clone();
             let db = db.clone();
@@ -89,7 +89,7 @@ impl TransactionApi<'_> {
         let parts = self.handle.parts();
         let now = Instant::now();
         // Without its turn, the statement must have time left.
-        let deadline = now + TURN_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
+        let deadline = now + TURN_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
         let db = turn.db.clone();
         let answer = parts.replies.turns.expect(ticket);
         let request = TurnRequest { ticket, turn: turn.clone(), deadline: self.handle.parts().ticks(deadline) };
@@ -97,7 +97,7 @@ impl TransactionApi<'_> {
         // If the client goes away while it waits, this ends the request.
         let held = HeldTurn { turn, events: parts.events.clone(), committed: false };
         let slot = answer.await.flatten()?;
-        let deadline = Instant::now() + WRITES_PATIENCE;
+        let deadline = Instant::now() + WRITES_TIMEOUT;
         let options = ReadOptions { level: Level::AtLeast(slot), deadline, result_bytes_max: None };
         // Without these writes, the transaction is only more likely to be in conflict.
         let _ = self.handle.wait_until_fresh(options, Some(&db)).await;
@@ -117,7 +117,7 @@ impl TransactionApi<'_> {
         (statement, shown): (Statement, Shown),
         after: Option<u64>,
         deadline: Instant,
-    ) -> Result<Answered, Problem> {
+    ) -> Result<Answered, ApiError> {
         let running = self.handle.inner.running.begin(&db, StatementKind::read(&statement.sql));
         let reply = self.act(&db, id, TransactionAction::Run { statement, shown, after }, deadline).await;
         if let Err(cancelled) = client::check(client::current().as_deref()) {
@@ -146,7 +146,7 @@ impl TransactionApi<'_> {
         id: &TransactionId,
         sql: String,
         options: ReadOptions,
-    ) -> Result<Inspection, Problem> {
+    ) -> Result<Inspection, ApiError> {
         if !d3b::sql::is_pragma(&sql) {
             let reply = self.act(&db, id, TransactionAction::Inspect { sql: sql.clone() }, options.deadline).await;
             if let TransactionReply::Inspected(Some(found)) = reply.map_err(|rejection| about(&db, rejection))? {
@@ -166,9 +166,9 @@ impl TransactionApi<'_> {
         self,
         db: DatabaseName,
         id: &TransactionId,
-        author: Result<Author, Box<Problem>>,
+        author: Result<Author, Box<ApiError>>,
         deadline: Instant,
-    ) -> Result<Slot, Problem> {
+    ) -> Result<Slot, ApiError> {
         let transaction = match self.act(&db, id, TransactionAction::Finish, deadline).await {
             Ok(TransactionReply::Finished(Finished::Reads(slot))) => {
                 self.end_transaction(&db, id);
@@ -204,7 +204,7 @@ impl TransactionApi<'_> {
     ///
     /// # Errors
     /// The replica that holds it cannot be reached. It rolls the transaction back by itself after some time.
-    pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<(), Problem> {
+    pub async fn roll_back(self, db: DatabaseName, id: &TransactionId, deadline: Instant) -> Result<(), ApiError> {
         self.act(&db, id, TransactionAction::End, deadline).await.map(|_| ()).map_err(|rejection| about(&db, rejection))
     }
 
@@ -274,6 +274,6 @@ impl TransactionHost for WeakHandle {
     }
 }
 
-fn unexpected(reply: &TransactionReply) -> Problem {
-    Problem::new(Code::Internal, format!("another replica gave a wrong answer: {reply:?}"))
+fn unexpected(reply: &TransactionReply) -> ApiError {
+    ApiError::new(Code::Internal, format!("another replica gave a wrong answer: {reply:?}"))
 }

@@ -1,12 +1,12 @@
 //! Uploads of files into the blob store.
 
 use bytes::{Bytes, BytesMut};
-use d3b::{BlobReference, Code, Problem};
+use d3b::{ApiError, BlobReference, Code};
 
 use super::{Handle, place};
 use crate::blobs::BlobWriter;
 use crate::blocking::{BlockingTask, blocking};
-use crate::error::io_problem;
+use crate::error::io_error;
 use crate::shares::Share;
 
 /// How many bytes of an upload are hashed and written at once.
@@ -17,12 +17,12 @@ impl Handle {
     ///
     /// # Errors
     /// `overloaded`, `disk-full` or `internal`.
-    pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, Problem> {
+    pub async fn begin_blob(&self, size_max: u64) -> Result<BlobUpload, ApiError> {
         self.check_quarantine()?;
         let place = place(&self.inner.limits.uploads, None).await?;
         let blobs = self.parts().blobs.clone();
         let forwarder = self.parts().forwarder.clone();
-        let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_problem)?;
+        let writer = blocking(move || blobs.writer(size_max)).await?.map_err(io_error)?;
         let state = UploadState::Idle(Box::new(writer.forwarded_by(forwarder)));
         Ok(BlobUpload { state, piece: BytesMut::new(), _place: place })
     }
@@ -59,20 +59,20 @@ impl BlobUpload {
     ///
     /// # Errors
     /// `too-large` if the file exceeds its limit, `disk-full`, `not-ready` if this replica's disk fails.
-    pub async fn write(&mut self, bytes: Bytes) -> Result<(), Problem> {
+    pub async fn write(&mut self, bytes: Bytes) -> Result<(), ApiError> {
         self.piece.extend_from_slice(&bytes);
         if self.piece.len() >= UPLOAD_PIECE { self.flush().await } else { Ok(()) }
     }
 
-    async fn writer(&mut self) -> Result<Box<BlobWriter>, Problem> {
+    async fn writer(&mut self) -> Result<Box<BlobWriter>, ApiError> {
         match std::mem::replace(&mut self.state, UploadState::Failed) {
             UploadState::Idle(writer) => Ok(writer),
-            UploadState::Writing(running) => running.await?.map_err(io_problem),
-            UploadState::Failed => Err(Problem::new(Code::Internal, "the upload has already failed")),
+            UploadState::Writing(running) => running.await?.map_err(io_error),
+            UploadState::Failed => Err(ApiError::new(Code::Internal, "the upload has already failed")),
         }
     }
 
-    async fn flush(&mut self) -> Result<(), Problem> {
+    async fn flush(&mut self) -> Result<(), ApiError> {
         let mut writer = self.writer().await?;
         let piece = self.piece.split().freeze();
         self.state = UploadState::Writing(blocking(move || {
@@ -87,9 +87,9 @@ impl BlobUpload {
     ///
     /// # Errors
     /// `disk-full`, `not-ready` if this replica's disk fails.
-    pub async fn finish(mut self) -> Result<BlobReference, Problem> {
+    pub async fn finish(mut self) -> Result<BlobReference, ApiError> {
         self.flush().await?;
         let writer = self.writer().await?;
-        blocking(move || writer.finish()).await?.map_err(io_problem)
+        blocking(move || writer.finish()).await?.map_err(io_error)
     }
 }

@@ -193,7 +193,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         is_catalogue_corrupt: false,
         unmarked: None,
         fetching: None,
-        told_damaged: BTreeSet::new(),
+        told_corrupt: BTreeSet::new(),
         told_failed: Vec::new(),
         told_accounts: Slot::ZERO,
         missing_files: MissingFiles::new(),
@@ -202,7 +202,7 @@ pub(crate) fn spawn(parts: ApplierParts) -> std::io::Result<(Arc<Sender<Work>>, 
         replays: Replays::default(),
     };
     // The driver must know of durable promises before it learns that an entry was voided.
-    applier.tell_damaged();
+    applier.tell_corrupt();
     let run = move || pool::run(applier, inbox).into_iter().for_each(Applier::finish);
     Ok((work, std::thread::Builder::new().name("d3bd-apply-pool".to_owned()).spawn(run)?))
 }
@@ -228,7 +228,7 @@ struct Applier {
     /// Fetches the file for which the catalogue waits.
     fetching: Option<AbortOnDropHandle<()>>,
     /// The databases that are not served, as the driver was told last.
-    told_damaged: BTreeSet<DatabaseId>,
+    told_corrupt: BTreeSet<DatabaseId>,
     /// The same for [`Engine::failed_entries`] and [`Engine::accounts_changed`].
     told_failed: Vec<FailedEntry>,
     told_accounts: Slot,
@@ -501,16 +501,16 @@ impl Applier {
         crate::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
         for (database, problem) in self.parts.engine.take_corrupt() {
             self.is_catalogue_corrupt |= database == DatabaseId::catalogue();
-            self.parts.engine.set_damaged(database, problem)?;
+            self.parts.engine.set_corrupt(database, problem)?;
         }
         // A single replica has no peer to ask, so stale reads get the pages that are still intact.
         let ApplierParts { engine, status, .. } = &self.parts;
-        if !engine.damaged().is_empty() && status.borrow().members.len() == 1 {
-            engine.damaged().keys().for_each(|id| engine.readers().serve_remains(*id));
+        if !engine.corrupt().is_empty() && status.borrow().members.len() == 1 {
+            engine.corrupt().keys().for_each(|id| engine.readers().serve_remains(*id));
         }
         while let Ok(order) = self.parts.orders.try_recv() {
             match order {
-                EngineOrder::StopServing { database, problem } => self.parts.engine.set_damaged(database, problem)?,
+                EngineOrder::StopServing { database, problem } => self.parts.engine.set_corrupt(database, problem)?,
                 EngineOrder::Void(entry) => self.parts.engine.void(entry)?,
             }
         }
@@ -525,7 +525,7 @@ impl Applier {
                 }
             }
         }
-        self.tell_damaged();
+        self.tell_corrupt();
         if let Some(requests) = self.checkpoints.go_on(&mut self.parts, &self.waker)? {
             self.parts.retention.synced(self.parts.engine.resume_after());
             requests.into_iter().try_for_each(|request| self.carry_out(request))?;
@@ -573,7 +573,7 @@ impl Applier {
             ApplierRequest::BeginRepair { database, reply } => _ = reply.send(parts.engine.begin_repair(database)?),
             ApplierRequest::EndRepair { database, after, copy, reply } => {
                 let repaired = parts.engine.end_repair(database, after, copy.as_deref())?;
-                self.tell_damaged();
+                self.tell_corrupt();
                 let _ = reply.send(repaired);
             }
         }
@@ -581,12 +581,12 @@ impl Applier {
     }
 
     /// Tells the driver which databases are not served and which entries fail, if that has changed.
-    fn tell_damaged(&mut self) {
-        let damaged = self.parts.engine.out_of_service();
-        if damaged != self.told_damaged {
-            self.parts.published.withdraw_if_contains(|id| self.parts.engine.damaged().contains_key(id));
-            self.told_damaged = damaged.clone();
-            self.parts.events.send(Event::Damaged(damaged));
+    fn tell_corrupt(&mut self) {
+        let corrupt = self.parts.engine.out_of_service();
+        if corrupt != self.told_corrupt {
+            self.parts.published.withdraw_if_contains(|id| self.parts.engine.corrupt().contains_key(id));
+            self.told_corrupt = corrupt.clone();
+            self.parts.events.send(Event::Corrupt(corrupt));
         }
         let failed = self.parts.engine.failed_entries();
         if failed != self.told_failed {

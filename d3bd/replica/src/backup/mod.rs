@@ -24,17 +24,17 @@ pub(crate) use take::{BackupContext, BackupRequest, CopySink, PreparedBackup, co
 pub(crate) use unpack::Unpacked;
 
 use d3b::archive::ArchiveError;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 
-use crate::error::io_problem;
+use crate::error::io_error;
 
 /// Translates an error of an archive for the client.
-pub(crate) fn archive_problem(error: ArchiveError) -> Problem {
+pub(crate) fn archive_problem(error: ArchiveError) -> ApiError {
     match error {
-        ArchiveError::Visitor(error) | ArchiveError::Source(error) => io_problem(error),
-        ArchiveError::Cut(_) | ArchiveError::Damaged(_) => Problem::new(Code::DigestMismatch, error.to_string())
+        ArchiveError::Visitor(error) | ArchiveError::Source(error) => io_error(error),
+        ArchiveError::Cut(_) | ArchiveError::Corrupt(_) => ApiError::new(Code::DigestMismatch, error.to_string())
             .with_hint("nothing was restored; d3bctl backup --verify FILE checks an archive"),
-        ArchiveError::Foreign(_) | ArchiveError::Format(_) => Problem::new(Code::BadRequest, error.to_string())
+        ArchiveError::Foreign(_) | ArchiveError::Format(_) => ApiError::new(Code::BadRequest, error.to_string())
             .with_hint("nothing was restored; only archives that d3bctl backup has made can be restored"),
     }
 }

@@ -8,14 +8,14 @@ use d3b::access::Accounts;
 use d3b::api::LeftOut;
 use d3b::entry::ChosenEntry;
 use d3b::restore::{RestoreManifest, RestorePoint, RestoredDatabase};
-use d3b::{BlobReference, Code, DatabaseId, DatabaseName, Problem, Slot};
+use d3b::{ApiError, BlobReference, Code, DatabaseId, DatabaseName, Slot};
 use d3b_engine::snapshot::leave_out;
 use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_restorable, checksum};
 use d3b_paxos::types::{Payload, Record};
 
 use super::{Unpacked, records};
 use crate::blobs::{BlobStore, Kept};
-use crate::error::io_problem;
+use crate::error::io_error;
 use d3b_driver::entries::chosen_entry;
 
 /// What to restore.
@@ -50,7 +50,7 @@ pub(crate) struct RestoredFiles {
 /// # Errors
 /// The archive does not contain the wanted state or a file that is needed for it, the archive is damaged, or this
 /// replica's disk is full.
-pub(crate) fn replay(unpacked: &Unpacked, wish: &RestoreWish, store: &BlobStore) -> Result<RestoredFiles, Problem> {
+pub(crate) fn replay(unpacked: &Unpacked, wish: &RestoreWish, store: &BlobStore) -> Result<RestoredFiles, ApiError> {
     let log = ArchivedLog { unpacked };
     let (slot, time_ms) = log.find(wish.point)?;
     // The restore of one database lacks the files of the others, and the engine would log them as damage of this replica.
@@ -58,43 +58,48 @@ pub(crate) fn replay(unpacked: &Unpacked, wish: &RestoreWish, store: &BlobStore)
         wish.database.as_ref().map(|_| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new()));
     let mut engine = Engine::open(&unpacked.databases(), d3b_engine::Options::default()).map_err(unusable)?;
     if engine.resume_after().0 != unpacked.header.from {
-        return Err(damaged("its catalogue stands at another slot than its header says"));
+        return Err(corrupt("its catalogue stands at another slot than its header says"));
     }
     let voided = log.voided()?;
     log.each(slot, &mut |records| apply(&mut engine, records, &voided, unpacked))?;
     if engine.applied() != slot {
-        return Err(damaged("its log has gaps"));
+        return Err(corrupt("its log has gaps"));
     }
     let only = wish.database.as_ref().map(|(name, _)| name);
     let described = only.map(|name| engine.readers().describe().database(name)).transpose().map_err(|rejection| {
-        Problem { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
+        ApiError { detail: format!("at slot {slot} of the backup, {}", rejection.detail), ..rejection.into() }
     })?;
     let restored = Collecting { unpacked, store, kept: Vec::new() }.collect(engine, only, slot, time_ms)?;
     Ok(RestoredFiles { owner: described.map(|database| database.owner).unwrap_or_default(), ..restored })
 }
 
-fn damaged(problem: &str) -> Problem {
-    Problem::new(Code::DigestMismatch, format!("the backup is damaged: {problem}")).with_hint("nothing was restored")
+fn corrupt(problem: &str) -> ApiError {
+    ApiError::new(Code::DigestMismatch, format!("the backup is damaged: {problem}")).with_hint("nothing was restored")
 }
 
 /// Translates a fatal error of the separate engine. It only concerns the files of the archive, so this replica goes on.
-fn unusable(fatal: Fatal) -> Problem {
+fn unusable(fatal: Fatal) -> ApiError {
     match fatal {
-        Fatal::Execution { slot, execution, .. } => Problem::new(
+        Fatal::Execution { slot, execution, .. } => ApiError::new(
             Code::BadRequest,
             format!("the backup's log must be applied from slot {slot} on with execution version {execution}"),
         )
         .with_hint("restore it with the version of d3b that took it"),
-        Fatal::Io { source, .. } => io_problem(source),
+        Fatal::Io { source, .. } => io_error(source),
         other => {
             let text = crate::error::with_causes(&other);
-            Problem::new(Code::DigestMismatch, format!("the backup cannot be used: {text}"))
+            ApiError::new(Code::DigestMismatch, format!("the backup cannot be used: {text}"))
                 .with_hint("nothing was restored")
         }
     }
 }
 
-fn apply(engine: &mut Engine, records: &[Record], voided: &BTreeSet<Slot>, unpacked: &Unpacked) -> Result<(), Problem> {
+fn apply(
+    engine: &mut Engine,
+    records: &[Record],
+    voided: &BTreeSet<Slot>,
+    unpacked: &Unpacked,
+) -> Result<(), ApiError> {
     let last = records.last().map_or(engine.applied(), |record| record.slot);
     while engine.applied() < last {
         let queued = engine.queued();
@@ -103,7 +108,7 @@ fn apply(engine: &mut Engine, records: &[Record], voided: &BTreeSet<Slot>, unpac
             rest.map(|record| chosen_entry(record, voided.contains(&record.slot))).collect();
         let progress = engine.apply(&entries, unpacked).map_err(unusable)?;
         if engine.load().without_room > 0 {
-            return Err(Problem::new(Code::DiskFull, "the disk has no room for the databases of the backup")
+            return Err(ApiError::new(Code::DiskFull, "the disk has no room for the databases of the backup")
                 .with_hint("nothing was restored; free space here, see d3b-recovery(7)"));
         }
         if engine.load().suspended > 0 {
@@ -111,7 +116,7 @@ fn apply(engine: &mut Engine, records: &[Record], voided: &BTreeSet<Slot>, unpac
                 Some(entry) => format!("slot {} of the backup's log cannot be applied", entry.slot),
                 None => "a database of the backup cannot be written".to_owned(),
             };
-            return Err(Problem::new(Code::Internal, detail)
+            return Err(ApiError::new(Code::Internal, detail)
                 .with_hint("nothing was restored; see this replica's log for the cause, or restore an earlier slot"));
         }
         if let Some((slot, blob)) = progress.needs_blob {
@@ -119,7 +124,7 @@ fn apply(engine: &mut Engine, records: &[Record], voided: &BTreeSet<Slot>, unpac
                 "slot {slot} needs a file that is in no archive, with {} bytes and SHA-256 {}",
                 blob.size, blob.digest
             );
-            return Err(Problem::new(Code::NotFound, detail)
+            return Err(ApiError::new(Code::NotFound, detail)
                 .with_hint(format!("slots up to {} can be restored", slot.previous())));
         }
     }
@@ -134,17 +139,17 @@ struct ArchivedLog<'a> {
 impl ArchivedLog<'_> {
     /// Calls `visit` with the records that the copied databases may still lack, in order and up to a slot, in several
     /// parts.
-    fn each(&self, upto: Slot, visit: &mut dyn FnMut(&[Record]) -> Result<(), Problem>) -> Result<(), Problem> {
+    fn each(&self, upto: Slot, visit: &mut dyn FnMut(&[Record]) -> Result<(), ApiError>) -> Result<(), ApiError> {
         let mut next = self.unpacked.header.from + 1;
         for (first, (last, path)) in &self.unpacked.log {
             if *last < next || *first > upto.0 {
                 continue;
             }
             if *first > next {
-                return Err(damaged("its log has gaps"));
+                return Err(corrupt("its log has gaps"));
             }
-            let bytes = std::fs::read(path).map_err(io_problem)?;
-            let mut records = records::decode(&bytes, *first, *last).map_err(|problem| damaged(&problem))?;
+            let bytes = std::fs::read(path).map_err(io_error)?;
+            let mut records = records::decode(&bytes, *first, *last).map_err(|problem| corrupt(&problem))?;
             records.retain(|record| (next..=upto.0).contains(&record.slot.0));
             visit(&records)?;
             next = last + 1;
@@ -154,7 +159,7 @@ impl ArchivedLog<'_> {
 
     /// The entries that the cluster has voided. A voided entry would end the process that applies it, so this also
     /// reads the log after the wanted slot: the cluster voids an entry later than it chooses it.
-    fn voided(&self) -> Result<BTreeSet<Slot>, Problem> {
+    fn voided(&self) -> Result<BTreeSet<Slot>, ApiError> {
         let mut voided: BTreeSet<Slot> = self.unpacked.voided.iter().copied().map(Slot).collect();
         self.each(self.last(), &mut |records| {
             for record in records {
@@ -174,7 +179,7 @@ impl ArchivedLog<'_> {
 
     /// Finds the wanted slot and its log time. The state after an entry lasts until the next entry, and that after the last
     /// one until the newest archive was taken.
-    fn find(&self, point: RestorePoint) -> Result<(Slot, u64), Problem> {
+    fn find(&self, point: RestorePoint) -> Result<(Slot, u64), ApiError> {
         let header = &self.unpacked.header;
         let least = header.slot_min();
         let last = self.last();
@@ -212,7 +217,7 @@ impl ArchivedLog<'_> {
             return Ok(found);
         }
         let detail = match point {
-            RestorePoint::End => return Err(damaged("its log has gaps")),
+            RestorePoint::End => return Err(corrupt("its log has gaps")),
             RestorePoint::Slot(slot) => {
                 format!("slot {slot} cannot be restored: the archive reaches from slot {least} to {last}")
             }
@@ -221,7 +226,7 @@ impl ArchivedLog<'_> {
                 format!("that time cannot be restored: the archive reaches from {from} to {to}")
             }
         };
-        Err(Problem::new(Code::BadRequest, detail)
+        Err(ApiError::new(Code::BadRequest, detail)
             .with_hint("an earlier backup reaches further back, --log with a later one further on"))
     }
 }
@@ -240,12 +245,12 @@ impl Collecting<'_> {
         only: Option<&DatabaseName>,
         slot: Slot,
         time_ms: u64,
-    ) -> Result<RestoredFiles, Problem> {
+    ) -> Result<RestoredFiles, ApiError> {
         let accounts = engine.readers().accounts()?;
         let mut source = engine.begin_snapshot().map_err(unusable)?;
         // No connection may be open when a file is moved.
         drop(engine);
-        source.accept_damaged();
+        source.accept_corrupt();
         let mut pace = |bytes| self.store.room()?.for_file(bytes);
         let copies = self.unpacked.copies();
         let path = copies.join("catalogue");
@@ -270,13 +275,13 @@ impl Collecting<'_> {
             let unchanged = known.filter(|_| copied.as_ref().is_ok_and(|copied| !copied.written));
             let working = self.unpacked.databases().join(format!("{id}.sqlite3"));
             if unchanged.is_some() {
-                checksum::rename(&working, &path).map_err(io_problem)?;
+                checksum::rename(&working, &path).map_err(io_error)?;
             }
             let problem = match copied {
                 Ok(_) => match check_restorable(&path, one.id()) {
                     Ok(()) => {
                         d3b_engine::media_of_file(&path, &mut |file| _ = media.insert(file.digest, file))
-                            .map_err(|error| damaged(&error.to_string()))?;
+                            .map_err(|error| corrupt(&error.to_string()))?;
                         let file = match unchanged {
                             Some(known) => self.keep(known.file.into()),
                             None => self.add(self.store.import_database(&path, &mut |_| Ok(())))?,
@@ -290,7 +295,7 @@ impl Collecting<'_> {
                     Err(CheckError::Refused(rejection)) => rejection.detail,
                     Err(local) => return Err(local.into_rejection().into()),
                 },
-                Err(damaged @ SnapshotError::Damaged { .. }) => damaged.to_string(),
+                Err(corrupt @ SnapshotError::Corrupt { .. }) => corrupt.to_string(),
                 Err(error) => return Err(uncopied(error)),
             };
             let name = one.name().to_string();
@@ -300,7 +305,7 @@ impl Collecting<'_> {
             ids.push(one.id());
         }
         if !ids.is_empty() {
-            leave_out(&path, &ids).map_err(|error| damaged(&error.to_string()))?;
+            leave_out(&path, &ids).map_err(|error| corrupt(&error.to_string()))?;
         }
         let catalogue = self.add(self.store.import_database(&path, &mut |_| Ok(())))?;
         let media: Vec<BlobReference> = media.into_values().collect();
@@ -310,11 +315,11 @@ impl Collecting<'_> {
                     "media files that existed at slot {slot} are in no archive: they were deleted before the later backup \
                      was taken"
                 );
-                Problem::new(Code::NotFound, detail).with_hint("another slot may have all of its files")
+                ApiError::new(Code::NotFound, detail).with_hint("another slot may have all of its files")
             })?;
             let is_staged = self.unpacked.is_staged(&reference.digest);
             if *reference != if is_staged { self.keep(*reference) } else { self.import(&path)? } {
-                return Err(damaged("a media file has another size than its database says"));
+                return Err(corrupt("a media file has another size than its database says"));
             }
         }
         let is_restored =
@@ -326,7 +331,7 @@ impl Collecting<'_> {
         let unverified = marked.filter(|it| is_restored(&it.id)).collect();
         let cluster = self.unpacked.header.cluster.clone();
         let manifest = RestoreManifest { cluster, slot, catalogue, databases, media };
-        let (reference, kept) = self.store.put(&manifest.encode()).map_err(io_problem)?;
+        let (reference, kept) = self.store.put(&manifest.encode()).map_err(io_error)?;
         self.kept.push(kept);
         Ok(RestoredFiles {
             manifest,
@@ -345,20 +350,20 @@ impl Collecting<'_> {
         file
     }
 
-    fn import(&mut self, path: &Path) -> Result<BlobReference, Problem> {
+    fn import(&mut self, path: &Path) -> Result<BlobReference, ApiError> {
         self.add(self.store.import(path, &mut |_| Ok(())))
     }
 
-    fn add(&mut self, imported: std::io::Result<(BlobReference, Kept)>) -> Result<BlobReference, Problem> {
-        let (reference, kept) = imported.map_err(io_problem)?;
+    fn add(&mut self, imported: std::io::Result<(BlobReference, Kept)>) -> Result<BlobReference, ApiError> {
+        let (reference, kept) = imported.map_err(io_error)?;
         self.kept.push(kept);
         Ok(reference)
     }
 }
 
-fn uncopied(error: SnapshotError) -> Problem {
+fn uncopied(error: SnapshotError) -> ApiError {
     match error {
-        SnapshotError::Io { source, .. } | SnapshotError::Abandoned(source) => io_problem(source),
-        other => damaged(&crate::error::with_causes(&other)),
+        SnapshotError::Io { source, .. } | SnapshotError::Abandoned(source) => io_error(source),
+        other => corrupt(&crate::error::with_causes(&other)),
     }
 }

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use d3b::api::LeftOut;
 use d3b::archive::{self, ArchiveWriter, ArchivedDatabase, Header, LogRange};
-use d3b::{BlobReference, Code, Digest, Problem, Slot};
+use d3b::{ApiError, BlobReference, Code, Digest, Slot};
 use d3b_engine::SnapshotError;
 use d3b_engine::snapshot::Copied;
 
@@ -17,7 +17,7 @@ use crate::blobs::{BlobStore, Kept};
 use crate::copies::{self, Temporary};
 use crate::disk::hash_database;
 use crate::entry_files::blobs_of;
-use crate::error::io_problem;
+use crate::error::io_error;
 use crate::log::{LogError, LogReader};
 use crate::rate::Rate;
 use crate::snapshot::exchange::BackupSource;
@@ -66,7 +66,7 @@ pub(crate) fn prepare(
     about: BackupRequest,
     context: &BackupContext<'_>,
     fetch: &dyn Fn(BlobReference) -> Result<(), String>,
-) -> Result<PreparedBackup, Problem> {
+) -> Result<PreparedBackup, ApiError> {
     let mut copies = Copies::default();
     let header = copy_all(&mut backup, about, context, &mut copies)?;
     let Copies { files, mut media } = copies;
@@ -77,7 +77,7 @@ pub(crate) fn prepare(
         let reference = BlobReference { digest: *digest, size: *size };
         if !context.blobs.contains(digest) {
             fetch(reference).map_err(|error| {
-                Problem::new(Code::NotReady, format!("a media file cannot be fetched: {error}"))
+                ApiError::new(Code::NotReady, format!("a media file cannot be fetched: {error}"))
                     .with_hint("see GET /v1/cluster for who is reachable")
             })?;
         }
@@ -114,12 +114,12 @@ pub(crate) fn prepare(
     Ok(PreparedBackup { header, files, _kept: kept, _backup: backup, log, blobs })
 }
 
-fn internal(detail: String) -> Problem {
-    Problem::new(Code::NotReady, detail).with_hint("ask another replica")
+fn internal(detail: String) -> ApiError {
+    ApiError::new(Code::NotReady, detail).with_hint("ask another replica")
 }
 
-fn fenced(detail: String) -> Problem {
-    Problem::new(Code::DatabaseFenced, detail)
+fn fenced(detail: String) -> ApiError {
+    ApiError::new(Code::DatabaseFenced, detail)
         .with_hint("another replica may have it whole; without whole=true it is left out")
 }
 
@@ -128,8 +128,12 @@ pub(crate) trait CopySink {
     /// An earlier copy of a database that the sink still has, and its media files.
     fn earlier(&self, id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)>;
     /// `copy` is `None` if the earlier one is still right.
-    fn add(&mut self, of: &ArchivedDatabase, copy: Option<Temporary>, media: Vec<BlobReference>)
-    -> Result<(), Problem>;
+    fn add(
+        &mut self,
+        of: &ArchivedDatabase,
+        copy: Option<Temporary>,
+        media: Vec<BlobReference>,
+    ) -> Result<(), ApiError>;
 }
 
 /// The copies for an archive.
@@ -150,7 +154,7 @@ impl CopySink for Copies {
         _of: &ArchivedDatabase,
         copy: Option<Temporary>,
         media: Vec<BlobReference>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ApiError> {
         self.files.extend(copy);
         self.media.extend(media.iter().map(|blob| (blob.digest, blob.size)));
         Ok(())
@@ -163,9 +167,9 @@ pub(crate) fn copy_all(
     about: BackupRequest,
     context: &BackupContext<'_>,
     sink: &mut dyn CopySink,
-) -> Result<Header, Problem> {
+) -> Result<Header, ApiError> {
     if !about.whole {
-        backup.source.accept_damaged();
+        backup.source.accept_corrupt();
     }
     let source = &backup.source;
     let mut listed = Vec::new();
@@ -193,7 +197,7 @@ pub(crate) fn copy_all(
     let time_at = |slot: Slot| {
         let slot = slot.max(context.log.base());
         let records = context.log.records(slot, slot, 0).map_err(|error| internal(error.to_string()))?;
-        Ok::<u64, Problem>(records.first().map_or(0, |record| record.entry.stamp.time_ms))
+        Ok::<u64, ApiError>(records.first().map_or(0, |record| record.entry.stamp.time_ms))
     };
     Ok(Header {
         format: archive::FORMAT,
@@ -219,14 +223,14 @@ fn copy_one(
     sink: &mut dyn CopySink,
     id: Option<&str>,
     mut copy: impl FnMut(&Path, Option<u64>, d3b_engine::snapshot::Pace<'_>) -> Result<Copied, SnapshotError>,
-) -> Result<ArchivedDatabase, Problem> {
+) -> Result<ArchivedDatabase, ApiError> {
     let to = Temporary::new(context.blobs);
     let unlimited = Rate::new(0);
     let mut pace = copies::pace(context.blobs, &unlimited, context.abandoned);
     let earlier = id.and_then(|id| sink.earlier(id));
     let copied = copy(&to.0, earlier.as_ref().map(|(it, _)| it.slot), &mut pace).map_err(|error| match error {
-        SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_problem(error),
-        SnapshotError::Damaged { .. } => fenced(error.to_string()),
+        SnapshotError::Abandoned(error) | SnapshotError::Io { source: error, .. } => io_error(error),
+        SnapshotError::Corrupt { .. } => fenced(error.to_string()),
         other => internal(crate::error::with_causes(&other)),
     })?;
     let fingerprint = copied.fingerprint.to_string();
@@ -244,7 +248,7 @@ fn copy_one(
     let mut media = Vec::new();
     d3b_engine::media_of_file(&to.0, &mut |reference| media.push(reference))
         .map_err(|error| fenced(format!("the media files of {} cannot be listed: {error}", copied.name)))?;
-    let hasher = hash_database(&to.0, &mut |_| pace(0)).map_err(io_problem)?;
+    let hasher = hash_database(&to.0, &mut |_| pace(0)).map_err(io_error)?;
     let file = archive::File { size: hasher.length(), sha256: hasher.finish() };
     let name = copied.name.to_string();
     let id = copied.id.to_string();
@@ -259,7 +263,7 @@ fn scan(
     from: Slot,
     slot: Slot,
     mut named: impl FnMut(Slot, BlobReference),
-) -> Result<Slot, Problem> {
+) -> Result<Slot, ApiError> {
     let mut first = context.log.base().max(Slot(1)).min(from.next());
     let mut next = first;
     while next <= slot {

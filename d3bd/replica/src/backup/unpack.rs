@@ -6,11 +6,11 @@ use std::io::{self, BufRead, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use d3b::archive::{self, Header, Part, StagedRestore, Visitor};
-use d3b::{Code, DatabaseId, Digest, Problem};
+use d3b::{ApiError, Code, DatabaseId, Digest};
 
 use super::archive_problem;
 use crate::blobs::{BlobStore, Kept};
-use crate::error::io_problem;
+use crate::error::io_error;
 
 /// The files of an archive, in a temporary directory that is removed when this is dropped.
 pub(crate) struct Unpacked {
@@ -36,8 +36,8 @@ impl Unpacked {
     ///
     /// # Errors
     /// The archive is damaged, or the disk is full. No files are left behind then.
-    pub(crate) fn first(from: &mut dyn BufRead, store: &BlobStore) -> Result<Unpacked, Problem> {
-        let directory = make_directory(store).map_err(io_problem)?;
+    pub(crate) fn first(from: &mut dyn BufRead, store: &BlobStore) -> Result<Unpacked, ApiError> {
+        let directory = make_directory(store).map_err(io_error)?;
         let mut unpacker = Unpacker::new(directory.path(), store, None);
         let header = archive::read(from, &mut unpacker).map_err(archive_problem)?;
         let Unpacker { log, blobs, .. } = unpacker;
@@ -61,17 +61,18 @@ impl Unpacked {
     ///
     /// # Errors
     /// One of them is missing, or the disk is full.
-    pub(crate) fn staged(list: &Digest, store: &BlobStore) -> Result<Unpacked, Problem> {
+    pub(crate) fn staged(list: &Digest, store: &BlobStore) -> Result<Unpacked, ApiError> {
         let mut staged = BTreeMap::new();
         let mut path = |digest: &Digest| {
             staged.insert(*digest, store.keep(digest));
             store.path(digest).ok_or_else(|| {
-                Problem::new(Code::NotFound, format!("this replica lacks the file {digest}")).with_hint("restore again")
+                ApiError::new(Code::NotFound, format!("this replica lacks the file {digest}"))
+                    .with_hint("restore again")
             })
         };
         let malformed =
-            |cause: String| Problem::new(Code::BadRequest, format!("the list of files is malformed: {cause}"));
-        let list = File::open(path(list)?).map_err(io_problem)?.take(d3b::restore::BYTES_MAX);
+            |cause: String| ApiError::new(Code::BadRequest, format!("the list of files is malformed: {cause}"));
+        let list = File::open(path(list)?).map_err(io_error)?.take(d3b::restore::BYTES_MAX);
         let StagedRestore { header, log, voided } =
             serde_json::from_reader(io::BufReader::new(list)).map_err(|error| malformed(error.to_string()))?;
         if header.slot < header.from || header.slot > i64::MAX as u64 || log.iter().any(|(it, _)| it.last > header.slot)
@@ -79,14 +80,14 @@ impl Unpacked {
             return Err(malformed("its slots do not fit".to_owned()));
         }
         let log = log.iter().map(|(range, digest)| Ok((range.first, (range.last, path(digest)?))));
-        let log = log.collect::<Result<_, Problem>>()?;
+        let log = log.collect::<Result<_, ApiError>>()?;
         header.blobs.iter().try_for_each(|file| path(&file.sha256).map(drop))?;
-        let directory = make_directory(store).map_err(io_problem)?;
+        let directory = make_directory(store).map_err(io_error)?;
         for database in &header.databases {
             let to = directory.path().join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
             let from = path(&database.file.sha256)?;
-            let room = store.room().map_err(io_problem)?;
-            room.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_problem)?;
+            let room = store.room().map_err(io_error)?;
+            room.for_file(database.file.size).and_then(|()| std::fs::copy(from, to)).map_err(io_error)?;
         }
         seal_databases(directory.path(), &header)?;
         let last = header.slot;
@@ -103,7 +104,7 @@ impl Unpacked {
     ///
     /// # Errors
     /// Those of [`Unpacked::first`]; or there is a gap between its log and those of the archives before.
-    pub(crate) fn later(&mut self, from: &mut dyn BufRead) -> Result<(), Problem> {
+    pub(crate) fn later(&mut self, from: &mut dyn BufRead) -> Result<(), ApiError> {
         let directory = self.directory.path().to_owned();
         let mut unpacker = Unpacker::new(&directory, &self.store, Some((&self.header.cluster, self.last)));
         unpacker.blobs = std::mem::take(&mut self.blobs);
@@ -112,7 +113,7 @@ impl Unpacked {
         self.blobs = blobs;
         self.log.extend(log);
         match (result, misfit) {
-            (_, Some(misfit)) => Err(Problem::new(Code::BadRequest, misfit)),
+            (_, Some(misfit)) => Err(ApiError::new(Code::BadRequest, misfit)),
             (Err(error), None) => Err(archive_problem(error)),
             (Ok(later), None) => {
                 self.last = self.last.max(later.slot);
@@ -142,10 +143,10 @@ fn make_directory(store: &BlobStore) -> io::Result<tempfile::TempDir> {
 }
 
 /// Gives the unpacked databases their page checksums.
-fn seal_databases(directory: &Path, header: &Header) -> Result<(), Problem> {
+fn seal_databases(directory: &Path, header: &Header) -> Result<(), ApiError> {
     for database in &header.databases {
         let path = directory.join(format!("databases/{}.sqlite3", database.id.parse::<DatabaseId>()?));
-        d3b_engine::checksum::seal(&path, &path, &database.file.sha256).map_err(io_problem)?;
+        d3b_engine::checksum::seal(&path, &path, &database.file.sha256).map_err(io_error)?;
     }
     Ok(())
 }

@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::time::now_ms;
-use d3b::{BlobReference, ClusterId, Code, Digest, Problem};
+use d3b::{ApiError, BlobReference, ClusterId, Code, Digest};
 use d3b_bucket::media::{MediaFolder, MediaReader};
 use tokio::sync::watch;
 
 use super::BlobStore;
-use crate::error::io_problem;
+use crate::error::io_error;
 use crate::settings::MediaSettings;
 
-/// Methods that return a [`Problem`] wait for the store.
+/// Methods that return a [`ApiError`] wait for the store.
 #[derive(Debug)]
 pub(crate) struct MediaBucket {
     pub settings: MediaSettings,
@@ -79,8 +79,8 @@ impl MediaBucket {
         self.census.lock().expect("no panic while held")
     }
 
-    pub fn folder(&self) -> Result<MediaFolder, Problem> {
-        let cluster = self.cluster.borrow().ok_or_else(|| Problem::new(Code::NotReady, "there is no cluster yet"))?;
+    pub fn folder(&self) -> Result<MediaFolder, ApiError> {
+        let cluster = self.cluster.borrow().ok_or_else(|| ApiError::new(Code::NotReady, "there is no cluster yet"))?;
         Ok(MediaFolder::new(self.settings.store.clone(), self.settings.cipher.clone(), &cluster.to_string()))
     }
 
@@ -91,7 +91,7 @@ impl MediaBucket {
     }
 
     /// Asks the store for a whole copy without a tombstone.
-    pub fn lasting(&self, blob: &BlobReference) -> Result<Option<KnownCopy>, Problem> {
+    pub fn lasting(&self, blob: &BlobReference) -> Result<Option<KnownCopy>, ApiError> {
         let found = self.folder()?.lasting(blob)?.map(|copy| self.note(blob, copy.key));
         if found.is_none() {
             self.known().remove(&blob.digest);
@@ -100,30 +100,30 @@ impl MediaBucket {
     }
 
     /// Whether the bucket has had a file for so long that this replica need not fetch it.
-    pub fn has_settled(&self, blob: &BlobReference) -> Result<bool, Problem> {
+    pub fn has_settled(&self, blob: &BlobReference) -> Result<bool, ApiError> {
         let before = now_ms().saturating_sub(self.grace.as_millis() as u64);
         let copy = self.folder()?.lasting(blob)?.filter(|copy| copy.time_ms <= before);
         Ok(copy.map(|copy| self.note(blob, copy.key)).is_some())
     }
 
     /// Makes sure that the bucket has a file of this disk.
-    pub fn upload(&self, blob: &BlobReference, blobs: &BlobStore) -> Result<(), Problem> {
+    pub fn upload(&self, blob: &BlobReference, blobs: &BlobStore) -> Result<(), ApiError> {
         if self.lasting(blob)?.is_none() {
             self.folder()?.check_key()?;
-            let mut file = blobs.open_file(&blob.digest).map_err(io_problem)?;
+            let mut file = blobs.open_file(&blob.digest).map_err(io_error)?;
             self.note(blob, self.folder()?.put(blob, &mut file, now_ms())?);
         }
         Ok(())
     }
 
     /// Begins to read a file from any copy; `None` if the store answers that it has none.
-    pub fn open(&self, blob: BlobReference, range: Range<u64>) -> Result<Option<MediaReader>, Problem> {
+    pub fn open(&self, blob: BlobReference, range: Range<u64>) -> Result<Option<MediaReader>, ApiError> {
         let own = self.folder()?;
         let known = self.known().get(&blob.digest).cloned();
         // Another replica may have replaced a damaged copy, which would only fail at its end.
         let known = known.filter(|_| range != (0..blob.size));
         match known.map(|copy| own.open(&copy.key, blob, range.clone())) {
-            Some(Err(Problem { code: Code::NotFound | Code::DigestMismatch, .. })) | None => {}
+            Some(Err(ApiError { code: Code::NotFound | Code::DigestMismatch, .. })) | None => {}
             Some(opened) => return opened.map(Some),
         }
         let mut copies = own.whole(&blob)?;
@@ -143,14 +143,14 @@ impl MediaBucket {
     }
 
     /// Copies a file to this disk. Returns false if the bucket does not have it.
-    pub fn download(&self, blob: BlobReference, blobs: &BlobStore) -> Result<bool, Problem> {
+    pub fn download(&self, blob: BlobReference, blobs: &BlobStore) -> Result<bool, ApiError> {
         let Some(mut reader) = self.open(blob, 0..blob.size)? else { return Ok(false) };
         let writer = blobs.room().and_then(|room| room.for_file(blob.size)).and_then(|()| blobs.writer(blob.size));
-        let mut writer = writer.map_err(io_problem)?;
+        let mut writer = writer.map_err(io_error)?;
         while let Some(bytes) = Some(reader.next_bytes()?).filter(|bytes| !bytes.is_empty()) {
-            writer.write(&bytes).map_err(io_problem)?;
+            writer.write(&bytes).map_err(io_error)?;
         }
-        writer.finish().map(|_| true).map_err(io_problem)
+        writer.finish().map(|_| true).map_err(io_error)
     }
 
     /// Copies a file to this disk in the background, if the cache has room and no other file is on its way.

@@ -16,7 +16,7 @@ pub enum LogCheck {
         bytes: u64,
     },
     /// A record is missing, or is not what was written.
-    Damaged {
+    Corrupt {
         /// The first such slot.
         slot: Slot,
         problem: String,
@@ -37,16 +37,16 @@ pub(super) fn check(connection: &Connection, disk: DiskId, from: Slot, upto: Slo
     match damage {
         // A record that is missing at the end of the range leaves no gap between rows.
         Ok(None) if bytes < bytes_max && last < store::last(connection).unwrap_or(Slot::ZERO).min(upto) => {
-            LogCheck::Damaged { slot: last.next(), problem: store::MISSING.to_owned() }
+            LogCheck::Corrupt { slot: last.next(), problem: store::MISSING.to_owned() }
         }
         Ok(None) => LogCheck::Sound { last, bytes },
-        Ok(Some((slot, problem))) => LogCheck::Damaged { slot, problem: problem.to_owned() },
+        Ok(Some((slot, problem))) => LogCheck::Corrupt { slot, problem: problem.to_owned() },
         Err(error) if d3b_engine::is_checksum_mismatch(&error) => {
-            LogCheck::Damaged { slot: last.next(), problem: "page checksum mismatch".to_owned() }
+            LogCheck::Corrupt { slot: last.next(), problem: "page checksum mismatch".to_owned() }
         }
         Err(error) => match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-                LogCheck::Damaged { slot: last.next(), problem: error.to_string() }
+                LogCheck::Corrupt { slot: last.next(), problem: error.to_string() }
             }
             _ => LogCheck::Unread(error.to_string()),
         },

@@ -367,8 +367,8 @@ fn check_replica(directory: &Path, connection: &Connection, wanted: ReplicaId) -
 
 fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
     let disk = get_text(connection, "disk").map_err(sqlite("reading its identity"))?;
-    let disk: DiskId = disk.and_then(|text| text.parse().ok()).ok_or_else(|| damaged_value("disk id"))?;
-    let promised = get_sealed(connection, disk, "promised")?.ok_or_else(|| damaged_value("promised"))?;
+    let disk: DiskId = disk.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt_value("disk id"))?;
+    let promised = get_sealed(connection, disk, "promised")?.ok_or_else(|| corrupt_value("promised"))?;
     let configuration = get_sealed(connection, disk, "configuration")?;
     let starts = get_sealed(connection, disk, "starts")?.unwrap_or_default();
     Ok(LogMeta { disk, configuration, promised, starts })
@@ -378,7 +378,7 @@ fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
 pub(super) fn replica_id(directory: &Path) -> Result<ReplicaId, LogError> {
     let (connection, _) = open_reader(directory, Access::Unverified)?;
     let found = get_text(&connection, "replica").map_err(sqlite("reading its identity"))?.unwrap_or_default();
-    found.parse().map_err(|_| LogError::Damaged {
+    found.parse().map_err(|_| LogError::Corrupt {
         place: "in its replica id".to_owned(),
         problem: format!("{found:?} is no replica id"),
     })
@@ -507,7 +507,7 @@ pub(super) fn read(
     });
     match damage.map_err(sqlite("reading records"))?.or(unparsed) {
         Some((slot, problem)) => {
-            Err(LogError::Damaged { place: format!("at slot {slot}"), problem: problem.to_owned() })
+            Err(LogError::Corrupt { place: format!("at slot {slot}"), problem: problem.to_owned() })
         }
         None => Ok(records),
     }
@@ -544,7 +544,7 @@ pub(super) fn walk(
 
 /// The error for a row that should exist: a log has no gaps.
 pub(super) fn missing(slot: Slot) -> LogError {
-    LogError::Damaged { place: format!("at slot {slot}"), problem: MISSING.to_owned() }
+    LogError::Corrupt { place: format!("at slot {slot}"), problem: MISSING.to_owned() }
 }
 
 /// Appends a checksum over the disk id, the key and the value.
@@ -623,12 +623,12 @@ fn get(connection: &Connection, key: &str) -> rusqlite::Result<Option<Vec<u8>>> 
 /// Reads a value from `meta` and checks its checksum.
 fn get_sealed<T: DeserializeOwned>(connection: &Connection, disk: DiskId, key: &str) -> Result<Option<T>, LogError> {
     let sealed = get(connection, key).map_err(sqlite("reading its state"))?;
-    sealed.map(|sealed| unseal(disk, key, &sealed).and_then(decode).ok_or_else(|| damaged_value(key))).transpose()
+    sealed.map(|sealed| unseal(disk, key, &sealed).and_then(decode).ok_or_else(|| corrupt_value(key))).transpose()
 }
 
-fn damaged_value(key: &str) -> LogError {
+fn corrupt_value(key: &str) -> LogError {
     let name = if key == "promised" { "promise" } else { key };
-    LogError::Damaged {
+    LogError::Corrupt {
         place: format!("in its {name}"),
         problem: "it does not parse, or its checksum is wrong".to_owned(),
     }

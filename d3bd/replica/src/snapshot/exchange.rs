@@ -124,7 +124,7 @@ impl Snapshotter {
             return Ok(());
         };
         if self.refused.lock().expect("no panic while held").get(&to).is_some_and(|at| at.elapsed() < REFUSAL_VALID) {
-            source.accept_damaged();
+            source.accept_corrupt();
         }
         let slot = source.slot();
         let reservation = self.published.reserve(slot);
@@ -144,11 +144,11 @@ impl Snapshotter {
         let work = move || {
             let began = Instant::now();
             let mut result = snapshotter.copy_and_publish(&source, record, configuration);
-            if result.is_ok() && readers.damaged_at().is_some_and(|fenced| fenced >= began) {
+            if result.is_ok() && readers.corrupt_at().is_some_and(|fenced| fenced >= began) {
                 snapshotter.published.withdraw_if_contains(|_| true);
                 result = Err(TakeError::Fenced);
             }
-            if matches!(result, Err(TakeError::Copy(d3b_engine::SnapshotError::Damaged { .. }))) {
+            if matches!(result, Err(TakeError::Copy(d3b_engine::SnapshotError::Corrupt { .. }))) {
                 snapshotter.refused.lock().expect("no panic while held").insert(to, Instant::now());
             }
             drop((source, reservation, permit));

@@ -84,8 +84,8 @@ pub fn make_snapshot(
         // This relies on garbage collection not deleting the file between this check and `keep` above.
         let is_known = |slot| known.get(&(one.id(), slot)).is_some_and(|file| blobs.contains(&file.digest));
         match source.copy(&one, &to.0, is_known, pace) {
-            Err(damaged @ SnapshotError::Damaged { .. }) if source.accepts_damaged() => {
-                tracing::warn!(problem = %damaged, "a database is left out of a snapshot");
+            Err(corrupt @ SnapshotError::Corrupt { .. }) if source.accepts_corrupt() => {
+                tracing::warn!(problem = %corrupt, "a database is left out of a snapshot");
             }
             copied => add(copied?, to, pace)?,
         }

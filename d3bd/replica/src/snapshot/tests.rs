@@ -508,10 +508,10 @@ fn damaged_manifests_are_never_taken_for_the_original() {
     }
     for at in 0..bytes.len() {
         for bit in 0..8 {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1 << bit;
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 1 << bit;
             // The result may still be a valid manifest, but must not equal the original.
-            assert_ne!(Manifest::decode(&damaged).as_ref(), Ok(&manifest));
+            assert_ne!(Manifest::decode(&corrupt).as_ref(), Ok(&manifest));
         }
     }
     let longer = [&bytes[..], b"x"].concat();

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use d3b::{
-    Client, Code, Counters, DatabaseName, IdempotencyKey, Problem, Rejection, ReplicaId, Shown, Slot, Statement,
+    ApiError, Client, Code, Counters, DatabaseName, IdempotencyKey, Rejection, ReplicaId, Shown, Slot, Statement,
     Transaction,
 };
 use d3b_driver::Event;
@@ -78,15 +78,15 @@ impl fmt::Display for TransactionId {
 }
 
 impl FromStr for TransactionId {
-    type Err = Problem;
+    type Err = ApiError;
 
-    fn from_str(text: &str) -> Result<TransactionId, Problem> {
+    fn from_str(text: &str) -> Result<TransactionId, ApiError> {
         let parsed = text.split_once('-').and_then(|(replica, secret)| {
             let replica = ReplicaId(replica.parse().ok()?);
             Some(TransactionId { replica, secret: u128::from_str_radix(secret, 16).ok()? })
         });
         let id = parsed.filter(|id| id.to_string() == text);
-        id.ok_or_else(|| Problem::new(Code::TransactionNotFound, "this is no id of a transaction"))
+        id.ok_or_else(|| ApiError::new(Code::TransactionNotFound, "this is no id of a transaction"))
     }
 }
 
@@ -224,7 +224,7 @@ impl Transactions {
     ///
     /// # Errors
     /// `overloaded`, or this replica cannot answer.
-    pub async fn begin(self: &Arc<Self>, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, Problem> {
+    pub async fn begin(self: &Arc<Self>, db: DatabaseName, options: BeginOptions) -> Result<TransactionId, ApiError> {
         let BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline } = options;
         let place = self.places.wait(&client, 1, deadline).await?;
         let id = TransactionId { replica: self.replica, secret: u128::from_le_bytes(random()?) };

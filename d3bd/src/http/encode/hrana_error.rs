@@ -1,6 +1,6 @@
 //! Errors as Hrana has them. Codes and the beginnings of messages are those of libsql-server 0.24, because programs compare them.
 
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use serde::Serialize;
 
 use super::super::protobuf::{write_bytes, write_number};
@@ -16,8 +16,8 @@ pub(crate) struct Error {
     extended_code: Option<String>,
 }
 
-impl From<&Problem> for Error {
-    fn from(problem: &Problem) -> Error {
+impl From<&ApiError> for Error {
+    fn from(problem: &ApiError) -> Error {
         let code = code(problem);
         let detail = &problem.detail;
         let message = match (code.as_str(), problem.offset) {
@@ -34,7 +34,7 @@ impl From<&Problem> for Error {
     }
 }
 
-pub(crate) fn encode_error(problem: &Problem, dialect: Dialect) -> Vec<u8> {
+pub(crate) fn encode_error(problem: &ApiError, dialect: Dialect) -> Vec<u8> {
     let mut out = Vec::new();
     let error = Error::from(problem);
     if dialect.is_protobuf() {
@@ -47,7 +47,7 @@ pub(crate) fn encode_error(problem: &Problem, dialect: Dialect) -> Vec<u8> {
 }
 
 /// The entry of a cursor that says that a step has failed.
-pub(crate) fn step_error(step: usize, problem: &Problem, dialect: Dialect) -> Vec<u8> {
+pub(crate) fn step_error(step: usize, problem: &ApiError, dialect: Dialect) -> Vec<u8> {
     let error = encode_error(problem, dialect);
     if !dialect.is_protobuf() {
         return [format!("{{\"type\":\"step_error\",\"step\":{step},\"error\":").as_bytes(), &error, b"}\n"].concat();
@@ -74,7 +74,7 @@ const BY_TEXT: &[(Code, &str, &str)] = &[
     (Code::TooLarge, "the result", "RESPONSE_TOO_LARGE"),
 ];
 
-fn code(problem: &Problem) -> String {
+fn code(problem: &ApiError) -> String {
     /// The primary codes of SQLite, from 2. The first one, SQLITE_ERROR, says nothing.
     const PRIMARY: &str = "INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
         CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";

@@ -13,7 +13,7 @@ use d3b::json::{
     self, Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_list, write_strings,
 };
 use d3b::operation::StatementResult;
-use d3b::{Answer, Problem, Shown, Slot, Value, ValueRef};
+use d3b::{Answer, ApiError, Shown, Slot, Value, ValueRef};
 
 use self::dialect::Dialect;
 use self::hrana_protobuf::write_entry;
@@ -228,7 +228,7 @@ impl Encoder {
 
     /// The line that reports an error after the beginning of the result was sent. `None` if the form has no place for
     /// it; then the connection must be cut.
-    pub(crate) fn broken_off(&self, problem: &Problem) -> Option<Vec<u8>> {
+    pub(crate) fn broken_off(&self, problem: &ApiError) -> Option<Vec<u8>> {
         match self.form {
             Form::Lines(..) => {
                 let mut line = Vec::new();
@@ -434,7 +434,7 @@ mod tests {
         let shares = d3b_replica::Shares::new("KiB of memory", 64);
         let memory = || super::super::memory::Memory::new(&shares, d3b::Client::Host);
         let explained = |flag: &sink::Overflow| {
-            let [other, too_large] = [Code::SqlError, Code::TooLarge].map(|code| Problem::new(code, ""));
+            let [other, too_large] = [Code::SqlError, Code::TooLarge].map(|code| ApiError::new(code, ""));
             flag.explain(other, || too_large).code
         };
         let mut sink = BufferSink::new(Form::Legacy, 100, memory());
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn only_lines_have_a_place_for_errors() {
-        let problem = Problem::new(Code::SqlError, "no");
+        let problem = ApiError::new(Code::SqlError, "no");
         assert_eq!(Encoder::new(Form::Csv).broken_off(&problem), None);
         let line = Encoder::new(Form::Lines(Rows::Arrays, Integers::Numbers)).broken_off(&problem).unwrap();
         let line: serde_json::Value = serde_json::from_slice(&line).unwrap();

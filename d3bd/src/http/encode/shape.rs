@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 
 use d3b::json::{write, write_string};
-use d3b::{Problem, Slot, Value};
+use d3b::{ApiError, Slot, Value};
 use d3b_replica::{ShapeChange, ShapeColumn, ShapePlan, ShapeRow};
 use serde_json::json;
 
@@ -48,7 +48,7 @@ pub(crate) fn write_messages(
     values: MessageValues,
     frame: MessageFrame,
     memory: &mut Memory,
-) -> Result<Vec<(Slot, usize)>, Problem> {
+) -> Result<Vec<(Slot, usize)>, ApiError> {
     let (before, after) = if frame == MessageFrame::Event { ("data: ", "\n\n") } else { ("", ",") };
     let of_slot = |changes: &[ShapeChange]| {
         let start = (changes[0].slot, out.len());

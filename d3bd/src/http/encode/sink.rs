@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::{Problem, RowSink, SinkClosed, ValueRef};
+use d3b::{ApiError, RowSink, SinkClosed, ValueRef};
 use tokio::sync::mpsc;
 
 use super::super::memory::{Memory, held};
@@ -30,12 +30,12 @@ enum SinkFailure {
     /// The result was larger than its bound.
     TooLarge,
     /// The client has no memory left for results.
-    Refused(Problem),
+    Refused(ApiError),
 }
 
 impl Overflow {
     /// What the client of a failed read is told. `too_large` describes a result that was larger than its bound.
-    pub(crate) fn explain(&self, problem: Problem, too_large: impl FnOnce() -> Problem) -> Problem {
+    pub(crate) fn explain(&self, problem: ApiError, too_large: impl FnOnce() -> ApiError) -> ApiError {
         match self.cause.get() {
             None => problem,
             Some(SinkFailure::TooLarge) => too_large(),

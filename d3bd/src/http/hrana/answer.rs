@@ -1,6 +1,6 @@
 //! Writes the answers to requests, in JSON and in protobuf. The numbers are the tags of the specification of Hrana 3.
 
-use d3b::Problem;
+use d3b::ApiError;
 use d3b::json::{self, write_list};
 use d3b_replica::Inspection;
 use serde_json::json;
@@ -104,7 +104,7 @@ impl PipelineAnswer {
     }
 
     /// Adds the result of a request of this type.
-    pub fn push(&mut self, name: &str, result: Result<HranaResponse, Problem>) {
+    pub fn push(&mut self, name: &str, result: Result<HranaResponse, ApiError>) {
         let out = &mut self.out;
         let dialect = self.dialect;
         match (result, dialect.is_protobuf()) {

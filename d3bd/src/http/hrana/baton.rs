@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use d3b::{Code, Counters, DatabaseName, Problem};
+use d3b::{ApiError, Code, Counters, DatabaseName};
 use d3b_replica::TransactionId;
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +62,7 @@ impl Baton {
     ///
     /// # Errors
     /// It is damaged, or belongs to another database.
-    pub fn open(baton: &str, db: &DatabaseName) -> Result<Baton, Problem> {
+    pub fn open(baton: &str, db: &DatabaseName) -> Result<Baton, ApiError> {
         let bytes = URL_SAFE_NO_PAD.decode(baton).ok();
         let body = bytes.as_deref().and_then(|bytes| bytes.strip_prefix(&[VERSION]));
         let state = body.and_then(|body| postcard::take_from_bytes::<Baton>(body).ok());
@@ -81,14 +81,14 @@ impl Baton {
     }
 
     /// Checks that the stream may keep one more text.
-    pub fn check_room(&self, text: &str) -> Result<(), Problem> {
+    pub fn check_room(&self, text: &str) -> Result<(), ApiError> {
         let savepoints = self.transaction.iter().flat_map(|transaction| transaction.savepoints.iter().flatten());
         let kept = self.stored.values().chain(savepoints).map(String::len).sum::<usize>();
         if kept + text.len() <= TEXT_BYTES_MAX {
             return Ok(());
         }
         let detail = format!("the stored texts of a stream would have more than {} KiB", TEXT_BYTES_MAX >> 10);
-        Err(Problem::new(Code::TooLarge, detail).with_hint("close some, or send the statement itself"))
+        Err(ApiError::new(Code::TooLarge, detail).with_hint("close some, or send the statement itself"))
     }
 }
 

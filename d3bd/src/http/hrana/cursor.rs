@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
-use d3b::{DatabaseName, Problem, StatementResult};
+use d3b::{ApiError, DatabaseName, StatementResult};
 use d3b_replica::Executed;
 use futures_util::StreamExt as _;
 use warp::reply::Response;
@@ -24,7 +24,7 @@ use super::stream::{Encoding, Stream};
 ///
 /// The baton comes first, so all steps that may change the stream run before anything is sent. The reads after the last of them run
 /// while the client receives their rows, which may be any number.
-pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let (body, dialect) = decode::body(call, decode::cursor).await?;
     let mut stream = Stream::open(call, db, body.baton.as_deref())?;
     let steps = steps::of_batch(&mut stream, body.batch)?;
@@ -95,7 +95,7 @@ impl CursorReads {
     }
 
     /// The next piece of a step that is due.
-    async fn read(&mut self) -> Result<Bytes, Problem> {
+    async fn read(&mut self) -> Result<Bytes, ApiError> {
         let Step { statement, shown, .. } = &self.steps[self.outcomes.len()];
         let form = Encoding::Entries(self.dialect).form(self.outcomes.len(), *shown);
         let mut result = match self.running.take() {

@@ -1,7 +1,7 @@
 //! Reads the requests of `protocol` from JSON and from protobuf. The numbers are the tags of the specification of Hrana 3.
 
 use bytes::Bytes;
-use d3b::{Problem, Value};
+use d3b::{ApiError, Value};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -21,8 +21,8 @@ const DEPTH_MAX: usize = 64;
 /// Reads the body of a request in the encoding that its path names. The answer has the same one.
 pub(super) async fn body<T: DeserializeOwned>(
     call: &mut Call,
-    protobuf: fn(&[u8]) -> Result<T, Problem>,
-) -> Result<(T, Dialect), Problem> {
+    protobuf: fn(&[u8]) -> Result<T, ApiError>,
+) -> Result<(T, Dialect), ApiError> {
     let body: Bytes = call.json_body().await?;
     if call.uri.path().split('/').nth(4) == Some("v3-protobuf") {
         return Ok((protobuf(&body)?, Dialect::Protobuf));
@@ -30,22 +30,22 @@ pub(super) async fn body<T: DeserializeOwned>(
     Ok((json(&utf8(&body)?)?, Dialect::json_for(&call.headers)))
 }
 
-pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Problem> {
+pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {
     serde_json::from_str(text).map_err(|error| bad_request(format!("this is not a request of Hrana: {error}")))
 }
 
-pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline, Problem> {
+pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline, ApiError> {
     let message = WireMessage::new(bytes)?;
     check_count("requests", message.repeated(2).count())?;
     Ok(Pipeline { baton: message.text(1)?, requests: message.repeated(2).map(request).collect::<Result<_, _>>()? })
 }
 
-pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody, Problem> {
+pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody, ApiError> {
     let message = WireMessage::new(bytes)?;
     Ok(CursorBody { baton: message.text(1)?, batch: batch(message.bytes(2).unwrap_or_default())? })
 }
 
-pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest, Problem> {
+pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest, ApiError> {
     let message = WireMessage::new(bytes)?;
     let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, message.bytes(tag)?))).unwrap_or_default();
     let message = WireMessage::new(bytes)?;
@@ -63,7 +63,7 @@ pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest, Problem> {
     Ok(request)
 }
 
-pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch, Problem> {
+pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch, ApiError> {
     let message = WireMessage::new(bytes)?;
     check_count("steps", message.repeated(1).count())?;
     let steps = message.repeated(1).map(|bytes| {
@@ -72,15 +72,15 @@ pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch, Problem> {
         let bytes = step.bytes(2).filter(|bytes| !bytes.is_empty()).ok_or_else(|| missing("a step", "stmt"))?;
         Ok(BatchStep { condition, stmt: stmt(bytes)? })
     });
-    Ok(HranaBatch { steps: steps.collect::<Result<_, Problem>>()? })
+    Ok(HranaBatch { steps: steps.collect::<Result<_, ApiError>>()? })
 }
 
-fn condition(bytes: &[u8], depth: usize) -> Result<Condition, Problem> {
+fn condition(bytes: &[u8], depth: usize) -> Result<Condition, ApiError> {
     if depth > DEPTH_MAX {
         return Err(bad_request(format!("conditions are nested more than {DEPTH_MAX} times")));
     }
     let step = |number| usize::try_from(number).unwrap_or(usize::MAX);
-    let list = |bytes| -> Result<Vec<Condition>, Problem> {
+    let list = |bytes| -> Result<Vec<Condition>, ApiError> {
         WireMessage::new(bytes)?.repeated(1).map(|bytes| condition(bytes, depth + 1)).collect()
     };
     Ok(match WireMessage::new(bytes)?.one_of(1..=6) {
@@ -94,7 +94,7 @@ fn condition(bytes: &[u8], depth: usize) -> Result<Condition, Problem> {
     })
 }
 
-fn stmt(bytes: &[u8]) -> Result<Stmt, Problem> {
+fn stmt(bytes: &[u8]) -> Result<Stmt, ApiError> {
     let message = WireMessage::new(bytes)?;
     let named = message.repeated(4).map(|bytes| {
         let named = WireMessage::new(bytes)?;
@@ -107,12 +107,12 @@ fn stmt(bytes: &[u8]) -> Result<Stmt, Problem> {
         sql: message.text(1)?,
         sql_id: message.int32(2),
         args: Some(message.repeated(3).map(argument).collect::<Result<_, _>>()?),
-        named_args: Some(named.collect::<Result<_, Problem>>()?),
+        named_args: Some(named.collect::<Result<_, ApiError>>()?),
         want_rows: message.int32(5).map(|flag| flag != 0),
     })
 }
 
-fn argument(bytes: &[u8]) -> Result<Argument, Problem> {
+fn argument(bytes: &[u8]) -> Result<Argument, ApiError> {
     let message = WireMessage::new(bytes)?;
     Ok(Argument(match message.one_of(1..=5) {
         Some((1, _)) => Value::Null,

@@ -18,7 +18,7 @@ mod stream;
 
 use std::iter::Peekable;
 
-use d3b::{DatabaseName, Problem, Shown, sql};
+use d3b::{ApiError, DatabaseName, Shown, sql};
 use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
@@ -31,12 +31,12 @@ use super::problem::bad_request;
 use super::streams;
 
 /// `GET /v1/db/{db}/v3` and its like: clients ask whether the version is supported.
-pub(crate) async fn version(_call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn version(_call: &Call) -> Result<Response, ApiError> {
     Ok(StatusCode::OK.into_response())
 }
 
 /// `POST /v1/db/{db}/v3/pipeline`, also with `v2` and `v3-protobuf`.
-pub(crate) async fn pipeline(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn pipeline(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let (body, dialect) = decode::body(call, decode::pipeline).await?;
     check_count("requests", body.requests.len())?;
     let mut stream = Stream::open(call, db, body.baton.as_deref())?;
@@ -80,7 +80,7 @@ fn executes(
 }
 
 /// Carries out a request other than `execute` and `close`.
-async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding) -> Result<HranaResponse, Problem> {
+async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding) -> Result<HranaResponse, ApiError> {
     let HranaRequest { r#type: name, batch, sql, sql_id, .. } = request;
     let id = || sql_id.ok_or_else(|| missing(&name, "sql_id"));
     match name.as_str() {
@@ -105,7 +105,7 @@ async fn respond(stream: &mut Stream, request: HranaRequest, encoding: Encoding)
 }
 
 /// Runs the statements of a text up to the first that fails.
-async fn sequence(stream: &mut Stream, text: &str, encoding: Encoding) -> Result<(), Problem> {
+async fn sequence(stream: &mut Stream, text: &str, encoding: Encoding) -> Result<(), ApiError> {
     let texts: Vec<&str> = sql::statements(text).take(STEPS_MAX + 1).collect();
     check_count("statements", texts.len())?;
     let steps = texts.into_iter().enumerate().map(|(at, text)| {

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use d3b::json::{self, ObjectMembers, parse_value, write_list};
-use d3b::{Code, DatabaseName, Problem, Value};
+use d3b::{ApiError, Code, DatabaseName, Value};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -23,7 +23,7 @@ use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
 
 /// `POST /v1/db/{db}/v1/execute`.
-pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let ExecuteBody { stmt } = decode::json(&utf8(&call.json_body().await?)?)?;
     let mut stream = Stream::open(call, db, None)?;
     let steps = [steps::of_stmt(&mut stream, None, stmt)];
@@ -38,7 +38,7 @@ pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Respons
 }
 
 /// `POST /v1/db/{db}/v1/batch`.
-pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let CursorBody { batch, .. } = decode::json(&utf8(&call.json_body().await?)?)?;
     let mut stream = Stream::open(call, db, None)?;
     let steps = steps::of_batch(&mut stream, batch)?;
@@ -85,13 +85,13 @@ pub(crate) fn is_plain(body: &str) -> bool {
 }
 
 /// `POST /v1/db/{db}`.
-pub(crate) async fn plain(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn plain(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let body = call.json_body().await?;
     run_plain(db, &utf8(&body)?, call).await
 }
 
 /// Runs statements up to the first that fails. As in libsql-server, they are one transaction only between BEGIN and COMMIT.
-pub(crate) async fn run_plain(db: DatabaseName, body: &str, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn run_plain(db: DatabaseName, body: &str, call: &Call) -> Result<Response, ApiError> {
     let PlainBody { statements } = read(body)?;
     check_count("statements", statements.len())?;
     let mut stream = Stream::open(call, db, None)?;
@@ -116,7 +116,7 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, call: &Call) -> Resu
     Ok(streams::whole("application/json", out, stream.into_memory()))
 }
 
-fn stmt(text: &str) -> Result<Stmt, Problem> {
+fn stmt(text: &str) -> Result<Stmt, ApiError> {
     let PlainStatement { q, params } =
         if text.starts_with('"') { PlainStatement { q: decode::json(text)?, params: None } } else { read(text)? };
     let mut stmt = Stmt { sql: Some(q), ..Stmt::default() };
@@ -132,7 +132,7 @@ fn stmt(text: &str) -> Result<Stmt, Problem> {
     Ok(stmt)
 }
 
-fn argument(value: &RawValue) -> Result<Argument, Problem> {
+fn argument(value: &RawValue) -> Result<Argument, ApiError> {
     if !value.get().starts_with('{') {
         return parse_value(value).map(Argument).map_err(|error| bad_request(error.to_string()));
     }

@@ -1,6 +1,6 @@
 //! Problems of a whole request, and which problems are refusals.
 
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use warp::reply::Response;
 
 use super::super::encode::hrana_error::Error;
@@ -18,7 +18,7 @@ pub(crate) fn write_out(response: Response, request_id: &str) -> Response {
 }
 
 /// Whether an operation was refused, so that nothing of it took effect. Other problems are those of the cluster.
-pub(super) fn is_refusal(problem: &Problem) -> bool {
+pub(super) fn is_refusal(problem: &ApiError) -> bool {
     let status = problem.code.status();
     status < 500 && !matches!(problem.code, Code::Overloaded | Code::RequestTimeout)
 }

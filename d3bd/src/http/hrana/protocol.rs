@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
-use d3b::{Code, Problem, Value};
+use d3b::{ApiError, Code, Value};
 use serde::Deserialize;
 
 /// The most steps of a batch, and requests of a pipeline.
@@ -19,15 +19,15 @@ pub(super) fn tag_of(request_type: &str) -> Option<u32> {
     request_types().find(|(_, name)| *name == request_type).map(|(tag, _)| tag)
 }
 
-pub(super) fn check_count(what: &str, count: usize) -> Result<(), Problem> {
+pub(super) fn check_count(what: &str, count: usize) -> Result<(), ApiError> {
     if count <= STEPS_MAX {
         return Ok(());
     }
-    Err(Problem::new(Code::TooLarge, format!("{count} {what} are more than {STEPS_MAX}")))
+    Err(ApiError::new(Code::TooLarge, format!("{count} {what} are more than {STEPS_MAX}")))
 }
 
-pub(super) fn missing(part: &str, member: &str) -> Problem {
-    Problem::new(Code::BadRequest, format!("{part} needs {member}"))
+pub(super) fn missing(part: &str, member: &str) -> ApiError {
+    ApiError::new(Code::BadRequest, format!("{part} needs {member}"))
 }
 
 /// The body of `pipeline`.

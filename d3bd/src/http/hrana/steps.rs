@@ -4,7 +4,7 @@
 //! COMMIT. Such a run of steps is one operation, and as fast as one. Only a transaction that waits for its client has to
 //! be an interactive one.
 
-use d3b::{Code, Problem, Shown, Statement, StatementResult};
+use d3b::{ApiError, Code, Shown, Statement, StatementResult};
 
 use super::control::Control;
 use super::problem::is_refusal;
@@ -16,13 +16,13 @@ use super::stream::{Encoding, Stream};
 pub(super) struct Step {
     pub condition: Option<Condition>,
     /// The problem is that of a statement which cannot be run, such as one with too few arguments.
-    pub statement: Result<Statement, Problem>,
+    pub statement: Result<Statement, ApiError>,
     pub control: Option<Control>,
     pub shown: Shown,
 }
 
 impl Step {
-    pub fn new(condition: Option<Condition>, statement: Result<Statement, Problem>, shown: Shown) -> Step {
+    pub fn new(condition: Option<Condition>, statement: Result<Statement, ApiError>, shown: Shown) -> Step {
         let control = statement.as_ref().ok().and_then(|statement| Control::of(&statement.sql));
         Step { condition, statement, control, shown }
     }
@@ -38,7 +38,7 @@ impl Step {
     }
 }
 
-pub(super) fn of_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>, Problem> {
+pub(super) fn of_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>, ApiError> {
     check_count("steps", batch.steps.len())?;
     Ok(batch.steps.into_iter().map(|step| of_stmt(stream, step.condition, step.stmt)).collect())
 }
@@ -54,20 +54,20 @@ pub(super) enum HranaOutcome {
     Skipped,
     /// The encoded result.
     Done(Vec<u8>),
-    Failed(Problem),
+    Failed(ApiError),
 }
 
 impl HranaOutcome {
     /// The result of a step without a condition.
-    pub fn into_result(self) -> Result<Vec<u8>, Problem> {
+    pub fn into_result(self) -> Result<Vec<u8>, ApiError> {
         match self {
             HranaOutcome::Done(result) => Ok(result),
             HranaOutcome::Failed(problem) => Err(problem),
-            HranaOutcome::Skipped => Err(Problem::new(Code::BadRequest, "the statement was not run")),
+            HranaOutcome::Skipped => Err(ApiError::new(Code::BadRequest, "the statement was not run")),
         }
     }
 
-    pub fn problem(&self) -> Option<&Problem> {
+    pub fn problem(&self) -> Option<&ApiError> {
         if let HranaOutcome::Failed(problem) = self { Some(problem) } else { None }
     }
 }
@@ -177,12 +177,12 @@ async fn run_at_once(
     let form = |at: usize| encoding.form(at, steps[at].shown);
     let empty =
         |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode(&StatementResult::default(), form(at)));
-    let results: Result<Vec<Vec<u8>>, Problem> = match statements.len() {
+    let results: Result<Vec<Vec<u8>>, ApiError> = match statements.len() {
         0 => Ok(Vec::new()),
         // A single read needs no place in the log.
         1 => {
             let result = stream.run(statements.remove(0), None, form(first)).await;
-            result.map(|result| vec![result]).map_err(|problem| Problem { statement: Some(0), ..problem })
+            result.map(|result| vec![result]).map_err(|problem| ApiError { statement: Some(0), ..problem })
         }
         _ => stream.write(statements).await.map(|results| {
             results.iter().enumerate().map(|(at, result)| stream.encode(result, form(first + at))).collect()

@@ -8,7 +8,7 @@ use std::time::Instant;
 use d3b::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
-    Answer, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Problem, Shown, Statement,
+    Answer, ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Shown, Statement,
     StatementResult, Value, sql,
 };
 use d3b_replica::{BeginOptions, Executed, Handle, Inspection, Level, WriteOptions};
@@ -56,7 +56,7 @@ pub(super) struct Stream {
     shared: Arc<Shared>,
     db: DatabaseName,
     /// Who writes, or why they may not.
-    author: Result<Author, Box<Problem>>,
+    author: Result<Author, Box<ApiError>>,
     client: Client,
     timeout: Timeout,
     state: Baton,
@@ -70,7 +70,7 @@ pub(super) struct Stream {
 
 impl Stream {
     /// Goes on with the stream of a baton, or opens a new one.
-    pub fn open(call: &Call, db: DatabaseName, baton: Option<&str>) -> Result<Stream, Problem> {
+    pub fn open(call: &Call, db: DatabaseName, baton: Option<&str>) -> Result<Stream, ApiError> {
         let shared = Arc::clone(&call.shared);
         let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
         let memory = call.result_memory();
@@ -129,7 +129,7 @@ impl Stream {
         self.state.foreign_keys && self.state.switches.is_empty()
     }
 
-    pub fn store_sql(&mut self, id: i32, text: String) -> Result<(), Problem> {
+    pub fn store_sql(&mut self, id: i32, text: String) -> Result<(), ApiError> {
         self.state.check_room(&text)?;
         match self.state.stored.entry(id) {
             Entry::Vacant(entry) => {
@@ -145,7 +145,7 @@ impl Stream {
     }
 
     /// The text that a request gives itself, or by an id.
-    pub fn text(&mut self, sql: Option<String>, id: Option<i32>) -> Result<String, Problem> {
+    pub fn text(&mut self, sql: Option<String>, id: Option<i32>) -> Result<String, ApiError> {
         match (sql, id) {
             (Some(sql), None) => Ok(sql),
             (None, Some(id)) => {
@@ -161,7 +161,7 @@ impl Stream {
         }
     }
 
-    pub fn statement(&mut self, stmt: Stmt) -> Result<Statement, Problem> {
+    pub fn statement(&mut self, stmt: Stmt) -> Result<Statement, ApiError> {
         let sql = self.text(stmt.sql, stmt.sql_id)?;
         let positional = stmt.args.unwrap_or_default().into_iter().map(|argument| argument.0).collect();
         let named = stmt.named_args.unwrap_or_default();
@@ -172,7 +172,7 @@ impl Stream {
     }
 
     /// Describes a statement without running it.
-    pub async fn describe(&self, sql: String) -> Result<Inspection, Problem> {
+    pub async fn describe(&self, sql: String) -> Result<Inspection, ApiError> {
         let is_readonly = Control::of(&sql).is_some();
         // SQLite cannot prepare the ALTER COLUMN of libsql. No statement of these kinds has parameters or columns.
         let first = sql::tokens(&sql).find(|token| token.kind == TokenKind::Word);
@@ -194,7 +194,7 @@ impl Stream {
     }
 
     /// Begins such a statement.
-    pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult, Problem> {
+    pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult, ApiError> {
         let options = self.write_options();
         let run =
             Run { db: self.db.clone(), statement, read: self.read(), write: Some(Box::new(move || options)), form };
@@ -207,7 +207,7 @@ impl Stream {
         statement: Statement,
         control: Option<&Control>,
         form: Form,
-    ) -> Result<Vec<u8>, Problem> {
+    ) -> Result<Vec<u8>, ApiError> {
         self.check_results()?;
         if control != Some(&Control::Commit) && control != Some(&Control::Rollback) && self.is_autocommit() {
             // The client does not ask again what has become of an earlier COMMIT.
@@ -219,7 +219,7 @@ impl Stream {
                 const SQLITE_READONLY: i32 = 8;
                 let problem =
                     state_problem("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
-                return Err(Problem { sqlite_code: Some(SQLITE_READONLY), ..problem });
+                return Err(ApiError { sqlite_code: Some(SQLITE_READONLY), ..problem });
             }
             None if !self.is_autocommit() => Box::pin(self.run_in_transaction(statement, form.shown())).await?,
             None if defers(&statement.sql).is_some() => {
@@ -259,12 +259,12 @@ impl Stream {
     }
 
     /// Refuses a statement if the results before it are as large as allowed.
-    fn check_results(&self) -> Result<(), Problem> {
+    fn check_results(&self) -> Result<(), ApiError> {
         if self.result_bytes as u64 >= RESULT_BYTES_MAX { Err(too_large()) } else { Ok(()) }
     }
 
     /// Runs a statement that is a transaction of its own.
-    async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>, Problem> {
+    async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>, ApiError> {
         let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fit").saturating_sub(self.result_bytes);
         let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
         let overflow = sink.overflow();
@@ -285,7 +285,7 @@ impl Stream {
     }
 
     /// Runs an operation of several statements.
-    pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>, Problem> {
+    pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>, ApiError> {
         self.check_results()?;
         self.state.transaction = None;
         let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
@@ -313,7 +313,7 @@ impl Stream {
         results
     }
 
-    async fn control(&mut self, control: &Control, statement: Statement) -> Result<StatementResult, Problem> {
+    async fn control(&mut self, control: &Control, statement: Statement) -> Result<StatementResult, ApiError> {
         let is_open = !self.is_autocommit();
         match control {
             Control::Begin { .. } if is_open => {
@@ -353,7 +353,7 @@ impl Stream {
         Ok(StatementResult::default())
     }
 
-    async fn begin(&mut self, immediate: bool, savepoints: Option<Vec<String>>) -> Result<(), Problem> {
+    async fn begin(&mut self, immediate: bool, savepoints: Option<Vec<String>>) -> Result<(), ApiError> {
         let options = BeginOptions {
             immediate,
             foreign_keys: self.state.foreign_keys,
@@ -378,7 +378,7 @@ impl Stream {
         Ok(())
     }
 
-    async fn commit(&mut self) -> Result<(), Problem> {
+    async fn commit(&mut self) -> Result<(), ApiError> {
         let db = self.db.clone();
         let author = self.author.clone();
         let deadline = self.deadline();
@@ -395,7 +395,7 @@ impl Stream {
         result.map(drop)
     }
 
-    async fn roll_back(&mut self) -> Result<(), Problem> {
+    async fn roll_back(&mut self) -> Result<(), ApiError> {
         let Some(BatonTransaction { id, committing, .. }) = self.state.transaction else {
             return Err(state_problem("cannot rollback - no transaction is active"));
         };
@@ -419,7 +419,7 @@ impl Stream {
 
     /// Runs a statement in the open transaction. If the transaction is lost, this and all later statements fail until
     /// the client ends it. Otherwise they would take effect one by one.
-    async fn run_in_transaction(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, Problem> {
+    async fn run_in_transaction(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, ApiError> {
         let Some(BatonTransaction { id, statements, .. }) = self.state.transaction else {
             return Err(state_problem("no transaction is active"));
         };
@@ -430,14 +430,14 @@ impl Stream {
             Some(transaction) if answer.open => transaction.statements += 1,
             transaction => *transaction = None,
         }
-        let result = answer.result.map_err(|rejection| Problem::from(rejection).with_db(self.db.as_str()))?;
+        let result = answer.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
         self.state.counters = result.counters;
         Ok(result)
     }
 
     /// Runs a statement in a transaction of its own, because only transactions get the PRAGMAs of the stream. The client gets the
     /// answer after the commit, so the statement can be run again after a conflict.
-    async fn run_with_pragmas(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, Problem> {
+    async fn run_with_pragmas(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, ApiError> {
         let counters = self.state.counters;
         let mut conflicts = 0;
         loop {
@@ -458,7 +458,7 @@ impl Stream {
     }
 
     /// Outside of a transaction, a savepoint begins one.
-    async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<(), Problem> {
+    async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<(), ApiError> {
         self.state.check_room(name)?;
         if self.is_autocommit() {
             self.begin(false, Some(Vec::new())).await?;
@@ -474,7 +474,7 @@ impl Stream {
     }
 
     /// The release of the savepoint that began a transaction commits it.
-    async fn release(&mut self, name: &str, statement: Statement) -> Result<(), Problem> {
+    async fn release(&mut self, name: &str, statement: Statement) -> Result<(), ApiError> {
         if let Some((_, 0)) = self.savepoint_named(name) {
             return self.commit().await;
         }
@@ -494,14 +494,14 @@ impl Stream {
 }
 
 /// An error of SQLite that concerns the state of the connection.
-fn state_problem(detail: &str) -> Problem {
+fn state_problem(detail: &str) -> ApiError {
     const SQLITE_ERROR: i32 = 1;
-    Problem { sqlite_code: Some(SQLITE_ERROR), ..Problem::new(Code::SqlError, detail) }
+    ApiError { sqlite_code: Some(SQLITE_ERROR), ..ApiError::new(Code::SqlError, detail) }
 }
 
-fn too_large() -> Problem {
+fn too_large() -> ApiError {
     let detail = format!("the results of the request are larger than {} MiB", RESULT_BYTES_MAX >> 20);
-    Problem::new(Code::TooLarge, detail).with_hint("ask for less with LIMIT")
+    ApiError::new(Code::TooLarge, detail).with_hint("ask for less with LIMIT")
 }
 
 /// The value that a statement gives to [`DEFER`].
@@ -525,7 +525,7 @@ fn only_reads(sql: &str) -> bool {
 
 /// The values of all parameters. A name may lack the sign that it has in the statement. An argument with a name comes
 /// before one with a position.
-fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Result<Vec<Value>, Problem> {
+fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Result<Vec<Value>, ApiError> {
     let parameters = sql::parameters(sql);
     let mut values: Vec<Option<Value>> = positional.into_iter().map(Some).collect();
     if values.len() > parameters.len() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::shape::ShapeOffset;
-use d3b::{Problem, Slot};
+use d3b::{ApiError, Slot};
 use d3b_replica::{Level, ShapePage, ShapePlan};
 use futures_util::StreamExt as _;
 use futures_util::stream::{iter, unfold};
@@ -52,7 +52,7 @@ impl ShapeFollower {
     }
 
     /// `cursor` is that of the request.
-    pub async fn answer(mut self, frame: MessageFrame, cursor: u64) -> Result<Response, Problem> {
+    pub async fn answer(mut self, frame: MessageFrame, cursor: u64) -> Result<Response, ApiError> {
         // An error has a status only before the first event, so events begin at once with what is there.
         let patience = if frame == MessageFrame::Event { Duration::ZERO } else { QUIET_MAX };
         let asked = self.slot;
@@ -97,7 +97,7 @@ impl ShapeFollower {
     }
 
     /// The next messages; none if the time is over, or the daemon stops.
-    async fn next(&mut self, frame: MessageFrame, patience: Duration) -> Result<Vec<Bytes>, Problem> {
+    async fn next(&mut self, frame: MessageFrame, patience: Duration) -> Result<Vec<Bytes>, ApiError> {
         let deadline = Instant::now() + patience;
         let pieces = loop {
             let pieces = match self.take(frame) {
@@ -131,14 +131,14 @@ impl ShapeFollower {
     }
 
     /// Reads changes for this client alone. When it has all, it joins the feed.
-    async fn read(&mut self, frame: MessageFrame) -> Result<Vec<Bytes>, Problem> {
+    async fn read(&mut self, frame: MessageFrame) -> Result<Vec<Bytes>, ApiError> {
         let values = self.key.values;
         let client = self.admitted.caller().await?.client();
         let mut memory = Memory::new(&self.shared.result_memory, client.clone());
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let mut bytes = Vec::new();
             write_messages(&mut bytes, plan, &page.changes, values, frame, &mut memory)?;
-            Ok::<_, Problem>((bytes, memory, page.next, page.newest))
+            Ok::<_, ApiError>((bytes, memory, page.next, page.newest))
         };
         let db = self.key.db.clone();
         let plan = Arc::clone(&self.plan);

@@ -9,7 +9,7 @@ mod request;
 use std::sync::Arc;
 
 use d3b::shape::{Shape, ShapeGrant, ShapeOffset};
-use d3b::{AccountName, ClusterId, Code, DatabaseName, Problem, Role, Slot};
+use d3b::{AccountName, ApiError, ClusterId, Code, DatabaseName, Role, Slot};
 use d3b_replica::{Level, ShapePage, ShapePlan};
 use hyper::StatusCode;
 use hyper::header::IF_NONE_MATCH;
@@ -35,7 +35,7 @@ const LIVE: &str = "max-age=5, stale-while-revalidate=5";
 const NEWEST: &str = "no-cache";
 
 /// `GET /v1/db/{db}/shape`, and `POST` with a subset in the body.
-pub(crate) async fn get(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn get(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     call.parameters = Parameters::parse(call.uri.query().unwrap_or_default())?;
     let request = ShapeRequest::read(db, call).await?;
     let result = answer(&request, call).await;
@@ -49,34 +49,34 @@ pub(crate) async fn get(db: DatabaseName, call: &mut Call) -> Result<Response, P
         }
         // The client gives up after a status of 408, and tries again after 503.
         (Err(problem), _) if problem.code == Code::RequestTimeout => {
-            Err(Problem { hint: problem.hint, db: problem.db, ..Problem::new(Code::NotReady, problem.detail) })
+            Err(ApiError { hint: problem.hint, db: problem.db, ..ApiError::new(Code::NotReady, problem.detail) })
         }
         (result, _) => result,
     }
 }
 
-fn ends_copy(problem: &Problem, shape: &Shape) -> bool {
+fn ends_copy(problem: &ApiError, shape: &Shape) -> bool {
     use Code as C;
     matches!(problem.code, C::SlotCompacted | C::Precondition | C::NotFound | C::DatabaseNotFound)
         || shape.subset.is_none() && matches!(problem.code, C::BadRequest | C::SqlError | C::Constraint)
 }
 
-fn must_refetch(problem: &Problem) -> String {
+fn must_refetch(problem: &ApiError) -> String {
     json!([{ "headers": { "control": "must-refetch", "reason": problem.detail } }]).to_string()
 }
 
-async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, Problem> {
+async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError> {
     let ShapeRequest { db, shape, offset, values, .. } = request;
     let cluster = call.handle().members().cluster();
-    let cluster = cluster.ok_or_else(|| Problem::new(Code::NotReady, "the cluster is not formed yet"))?;
-    let other = || Problem::new(Code::SlotCompacted, "the table was changed, replaced or restored");
+    let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster is not formed yet"))?;
+    let other = || ApiError::new(Code::SlotCompacted, "the table was changed, replaced or restored");
     let held = request.handle.as_ref().filter(|_| request.slot().is_some());
     // This comes first, because this log may never reach the slot of another cluster.
     if held.is_some_and(|held| !held.is_of(cluster)) {
         return Err(other());
     }
     if !request.may_resume() {
-        return Err(Problem::new(Code::SlotCompacted, "this handle and offset were not issued for this token"));
+        return Err(ApiError::new(Code::SlotCompacted, "this handle and offset were not issued for this token"));
     }
     let level = match (request.slot(), offset) {
         (Some(slot), ShapeOffset::Copying { .. }) if shape.subset.is_none() => Level::AtLeast(slot),
@@ -118,7 +118,7 @@ async fn read(
     call: &Call,
     plan: Arc<ShapePlan>,
     cluster: ClusterId,
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     let is_subset = request.shape.subset.is_some();
     let offset = if is_subset { ShapeOffset::Start } else { request.offset.clone() };
     let is_copy = matches!(offset, ShapeOffset::Start | ShapeOffset::Copying { .. });
@@ -128,7 +128,7 @@ async fn read(
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let mut body = if is_subset { b"{\"data\":[".to_vec() } else { b"[".to_vec() };
             write_messages(&mut body, plan, &page.changes, values, MessageFrame::Element, &mut memory)?;
-            Ok::<_, Problem>((body, memory, page.next, page.newest))
+            Ok::<_, ApiError>((body, memory, page.next, page.newest))
         };
         let options = options(Level::AtLeast(Slot::ZERO));
         call.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
@@ -184,12 +184,12 @@ async fn read(
 }
 
 /// Runs a read. The first one of a copy makes the database keep its changes, if the caller may write to it.
-async fn read_keeping<T, F: Future<Output = Result<T, Problem>>>(
+async fn read_keeping<T, F: Future<Output = Result<T, ApiError>>>(
     call: &Call,
     db: &DatabaseName,
     is_first: bool,
     read: impl Fn() -> F,
-) -> Result<T, Problem> {
+) -> Result<T, ApiError> {
     match read().await {
         Err(problem)
             if problem.code == Code::Precondition && is_first && call.caller.check(Role::Writer, db).is_ok() => {}
@@ -202,14 +202,17 @@ async fn read_keeping<T, F: Future<Output = Result<T, Problem>>>(
 }
 
 /// Checks the shapes for which an account is to get a token, and makes their databases keep their changes.
-pub(super) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeGrant]) -> Result<(), Problem> {
+pub(super) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeGrant]) -> Result<(), ApiError> {
     let accounts = call.handle().accounts().await?;
     let databases = call.handle().databases();
     for (count, grant @ ShapeGrant { db, table, .. }) in grants.iter().enumerate() {
         call.caller.check(Role::Reader, db)?;
         if accounts.by_name.get(account).is_some_and(|account| !account.rights.include(Role::Reader, db)) {
-            return Err(Problem::new(Code::Forbidden, format!("the account {account} may not read the database {db}"))
-                .with_hint("an admin can change that: d3bctl account rights"));
+            return Err(ApiError::new(
+                Code::Forbidden,
+                format!("the account {account} may not read the database {db}"),
+            )
+            .with_hint("an admin can change that: d3bctl account rights"));
         }
         if grants[..count].iter().any(|earlier| earlier.db == *db && earlier.table.eq_ignore_ascii_case(table)) {
             return Err(

@@ -6,7 +6,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use d3b::shape::{Shape, ShapeFilter, ShapeOffset, Subset, names};
-use d3b::{ClusterId, DatabaseName, Problem, Slot};
+use d3b::{ApiError, ClusterId, DatabaseName, Slot};
 use hyper::Method;
 use serde::Deserialize;
 
@@ -45,7 +45,7 @@ struct SubsetBody {
 }
 
 impl ShapeRequest {
-    pub async fn read(db: DatabaseName, call: &mut Call) -> Result<ShapeRequest, Problem> {
+    pub async fn read(db: DatabaseName, call: &mut Call) -> Result<ShapeRequest, ApiError> {
         let subset =
             if call.method == Method::POST { Some(call.read_json().await?) } else { subset_in(&call.parameters)? };
         let parameters = &call.parameters;
@@ -120,7 +120,7 @@ impl SubsetBody {
     }
 }
 
-fn subset_in(parameters: &Parameters) -> Result<Option<SubsetBody>, Problem> {
+fn subset_in(parameters: &Parameters) -> Result<Option<SubsetBody>, ApiError> {
     let mut body = serde_json::Map::new();
     for name in ["where", "order_by", "params", "limit", "offset"] {
         let Some(text) = parameters.text(&format!("subset__{name}")) else { continue };

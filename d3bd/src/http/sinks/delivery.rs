@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::sink::{SinkBacklog, SinkProgress, SinkSource, StoredSink};
-use d3b::{Code, Problem, Slot};
+use d3b::{ApiError, Code, Slot};
 use d3b_replica::{Handle, SinkPage, SinkSlots};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
@@ -139,7 +139,7 @@ impl Delivery {
     }
 
     /// Prepares the next parcels. Also returns whether the read has seen the entries up to the slot `written`.
-    async fn read(&self, courier: &Courier, written: Slot) -> Result<(VecDeque<Parcel>, bool), Problem> {
+    async fn read(&self, courier: &Courier, written: Slot) -> Result<(VecDeque<Parcel>, bool), ApiError> {
         let sink = Arc::clone(&self.sink);
         let from = courier.position;
         let id = match sink.source {

@@ -14,7 +14,7 @@ mod webhook;
 
 use d3b::api::sinks::{SinkInfo, SinkList, SinkPause, SinkSummary};
 use d3b::sink::{SinkChange, SinkTarget, StoredSink};
-use d3b::{DatabaseName, Problem};
+use d3b::{ApiError, DatabaseName};
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -24,7 +24,7 @@ use super::call::{Call, json, request_digest, with_slot};
 use super::problem::bad_request;
 
 /// `POST /v1/db/{db}/sinks`.
-pub(crate) async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let target: SinkTarget = call.read_json().await?;
     Webhook::new(&target)?;
     // The digest of a request is stored, and would help to guess the secrets.
@@ -33,19 +33,19 @@ pub(crate) async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, P
 }
 
 /// `PATCH /v1/sinks/{id}`.
-pub(crate) async fn pause(id: String, call: &mut Call) -> Result<Response, Problem> {
+pub(crate) async fn pause(id: String, call: &mut Call) -> Result<Response, ApiError> {
     let (id, SinkPause { paused }) = (parse_id(&id)?, call.read_json().await?);
     change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), StatusCode::OK, call).await
 }
 
 /// `DELETE /v1/sinks/{id}`.
-pub(crate) async fn remove(id: String, call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn remove(id: String, call: &Call) -> Result<Response, ApiError> {
     let id = parse_id(&id)?;
     change(SinkChange::Remove { id }, &format!("remove {id}"), StatusCode::OK, call).await
 }
 
 /// `GET /v1/sinks`.
-pub(crate) async fn list(call: &Call) -> Result<Response, Problem> {
+pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
     let db = call.parameters.text("db");
     let sinks = call.handle().sinks().list(call.read_options()?).await?;
     let sinks = sinks.into_iter().filter(|sink| db.as_ref().is_none_or(|db| db == sink.db.as_str()));
@@ -91,11 +91,11 @@ fn info(StoredSink { id, db, target, is_paused, progress, .. }: StoredSink) -> S
     }
 }
 
-fn parse_id(id: &str) -> Result<u64, Problem> {
+fn parse_id(id: &str) -> Result<u64, ApiError> {
     id.parse().map_err(|_| bad_request("the id of a sink is a number").with_hint("d3bctl sink list shows the ids"))
 }
 
-async fn change(change: SinkChange, request: &str, status: StatusCode, call: &Call) -> Result<Response, Problem> {
+async fn change(change: SinkChange, request: &str, status: StatusCode, call: &Call) -> Result<Response, ApiError> {
     let options = call.write_options(&DatabaseName::catalogue(), request_digest(&[b"sink", request.as_bytes()]))?;
     let changed = call.handle().sinks().change(change, options).await?;
     Ok(with_slot(json(status, &changed), d3b::Slot(changed.slot)))

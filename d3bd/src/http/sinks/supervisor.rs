@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::sink::{SinkChange, SinkProgress, StoredSink};
-use d3b::{Author, Counters, DatabaseName, Digest, Identity, Problem, Slot};
+use d3b::{ApiError, Author, Counters, DatabaseName, Digest, Identity, Slot};
 use d3b_replica::{Handle, Level, ReadOptions, WriteOptions};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
@@ -77,7 +77,7 @@ impl SinkSupervisor {
     }
 
     /// Reads the sinks after a slot, and makes the deliveries match them.
-    async fn read(&mut self, slot: Slot, leads: bool) -> Result<(), Problem> {
+    async fn read(&mut self, slot: Slot, leads: bool) -> Result<(), ApiError> {
         let sinks = self.outbox.handle.sinks();
         let options = |level| ReadOptions { level, deadline: Instant::now() + TIMEOUT, result_bytes_max: None };
         let mut stored = sinks.list(options(Level::AtLeast(slot))).await?;
@@ -136,7 +136,7 @@ impl SinkSupervisor {
         self.known.borrow().iter().filter_map(changed).collect()
     }
 
-    async fn report(&self, news: BTreeMap<u64, SinkProgress>) -> Result<(), Problem> {
+    async fn report(&self, news: BTreeMap<u64, SinkProgress>) -> Result<(), ApiError> {
         if news.is_empty() {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use d3b::Problem;
+use d3b::ApiError;
 use d3b::sink::{SinkFormat, SinkTarget};
 use d3b::tls::ClientTls;
 use data_encoding::BASE64;
@@ -81,8 +81,8 @@ impl From<String> for SendFailure {
     }
 }
 
-impl From<Problem> for SendFailure {
-    fn from(problem: Problem) -> SendFailure {
+impl From<ApiError> for SendFailure {
+    fn from(problem: ApiError) -> SendFailure {
         problem.detail.into()
     }
 }
@@ -92,7 +92,7 @@ impl Webhook {
     ///
     /// # Errors
     /// `bad-request`, which repeats no secret.
-    pub(super) fn new(target: &SinkTarget) -> Result<Webhook, Problem> {
+    pub(super) fn new(target: &SinkTarget) -> Result<Webhook, ApiError> {
         let SinkTarget { url, format, table, headers, secret, ca } = target;
         let texts =
             [table, secret, ca].into_iter().flatten().chain([url]).chain(headers.keys()).chain(headers.values());
@@ -227,7 +227,7 @@ pub(super) fn shown_url(url: &str) -> String {
     format!("{scheme}://{authority}{}{}", segments.collect::<Vec<_>>().join("/"), url.query().map_or("", |_| "?***"))
 }
 
-fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Problem> {
+fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), ApiError> {
     let name: HeaderName = name.parse().map_err(|_| bad_request("the name of a header is one word"))?;
     if RESERVED.contains(&name.as_str()) || ["webhook-", "d3b-"].iter().any(|own| name.as_str().starts_with(own)) {
         return Err(bad_request(format!("a sink cannot be given the header {name}")));
@@ -236,7 +236,7 @@ fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Problem>
     Ok((name, value))
 }
 
-fn signer(secret: &str) -> Result<Hmac<Sha256>, Problem> {
+fn signer(secret: &str) -> Result<Hmac<Sha256>, ApiError> {
     let key = secret.strip_prefix("whsec_").and_then(|key| BASE64.decode(key.as_bytes()).ok());
     let signer = key.filter(|key| (24..=64).contains(&key.len())).and_then(|key| Hmac::new_from_slice(&key).ok());
     signer.ok_or_else(|| {
@@ -250,7 +250,7 @@ fn sign(signer: &Hmac<Sha256>, head: &str, body: &[u8]) -> String {
 }
 
 /// Trusts only the CAs whose certificates are in a text.
-fn trusting(pem: &str) -> Result<TlsConnector, Problem> {
+fn trusting(pem: &str) -> Result<TlsConnector, ApiError> {
     let refused = || bad_request("the CAs of a receiver are certificates in PEM format");
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {

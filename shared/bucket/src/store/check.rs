@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use d3b::api::backup::StoreCheck;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::Bucket;
@@ -61,17 +61,17 @@ pub fn check(store: &dyn Bucket) -> Vec<StoreCheck> {
     ]
 }
 
-fn report(tried: &str, work: impl FnOnce() -> Result<String, Problem>) -> StoreCheck {
+fn report(tried: &str, work: impl FnOnce() -> Result<String, ApiError>) -> StoreCheck {
     let found = work();
     StoreCheck { tried: tried.to_owned(), ok: found.is_ok(), result: found.unwrap_or_else(super::in_one_line) }
 }
 
-fn require(holds: bool, otherwise: &str) -> Result<(), Problem> {
-    if holds { Ok(()) } else { Err(Problem::new(Code::NotReady, otherwise)) }
+fn require(holds: bool, otherwise: &str) -> Result<(), ApiError> {
+    if holds { Ok(()) } else { Err(ApiError::new(Code::NotReady, otherwise)) }
 }
 
 /// How long the work took, rounded up.
-fn time_ms(work: impl FnOnce() -> Result<(), Problem>) -> Result<u128, Problem> {
+fn time_ms(work: impl FnOnce() -> Result<(), ApiError>) -> Result<u128, ApiError> {
     let begun = Instant::now();
     work().map(|()| begun.elapsed().as_millis() + 1)
 }

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 
 use super::{Bucket, FolderListing, ObjectPieces};
 
@@ -13,17 +13,17 @@ use super::{Bucket, FolderListing, ObjectPieces};
 pub(super) struct DirectoryStore(pub PathBuf);
 
 impl DirectoryStore {
-    fn at<T>(&self, key: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, Problem> {
+    fn at<T>(&self, key: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, ApiError> {
         // Otherwise the objects would go to the local disk while a share is not mounted, and the mount would hide them.
         if let Err(error) = fs::metadata(&self.0) {
-            let problem = Problem::new(Code::NotReady, format!("{}: {error}", self.0.display()));
+            let problem = ApiError::new(Code::NotReady, format!("{}: {error}", self.0.display()));
             return Err(problem.with_hint("mount the share, or create the directory on it"));
         }
         work(&self.0.join(key)).map_err(|error| {
             let code = if error.kind() == ErrorKind::NotFound { Code::NotFound } else { Code::NotReady };
             let hint = (error.kind() == ErrorKind::ReadOnlyFilesystem)
                 .then(|| "under systemd, the directory must exist and be in ReadWritePaths of the unit".to_owned());
-            Problem { hint, ..Problem::new(code, format!("{}: {error}", self.0.join(key).display())) }
+            ApiError { hint, ..ApiError::new(code, format!("{}: {error}", self.0.join(key).display())) }
         })
     }
 }
@@ -41,11 +41,11 @@ fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 impl Bucket for DirectoryStore {
-    fn put(&self, key: &str, bytes: Bytes) -> Result<(), Problem> {
+    fn put(&self, key: &str, bytes: Bytes) -> Result<(), ApiError> {
         self.put_pieces(key, bytes.len() as u64, &mut std::iter::once(Ok(bytes.into())))
     }
 
-    fn put_pieces(&self, key: &str, _size: u64, pieces: ObjectPieces<'_>) -> Result<(), Problem> {
+    fn put_pieces(&self, key: &str, _size: u64, pieces: ObjectPieces<'_>) -> Result<(), ApiError> {
         self.at(key, |path| {
             let folder = path.parent().unwrap_or(path);
             make_folder(folder)?;
@@ -59,11 +59,11 @@ impl Bucket for DirectoryStore {
         })
     }
 
-    fn get(&self, key: &str) -> Result<Vec<u8>, Problem> {
+    fn get(&self, key: &str) -> Result<Vec<u8>, ApiError> {
         self.at(key, |path| fs::read(path))
     }
 
-    fn get_range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Vec<u8>, Problem> {
+    fn get_range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Vec<u8>, ApiError> {
         self.at(key, |path| {
             let mut file = File::open(path)?;
             let mut bytes = Vec::new();
@@ -72,7 +72,7 @@ impl Bucket for DirectoryStore {
         })
     }
 
-    fn list(&self, folder: &str) -> Result<FolderListing, Problem> {
+    fn list(&self, folder: &str) -> Result<FolderListing, ApiError> {
         self.at(folder, |path| {
             let mut listing = FolderListing::default();
             for entry in if_there(fs::read_dir(path))?.into_iter().flatten() {
@@ -95,7 +95,7 @@ impl Bucket for DirectoryStore {
         })
     }
 
-    fn delete(&self, key: &str) -> Result<(), Problem> {
+    fn delete(&self, key: &str) -> Result<(), ApiError> {
         self.at(key, |path| {
             if_there(fs::remove_file(path))?;
             // This only succeeds for an empty folder.

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use d3b::{BlobReference, Digest, Problem};
+use d3b::{ApiError, BlobReference, Digest};
 use d3b_bucket::repository::{BackupFile, LoggedEntry};
 use d3b_bucket::restore::RestorePlan;
 
@@ -79,17 +79,17 @@ impl AgreedLog {
 }
 
 /// The restored databases. One that lacks its media file is `None`.
-pub(super) fn rebuild(plan: &RestorePlan) -> Result<[Option<TinyDatabase>; 3], Problem> {
+pub(super) fn rebuild(plan: &RestorePlan) -> Result<[Option<TinyDatabase>; 3], ApiError> {
     let mut log = Vec::new();
     let mut contents = HashMap::<Digest, Vec<u8>>::new();
     let files = plan.read_log(|slot, entry| {
         log.extend((!plan.voided.contains(&slot)).then(|| (slot, entry.bytes.clone())));
-        Ok::<(), Problem>(())
+        Ok::<(), ApiError>(())
     })?;
     for file in &files {
         plan.read_file(file, |part| {
             contents.entry(file.blob.digest).or_default().extend(part);
-            Ok::<(), Problem>(())
+            Ok::<(), ApiError>(())
         })?;
     }
     Ok([0, 1, 2].map(|db| {

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use d3b::archive::{ArchivedDatabase, FORMAT, Header, LogRange};
 use d3b::restore::RestorePoint;
-use d3b::{BlobReference, Code, Problem};
+use d3b::{ApiError, BlobReference, Code};
 use d3b_bucket::keeper::{BaseSnapshot, DatabaseSource, Keeper, READER_MS, SETTLE_MS, SnapshotUpload};
 use d3b_bucket::repository::{LoggedEntry, Repository};
 use d3b_bucket::restore::{Inventory, RestorePlan};
@@ -337,7 +337,7 @@ impl BackupSim {
         true
     }
 
-    fn restore(&self, plan: &RestorePlan, db: Option<&str>) -> Result<(), Problem> {
+    fn restore(&self, plan: &RestorePlan, db: Option<&str>) -> Result<(), ApiError> {
         let restored = rebuild(plan)?;
         let mut world = self.world();
         let mut agreed = world.logs.iter().filter_map(|log| log.states.get(plan.slot as usize));
@@ -439,12 +439,12 @@ impl StoreUser {
         Repository { store: Arc::<Self>::clone(self), cluster: "c".to_owned(), cipher: None, threads: 1 }
     }
 
-    fn in_term(&self) -> Result<MutexGuard<'_, BackupWorld>, Problem> {
+    fn in_term(&self) -> Result<MutexGuard<'_, BackupWorld>, ApiError> {
         Some(self.sim.world()).filter(|it| it.logs[self.cluster].term == self.term).ok_or_else(|| failure("deposed"))
     }
 
     /// The way of a request to the store, with a pause in some of a thousand cases.
-    fn travel(&self, pause_rate: u64) -> Result<MutexGuard<'_, BackupWorld>, Problem> {
+    fn travel(&self, pause_rate: u64) -> Result<MutexGuard<'_, BackupWorld>, ApiError> {
         if self.role == StoreRole::Observer {
             return Ok(self.sim.world());
         }
@@ -466,7 +466,7 @@ impl StoreUser {
         Ok(world)
     }
 
-    fn write(&self, key: &str, bytes: Option<Bytes>) -> Result<(), Problem> {
+    fn write(&self, key: &str, bytes: Option<Bytes>) -> Result<(), ApiError> {
         if self.role == StoreRole::Observer {
             return Ok(());
         }
@@ -482,26 +482,26 @@ impl StoreUser {
 }
 
 impl Bucket for StoreUser {
-    fn put(&self, key: &str, bytes: Bytes) -> Result<(), Problem> {
+    fn put(&self, key: &str, bytes: Bytes) -> Result<(), ApiError> {
         self.has_put.fetch_or(!key.contains("/expired/"), Relaxed);
         self.has_lease.store(false, Relaxed);
         self.write(key, Some(bytes))
     }
 
-    fn get(&self, key: &str) -> Result<Vec<u8>, Problem> {
+    fn get(&self, key: &str) -> Result<Vec<u8>, ApiError> {
         let mut world = self.travel(10)?;
         if world.store.now_ms < self.protected_until_ms.load(Relaxed) && world.store.deleted.contains(key) {
             world.fail(format!("{key} is deleted while a restore reads it"));
         }
-        world.store.objects.get(key).map(|bytes| bytes.to_vec()).ok_or_else(|| Problem::new(Code::NotFound, key))
+        world.store.objects.get(key).map(|bytes| bytes.to_vec()).ok_or_else(|| ApiError::new(Code::NotFound, key))
     }
 
-    fn list(&self, folder: &str) -> Result<FolderListing, Problem> {
+    fn list(&self, folder: &str) -> Result<FolderListing, ApiError> {
         let world = &mut *self.travel(10)?;
         Ok(world.store.list(&mut world.random, folder))
     }
 
-    fn delete(&self, key: &str) -> Result<(), Problem> {
+    fn delete(&self, key: &str) -> Result<(), ApiError> {
         self.write(key, None)
     }
 }
@@ -512,7 +512,7 @@ impl LogSource for StoreUser {
         (log.base, log.chosen())
     }
 
-    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, Problem> {
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
         // A paused leader may take a while to learn that it is deposed.
         let world = if self.term.is_multiple_of(2) { self.sim.world() } else { self.in_term()? };
         let log = &world.logs[self.cluster];
@@ -522,7 +522,7 @@ impl LogSource for StoreUser {
         Ok(log.entries[first as usize - 1..last.min(first + 7) as usize].to_vec())
     }
 
-    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, Problem> {
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError> {
         let world = &mut *self.sim.world();
         let log = &world.logs[self.cluster];
         if world.random.per_mille(world.store.fault_rate) {
@@ -543,7 +543,7 @@ impl DatabaseSource for StoreUser {
         self.sim.world().store.now_ms
     }
 
-    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, Problem> {
+    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError> {
         let lag = if self.in_term()?.steps < STEPS { 4 } else { 0 };
         let from = self.range().1.saturating_sub(self.sim.below(lag)).max(self.range().0);
         let mut databases = Vec::new();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use d3b_bucket::keeper::SETTLE_MS;
 use d3b_bucket::store::FolderListing;
 
@@ -30,8 +30,8 @@ pub(super) struct BadStore {
     pub now_ms: u64,
 }
 
-pub(super) fn failure(cause: &str) -> Problem {
-    Problem::new(Code::NotReady, cause)
+pub(super) fn failure(cause: &str) -> ApiError {
+    ApiError::new(Code::NotReady, cause)
 }
 
 impl BadStore {
@@ -62,7 +62,7 @@ impl BadStore {
     }
 
     /// Puts or deletes. No fault takes an object that is durable.
-    pub fn write(&mut self, random: &mut Random, key: &str, bytes: Option<Bytes>) -> Result<(), Problem> {
+    pub fn write(&mut self, random: &mut Random, key: &str, bytes: Option<Bytes>) -> Result<(), ApiError> {
         if bytes.is_some() && self.now_ms < self.full_until_ms {
             return Err(failure("the store is full"));
         }

@@ -99,7 +99,7 @@ impl Readers {
             Ok(database)
         });
         let database = open.map_err(|error| match error {
-            DatabaseError::Damaged(problem) => fenced_rejection(&problem),
+            DatabaseError::Corrupt(problem) => fenced_rejection(&problem),
             DatabaseError::Failed(error) => failed(&error),
         })?;
         let slice = Arc::new(TimeSlice::default());

@@ -196,7 +196,7 @@ impl Trial<'_> {
             self.lab.engine().scheduler.retry_suspended(true);
             self.apply(false).unwrap();
         }
-        assert!(self.lab.engine().out_of_service().is_empty(), "{context}: {:?}", self.lab.engine().damaged());
+        assert!(self.lab.engine().out_of_service().is_empty(), "{context}: {:?}", self.lab.engine().corrupt());
         assert_eq!(self.lab.engine().resume_after().0, self.stage.log.len() as u64, "{context}");
         for applied in self.acknowledged.iter().filter(|applied| applied.outcome.is_some()) {
             let expected = self.stage.results.iter().find(|expected| expected.slot == applied.slot).unwrap();

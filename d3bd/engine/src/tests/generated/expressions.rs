@@ -195,10 +195,10 @@ pub(crate) const COLLATIONS: &[&str] = &["BINARY", "NOCASE", "RTRIM"];
 impl Generator {
     /// An expression with at most this depth.
     pub fn expression(&mut self, scope: Scope<'_>, depth: u64) -> String {
-        if depth == 0 || self.dice.one_in(4) {
+        if depth == 0 || self.rng.one_in(4) {
             return self.leaf(scope);
         }
-        let shape = self.dice.one_of(SHAPES);
+        let shape = self.rng.one_of(SHAPES);
         if shape.contains("{q}") && scope.schema.is_none() {
             return self.leaf(scope);
         }
@@ -217,9 +217,9 @@ impl Generator {
                 "{e}" => text.push_str(&self.expression(scope, depth)),
                 "{c}" => text.push_str(&self.column(scope)),
                 "{l}" => text.push_str(&self.literal(scope)),
-                "{n}" => text.push_str(&self.dice.below(6).to_string()),
-                "{k}" => text.push_str(self.dice.one_of(COLLATIONS)),
-                "{y}" => text.push_str(self.dice.one_of(TYPES)),
+                "{n}" => text.push_str(&self.rng.below(6).to_string()),
+                "{k}" => text.push_str(self.rng.one_of(COLLATIONS)),
+                "{y}" => text.push_str(self.rng.one_of(TYPES)),
                 "{q}" => match scope.schema {
                     Some(schema) => text.push_str(&self.subquery(schema)),
                     None => text.push_str("NULL"),
@@ -234,19 +234,19 @@ impl Generator {
     }
 
     fn leaf(&mut self, scope: Scope<'_>) -> String {
-        match self.dice.below(12) {
+        match self.rng.below(12) {
             0..=5 => self.column(scope),
             6 if !scope.constant && !self.pure => {
-                let shape = self.dice.one_of(REPLICAS_OWN);
+                let shape = self.rng.one_of(REPLICAS_OWN);
                 self.fill(shape, scope, 0)
             }
-            7 if !scope.constant => self.dice.one_of(CONNECTIONS_OWN).to_owned(),
+            7 if !scope.constant => self.rng.one_of(CONNECTIONS_OWN).to_owned(),
             _ => self.literal(scope),
         }
     }
 
     fn column(&mut self, scope: Scope<'_>) -> String {
-        match self.dice.pick(scope.columns) {
+        match self.rng.pick(scope.columns) {
             Some(column) => column.clone(),
             None => self.literal(scope),
         }
@@ -254,8 +254,8 @@ impl Generator {
 
     /// A constant, written into the text or bound to it.
     pub fn literal(&mut self, scope: Scope<'_>) -> String {
-        if scope.constant || !self.dice.one_in(5) {
-            return self.dice.one_of(LITERALS).to_owned();
+        if scope.constant || !self.rng.one_in(5) {
+            return self.rng.one_of(LITERALS).to_owned();
         }
         let value = self.value();
         self.bind(value)
@@ -263,8 +263,8 @@ impl Generator {
 
     /// The value of a parameter.
     pub fn value(&mut self) -> Value {
-        let number = self.dice.below(20);
-        match self.dice.below(9) {
+        let number = self.rng.below(20);
+        match self.rng.below(9) {
             0 => Value::Null,
             1 => Value::Real([0.5, -0.0, f64::INFINITY, f64::NAN, 1e17, 3.0][number as usize % 6]),
             2 => Value::Integer([i64::MAX, i64::MIN, i64::MAX - 1, 1 << 53][number as usize % 4]),
@@ -278,20 +278,20 @@ impl Generator {
 
     /// In most cases a value that fits the column.
     pub fn fitting(&mut self, column: &Column, scope: Scope<'_>) -> String {
-        if self.dice.one_in(6) {
+        if self.rng.one_in(6) {
             return self.expression(scope, 2);
         }
-        let number = self.dice.below(40);
+        let number = self.rng.below(40);
         let kind = column.kind.to_ascii_uppercase();
         if kind.contains("INT") {
             // Keys have few values, so that they collide. In rare cases it is the forbidden rowid.
-            match self.dice.below(40) {
+            match self.rng.below(40) {
                 0 => "9223372036854775807".to_owned(),
                 _ if column.key => (number % 15).to_string(),
                 _ => number.to_string(),
             }
         } else if kind.contains("CHAR") || kind.contains("TEXT") {
-            let word = self.dice.one_of(&["one", "Two", "three words here", "\u{e4}", ""]);
+            let word = self.rng.one_of(&["one", "Two", "three words here", "\u{e4}", ""]);
             format!("'{word}{}'", number % 9)
         } else if kind.contains("BLOB") {
             format!("x'{number:02}'")

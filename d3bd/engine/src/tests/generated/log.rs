@@ -8,7 +8,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
 use super::applications::{APPLICATIONS, Application, complete};
 use super::schema::{Kind, Schema};
-use super::{Dice, Generator};
+use super::{Generator, Rng};
 use crate::reader::branch::StepStamp;
 use crate::tests::*;
 
@@ -112,7 +112,7 @@ impl Generator {
     /// Creates the databases.
     pub fn begin(&mut self, making: &mut Making<'_>) {
         // The log time is between 2000 and 2095, so it is rarely that of a replica's clock.
-        making.lab.clock_ms = 946_684_800_000 + self.dice.below(95 * 365) * 24 * HOUR_MS;
+        making.lab.clock_ms = 946_684_800_000 + self.rng.below(95 * 365) * 24 * HOUR_MS;
         self.send(making, create(APPLICATION));
         self.migrate(making);
         for database in ["a", "b"] {
@@ -141,13 +141,13 @@ impl Generator {
     }
 
     fn send(&mut self, making: &mut Making<'_>, operation: Operation) {
-        let name = match self.dice.below(24) {
+        let name = match self.rng.below(24) {
             0 => {
                 // Most of these keys are valid.
-                let offset = [-30, -25, -23, -1, 0, 0, 0, 1][self.dice.below(8) as usize] * HOUR_MS as i64;
-                Name::Key(uuid(making.lab.clock_ms.saturating_add_signed(offset / 12), self.dice.below(4)))
+                let offset = [-30, -25, -23, -1, 0, 0, 0, 1][self.rng.below(8) as usize] * HOUR_MS as i64;
+                Name::Key(uuid(making.lab.clock_ms.saturating_add_signed(offset / 12), self.rng.below(4)))
             }
-            1 => Name::Key(format!("again {}", self.dice.below(6))),
+            1 => Name::Key(format!("again {}", self.rng.below(6))),
             2..=9 if matches!(operation, Operation::Sql { .. }) => making.new_number(),
             _ => making.new_key(),
         };
@@ -156,12 +156,12 @@ impl Generator {
 
     /// Appends one entry, or a few that belong together.
     pub fn step(&mut self, making: &mut Making<'_>) {
-        let database = self.dice.one_of(DATABASES);
-        if making.schema(database).tables.is_empty() && self.dice.one_in(2) {
+        let database = self.rng.one_of(DATABASES);
+        if making.schema(database).tables.is_empty() && self.rng.one_in(2) {
             // Few statements are possible in a database without tables.
             self.furnish(making, database);
         }
-        match self.dice.below(100) {
+        match self.rng.below(100) {
             0 => self.send(making, upload(database, None, InsertMode::Replace)),
             1 => self.send(making, delete(database)),
             2..=4 => self.send(making, create(database)),
@@ -169,28 +169,28 @@ impl Generator {
             7 => self.raw_change(making, database),
             8..=11 => self.media(making, database),
             12 => making.push_bytes(None),
-            13 if self.dice.one_in(2) => {
-                let keep = !self.dice.one_in(4);
+            13 if self.rng.one_in(2) => {
+                let keep = !self.rng.one_in(4);
                 self.send(making, Operation::KeepChanges { db: name(database), keep });
             }
-            13 => making.push_bytes(Some(vec![1, self.dice.below(256) as u8, 7])),
+            13 => making.push_bytes(Some(vec![1, self.rng.below(256) as u8, 7])),
             14..=19 => {
-                if let Some((name, operation)) = self.dice.pick(&making.sent).cloned() {
+                if let Some((name, operation)) = self.rng.pick(&making.sent).cloned() {
                     making.push(name, operation);
                 }
             }
-            20 | 21 => making.lab.clock_ms += self.dice.below(14) * HOUR_MS,
+            20 | 21 => making.lab.clock_ms += self.rng.below(14) * HOUR_MS,
             22..=50 => {
-                let statements = (making.application.request)(&mut self.dice);
-                let operation = batch(APPLICATION, statements, self.dice.one_in(12));
+                let statements = (making.application.request)(&mut self.rng);
+                let operation = batch(APPLICATION, statements, self.rng.one_in(12));
                 // A client that gets no answer repeats the request.
-                let again = self.dice.one_in(8);
+                let again = self.rng.one_in(8);
                 self.send(making, operation);
                 if again && let Some((name, operation)) = making.sent.last().cloned() {
                     making.push(name, operation);
                 }
             }
-            51 if self.dice.one_in(6) => {
+            51 if self.rng.one_in(6) => {
                 self.send(making, upload(APPLICATION, None, InsertMode::Replace));
                 self.migrate(making);
             }
@@ -204,13 +204,13 @@ impl Generator {
 
     /// A client's transaction: on a branch first, then as an entry. Sometimes another entry comes in between.
     fn transaction(&mut self, making: &mut Making<'_>, database: &str) {
-        let foreign_keys = !self.dice.one_in(8);
+        let foreign_keys = !self.rng.one_in(8);
         let counters = Counters::default();
         let branch = making.lab.engine().readers().branch(&name(database), foreign_keys, counters, EXECUTION);
         let Ok(mut branch) = branch else { return };
         let schema = making.schema(database);
-        for _ in 0..=self.dice.below(6) {
-            let next = match self.dice.below(12) {
+        for _ in 0..=self.rng.below(6) {
+            let next = match self.rng.below(12) {
                 0 => statement("SAVEPOINT s", vec![]),
                 1 => statement("ROLLBACK TO s", vec![]),
                 2 => statement("RELEASE s", vec![]),
@@ -218,7 +218,7 @@ impl Generator {
                 _ => self.statement(&schema),
             };
             let moment =
-                StepStamp { time_ms: making.lab.clock_ms - self.dice.below(1000), seed: self.dice.below(u64::MAX) };
+                StepStamp { time_ms: making.lab.clock_ms - self.rng.below(1000), seed: self.rng.below(u64::MAX) };
             if !branch.run(next, Shown::ALL, moment, std::time::Duration::from_secs(600)).open {
                 return;
             }
@@ -226,7 +226,7 @@ impl Generator {
         if branch.check_commit().is_err() {
             return;
         }
-        let between = self.dice.below(4);
+        let between = self.rng.below(4);
         match between {
             0 => self.send(making, sql(database, &["SELECT 1"])),
             1 => {
@@ -244,28 +244,28 @@ impl Generator {
     /// A few statements that fit the current schema of a database.
     fn batch(&mut self, making: &Making<'_>, database: &str) -> Operation {
         let schema = making.schema(database);
-        let count = [1, 1, 1, 2, 2, 3][self.dice.below(6) as usize];
+        let count = [1, 1, 1, 2, 2, 3][self.rng.below(6) as usize];
         let statements = (0..count).map(|_| self.statement(&schema)).collect();
-        batch(database, statements, self.dice.one_in(6))
+        batch(database, statements, self.rng.one_in(6))
     }
 
     fn statement(&mut self, schema: &Schema) -> Statement {
         self.arguments.clear();
         let few_tables = schema.of(&[Kind::Table]).len() < 3;
-        let defines = self.dice.one_in(if few_tables { 2 } else { 6 });
+        let defines = self.rng.one_in(if few_tables { 2 } else { 6 });
         self.binds = !defines;
         let sql = if defines { self.definition(schema) } else { self.data(schema) };
         self.arguments.truncate(sql.matches('?').count());
-        let expect = match self.dice.below(24) {
-            0 => Some(Expectation::RowsAffected(self.dice.below(3))),
-            1 => Some(Expectation::RowsReturned(self.dice.below(2))),
+        let expect = match self.rng.below(24) {
+            0 => Some(Expectation::RowsAffected(self.rng.below(3))),
+            1 => Some(Expectation::RowsReturned(self.rng.below(2))),
             _ => None,
         };
         Statement { sql, arguments: Arguments::Positional(std::mem::take(&mut self.arguments)), expect }
     }
 
     fn upload_file(&mut self, making: &mut Making<'_>, database: &str) {
-        let mode = if self.dice.one_in(2) { InsertMode::Replace } else { InsertMode::CreateOnly };
+        let mode = if self.rng.one_in(2) { InsertMode::Replace } else { InsertMode::CreateOnly };
         let bytes = self.file();
         let blob = making.lab.blob(&bytes);
         self.send(making, upload(database, Some(blob), mode));
@@ -274,7 +274,7 @@ impl Generator {
     /// A file of plain SQLite with other settings. It is valid, because uploads are checked before they are proposed.
     fn file(&mut self) -> Vec<u8> {
         let mut script =
-            self.dice.one_of(&["", "", "PRAGMA page_size = 1024;", "PRAGMA auto_vacuum = FULL;"]).to_owned();
+            self.rng.one_of(&["", "", "PRAGMA page_size = 1024;", "PRAGMA auto_vacuum = FULL;"]).to_owned();
         script += "CREATE TABLE t0(a INTEGER PRIMARY KEY, b TEXT UNIQUE, c);
                    INSERT INTO t0 VALUES(1, 'one', 1.5), (7, 'seven', x'07'), (-3, NULL, 'three words here');
                    CREATE TABLE t1(a, b REFERENCES t0(b) ON UPDATE CASCADE DEFERRABLE INITIALLY DEFERRED);
@@ -287,7 +287,7 @@ impl Generator {
             "CREATE TRIGGER g0 AFTER INSERT ON t1 BEGIN UPDATE t0 SET c = new.a WHERE b = new.b; END;",
             "DELETE FROM t0 WHERE a = 7; PRAGMA user_version = 3;",
         ] {
-            if self.dice.one_in(2) {
+            if self.rng.one_in(2) {
                 script += part;
             }
         }
@@ -295,14 +295,14 @@ impl Generator {
     }
 
     fn raw_change(&mut self, making: &mut Making<'_>, database: &str) {
-        let file = format!("raw-{}", self.dice.below(5));
-        let change = if self.dice.one_in(3) {
+        let file = format!("raw-{}", self.rng.below(5));
+        let change = if self.rng.one_in(3) {
             let sql = format!("DELETE FROM tables WHERE fileid = '{file}'");
             CatalogueChange::RawDelete { statement: statement(&sql, vec![]), file_id: file_id(&file) }
         } else {
             let bytes = self.file();
             let blob = making.lab.blob(&bytes);
-            let or = self.dice.one_of(&["", "OR REPLACE "]);
+            let or = self.rng.one_of(&["", "OR REPLACE "]);
             let sql = format!("INSERT {or}INTO tables(name, fileid) VALUES('{database}', '{file}')");
             CatalogueChange::RawUpload { statement: statement(&sql, vec![]), file_id: file_id(&file), blob }
         };
@@ -310,15 +310,15 @@ impl Generator {
     }
 
     fn media(&mut self, making: &mut Making<'_>, database: &str) {
-        let file_id = file_id(&format!("m{}", self.dice.below(4)));
-        let change = if self.dice.one_in(3) {
+        let file_id = file_id(&format!("m{}", self.rng.below(4)));
+        let change = if self.rng.one_in(3) {
             MediaChange::Delete { file_id }
         } else {
-            let byte = self.dice.below(9) as u8;
-            let blob = BlobReference { digest: Digest::of(&[byte]), size: self.dice.below(9) };
-            MediaChange::Upload { file_id, blob, media_type: self.dice.one_of(&["", "image/png"]).to_owned() }
+            let byte = self.rng.below(9) as u8;
+            let blob = BlobReference { digest: Digest::of(&[byte]), size: self.rng.below(9) };
+            MediaChange::Upload { file_id, blob, media_type: self.rng.one_of(&["", "image/png"]).to_owned() }
         };
-        let operation = if self.dice.one_in(2) { sql(database, &[]) } else { self.batch(making, database) };
+        let operation = if self.rng.one_in(2) { sql(database, &[]) } else { self.batch(making, database) };
         self.send(making, with_media(operation, change));
     }
 }
@@ -336,6 +336,6 @@ pub(crate) fn files_in(directory: &std::path::Path) -> Files {
 }
 
 /// Dice that are independent of those for the log.
-pub(crate) fn other_dice(seed: u64, way: u64) -> Dice {
-    Dice::new(seed.wrapping_mul(1_000).wrapping_add(way + 1))
+pub(crate) fn other_rng(seed: u64, way: u64) -> Rng {
+    Rng::new(seed.wrapping_mul(1_000).wrapping_add(way + 1))
 }

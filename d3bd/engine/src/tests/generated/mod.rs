@@ -1,6 +1,6 @@
 //! Random logs from a seed, applied in many ways. The result must always be the same.
 //!
-//! * `expressions`, `queries`, `statements` and `definitions` generate SQL with choices from `dice`, for the tables
+//! * `expressions`, `queries`, `statements` and `definitions` generate SQL with choices from `rng`, for the tables
 //!   that `schema` finds in a database. `applications` has the SQL of typical applications.
 //! * `log` combines them to a log with batches, uploads, repeated requests and jumps in time.
 //! * `ways` applies the log in other ways, also in another process. `promises` is a model of idempotency keys. `oracle`
@@ -11,12 +11,12 @@
 
 mod applications;
 mod definitions;
-pub(crate) mod dice;
 mod expressions;
 mod log;
 mod oracle;
 mod promises;
 mod queries;
+pub(crate) mod rng;
 mod schema;
 mod shrink;
 mod statements;
@@ -27,10 +27,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::*;
-use dice::Dice;
 pub(crate) use log::Making;
-use log::other_dice;
+use log::other_rng;
 use oracle::Oracle;
+use rng::Rng;
 use ways::Way;
 
 /// How many entries the log of a seed has.
@@ -49,7 +49,7 @@ fn is_pure(seed: u64) -> bool {
 
 /// Generates SQL.
 pub(crate) struct Generator {
-    dice: Dice,
+    rng: Rng,
     /// Whether time and randomness are left out, so that plain SQLite gives the same results.
     pure: bool,
     /// Whether values may be bound instead of written out.
@@ -60,7 +60,7 @@ pub(crate) struct Generator {
 
 impl Generator {
     pub fn new(seed: u64) -> Generator {
-        Generator { dice: Dice::new(seed), pure: is_pure(seed), binds: false, arguments: Vec::new() }
+        Generator { rng: Rng::new(seed), pure: is_pure(seed), binds: false, arguments: Vec::new() }
     }
 
     /// A parameter with this value, or a constant if the statement cannot have parameters.
@@ -118,7 +118,7 @@ pub(crate) fn check(seed: u64) -> Result<RunTally, String> {
     let expected = ways::reference(&mut lab, &applied)?;
     for (index, way) in [Way::Restarts, Way::Crashes].into_iter().enumerate() {
         let files = Files(lab.files.0.clone());
-        let found = ways::apply_otherwise(&lab.log, files, &mut other_dice(seed, index as u64), way);
+        let found = ways::apply_otherwise(&lab.log, files, &mut other_rng(seed, index as u64), way);
         found.and_then(|found| expected.compare(&found)).map_err(|problem| format!("{way:?}: {}", explain(problem)))?;
     }
     let found = ways::apply_elsewhere(&lab, seed);

@@ -48,7 +48,7 @@ struct FromClause {
 impl Generator {
     /// A query with few rows.
     pub fn query(&mut self, schema: &Schema, depth: u64) -> String {
-        match self.dice.below(if depth == 0 { 7 } else { 14 }) {
+        match self.rng.below(if depth == 0 { 7 } else { 14 }) {
             0..=2 => self.simple(schema, depth),
             3 | 4 => self.aggregate(schema, depth),
             5 => self.window(schema, depth),
@@ -56,13 +56,13 @@ impl Generator {
             7 => {
                 let left = self.one_column(schema);
                 let right = self.one_column(schema);
-                let operator = self.dice.one_of(&["UNION", "UNION ALL", "INTERSECT", "EXCEPT"]);
-                let order = self.dice.one_of(&["", " ORDER BY 1", " ORDER BY 1 COLLATE NOCASE DESC LIMIT 9"]);
+                let operator = self.rng.one_of(&["UNION", "UNION ALL", "INTERSECT", "EXCEPT"]);
+                let order = self.rng.one_of(&["", " ORDER BY 1", " ORDER BY 1 COLLATE NOCASE DESC LIMIT 9"]);
                 format!("{left} {operator} {right}{order}")
             }
             8 => {
                 let inner = self.query(schema, depth - 1);
-                let hint = self.dice.one_of(&["", "", "MATERIALIZED ", "NOT MATERIALIZED "]);
+                let hint = self.rng.one_of(&["", "", "MATERIALIZED ", "NOT MATERIALIZED "]);
                 format!("WITH w AS {hint}({inner}) SELECT *, count(*) OVER () AS n FROM w LIMIT 20")
             }
             9 | 10 => self.recursive(schema, depth),
@@ -87,13 +87,13 @@ impl Generator {
 
     fn any_table<'s>(&mut self, schema: &'s Schema) -> Option<&'s Table> {
         let tables = schema.of(&[Kind::Table, Kind::View, Kind::Virtual]);
-        self.dice.pick(&tables).copied()
+        self.rng.pick(&tables).copied()
     }
 
     fn single(&mut self, schema: &Schema) -> Option<FromClause> {
         let table = self.any_table(schema)?;
         let mut columns = quoted_columns(table);
-        if table.kind == Kind::Table && self.dice.one_in(6) {
+        if table.kind == Kind::Table && self.rng.one_in(6) {
             columns.push("rowid".to_owned());
         }
         Some(FromClause { from: quoted(&table.name), columns })
@@ -105,10 +105,10 @@ impl Generator {
         let mut columns: Vec<String> = quoted_columns(left).iter().map(|column| format!("l.{column}")).collect();
         columns.extend(quoted_columns(right).iter().map(|column| format!("r.{column}")));
         let scope = Scope { columns: &columns, schema: None, constant: false };
-        let kind = self.dice.one_of(&["JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN", "CROSS JOIN"]);
-        let condition = self.dice.one_of(&["{c} = {c}", "{c} = {c}", "{c} < {c} AND {c} IS {e}", "{e}"]);
+        let kind = self.rng.one_of(&["JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN", "CROSS JOIN"]);
+        let condition = self.rng.one_of(&["{c} = {c}", "{c} = {c}", "{c} < {c} AND {c} IS {e}", "{e}"]);
         let condition = self.fill(condition, scope, 1);
-        let from = if self.dice.one_in(8) {
+        let from = if self.rng.one_in(8) {
             format!("{} AS l NATURAL JOIN {} AS r", quoted(&left.name), quoted(&right.name))
         } else {
             format!("{} AS l {kind} {} AS r ON {condition}", quoted(&left.name), quoted(&right.name))
@@ -117,40 +117,40 @@ impl Generator {
     }
 
     fn source(&mut self, schema: &Schema) -> Option<FromClause> {
-        if self.dice.one_in(3) { self.joined(schema) } else { self.single(schema) }
+        if self.rng.one_in(3) { self.joined(schema) } else { self.single(schema) }
     }
 
     fn simple(&mut self, schema: &Schema, depth: u64) -> String {
         let Some(source) = self.source(schema) else { return "SELECT 1 AS one".to_owned() };
         let inner = if depth > 0 { Some(schema) } else { None };
         let scope = Scope { columns: &source.columns, schema: inner, constant: false };
-        let distinct = self.dice.one_of(&["", "", "", "DISTINCT "]);
-        let chosen = match self.dice.below(4) {
+        let distinct = self.rng.one_of(&["", "", "", "DISTINCT "]);
+        let chosen = match self.rng.below(4) {
             0 => "*".to_owned(),
             1 => format!("{} AS p, {} AS q", self.expression(scope, 2), self.expression(scope, 1)),
             2 => self.fill("{c}, {c} AS other, {e} AS p", scope, 2),
             _ => format!("{} AS p", self.expression(scope, 3)),
         };
         let mut text = format!("SELECT {distinct}{chosen} FROM {}", source.from);
-        if self.dice.one_in(2) {
+        if self.rng.one_in(2) {
             text += &format!(" WHERE {}", self.expression(scope, 2));
         }
-        let order = self.dice.one_of(&["", "", " ORDER BY {c}", " ORDER BY {e} DESC, {c}", " ORDER BY 1 COLLATE {k}"]);
+        let order = self.rng.one_of(&["", "", " ORDER BY {c}", " ORDER BY {e} DESC, {c}", " ORDER BY 1 COLLATE {k}"]);
         text += &self.fill(order, scope, 1);
-        text + &format!(" LIMIT {}", 1 + self.dice.below(40))
+        text + &format!(" LIMIT {}", 1 + self.rng.below(40))
     }
 
     fn aggregate(&mut self, schema: &Schema, depth: u64) -> String {
         let Some(source) = self.source(schema) else { return "SELECT count(*) AS n".to_owned() };
         let scope = Scope { columns: &source.columns, schema: None, constant: false };
-        let one = self.dice.one_of(AGGREGATES);
-        let other = self.dice.one_of(AGGREGATES);
+        let one = self.rng.one_of(AGGREGATES);
+        let other = self.rng.one_of(AGGREGATES);
         let one = self.fill(one, scope, depth.min(1));
         let other = self.fill(other, scope, 1);
         let key = self.expression(scope, 1);
-        let having = self.dice.one_of(&["", "", " HAVING count(*) > 1", " HAVING max({c}) IS NOT NULL"]);
+        let having = self.rng.one_of(&["", "", " HAVING count(*) > 1", " HAVING max({c}) IS NOT NULL"]);
         let having = self.fill(having, scope, 0);
-        match self.dice.below(3) {
+        match self.rng.below(3) {
             0 => format!("SELECT {one} AS p, {other} AS q FROM {}", source.from),
             1 => format!("SELECT {key} AS k, {one} AS p FROM {} GROUP BY 1{having} LIMIT 30", source.from),
             // The bare column comes from the row that has the extreme.
@@ -164,8 +164,8 @@ impl Generator {
     fn window(&mut self, schema: &Schema, depth: u64) -> String {
         let Some(source) = self.single(schema) else { return "SELECT rank() OVER () AS n".to_owned() };
         let scope = Scope { columns: &source.columns, schema: None, constant: false };
-        let one = self.dice.one_of(WINDOWS);
-        let other = self.dice.one_of(WINDOWS);
+        let one = self.rng.one_of(WINDOWS);
+        let other = self.rng.one_of(WINDOWS);
         let one = self.fill(one, scope, depth.min(1));
         let other = self.fill(other, scope, 0);
         let column = self.fill("{c}", scope, 0);
@@ -174,7 +174,7 @@ impl Generator {
 
     fn values(&mut self, schema: &Schema) -> String {
         let scope = Scope { columns: &[], schema: Some(schema), constant: false };
-        let rows: Vec<String> = (0..=self.dice.below(3))
+        let rows: Vec<String> = (0..=self.rng.below(3))
             .map(|_| format!("({}, {})", self.expression(scope, 2), self.expression(scope, 3)))
             .collect();
         format!("VALUES {}", rows.join(", "))
@@ -186,15 +186,15 @@ impl Generator {
         let outside = Scope { columns: &[], ..scope };
         let start = self.expression(outside, 1);
         let step = self.expression(scope, 2);
-        let all = self.dice.one_of(&["UNION ALL", "UNION"]);
-        let limit = 1 + self.dice.below(30);
-        let order = self.dice.one_of(&["", "", " ORDER BY 2 DESC"]);
+        let all = self.rng.one_of(&["UNION ALL", "UNION"]);
+        let limit = 1 + self.rng.below(30);
+        let order = self.rng.one_of(&["", "", " ORDER BY 2 DESC"]);
         let chosen = match depth {
             0 => self.fill("i, x", scope, 0),
             _ => self.fill("i AS p, {e} AS q", scope, 1),
         };
         let from = match self.single(schema) {
-            Some(source) if self.dice.one_in(3) => format!("n LEFT JOIN {} ON i = rowid", source.from),
+            Some(source) if self.rng.one_in(3) => format!("n LEFT JOIN {} ON i = rowid", source.from),
             Some(_) | None => "n".to_owned(),
         };
         format!(
@@ -205,25 +205,25 @@ impl Generator {
 
     fn json(&mut self, schema: &Schema) -> String {
         let scope = Scope { columns: &[], schema: Some(schema), constant: false };
-        let document = self.dice.one_of(&[
+        let document = self.rng.one_of(&[
             "json_array({e}, {e}, json_object('a', {e}))",
             "'{\"a\":[1,2,{\"b\":null}],\"c\":1.5}'",
             "(SELECT json_group_array(name) FROM sqlite_schema WHERE name LIKE 't%' ORDER BY 1)",
             "jsonb('[[1],[2,[3]]]')",
         ]);
         let document = self.fill(document, scope, 1);
-        let walk = self.dice.one_of(&["json_each", "json_tree"]);
+        let walk = self.rng.one_of(&["json_each", "json_tree"]);
         format!("SELECT key, value, type, path FROM {walk}({document}) LIMIT 30")
     }
 
     fn full_text(&mut self, schema: &Schema) -> String {
         let tables = schema.of(&[Kind::Virtual]);
-        let Some(table) = self.dice.pick(&tables).copied() else { return self.simple(schema, 0) };
+        let Some(table) = self.rng.pick(&tables).copied() else { return self.simple(schema, 0) };
         let name = quoted(&table.name);
         if table.name.starts_with('r') {
-            return format!("SELECT * FROM {name} WHERE low > {} AND high <= 30", self.dice.below(9));
+            return format!("SELECT * FROM {name} WHERE low > {} AND high <= 30", self.rng.below(9));
         }
-        let words = self.dice.one_of(&[
+        let words = self.rng.one_of(&[
             "one",
             "tw*",
             "one OR two",
@@ -234,7 +234,7 @@ impl Generator {
             "x : one",
             "(",
         ]);
-        match self.dice.below(3) {
+        match self.rng.below(3) {
             0 => format!("SELECT rowid, * FROM {name} WHERE {name} MATCH '{words}' ORDER BY rank LIMIT 20"),
             1 => format!(
                 "SELECT rowid, highlight({name}, 0, '[', ']') AS h, snippet({name}, -1, '<', '>', '..', 3) AS s, \
@@ -246,10 +246,10 @@ impl Generator {
 
     /// A query about the schema. The schema in memory must be the one on disk.
     fn about_schema(&mut self, schema: &Schema) -> String {
-        let query = if self.dice.one_in(2) { self.simple(schema, 0) } else { self.aggregate(schema, 0) };
+        let query = if self.rng.one_in(2) { self.simple(schema, 0) } else { self.aggregate(schema, 0) };
         let name = self.any_table(schema).map_or("t0".to_owned(), |table| table.name.clone());
         let name = name.replace('\'', "''");
-        match self.dice.below(9) {
+        match self.rng.below(9) {
             0 => format!("EXPLAIN QUERY PLAN {query}"),
             1 => format!("SELECT * FROM pragma_table_xinfo('{name}')"),
             2 => format!("PRAGMA index_list('{name}')"),

@@ -6,7 +6,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 
-use super::log::{files_in, other_dice};
+use super::log::{files_in, other_rng};
 use super::promises::is_omitted;
 use super::*;
 use crate::tests::crash::content;
@@ -128,27 +128,27 @@ pub(crate) enum Way {
 }
 
 /// Applies a log with random settings and batches.
-pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way: Way) -> Result<Results, String> {
+pub(crate) fn apply_otherwise(log: &[Entry], files: Files, rng: &mut Rng, way: Way) -> Result<Results, String> {
     let mut lab = Lab::in_memory(Options {
-        connections_max: 1 + dice.below(3) as usize,
-        open_entries_max: dice.below(30) as usize,
-        defers_on: Some(ReplicaId(1 + dice.below(2) as u32)),
+        connections_max: 1 + rng.below(3) as usize,
+        open_entries_max: rng.below(30) as usize,
+        defers_on: Some(ReplicaId(1 + rng.below(2) as u32)),
         ..Options::default()
     });
     lab.log = log.to_vec();
     lab.files = files;
-    lab.order = Some(Dice::new(dice.below(u64::MAX)));
-    let batch_max = 1 + dice.below(40);
+    lab.order = Some(Rng::new(rng.below(u64::MAX)));
+    let batch_max = 1 + rng.below(40);
     let mut results = Results::default();
     while (lab.engine().applied().0 as usize) < lab.log.len() {
-        let crashes = way == Way::Crashes && dice.one_in(2);
+        let crashes = way == Way::Crashes && rng.one_in(2);
         if crashes {
-            d3b_sqlite::testing::fail_writes_after(Some(dice.below(30)));
+            d3b_sqlite::testing::fail_writes_after(Some(rng.below(30)));
         }
-        let batch = 1 + dice.below(batch_max) as usize;
-        let marks = dice.one_in(3);
+        let batch = 1 + rng.below(batch_max) as usize;
+        let marks = rng.one_in(3);
         let end = Slot(lab.engine().queued().0 + batch as u64);
-        if marks && !dice.one_in(4) {
+        if marks && !rng.one_in(4) {
             lab.engine().ask_for_all(end);
         }
         let result = lab.try_pull(batch);
@@ -164,7 +164,7 @@ pub(crate) fn apply_otherwise(log: &[Entry], files: Files, dice: &mut Dice, way:
         } else if !crashes {
             return Err(format!("the replica stopped: {:?}", result.err()));
         }
-        if crashed || dice.one_in(6) {
+        if crashed || rng.one_in(6) {
             lab.engine = None;
             lab.jobs = Vec::new();
             d3b_sqlite::testing::fail_writes_after(None);
@@ -183,7 +183,7 @@ pub(crate) fn apply_elsewhere(lab: &Lab, seed: u64) -> Result<Results, String> {
     let entries: Vec<(u64, Option<Vec<u8>>)> =
         lab.log.iter().map(|entry| (entry.time_ms, entry.command.clone())).collect();
     fs::write(lab.directory.path().join("log"), postcard::to_stdvec(&entries).unwrap()).unwrap();
-    let zone = other_dice(seed, 99).one_of(&["XYZ-9:30", "ABC7", "UTC0", "Pacific/Apia"]).to_owned();
+    let zone = other_rng(seed, 99).one_of(&["XYZ-9:30", "ABC7", "UTC0", "Pacific/Apia"]).to_owned();
     let child = Process::new(env::var_os("D3B_FUZZ_OTHER").map_or_else(|| env::current_exe().unwrap(), PathBuf::from))
         .args(["--exact", "tests::generated::ways::elsewhere", "--nocapture"])
         .env(DIRECTORY, lab.directory.path())
@@ -203,7 +203,7 @@ fn elsewhere() {
     let Some(directory) = env::var_os(DIRECTORY).map(PathBuf::from) else { return };
     let seed: u64 = env::var(CHOICES).unwrap().parse().unwrap();
     let log = read_log(&directory);
-    let results = apply_otherwise(&log, files_in(&directory), &mut other_dice(seed, 3), Way::Restarts).unwrap();
+    let results = apply_otherwise(&log, files_in(&directory), &mut other_rng(seed, 3), Way::Restarts).unwrap();
     fs::write(directory.join("results"), results.write()).unwrap();
 }
 

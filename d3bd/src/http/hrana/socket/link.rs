@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use d3b::{Client, Code, Problem, Role};
+use d3b::{ApiError, Client, Code, Role};
 use d3b_replica::Share;
 use futures_util::TryStreamExt as _;
 use http_body_util::BodyExt as _;
@@ -58,7 +58,7 @@ impl SocketLink {
         format!("/v1/db/{}", self.upgrade.db.in_path())
     }
 
-    pub async fn admit(&self, headers: HeaderMap) -> Result<Greeting, Problem> {
+    pub async fn admit(&self, headers: HeaderMap) -> Result<Greeting, ApiError> {
         let need = Permission::Database(Role::Reader);
         let uri = self.path().parse().expect("a name in a path is percent-encoded");
         let caller = self.layer.shared.gate.admit(self.upgrade.sender, need, &uri, &headers).await?;
@@ -71,7 +71,7 @@ impl SocketLink {
         request: &SocketRequest,
         baton: String,
         greeting: &Greeting,
-    ) -> Result<AnswerReader, Problem> {
+    ) -> Result<AnswerReader, ApiError> {
         let Upgrade { dialect, sender, .. } = self.upgrade;
         let version = if dialect.is_protobuf() { "v3-protobuf" } else { "v3" };
         let route = if request.opens_cursor() { "cursor" } else { "pipeline" };
@@ -85,7 +85,7 @@ impl SocketLink {
             return Ok(Box::pin(StreamReader::new(body.into_data_stream().map_err(io::Error::other))));
         }
         let body = body.collect().await.map_err(answer_lost)?.to_bytes();
-        Err(Problem::from_json(&body).unwrap_or_else(|| answer_lost(parts.status)))
+        Err(ApiError::from_json(&body).unwrap_or_else(|| answer_lost(parts.status)))
     }
 
     pub async fn send(&self, answer: Bytes, place: RequestPlace) {
@@ -101,8 +101,8 @@ impl SocketLink {
     }
 }
 
-pub(super) fn answer_lost(cause: impl std::fmt::Display) -> Problem {
-    Problem::new(
+pub(super) fn answer_lost(cause: impl std::fmt::Display) -> ApiError {
+    ApiError::new(
         Code::OutcomeUnknown,
         format!("the request may have been carried out, but its answer is lost: {cause}"),
     )

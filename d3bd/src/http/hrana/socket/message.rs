@@ -2,7 +2,7 @@
 //! specification of Hrana 3.
 
 use bytes::Bytes;
-use d3b::Problem;
+use d3b::ApiError;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -55,7 +55,7 @@ struct JsonEnvelope<'a> {
 }
 
 impl SocketMessage {
-    pub fn read(bytes: &Bytes, dialect: Dialect) -> Result<SocketMessage, Problem> {
+    pub fn read(bytes: &Bytes, dialect: Dialect) -> Result<SocketMessage, ApiError> {
         let unknown = || bad_request("a message must be a hello, or a request with an id");
         if dialect.is_protobuf() {
             return match WireMessage::new(bytes)?.one_of(1..=2) {
@@ -84,7 +84,7 @@ impl SocketMessage {
 }
 
 impl SocketRequest {
-    fn of_protobuf(bytes: &[u8]) -> Result<SocketRequest, Problem> {
+    fn of_protobuf(bytes: &[u8]) -> Result<SocketRequest, ApiError> {
         let outer = WireMessage::new(bytes)?;
         let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, outer.bytes(tag)?))).unwrap_or_default();
         let inner = WireMessage::new(bytes)?;
@@ -126,7 +126,7 @@ impl SocketRequest {
     }
 
     /// Reads the statements and texts of the request.
-    pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest, Problem> {
+    pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest, ApiError> {
         let of_batch = |batch| HranaRequest { batch: Some(batch), ..HranaRequest::default() };
         match (dialect.is_protobuf(), self.opens_cursor()) {
             (true, true) => decode::batch(&self.content).map(of_batch),
@@ -167,7 +167,7 @@ impl SocketRequest {
     }
 
     /// The answer that says only whether the request has succeeded.
-    pub fn short_answer(&self, result: Result<(), &Problem>, dialect: Dialect) -> Bytes {
+    pub fn short_answer(&self, result: Result<(), &ApiError>, dialect: Dialect) -> Bytes {
         Bytes::from(match result {
             Err(problem) => self.answer(Err(&encode_error(problem, dialect)), dialect),
             Ok(()) if dialect.is_protobuf() => self.answer(Ok(b""), dialect),
@@ -190,7 +190,7 @@ impl SocketRequest {
     }
 }
 
-pub(super) fn hello_answer(refusal: Option<&Problem>, dialect: Dialect) -> Bytes {
+pub(super) fn hello_answer(refusal: Option<&ApiError>, dialect: Dialect) -> Bytes {
     let mut out = Vec::new();
     match (refusal.map(|problem| encode_error(problem, dialect)), dialect.is_protobuf()) {
         (None, true) => write_bytes(&mut out, 1, b""),

@@ -38,7 +38,7 @@ use super::super::service::Layer;
 use super::super::upgrade::Upgrade;
 
 /// How long a client may take to say hello.
-const HELLO_PATIENCE: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// A ping after this time without an answer keeps proxies from closing the connection. The client need not reply: that of Go reads only
 /// while it waits for an answer. The keep-alive of TCP finds clients that have vanished.
 const QUIET_MAX: Duration = Duration::from_secs(25);
@@ -46,7 +46,7 @@ const QUIET_MAX: Duration = Duration::from_secs(25);
 const FRAME_BYTES: usize = 32 << 10;
 
 /// How long a refused client may take to answer the close frame.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a WebSocket until it ends. `early` is what the client has sent with the handshake.
 pub(in super::super) async fn serve(
@@ -89,7 +89,7 @@ pub(in super::super) async fn serve(
         if is_refused {
             // The client is still sending. If the socket closed now, a proxy would reset it before it has read why.
             let replied = async { while let Some(Ok(_)) = source.next().await {} };
-            let _ = tokio::time::timeout(CLOSE_PATIENCE, replied).await;
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, replied).await;
         }
     };
     let writing = async {
@@ -109,7 +109,7 @@ async fn read(
     places: &Arc<Semaphore>,
     connection: &Connection,
 ) -> (CloseCode, String) {
-    let mut late = std::pin::pin!(tokio::time::sleep(HELLO_PATIENCE));
+    let mut late = std::pin::pin!(tokio::time::sleep(HELLO_TIMEOUT));
     loop {
         let message = tokio::select! {
             message = source.next() => message,

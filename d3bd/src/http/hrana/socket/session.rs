@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use d3b::{Client, Code, Problem};
+use d3b::{ApiError, Client, Code};
 use d3b_replica::Share;
 use hyper::header::AUTHORIZATION;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -55,7 +55,7 @@ impl SocketSession {
     ///
     /// # Errors
     /// Why the WebSocket must be closed.
-    pub async fn receive(&mut self, bytes: Bytes, place: OwnedSemaphorePermit) -> Result<(), Problem> {
+    pub async fn receive(&mut self, bytes: Bytes, place: OwnedSemaphorePermit) -> Result<(), ApiError> {
         let dialect = self.link.upgrade.dialect;
         let request = match SocketMessage::read(&bytes, dialect)? {
             SocketMessage::Request(request) => request,
@@ -70,7 +70,7 @@ impl SocketSession {
         let mut job = Box::new(StreamJob { request, texts: Default::default(), greeting, place });
         match self.route(&mut job) {
             // The queue has room for all requests.
-            Ok(Some(jobs)) => jobs.try_send(job).map_err(|_| Problem::new(Code::Internal, "the stream has ended"))?,
+            Ok(Some(jobs)) => jobs.try_send(job).map_err(|_| ApiError::new(Code::Internal, "the stream has ended"))?,
             result => self.link.send(job.request.short_answer(result.as_ref().map(drop), dialect), job.place).await,
         }
         while self.workers.try_join_next().is_some() {}
@@ -83,7 +83,7 @@ impl SocketSession {
         while self.workers.join_next().await.is_some() {}
     }
 
-    async fn greet(&mut self, token: &str) -> Result<(), Problem> {
+    async fn greet(&mut self, token: &str) -> Result<(), ApiError> {
         let mut headers = self.link.upgrade.headers.clone();
         if token.len() > TOKEN_MAX {
             return Err(bad_request(format!("the token has more than {TOKEN_MAX} bytes")));
@@ -94,18 +94,18 @@ impl SocketSession {
         }
         let greeting = self.link.admit(headers).await?;
         if self.client().is_some_and(|client| *client != greeting.client) {
-            return Err(Problem::new(Code::Forbidden, "a later hello must be one of the same account"));
+            return Err(ApiError::new(Code::Forbidden, "a later hello must be one of the same account"));
         }
         self.greeting = Some(Arc::new(greeting));
         Ok(())
     }
 
-    fn memory(&self, greeting: &Greeting, kib: u64) -> Result<Share, Problem> {
+    fn memory(&self, greeting: &Greeting, kib: u64) -> Result<Share, ApiError> {
         self.link.layer.shared.socket_memory.take(&greeting.client, kib)
     }
 
     /// Finds the stream that carries out a request. `None` if nothing is left to do.
-    fn route(&mut self, job: &mut StreamJob) -> Result<Option<mpsc::Sender<Box<StreamJob>>>, Problem> {
+    fn route(&mut self, job: &mut StreamJob) -> Result<Option<mpsc::Sender<Box<StreamJob>>>, ApiError> {
         let SocketRequest { stream_id, cursor_id, .. } = job.request;
         let decode = || job.request.decode(self.link.upgrade.dialect);
         match job.request.r#type.as_str() {
@@ -151,13 +151,13 @@ impl SocketSession {
         self.streams.values_mut().find(|stream| stream.cursor_id == Some(cursor_id))
     }
 
-    fn open_stream(&mut self, id: i32, greeting: &Greeting) -> Result<(), Problem> {
+    fn open_stream(&mut self, id: i32, greeting: &Greeting) -> Result<(), ApiError> {
         if self.streams.contains_key(&id) {
             return Err(in_use("stream", id));
         }
         if self.streams.len() >= STREAMS_MAX {
             let detail = format!("the WebSocket has {STREAMS_MAX} open streams");
-            return Err(Problem::new(Code::Overloaded, detail).with_hint("close some"));
+            return Err(ApiError::new(Code::Overloaded, detail).with_hint("close some"));
         }
         let (jobs, receiver) = mpsc::channel(REQUESTS_MAX);
         self.workers.spawn(worker::run(Arc::clone(&self.link), receiver, self.memory(greeting, STREAM_KIB)?));
@@ -165,7 +165,7 @@ impl SocketSession {
         Ok(())
     }
 
-    fn store(&mut self, request: HranaRequest, greeting: &Greeting) -> Result<(), Problem> {
+    fn store(&mut self, request: HranaRequest, greeting: &Greeting) -> Result<(), ApiError> {
         let (id, sql) = request.sql_id.zip(request.sql).ok_or_else(|| missing("store_sql", "sql_id and sql"))?;
         if self.texts.contains_key(&id) {
             return Err(in_use("stored text", id));
@@ -173,17 +173,17 @@ impl SocketSession {
         let kib = 1 + (sql.len() as u64 >> 10);
         if self.texts.values().map(|text| text.memory.amount()).sum::<u64>() + kib > TEXTS_KIB_MAX {
             let detail = format!("the stored texts of a WebSocket would have more than {TEXTS_KIB_MAX} KiB");
-            return Err(Problem::new(Code::TooLarge, detail).with_hint("close some, or send the statement itself"));
+            return Err(ApiError::new(Code::TooLarge, detail).with_hint("close some, or send the statement itself"));
         }
         self.texts.insert(id, Arc::new(StoredText { sql, memory: self.memory(greeting, kib)? }));
         Ok(())
     }
 }
 
-fn not_open(what: &str, id: i32) -> Problem {
+fn not_open(what: &str, id: i32) -> ApiError {
     bad_request(format!("there is no open {what} with the id {id}"))
 }
 
-fn in_use(what: &str, id: i32) -> Problem {
+fn in_use(what: &str, id: i32) -> ApiError {
     bad_request(format!("there is a {what} with the id {id} already"))
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use d3b_replica::Share;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio::sync::mpsc;
@@ -41,7 +41,7 @@ struct StreamWorker {
     /// Without stored texts: those belong to the WebSocket.
     baton: Baton,
     /// The entries that the client has not fetched yet, or why it gets none.
-    cursor: Option<Result<AnswerReader, Problem>>,
+    cursor: Option<Result<AnswerReader, ApiError>>,
 }
 
 /// Carries out jobs until there are no more, and then rolls back an open transaction.
@@ -56,7 +56,7 @@ pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<Stre
         link.send(answer, job.place).await;
         last_greeting = Some(job.greeting);
         // Without the new baton, later statements could run outside of their transaction.
-        if let Err(Problem { code: Code::OutcomeUnknown | Code::Internal, detail, .. }) = result {
+        if let Err(ApiError { code: Code::OutcomeUnknown | Code::Internal, detail, .. }) = result {
             link.close(CloseCode::Error, &detail).await;
         }
     }
@@ -66,14 +66,14 @@ pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<Stre
 }
 
 impl StreamWorker {
-    async fn carry_out(&mut self, job: &StreamJob) -> Result<Bytes, Problem> {
+    async fn carry_out(&mut self, job: &StreamJob) -> Result<Bytes, ApiError> {
         let memory = Memory::new(&self.link.layer.shared.result_memory, job.greeting.client.clone());
         match job.request.r#type.as_str() {
             "close_stream" => self.close(&job.greeting).await,
             "close_cursor" => self.cursor = None,
             "open_cursor" => {
                 let opened = self.open_cursor(job).await;
-                self.cursor.insert(opened).as_ref().map_err(Problem::clone)?;
+                self.cursor.insert(opened).as_ref().map_err(ApiError::clone)?;
             }
             "fetch_cursor" => {
                 // After an error entries are missing, so the cursor must not go on.
@@ -87,7 +87,7 @@ impl StreamWorker {
         Ok(job.request.short_answer(Ok(()), self.dialect))
     }
 
-    async fn call(&self, job: &StreamJob) -> Result<AnswerReader, Problem> {
+    async fn call(&self, job: &StreamJob) -> Result<AnswerReader, ApiError> {
         let baton = {
             let mut baton = self.baton.clone();
             baton.stored = job.texts.iter().map(|(id, text)| (*id, text.sql.clone())).collect();
@@ -97,14 +97,14 @@ impl StreamWorker {
     }
 
     /// Reads an answer, and keeps its baton.
-    fn go_on<'a>(&mut self, answer: &'a [u8]) -> Result<BatonAnswer<'a>, Problem> {
+    fn go_on<'a>(&mut self, answer: &'a [u8]) -> Result<BatonAnswer<'a>, ApiError> {
         let answer = BatonAnswer::read(answer, self.dialect).ok_or_else(|| answer_lost("it has no baton"))?;
         self.baton = Baton::open(&answer.baton, &self.link.upgrade.db).map_err(answer_lost)?;
         self.baton.stored.clear();
         Ok(answer)
     }
 
-    async fn pipeline(&mut self, job: &StreamJob, mut memory: Memory) -> Result<Bytes, Problem> {
+    async fn pipeline(&mut self, job: &StreamJob, mut memory: Memory) -> Result<Bytes, ApiError> {
         let mut reader = self.call(job).await?;
         let mut body = Vec::new();
         while reader.read_buf(&mut body).await.map_err(answer_lost)? > 0 {
@@ -115,13 +115,13 @@ impl StreamWorker {
         Ok(held(job.request.answer(result, self.dialect), memory))
     }
 
-    async fn open_cursor(&mut self, job: &StreamJob) -> Result<AnswerReader, Problem> {
+    async fn open_cursor(&mut self, job: &StreamJob) -> Result<AnswerReader, ApiError> {
         let mut reader = self.call(job).await?;
         self.go_on(&next_entry(&mut reader, self.dialect).await.map_err(answer_lost)?.unwrap_or_default())?;
         Ok(reader)
     }
 
-    async fn fetch(&mut self, request: &SocketRequest, mut memory: Memory) -> Result<Bytes, Problem> {
+    async fn fetch(&mut self, request: &SocketRequest, mut memory: Memory) -> Result<Bytes, ApiError> {
         let cursor = self.cursor.as_mut().ok_or_else(|| bad_request("the cursor is closed"))?;
         let reader = cursor.as_mut().map_err(|problem| problem.clone())?;
         let mut entries = Vec::new();

@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use d3b::{Code, Problem};
+use d3b::{ApiError, Code};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
 use object_store::{CredentialProvider, StaticCredentialProvider};
 use url::Url;
@@ -27,7 +27,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-pub(super) fn configure(settings: &StoreSettings) -> Result<(AmazonS3Builder, S3Transport), Problem> {
+pub(super) fn configure(settings: &StoreSettings) -> Result<(AmazonS3Builder, S3Transport), ApiError> {
     let profile = AwsProfile { name: variable("AWS_PROFILE"), file: settings.credentials_file.clone() };
     let values = profile.read()?;
     let find = |ours: Option<&String>, variables: &[&str], key: &str| {
@@ -58,7 +58,7 @@ pub(super) fn configure(settings: &StoreSettings) -> Result<(AmazonS3Builder, S3
     Ok((builder, S3Transport::new(ca)?))
 }
 
-fn parse_endpoint(text: &str) -> Result<String, Problem> {
+fn parse_endpoint(text: &str) -> Result<String, ApiError> {
     let is_plain = |url: &Url| {
         ["http", "https"].contains(&url.scheme())
             && !text.contains(['@', '?', '#'])
@@ -69,7 +69,7 @@ fn parse_endpoint(text: &str) -> Result<String, Problem> {
 }
 
 /// `get` looks up a value by the name of its variable.
-fn credential_from(get: impl Fn(&str) -> Option<String>) -> Result<Option<AwsCredential>, Problem> {
+fn credential_from(get: impl Fn(&str) -> Option<String>) -> Result<Option<AwsCredential>, ApiError> {
     match ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"].map(get) {
         [None, None, _] => Ok(None),
         [Some(key_id), Some(secret_key), token] => {
@@ -104,7 +104,7 @@ impl AwsProfile {
         self.file.clone().map_or_else(|| usual.into_iter().filter_map(path).collect(), |file| vec![file])
     }
 
-    fn read(&self) -> Result<HashMap<String, String>, Problem> {
+    fn read(&self) -> Result<HashMap<String, String>, ApiError> {
         let mut values = HashMap::new();
         for path in self.files() {
             match std::fs::File::open(&path).and_then(|file| std::io::read_to_string(file.take(FILE_BYTES_MAX))) {
@@ -117,7 +117,7 @@ impl AwsProfile {
         Ok(values)
     }
 
-    fn credential(&self) -> Result<AwsCredential, Problem> {
+    fn credential(&self) -> Result<AwsCredential, ApiError> {
         let values = self.read()?;
         credential_from(|name| values.get(&name.to_lowercase()).cloned())?.ok_or_else(|| {
             let files: Vec<String> = self.files().iter().map(|path| path.display().to_string()).collect();
@@ -136,7 +136,7 @@ impl CredentialProvider for AwsProfile {
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         self.credential().map(Arc::new).map_err(|problem| object_store::Error::Generic {
             store: "S3",
-            source: Box::new(Problem { code: Code::NotReady, ..problem }),
+            source: Box::new(ApiError { code: Code::NotReady, ..problem }),
         })
     }
 }

@@ -29,18 +29,18 @@ pub(super) const LEDGER: Application = Application {
     request,
 };
 
-fn request(dice: &mut Dice) -> Vec<Statement> {
-    let from = number(1 + dice.below(6));
-    let to = number(1 + dice.below(7));
-    let cents = dice.below(9_000) as i64;
-    match dice.below(12) {
+fn request(rng: &mut Rng) -> Vec<Statement> {
+    let from = number(1 + rng.below(6));
+    let to = number(1 + rng.below(7));
+    let cents = rng.below(9_000) as i64;
+    match rng.below(12) {
         0 | 1 => {
-            let parent = if dice.one_in(2) { Value::Null } else { to };
+            let parent = if rng.one_in(2) { Value::Null } else { to };
             vec![say(
                 "INSERT INTO account(name, kind, parent) VALUES(?, ?, ?)",
                 vec![
-                    text(format!("account {}", dice.below(8))),
-                    text(dice.one_of(&["asset", "income", "debt", "gift"])),
+                    text(format!("account {}", rng.below(8))),
+                    text(rng.one_of(&["asset", "income", "debt", "gift"])),
                     parent,
                 ],
             )]
@@ -60,13 +60,13 @@ fn request(dice: &mut Dice) -> Vec<Statement> {
         6 => vec![
             say(
                 "INSERT INTO posting(booking, account, cents) VALUES(?, ?, ?)",
-                vec![number(1 + dice.below(9)), from, Value::Integer(cents)],
+                vec![number(1 + rng.below(9)), from, Value::Integer(cents)],
             ),
-            say("UPDATE booking SET closed = 1 WHERE id = ?", vec![number(1 + dice.below(9))]),
+            say("UPDATE booking SET closed = 1 WHERE id = ?", vec![number(1 + rng.below(9))]),
         ],
         7 => vec![say(
             "INSERT INTO entry(text, account, cents) VALUES('by the view', ?, ?)",
-            vec![text(format!("account {}", dice.below(8))), Value::Integer(cents)],
+            vec![text(format!("account {}", rng.below(8))), Value::Integer(cents)],
         )],
         8 => vec![say("UPDATE posting SET cents = cents + 1 WHERE id = ?", vec![to])],
         9 => vec![

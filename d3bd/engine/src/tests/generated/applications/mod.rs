@@ -12,7 +12,7 @@ mod wiki;
 
 use d3b::{Arguments, Expectation, Statement, Value};
 
-use super::dice::Dice;
+use super::rng::Rng;
 
 pub(crate) struct Application {
     /// For messages.
@@ -20,7 +20,7 @@ pub(crate) struct Application {
     /// The statements that create it, sent as one batch.
     pub schema: &'static [&'static str],
     /// Generates the request of a user.
-    pub request: fn(&mut Dice) -> Vec<Statement>,
+    pub request: fn(&mut Rng) -> Vec<Statement>,
 }
 
 pub(crate) const APPLICATIONS: [&Application; 6] =

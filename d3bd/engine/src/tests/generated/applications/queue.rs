@@ -19,19 +19,19 @@ pub(super) const QUEUE: Application = Application {
     request,
 };
 
-fn request(dice: &mut Dice) -> Vec<Statement> {
-    let queue = text(dice.one_of(&["default", "mail", "mail"]));
-    let worker = text(format!("w{}", dice.below(3)));
-    let now = 1_000 + dice.below(200);
-    match dice.below(12) {
+fn request(rng: &mut Rng) -> Vec<Statement> {
+    let queue = text(rng.one_of(&["default", "mail", "mail"]));
+    let worker = text(format!("w{}", rng.below(3)));
+    let now = 1_000 + rng.below(200);
+    match rng.below(12) {
         0..=3 => {
-            let key = if dice.one_in(3) { text(format!("once {}", dice.below(6))) } else { Value::Null };
+            let key = if rng.one_in(3) { text(format!("once {}", rng.below(6))) } else { Value::Null };
             vec![say_named(
                 "INSERT INTO job(queue, payload, priority, run_at, unique_key) VALUES($queue, json_object('to', $to), $priority, $at, $key) ON CONFLICT DO NOTHING RETURNING id",
                 vec![
                     ("$queue", queue),
-                    ("$to", number(dice.below(99))),
-                    ("$priority", number(dice.below(3))),
+                    ("$to", number(rng.below(99))),
+                    ("$priority", number(rng.below(3))),
                     ("$at", number(now)),
                     ("$key", key),
                 ],

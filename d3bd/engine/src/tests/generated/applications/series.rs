@@ -16,21 +16,21 @@ pub(super) const SERIES: Application = Application {
     request,
 };
 
-fn request(dice: &mut Dice) -> Vec<Statement> {
-    let series = number(1 + dice.below(4));
-    let at = 1_700_000_000 + 600 * dice.below(60);
-    match dice.below(11) {
+fn request(rng: &mut Rng) -> Vec<Statement> {
+    let series = number(1 + rng.below(4));
+    let at = 1_700_000_000 + 600 * rng.below(60);
+    match rng.below(11) {
         0 => vec![say(
             "INSERT INTO series(name, tags) VALUES(?, json_object('host', ?)) ON CONFLICT DO NOTHING RETURNING id",
-            vec![text(dice.one_of(&["cpu", "memory"])), text(dice.one_of(&["h1", "h2"]))],
+            vec![text(rng.one_of(&["cpu", "memory"])), text(rng.one_of(&["h1", "h2"]))],
         )],
-        1..=3 => (0..=dice.below(3))
+        1..=3 => (0..=rng.below(3))
             .map(|step| {
-                let value = match dice.below(6) {
+                let value = match rng.below(6) {
                     0 => Value::Null,
                     1 => Value::Real(f64::INFINITY),
                     2 => Value::Real(f64::NAN),
-                    _ => Value::Real(dice.below(1_000) as f64 / 7.0),
+                    _ => Value::Real(rng.below(1_000) as f64 / 7.0),
                 };
                 say("INSERT INTO sample VALUES(?1, ?2, ?3) ON CONFLICT DO UPDATE SET value = coalesce(excluded.value, value)", vec![series.clone(), number(at + 10 * step), value])
             })
@@ -56,7 +56,7 @@ fn request(dice: &mut Dice) -> Vec<Statement> {
             vec![],
         )],
         9 => vec![say("DELETE FROM sample WHERE at < ? RETURNING series", vec![number(at)])],
-        _ => match dice.below(3) {
+        _ => match rng.below(3) {
             0 => vec![say("DELETE FROM series WHERE id = ?", vec![series])],
             1 => vec![say("ANALYZE", vec![])],
             _ => vec![say("INSERT INTO noise DEFAULT VALUES RETURNING *", vec![])],

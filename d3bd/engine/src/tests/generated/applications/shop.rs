@@ -24,35 +24,35 @@ pub(super) const SHOP: Application = Application {
     request,
 };
 
-fn request(dice: &mut Dice) -> Vec<Statement> {
-    let sku = text(format!("P{}", dice.below(8)));
-    let customer = number(1 + dice.below(5));
-    match dice.below(13) {
+fn request(rng: &mut Rng) -> Vec<Statement> {
+    let sku = text(format!("P{}", rng.below(8)));
+    let customer = number(1 + rng.below(5));
+    match rng.below(13) {
         0 | 1 => {
             let facts = format!(
                 "{{\"colour\":\"{}\",\"sizes\":[1,{}]}}",
-                dice.one_of(&["red", "blue", "gr\u{fc}n"]),
-                dice.below(5)
+                rng.one_of(&["red", "blue", "gr\u{fc}n"]),
+                rng.below(5)
             );
             vec![say(
                 "INSERT INTO product(sku, name, cents, stock, facts) VALUES(?1, ?2, ?3, ?4, ?5) \
                  ON CONFLICT(sku) DO UPDATE SET stock = stock + excluded.stock, cents = excluded.cents, facts = json_patch(facts, excluded.facts) RETURNING *",
                 vec![
                     sku,
-                    text(format!("Thing {}", dice.below(9))),
-                    number(dice.below(3_000)),
-                    number(dice.below(20)),
+                    text(format!("Thing {}", rng.below(9))),
+                    number(rng.below(3_000)),
+                    number(rng.below(20)),
                     text(facts),
                 ],
             )]
         }
         2 => vec![say(
             "INSERT INTO customer(mail) VALUES(?) RETURNING id",
-            vec![text(format!("{}@example.org", dice.one_of(&["a", "A", "b", "c", "d"])))],
+            vec![text(format!("{}@example.org", rng.one_of(&["a", "A", "b", "c", "d"])))],
         )],
         3..=5 => vec![say(
             "INSERT INTO cart(customer, sku, pieces) VALUES(?, ?, ?) ON CONFLICT DO UPDATE SET pieces = pieces + excluded.pieces RETURNING pieces",
-            vec![customer, sku, number(dice.below(4))],
+            vec![customer, sku, number(rng.below(4))],
         )],
         6..=8 => vec![
             say("INSERT INTO purchase(customer) VALUES(?) RETURNING id", vec![customer.clone()]),
@@ -67,7 +67,7 @@ fn request(dice: &mut Dice) -> Vec<Statement> {
             ),
             say("DELETE FROM cart WHERE customer = ? RETURNING sku, pieces", vec![customer]),
         ],
-        9 => vec![say("DELETE FROM purchase WHERE id = ?", vec![number(1 + dice.below(15))])],
+        9 => vec![say("DELETE FROM purchase WHERE id = ?", vec![number(1 + rng.below(15))])],
         10 => vec![
             say("SELECT * FROM best WHERE place <= 3 ORDER BY place, sku", vec![]),
             say(
@@ -81,9 +81,9 @@ fn request(dice: &mut Dice) -> Vec<Statement> {
         ],
         11 => vec![say(
             "UPDATE product SET sku = ?, facts = json_set(facts, '$.old', sku) WHERE sku = ?",
-            vec![text(format!("P{}", dice.below(8))), sku],
+            vec![text(format!("P{}", rng.below(8))), sku],
         )],
-        _ => match dice.below(2) {
+        _ => match rng.below(2) {
             0 => vec![say("DELETE FROM product WHERE sku = ?", vec![sku])],
             _ => vec![affecting(say("DELETE FROM customer WHERE id = ?", vec![customer]), 1)],
         },

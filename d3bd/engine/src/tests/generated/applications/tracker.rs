@@ -27,35 +27,35 @@ pub(super) const TRACKER: Application = Application {
     request,
 };
 
-fn request(dice: &mut Dice) -> Vec<Statement> {
-    let key = dice.one_of(&["CORE", "core", "Web", "DOC"]);
-    let issue = number(1 + dice.below(25));
-    let person = number(1 + dice.below(6));
-    match dice.below(14) {
+fn request(rng: &mut Rng) -> Vec<Statement> {
+    let key = rng.one_of(&["CORE", "core", "Web", "DOC"]);
+    let issue = number(1 + rng.below(25));
+    let person = number(1 + rng.below(6));
+    match rng.below(14) {
         0 => vec![say(
             "INSERT INTO project(key, title) VALUES(?, ?) ON CONFLICT(key) DO UPDATE SET title = excluded.title RETURNING *",
             vec![text(key), text(format!("The {key}"))],
         )],
         1 => vec![say(
             "INSERT INTO person(login) VALUES(?) ON CONFLICT DO NOTHING RETURNING id",
-            vec![text(dice.one_of(&["ann", "bob", "x", "\u{e9}lo\u{ef}se", "dan"]))],
+            vec![text(rng.one_of(&["ann", "bob", "x", "\u{e9}lo\u{ef}se", "dan"]))],
         )],
         2..=4 => vec![
             returning(say("SELECT next FROM project WHERE key = ?", vec![text(key)]), 1),
             say(
                 "INSERT INTO issue(project, number, title) SELECT key, next, ?2 FROM project WHERE key = ?1 RETURNING id, slug, opened",
-                vec![text(key), text(format!("problem {}", dice.below(99)))],
+                vec![text(key), text(format!("problem {}", rng.below(99)))],
             ),
             say("INSERT INTO label VALUES(last_insert_rowid(), 'new')", vec![]),
         ],
         5 => vec![say(
             "INSERT OR IGNORE INTO label VALUES(?, ?)",
-            vec![issue, text(dice.one_of(&["bug", "idea", "new"]))],
+            vec![issue, text(rng.one_of(&["bug", "idea", "new"]))],
         )],
         6 | 7 => vec![affecting(
             say(
                 "UPDATE issue SET state = ? WHERE id = ? AND state <> ?1",
-                vec![text(dice.one_of(&["open", "doing", "done", "lost"])), issue],
+                vec![text(rng.one_of(&["open", "doing", "done", "lost"])), issue],
             ),
             1,
         )],
@@ -75,11 +75,11 @@ fn request(dice: &mut Dice) -> Vec<Statement> {
             vec![],
         )],
         12 => vec![say("DELETE FROM person WHERE id = ?", vec![person])],
-        _ => match dice.below(3) {
+        _ => match rng.below(3) {
             0 => vec![say("DELETE FROM issue WHERE id = ? RETURNING slug", vec![issue])],
             1 => vec![say(
                 "UPDATE project SET key = ? WHERE key = ?",
-                vec![text(format!("{key}{}", dice.below(3))), text(key)],
+                vec![text(format!("{key}{}", rng.below(3))), text(key)],
             )],
             _ => vec![say("DELETE FROM project WHERE key = ?", vec![text(key)])],
         },

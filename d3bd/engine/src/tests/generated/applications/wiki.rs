@@ -27,35 +27,35 @@ const TITLES: &[&str] = &["Home", "Gardening", "B\u{e4}ume", "caf\u{e9}s", "Runn
 const WORDS: &[&str] =
     &["running", "runner", "trees", "B\u{e4}ume", "cafe", "the", "\u{1f333}", "water", "garden's", "shoes"];
 
-fn prose(dice: &mut Dice) -> String {
-    let count = 3 + dice.below(30);
-    let words: Vec<&str> = (0..count).map(|_| dice.one_of(WORDS)).collect();
+fn prose(rng: &mut Rng) -> String {
+    let count = 3 + rng.below(30);
+    let words: Vec<&str> = (0..count).map(|_| rng.one_of(WORDS)).collect();
     words.join(" ")
 }
 
-fn request(dice: &mut Dice) -> Vec<Statement> {
-    let title = dice.one_of(TITLES);
-    match dice.below(13) {
+fn request(rng: &mut Rng) -> Vec<Statement> {
+    let title = rng.one_of(TITLES);
+    match rng.below(13) {
         0..=2 => {
-            vec![say("INSERT INTO page(title, body) VALUES(?, ?) RETURNING id", vec![text(title), text(prose(dice))])]
+            vec![say("INSERT INTO page(title, body) VALUES(?, ?) RETURNING id", vec![text(title), text(prose(rng))])]
         }
         3..=5 => vec![
             affecting(
                 say(
                     "UPDATE page SET body = ?, version = version + 1 WHERE title = ? AND version = ?",
-                    vec![text(prose(dice)), text(title), number(1 + dice.below(4))],
+                    vec![text(prose(rng)), text(title), number(1 + rng.below(4))],
                 ),
                 1,
             ),
             say(
                 "INSERT INTO link(source, target) SELECT id, ? FROM page WHERE title = ?",
-                vec![text(dice.one_of(TITLES)), text(title)],
+                vec![text(rng.one_of(TITLES)), text(title)],
             ),
         ],
         6 | 7 => vec![say(
             "SELECT p.title, snippet(search, 1, '[', ']', '...', 6) AS found, round(bm25(search, 10.0, 1.0), 6) AS score \
              FROM search JOIN page AS p ON p.id = search.rowid WHERE search MATCH ? ORDER BY rank, p.id LIMIT 10",
-            vec![text(dice.one_of(&[
+            vec![text(rng.one_of(&[
                 "run",
                 "tree*",
                 "baume OR cafe",
@@ -65,7 +65,7 @@ fn request(dice: &mut Dice) -> Vec<Statement> {
                 "AND",
             ]))],
         )],
-        8 => vec![say("UPDATE page SET title = ? WHERE title = ?", vec![text(dice.one_of(TITLES)), text(title)])],
+        8 => vec![say("UPDATE page SET title = ? WHERE title = ?", vec![text(rng.one_of(TITLES)), text(title)])],
         9 => vec![say("DELETE FROM page WHERE title = ? RETURNING id, version", vec![text(title)])],
         10 => vec![
             say("SELECT * FROM dangling ORDER BY 1", vec![]),
@@ -77,7 +77,7 @@ fn request(dice: &mut Dice) -> Vec<Statement> {
             vec![text(title)],
         )],
         _ => vec![say(
-            dice.one_of(&[
+            rng.one_of(&[
                 "INSERT INTO search(search) VALUES('optimize')",
                 "INSERT INTO search(search) VALUES('rebuild')",
                 "INSERT INTO search(search) VALUES('integrity-check')",

@@ -1,18 +1,18 @@
 //! Random choices from a seed.
 
 /// A generator of random choices. Each seed gives one sequence.
-pub(crate) struct Dice {
+pub(crate) struct Rng {
     state: u64,
 }
 
-impl Dice {
-    pub fn new(seed: u64) -> Dice {
-        let mut dice = Dice { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) };
+impl Rng {
+    pub fn new(seed: u64) -> Rng {
+        let mut rng = Rng { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) };
         // Small seeds differ in few bits, so the first numbers would be similar.
         for _ in 0..4 {
-            dice.below(2);
+            rng.below(2);
         }
-        dice
+        rng
     }
 
     /// A number below a bound.

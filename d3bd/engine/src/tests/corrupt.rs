@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::generated::dice::Dice;
+use super::generated::rng::Rng;
 use super::*;
 use crate::reader::CancelToken;
 
@@ -97,14 +97,14 @@ fn no_uploaded_header_stops_a_replica() {
 #[test]
 fn no_damage_in_an_uploaded_file_stops_a_replica() {
     let whole = rich_file();
-    let mut dice = Dice::new(5);
+    let mut rng = Rng::new(5);
     let files = (0..150).map(|_| {
         let mut file = whole.clone();
-        for _ in 0..=dice.below(3) {
-            let page = dice.below(file.len() as u64 / 4096) * 4096;
-            let within = [24, 200, 4096][dice.below(3) as usize];
-            let at = (page + dice.below(within)) as usize;
-            file[at] = dice.below(256) as u8;
+        for _ in 0..=rng.below(3) {
+            let page = rng.below(file.len() as u64 / 4096) * 4096;
+            let within = [24, 200, 4096][rng.below(3) as usize];
+            let at = (page + rng.below(within)) as usize;
+            file[at] = rng.below(256) as u8;
         }
         file
     });
