@@ -2,14 +2,14 @@
 # SQLite 3.51.3, 3.53.4, 3.54.1 and 3.55.0, by way of apsw.
 #
 # Functions that SQLite calls deterministic give other results in the next release. This script runs the table of
-# docs/sqlite-releases.md with each release that it names. Then it shows what follows for a file: an index on such a function
+# docs/operations/sqlite-upgrades.md with each release that it names. Then it shows what follows for a file: an index on such a function
 # that 3.54.1 has made gives a wrong count in 3.55.0, without an error.
 #
 # Seen:
 #   every cell of the table
 #   3.55.0 counts 1 without the index, 0 with it, and 1 after REINDEX EXPRESSIONS
 set -eu
-page=$(dirname "$0")/../docs/sqlite-releases.md
+page=$(dirname "$0")/../docs/operations/sqlite-upgrades.md
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 python3 -m venv "$folder"

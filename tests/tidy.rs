@@ -506,6 +506,6 @@ fn check_functions(page: &str, least: usize) {
 
 #[test]
 fn functions_that_pages_name_exist() {
-    check_functions("docs/faults.md", 50);
-    check_functions("docs/traces.md", 30);
+    check_functions("docs/internals/failure-modes.md", 50);
+    check_functions("docs/internals/code-tour.md", 30);
 }

@@ -136,7 +136,7 @@ fn every_operation_has_its_rule() {
             table.push('\n');
         }
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/access.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/access-control.md");
     let page = std::fs::read_to_string(path).expect("the page exists");
     let (text, documented) = page.split_at(page.find("| operation |").expect("the page has the table"));
     if std::env::var_os("D3B_WRITE_MANUAL").is_some() {
@@ -145,7 +145,7 @@ fn every_operation_has_its_rule() {
     }
     assert!(
         documented == table,
-        "docs/access.md is out of date; D3B_WRITE_MANUAL=1 writes it anew. It should be:\n{table}"
+        "docs/guides/access-control.md is out of date; D3B_WRITE_MANUAL=1 writes it anew. It should be:\n{table}"
     );
 }
 

@@ -144,7 +144,9 @@ fn the_examples_of_the_manual_work() {
 fn the_examples_of_the_book_work() {
     let shell = ExampleShell::new();
     shell.run("d3bctl upload shop shop.sqlite3");
-    for page in ["five-minutes", "consistency", "migrations", "backups"] {
+    for page in
+        ["getting-started/quickstart", "reference/consistency", "guides/migrations", "operations/backup-and-restore"]
+    {
         let path = format!("{}/../docs/{page}.md", env!("CARGO_MANIFEST_DIR"));
         let text = std::fs::read_to_string(path).expect("the page exists");
         let blocks: Vec<&str> = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();

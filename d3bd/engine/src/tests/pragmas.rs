@@ -20,7 +20,7 @@ fn the_table_and_its_page_have_every_pragma() {
             PragmaRule::Setting(_) | PragmaRule::Command(_) => "| accepted",
             PragmaRule::Only(..) | PragmaRule::Refused(_) => "| refused",
         };
-        let mut page = include_str!("../../../../docs/sql.md").lines();
+        let mut page = include_str!("../../../../docs/reference/sql.md").lines();
         assert!(page.any(|line| line.starts_with(kind) && line.contains(&format!("`{name}"))), "{name}");
     }
 }

@@ -1,4 +1,4 @@
-//! What differs between releases of SQLite. These tests fail when the bundled one changes, until `docs/sqlite-releases.md` tells.
+//! What differs between releases of SQLite. These tests fail when the bundled one changes, until `docs/operations/sqlite-upgrades.md` tells.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use super::*;
 
 #[test]
 fn the_page_has_the_results_of_the_bundled_release() {
-    let table = include_str!("../../../../docs/sqlite-releases.md").lines().filter(|line| line.starts_with("| "));
+    let table =
+        include_str!("../../../../docs/operations/sqlite-upgrades.md").lines().filter(|line| line.starts_with("| "));
     let rows: Vec<Vec<&str>> =
         table.map(|line| line.split('|').skip(1).map(|cell| cell.trim_matches([' ', '`'])).collect()).collect();
     let column = rows[0].iter().position(|release| *release == rusqlite::version()).expect("a column for this release");
@@ -59,5 +60,8 @@ fn no_function_has_other_results_than_those_that_were_recorded() {
     let recorded = std::fs::read_to_string(path).unwrap();
     let changed = found.lines().filter(|line| !recorded.lines().any(|known| known == *line));
     let changed: Vec<&str> = changed.filter_map(|line| line.split(' ').next()).collect();
-    assert!(changed.is_empty(), "show in docs/sqlite-releases.md how {changed:?} differ, then set D3B_WRITE_RESULTS=1");
+    assert!(
+        changed.is_empty(),
+        "show in docs/operations/sqlite-upgrades.md how {changed:?} differ, then set D3B_WRITE_RESULTS=1"
+    );
 }
