@@ -113,7 +113,7 @@ pub enum LogError {
     Missing { path: PathBuf },
     /// The bytes on disk are not the bytes that were written.
     #[error("the log is damaged {place}: {problem} (hint: this replica must not vote with it; replace the replica)")]
-    Corrupt {
+    InvalidRecord {
         /// For example "at slot 7".
         place: String,
         problem: String,

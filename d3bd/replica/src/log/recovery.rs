@@ -73,7 +73,7 @@ impl Survivor {
     }
 
     fn read(&self, from: Slot, upto: Slot) -> Result<Vec<d3b_paxos::types::Record>, LogError> {
-        let failed = |error: d3b_paxos::StorageError| LogError::Corrupt {
+        let failed = |error: d3b_paxos::StorageError| LogError::InvalidRecord {
             place: format!("between slots {from} and {upto}"),
             problem: error.message,
         };

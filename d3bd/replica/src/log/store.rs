@@ -378,7 +378,7 @@ fn read_identity(connection: &Connection) -> Result<LogMeta, LogError> {
 pub(super) fn replica_id(directory: &Path) -> Result<ReplicaId, LogError> {
     let (connection, _) = open_reader(directory, Access::Unverified)?;
     let found = get_text(&connection, "replica").map_err(sqlite("reading its identity"))?.unwrap_or_default();
-    found.parse().map_err(|_| LogError::Corrupt {
+    found.parse().map_err(|_| LogError::InvalidRecord {
         place: "in its replica id".to_owned(),
         problem: format!("{found:?} is no replica id"),
     })
@@ -507,7 +507,7 @@ pub(super) fn read(
     });
     match damage.map_err(sqlite("reading records"))?.or(unparsed) {
         Some((slot, problem)) => {
-            Err(LogError::Corrupt { place: format!("at slot {slot}"), problem: problem.to_owned() })
+            Err(LogError::InvalidRecord { place: format!("at slot {slot}"), problem: problem.to_owned() })
         }
         None => Ok(records),
     }
@@ -544,7 +544,7 @@ pub(super) fn walk(
 
 /// The error for a row that should exist: a log has no gaps.
 pub(super) fn missing(slot: Slot) -> LogError {
-    LogError::Corrupt { place: format!("at slot {slot}"), problem: MISSING.to_owned() }
+    LogError::InvalidRecord { place: format!("at slot {slot}"), problem: MISSING.to_owned() }
 }
 
 /// Appends a checksum over the disk id, the key and the value.
@@ -628,7 +628,7 @@ fn get_sealed<T: DeserializeOwned>(connection: &Connection, disk: DiskId, key: &
 
 fn corrupt_value(key: &str) -> LogError {
     let name = if key == "promised" { "promise" } else { key };
-    LogError::Corrupt {
+    LogError::InvalidRecord {
         place: format!("in its {name}"),
         problem: "it does not parse, or its checksum is wrong".to_owned(),
     }
