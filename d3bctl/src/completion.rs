@@ -8,11 +8,11 @@ use clap_complete::env::Shells;
 use serde_json::Value;
 
 use crate::cli::{self, Globals};
-use crate::contexts::{self, Contexts};
+use crate::config::contexts::{self, Contexts};
+use crate::config::settings::Settings;
 use crate::error::{CliError, at};
 use crate::session::Session;
-use crate::settings::Settings;
-use crate::tables::Tables;
+use crate::sql::tables::Tables;
 
 /// How long a shell may wait for names.
 const WAIT_MAX: Duration = Duration::from_secs(2);

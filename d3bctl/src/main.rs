@@ -5,12 +5,15 @@ use std::process::ExitCode;
 
 use clap_complete::CompleteEnv;
 use d3bctl::cli::{self, AnyCommand, Cli};
+use d3bctl::cmd;
+use d3bctl::completion;
+use d3bctl::config::contexts;
+use d3bctl::config::settings::{Settings, colored};
 use d3bctl::error::{CliError, EXIT_PIPE};
 use d3bctl::output::Output;
-use d3bctl::report::report;
+use d3bctl::output::report::report;
 use d3bctl::session::Session;
-use d3bctl::settings::{Settings, colored};
-use d3bctl::{cmd, completion, contexts, signals};
+use d3bctl::signals;
 
 fn main() -> ExitCode {
     // A shell that completes a command runs d3bctl with the variable COMPLETE. Then this ends the process.

@@ -9,11 +9,11 @@ use d3b::client::{Endpoint, HttpClient, Request, Response};
 use serde::de::DeserializeOwned;
 
 use crate::cli::TIMEOUT_MAX;
-use crate::credentials::{self, Credentials};
-use crate::curl;
+use crate::config::credentials::{self, Credentials};
+use crate::config::settings::{ReadLevel, Settings};
 use crate::error::{CliError, Exit, usage};
-use crate::progress::Indicator;
-use crate::settings::{ReadLevel, Settings};
+use crate::output::curl;
+use crate::output::progress::Indicator;
 use crate::signals;
 
 /// The database that keeps the outcomes of uploading, dropping and restoring databases.

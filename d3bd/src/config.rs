@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use d3b::{DatabaseName, ReplicaId};
-use d3b_bucket::cipher::Cipher;
-use d3b_bucket::store::{Bucket, StoreSettings};
+use d3b_backup::cipher::Cipher;
+use d3b_backup::store::{Bucket, StoreSettings};
 use d3b_replica::tls::{CertificateFiles, CertificateUse, Certificates};
 use toml::de::{DeTable, DeValue};
 use tracing_subscriber::filter::Targets;
 
-use crate::http::{self, Addressing, AllowedPages, Proxies};
 use crate::logging::LogFormat;
+use crate::server::{self, Addressing, AllowedPages, Proxies};
 
 mod parse;
 
@@ -221,7 +221,7 @@ pub struct DaemonSettings {
     pub listen: SocketAddr,
     /// The unix socket on which HTTP is served as well.
     pub listen_unix: Option<PathBuf>,
-    pub http: http::HttpOptions,
+    pub http: server::HttpOptions,
     /// Which messages are logged.
     pub log_level: Targets,
     pub log_format: LogFormat,
@@ -362,7 +362,7 @@ impl Merged {
             .parse("http.default_database", |name| (!name.is_empty()).then(|| DatabaseName::new(name)).transpose())?;
         let mut hosts = list(self.get("http.hosts"));
         hosts.extend(domain.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));
-        let http = http::HttpOptions {
+        let http = server::HttpOptions {
             addressing: Addressing { domain, default_database },
             insecure: self.parse("security.insecure", str::parse::<bool>)?,
             pages: AllowedPages { hosts, origins: self.parse("http.origins", parse_origins)? },
@@ -431,7 +431,7 @@ impl Merged {
         };
         let settings = StoreSettings { url, endpoint, region, credentials_file: credentials.map(PathBuf::from) };
         let store =
-            self.parse(keys[0], |_| d3b_bucket::store::open(&settings).map_err(d3b_bucket::store::in_one_line))?;
+            self.parse(keys[0], |_| d3b_backup::store::open(&settings).map_err(d3b_backup::store::in_one_line))?;
         let read = |path: String| Cipher::read(path.as_ref()).map(Arc::new).map_err(|problem| problem.detail);
         Ok(Some((store, self.parse(keys[4], |_| key.map(read).transpose())?)))
     }

@@ -1,12 +1,10 @@
 //! Types that the daemon, the command line and the tests of d3b share: ids, operations and their outcomes, the bodies of
 //! the HTTP API, and error codes.
 //!
-//! Only [`client`] with [`tls`], and [`archive`], do I/O. They need the features `client` and `archive`.
+//! Only [`client`] and [`tls`] do I/O. Both require the `client` feature.
 
 #![warn(missing_docs)]
 
-#[cfg(feature = "archive")]
-pub mod archive;
 #[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "client")]

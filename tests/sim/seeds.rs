@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::Instant;
 
-use d3b_bucket::planted::{BackupBug, PLANTED};
+use d3b_backup::planted::{BackupBug, PLANTED};
 use d3b_paxos::CoreBug;
 use d3b_tests::sim::scenario::Scale;
 use d3b_tests::sim::{self, MachineKind, RunFailure, RunOptions, RunReport, run, run_planted};

@@ -4,7 +4,7 @@
 //! event loop over non-blocking sockets, and buffers are used again. The generator measures its own processor time too.
 //!
 //! The event loop ([`load`]) knows only HTTP/1.1 and time. A [`Workload`] makes the requests and checks the answers. That of d3bd is
-//! [`d3b::D3b`]; the benchmarks in `tests/peers` have others.
+//! [`d3b::D3b`]; the benchmarks in `tests/bench/peers` have others.
 //!
 //! * In a *closed loop*, each client sends its next request after the answer to the last one.
 //! * In an *open loop*, requests are due at fixed times, however slow the answers are. The latency of a request counts from the

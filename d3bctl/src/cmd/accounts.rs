@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::confirm;
 use crate::cli::{AccountCreate, AccountPassword, AccountRights, Format, RoleName, TokenCreate};
-use crate::credentials::{Credentials, password_of, prompt, variable};
+use crate::config::credentials::{Credentials, password_of, prompt, variable};
 use crate::error::{CliError, Exit, usage};
 use crate::output::{Column, Output, columns, fields, text};
 use crate::session::{CATALOGUE, Session, print_error};

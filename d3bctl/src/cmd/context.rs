@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use crate::cli::{ContextCommand, Globals, given};
-use crate::contexts::{Context, Contexts};
+use crate::config::contexts::{Context, Contexts};
+use crate::config::settings::Settings;
 use crate::error::{CliError, at};
 use crate::output::{Column, Output, cell, columns, json, text};
-use crate::settings::Settings;
 
 /// A context in a list.
 #[derive(Serialize)]

@@ -10,8 +10,8 @@ use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 use super::{ask, can_ask, confirm};
 use crate::cli::{self, Download, Format, Upload};
 use crate::error::{CliError, Exit, REPLACE, at};
+use crate::output::progress::Indicator;
 use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, json, text};
-use crate::progress::Indicator;
 use crate::session::Session;
 use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suffix};
 
@@ -121,7 +121,7 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
     let Download { db, file } = arguments;
     let path = match file {
         Some(path) => path.clone(),
-        None => default_target(PathBuf::from(format!("{}.sqlite3", crate::names::file_name(db))))?,
+        None => default_target(PathBuf::from(format!("{}.sqlite3", crate::transfer::names::file_name(db))))?,
     };
     if let Some(journal) = journal_beside(&path) {
         let cause = format!("{} exists, and SQLite would apply it to the new file", journal.display());

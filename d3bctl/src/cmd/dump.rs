@@ -9,10 +9,10 @@ use d3b::{Value, ValueRef, sql};
 
 use crate::cli::TableArguments;
 use crate::error::CliError;
-use crate::keywords::quoted_name;
 use crate::output::Output;
-use crate::results::{ResultReader, select};
 use crate::session::Session;
+use crate::sql::keywords::quoted_name;
+use crate::sql::results::{ResultReader, select};
 
 /// How often a dump begins again because the schema has changed.
 const ATTEMPTS_MAX: u32 = 5;

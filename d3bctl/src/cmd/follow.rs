@@ -6,8 +6,8 @@ use d3b::client::{Request, Response};
 use serde::Deserialize;
 
 use crate::error::{CliError, Exit};
-use crate::results::parse_line;
 use crate::session::Session;
+use crate::sql::results::parse_line;
 
 const UNKNOWN_LINE: &str = "this version of d3bctl does not understand a line";
 

@@ -7,13 +7,13 @@ use d3b::client::{Method, Request};
 use d3b::{AccountName, Code, time};
 
 use crate::cli::{Globals, LoginArguments, LoginCommand, given};
-use crate::contexts;
-use crate::credentials::{Credentials, password_of, prompt, variable};
+use crate::config::contexts;
+use crate::config::credentials::{Credentials, password_of, prompt, variable};
+use crate::config::logins::{Logins, SavedLogin};
+use crate::config::settings::Settings;
 use crate::error::{CliError, Exit, usage};
-use crate::logins::{Logins, SavedLogin};
 use crate::output::{Output, cell, json, text};
 use crate::session::{CATALOGUE, Session, print_error};
-use crate::settings::Settings;
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// The longest name, password or token that is read from standard input.

@@ -8,8 +8,8 @@ use d3b::client::{Endpoint, Method, Request};
 use super::{confirm, wait_until};
 use crate::cli::Format;
 use crate::error::{CliError, Exit};
+use crate::output::progress::Indicator;
 use crate::output::{Output, json};
-use crate::progress::Indicator;
 use crate::session::{Session, print_error};
 
 /// How long a new replica may take to catch up without `--timeout`.

@@ -15,10 +15,10 @@ use serde::Serialize;
 use super::script;
 use crate::cli::Migrate;
 use crate::error::{CliError, at, rejected};
+use crate::output::progress::Indicator;
 use crate::output::{Column, Output, columns, json};
-use crate::progress::Indicator;
-use crate::results::select;
 use crate::session::Session;
+use crate::sql::results::select;
 use crate::transfer::InputFile;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS d3b_migrations(number INTEGER PRIMARY KEY, name TEXT NOT NULL, \

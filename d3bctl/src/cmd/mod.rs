@@ -3,7 +3,6 @@
 mod accounts;
 mod backup;
 mod bench;
-mod bucket;
 mod cluster;
 mod context;
 mod database;
@@ -12,7 +11,6 @@ mod dump;
 mod follow;
 mod import;
 mod log;
-mod log_verify;
 pub mod login;
 mod media;
 mod members;
@@ -35,8 +33,8 @@ use crate::cli::{
 use crate::completion;
 use crate::error::{CliError, Exit, rejected};
 use crate::output::Output;
-use crate::place::suggest_database;
 use crate::session::{Session, print_error};
+use crate::sql::location::suggest_database;
 
 /// Runs a command that needs no server.
 pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliError> {
@@ -79,7 +77,7 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
         RemoteCommand::Log(LogCommand::Show(arguments)) => log::show(arguments.number, session, output),
         RemoteCommand::Log(LogCommand::Tail(arguments)) => log::tail(arguments, session, output),
         RemoteCommand::Log(LogCommand::Status) => log::status(session, output),
-        RemoteCommand::Log(LogCommand::Verify) => log_verify::verify(session, output),
+        RemoteCommand::Log(LogCommand::Verify) => log::verify::verify(session, output),
         RemoteCommand::Log(LogCommand::Void(arguments)) => log::void(arguments.number, session, output),
         RemoteCommand::Cluster(ClusterCommand::Status | ClusterCommand::Members) => cluster::status(session, output),
         RemoteCommand::Cluster(ClusterCommand::Verify) => cluster::verify(session, output),

@@ -9,14 +9,14 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::script;
-use crate::arguments::{arguments, contents};
 use crate::cli::{Format, Query};
+use crate::config::settings::TIMEOUT_DEFAULT;
 use crate::error::{CliError, at, usage};
 use crate::output::{Output, json};
-use crate::place::Text;
-use crate::results::{NDJSON, ResultEnd, ResultReader, request, values, with_key};
 use crate::session::{Session, print_error};
-use crate::settings::TIMEOUT_DEFAULT;
+use crate::sql::arguments::{arguments, contents};
+use crate::sql::location::Text;
+use crate::sql::results::{NDJSON, ResultEnd, ResultReader, request, values, with_key};
 use crate::transfer::InputFile;
 
 /// The most statements that a replica takes in a batch.

@@ -7,8 +7,8 @@ use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
 use d3b::sql;
 
 use crate::error::{CliError, ErrorPlace};
-use crate::place::Text;
 use crate::session::Session;
+use crate::sql::location::Text;
 use crate::transfer::InputFile;
 
 pub(super) fn request(db: &str, text: Body, session: &Session) -> Request {

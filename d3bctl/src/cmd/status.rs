@@ -10,8 +10,8 @@ use serde::Serialize;
 use super::{all_agree, all_serve, in_parallel, unhealthy, wait_until};
 use crate::cli::WaitCondition;
 use crate::error::{CliError, Exit};
+use crate::output::progress::Indicator;
 use crate::output::{Column, Output, cell, columns, json, text};
-use crate::progress::Indicator;
 use crate::session::Session;
 
 /// How long `wait` waits without `--timeout`.

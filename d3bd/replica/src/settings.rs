@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::ReplicaId;
-use d3b_bucket::cipher::Cipher;
-use d3b_bucket::repository::Repository;
-use d3b_bucket::store::Bucket;
+use d3b_backup::cipher::Cipher;
+use d3b_backup::repository::Repository;
+use d3b_backup::store::Bucket;
 
-use crate::peer::ClusterKey;
-use crate::tls::Certificates;
+use crate::net::peer::ClusterKey;
+use crate::net::tls::Certificates;
 
 #[derive(Debug, Clone)]
 pub struct ReplicaSettings {

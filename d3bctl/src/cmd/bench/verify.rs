@@ -12,7 +12,7 @@ use crate::bench::ledger::Number;
 use crate::bench::verify::{ENTRIES, FoundContents, Given, THINGS, compare, present_query};
 use crate::bench::{Ledger, Tally};
 use crate::error::CliError;
-use crate::progress::Indicator;
+use crate::output::progress::Indicator;
 use crate::session::Session;
 
 /// The most rows of unknown outcome in one query.

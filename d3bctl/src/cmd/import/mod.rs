@@ -21,12 +21,12 @@ use serde::Serialize;
 use super::query::{BatchAnswer, send_batch};
 use crate::cli::{Import, ImportFormat};
 use crate::error::{CliError, ErrorPlace, at, rejected, usage};
-use crate::keywords::quoted_name;
+use crate::output::progress::Indicator;
 use crate::output::{Output, columns, fields, json};
-use crate::place::suggest;
-use crate::progress::Indicator;
 use crate::session::{Session, print_error};
-use crate::tables::Tables;
+use crate::sql::keywords::quoted_name;
+use crate::sql::location::suggest;
+use crate::sql::tables::Tables;
 use crate::transfer::InputFile;
 use rows::{Field, Row, RowReader, Type};
 

@@ -12,14 +12,14 @@ use d3b::Value;
 use d3b::client::{ClientError, Endpoint, HttpClient, Response};
 
 use super::{from_headers, head};
-use crate::arguments::statement;
 use crate::cli::MediaGet;
 use crate::cmd::in_parallel;
 use crate::error::{CliError, DownloadCorruption, at, usage};
-use crate::names::file_name;
-use crate::progress::Indicator;
-use crate::results::ResultReader;
+use crate::output::progress::Indicator;
 use crate::session::{Session, print_error};
+use crate::sql::arguments::statement;
+use crate::sql::results::ResultReader;
+use crate::transfer::names::file_name;
 use crate::transfer::{Expected, OutputFile, default_target, digest_rest, is_standard_stream};
 
 /// The number of files that are fetched at the same time.

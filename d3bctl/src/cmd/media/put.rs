@@ -5,11 +5,11 @@ use d3b::client::{Body, Method, Request};
 
 use super::super::database::prepare_upload;
 use super::COLUMNS;
-use crate::arguments::{arguments, body, statement};
 use crate::cli::MediaPut;
 use crate::error::{CliError, usage};
 use crate::output::{Output, fields};
 use crate::session::Session;
+use crate::sql::arguments::{arguments, body, statement};
 use crate::transfer::{InputFile, is_standard_stream};
 
 pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output) -> Result<(), CliError> {

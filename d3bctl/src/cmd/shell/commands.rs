@@ -14,7 +14,7 @@ use crate::error::{CliError, Exit, at, rejected};
 use crate::output::{Output, cell, text};
 use crate::session::Session;
 use crate::signals;
-use crate::tables::Tables;
+use crate::sql::tables::Tables;
 
 /// How many entries .log shows.
 const LOG_ENTRIES: u64 = 20;

@@ -15,13 +15,13 @@ use super::editor::LineEditor;
 use super::screen::Redirection;
 use super::words::path;
 use super::{Shell, names};
-use crate::credentials::variable;
+use crate::config::credentials::variable;
 use crate::error::{CliError, EXIT_PIPE, Exit, at, rejected};
+use crate::output::report::report;
 use crate::output::{Records, escaped};
-use crate::report::report;
 use crate::session::print_error;
 use crate::signals;
-use crate::tables::Tables;
+use crate::sql::tables::Tables;
 
 pub(super) struct Conversation {
     shell: Shell,

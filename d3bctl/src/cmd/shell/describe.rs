@@ -6,8 +6,8 @@ use d3b::sql::{self, SqlToken, TokenKind, quoted_text};
 use super::Shell;
 use crate::error::{CliError, Exit};
 use crate::output::{Output, escaped};
-use crate::place::suggest;
-use crate::results::{self, ResultReader};
+use crate::sql::location::suggest;
+use crate::sql::results::{self, ResultReader};
 
 /// The condition for objects of the user.
 const OWN: &str = r"name NOT LIKE 'sqlite\_%' ESCAPE '\'";

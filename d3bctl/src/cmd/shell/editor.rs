@@ -12,8 +12,8 @@ use rustyline::validate::Validator;
 use rustyline::{CompletionType, Config, Context, Editor, Helper};
 
 use super::names::{self, is_command};
-use crate::keywords::{KEYWORDS, is_keyword, quoted_name};
-use crate::tables::Tables;
+use crate::sql::keywords::{KEYWORDS, is_keyword, quoted_name};
+use crate::sql::tables::Tables;
 
 /// The number of entries that the history keeps.
 const HISTORY_MAX: usize = 10_000;

@@ -3,7 +3,7 @@
 use d3b::sql;
 
 use crate::error::{CliError, ErrorPlace, Exit, rejected};
-use crate::place::near;
+use crate::sql::location::near;
 
 /// How each command is used, its other names, and what it does.
 const COMMANDS: &[(&str, &[&str], &str)] = &[

@@ -11,9 +11,9 @@ use clap::ValueEnum as _;
 use super::pager::Pager;
 use super::words::{on_or_off, path};
 use crate::cli::Format;
+use crate::config::settings::Settings;
 use crate::error::{CliError, at, rejected};
 use crate::output::{Output, Records, SheetStyle, TableLayout};
-use crate::settings::Settings;
 use crate::signals;
 
 /// The largest width that `.width` gives to a column.

@@ -7,8 +7,8 @@ use d3b::{Code, Rejection};
 
 use super::Shell;
 use crate::error::{CliError, Exit, rejected};
-use crate::results::ResultReader;
 use crate::session::print_error;
+use crate::sql::results::ResultReader;
 
 /// An open transaction.
 pub(super) struct ShellTransaction {

@@ -1,6 +1,6 @@
 //! The encoding of log records in an archive.
 
-use d3b::archive::{LOG_BYTES_MAX, LOG_VERSION as VERSION};
+use d3b_backup::archive::{LOG_BYTES_MAX, LOG_VERSION as VERSION};
 use d3b_paxos::types::Record;
 
 /// Encodes a range of the log.

@@ -5,12 +5,12 @@ use std::fs::File;
 use std::io::{self, BufRead, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use d3b::archive::{self, Header, Part, StagedRestore, Visitor};
 use d3b::{ApiError, Code, DatabaseId, Digest};
+use d3b_backup::archive::{self, Header, Part, StagedRestore, Visitor};
 
 use super::archive_problem;
-use crate::blobs::{BlobStore, Kept};
 use crate::error::io_error;
+use crate::storage::blobs::{BlobStore, Kept};
 
 /// The files of an archive, in a temporary directory that is removed when this is dropped.
 pub(crate) struct Unpacked {

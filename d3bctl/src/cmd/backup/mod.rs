@@ -1,0 +1,210 @@
+//! `backup`, `restore`.
+
+mod bucket;
+
+use std::io::{self, BufReader, IsTerminal as _, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use d3b::Code;
+use d3b::api::{self, access::CredentialList};
+use d3b::client::{Request, Response};
+use d3b_backup::archive::{self, ArchiveError, Header};
+
+use crate::cli::{Backup, RestoreArguments, TIMEOUT_MAX};
+use crate::error::{CliError, Exit, at};
+use crate::output::progress::Indicator;
+use crate::output::{Output, columns, fields};
+use crate::session::{CATALOGUE, Session, print_error};
+use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
+use bucket::{report_corrupt_copies, report_left_out};
+
+/// How long the cluster may take to restore a backup, plus a second for each MiB.
+const RESTORE_WAIT: Duration = Duration::from_secs(60);
+const RESTORE_BYTES_PER_SECOND: u64 = 1 << 20;
+
+pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    if let Some(command) = &arguments.command {
+        return bucket::run(command, session, output);
+    }
+    arguments.file.iter().chain(&arguments.verify).try_for_each(|file| check_is_file(file))?;
+    if let Some(file) = &arguments.verify {
+        return verify(file, session);
+    }
+    if arguments.file.as_deref().is_some_and(is_standard_stream) && io::stdout().is_terminal() {
+        return Err(
+            Exit::Usage.with_hint("a backup cannot be written to a terminal", "name a file, or write to a pipe")
+        );
+    }
+    let progress = Indicator::waiting(&session.settings, "waiting for copies of all databases");
+    let wait = session.settings.timeout.unwrap_or(TIMEOUT_MAX);
+    let request =
+        || Request::get(&["v1", "backup"]).waiting(wait, session.settings.timeout.is_some()).probing("readyz");
+    // A database that is damaged on one replica may be whole on the next one.
+    let mut response = match session.send(&request().parameter("whole", "true")) {
+        Err(error) if error.is(Code::DatabaseFenced) => session.send(&request())?,
+        response => response?,
+    };
+    drop(progress);
+    let path = match &arguments.file {
+        Some(path) => path.clone(),
+        None => {
+            let slot = response.number("d3b-slot").unwrap_or_default();
+            default_target(PathBuf::from(format!("d3b-{slot}.d3b")))?
+        }
+    };
+    let mut target = OutputFile::create(&path)?;
+    let mut tee = Tee { response: &mut response, target: &mut target };
+    let header = read_archive(&mut tee, "backing up", &path, session)?;
+    let length = target.finish(&Expected::default())?;
+    session.note(&format!("{} in {} bytes: {}", summary(&header), length, path.display()));
+    report_corruption(&header)
+}
+
+/// Refuses what was meant for the continuous backup: `backup status` would write all data to a file with that name.
+fn check_is_file(file: &Path) -> Result<(), CliError> {
+    let (cause, hint) = match file.to_str().unwrap_or_default() {
+        word @ ("status" | "info" | "show" | "ls") => (
+            format!("there is no command backup {word}; a file with that name is ./{word}"),
+            "d3bctl cluster status and d3bctl backup list show the continuous backup",
+        ),
+        url if url.contains("://") => (
+            "this command takes a file, not a URL".to_owned(),
+            "replicas with backup.url write to a store, and d3bctl backup verify URL checks it",
+        ),
+        _ => return Ok(()),
+    };
+    Err(Exit::Usage.with_hint(cause, hint))
+}
+
+/// Names the damaged databases of a backup.
+fn report_corruption(header: &Header) -> Result<(), CliError> {
+    report_corrupt_copies(header);
+    report_left_out(&header.left_out)
+}
+
+fn summary(header: &Header) -> String {
+    let databases = header.databases.len().saturating_sub(1);
+    format!("slot {}, {databases} databases, {} files", header.slot, header.blobs.len())
+}
+
+fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
+    let from: &mut dyn Read =
+        if is_standard_stream(file) { &mut io::stdin() } else { &mut std::fs::File::open(file).map_err(at(file))? };
+    let header = read_archive(from, "verifying", file, session)?;
+    let summary = summary(&header);
+    let first = header.slot_min();
+    session.note(&format!("{}: no damage; {summary}; can be restored to slot {first} and later", file.display()));
+    report_corruption(&header)?;
+    check_no_corrupt_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
+}
+
+/// Verifies an archive, and shows the progress. Its length is known after the header.
+fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header, CliError> {
+    let mut progress = None;
+    let mut show = |header: &Header, bytes: u64| {
+        let new = || Indicator::bytes(&session.settings, message, Some(header.bytes()));
+        // The header does not have the length of the log, which comes last.
+        progress.get_or_insert_with(new).set(bytes.min(header.bytes()));
+    };
+    let corrupt = "take another backup, or use an older one; d3b restores no part of a damaged one";
+    archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show).map_err(|error| match error {
+        ArchiveError::Source(error) => error.downcast().unwrap_or_else(at(path)),
+        ArchiveError::Cut(_) | ArchiveError::Corrupt(_) => Exit::Integrity.with_hint(error, corrupt),
+        _ => Exit::Rejected.with_hint(error, "use a file that d3bctl backup has written"),
+    })
+}
+
+/// Reads a response, and writes what was read to the target. Its errors contain a [`CliError`].
+struct Tee<'a> {
+    response: &'a mut Response,
+    target: &'a mut OutputFile,
+}
+
+impl Read for Tee<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.target.receive_piece(self.response, buffer).map_err(io::Error::other)
+    }
+}
+
+fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Option<Response>, CliError> {
+    let RestoreArguments { file, to_slot, to_time, log, db, name, .. } = arguments;
+    let mut body = InputFile::open(file)?.into_body();
+    for later in log {
+        body = body.then(InputFile::open(later)?.into_body());
+    }
+    let mut request = Request::post(&["v1", "restore"]).optional("slot", *to_slot).optional("time", to_time.as_ref());
+    request = request.optional("db", db.as_ref()).optional("as", name.as_ref());
+    let mut curl = ["--data-binary".to_owned(), format!("@{}", file.display())];
+    if !log.is_empty() {
+        request = request.parameter("log", "true");
+        curl = ["-T".to_owned(), "-".to_owned()];
+    }
+    let wait = RESTORE_WAIT + Duration::from_secs(body.length() / RESTORE_BYTES_PER_SECOND);
+    let request = session.change(request.body(archive::MEDIA_TYPE, body), CATALOGUE);
+    session.upload(request, format!("restoring {}", file.display()), wait, &curl)
+}
+
+pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    // A restore of the whole cluster brings back accounts.
+    let session = &if arguments.db.is_none() { super::accounts::reauthenticate(session)? } else { session.clone() };
+    let sent = match arguments.file.to_str().filter(|text| text.contains("://")) {
+        None => send_archives(arguments, session),
+        Some(_) if !arguments.log.is_empty() => Err(Exit::Usage.error("--log is for files: a URL has the whole log")),
+        Some(url) => bucket::stage(url, arguments, session)?.map_or(Ok(None), |(client, request)| {
+            let _progress = Indicator::waiting(&session.settings, "the cluster applies the log and installs the files");
+            session.write_with(&client, &request, &[])
+        }),
+    };
+    let response = match sent {
+        Err(error) if error.is(Code::Exists) => Err(Exit::Conflict
+            .with_hint(error, "nothing was changed; restore into a new cluster, or use --db NAME --as NEW")),
+        sent => sent,
+    };
+    let Some(response) = response? else { return Ok(()) };
+    let (restored, body): (api::Restore, _) = response.json_and_bytes()?;
+    let api::Restore { restored_slot: slot, restored_time: time, databases, media, .. } = &restored;
+    let what = match arguments.name.as_ref().or(arguments.db.as_ref()) {
+        Some(name) => format!("the database {name}"),
+        None => format!("{databases} database{}", if *databases == 1 { "" } else { "s" }),
+    };
+    let files = if *media == 1 { "file" } else { "files" };
+    let sentence = format!("restored {what} and {media} media {files} as of slot {slot} ({time})");
+    let fields = fields(&restored, columns![slot, cluster, restored_slot, restored_time, databases, media]);
+    output.change(&body, &sentence, fields)?;
+    output.flush()?;
+    report_credentials("revived", &restored.revived, "delete any that were revoked after the restored slot");
+    let advice = "an account whose name exists in this cluster is not restored, nor are tokens that depend on it";
+    report_credentials("skipped", &restored.skipped, advice);
+    for api::LeftOut { name, problem, .. } in &restored.unverified {
+        print_error(&format!("database {name} was restored from a corrupt copy: {problem}"));
+    }
+    report_left_out(&restored.left_out)?;
+    check_no_corrupt_copies(restored.unverified.len())
+}
+
+fn check_no_corrupt_copies(count: usize) -> Result<(), CliError> {
+    if count == 0 {
+        return Ok(());
+    }
+    let cause = format!("corrupt copies, whose rows may be wrong: {count}");
+    Err(Exit::Integrity.with_hint(cause, "see A DATABASE IS DAMAGED in d3b-recovery(7)"))
+}
+
+fn report_credentials(verb: &str, credentials: &CredentialList, advice: &str) {
+    for account in &credentials.accounts {
+        print_error(&format!("{verb} account {} ({})", account.account, account.rights));
+    }
+    for token in &credentials.tokens {
+        let expires = token.expires.as_deref().unwrap_or("never");
+        print_error(&format!(
+            "{verb} token {} of {} (note {:?}, expires {expires})",
+            token.id.escape_debug(),
+            token.account,
+            token.note
+        ));
+    }
+    if *credentials != CredentialList::default() {
+        print_error(&format!("notice: {advice}"));
+    }
+}

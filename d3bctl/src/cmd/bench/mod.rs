@@ -1,0 +1,283 @@
+//! `bench`: creates databases, loads them, verifies on every replica what was written, and drops them.
+
+mod charts;
+mod report;
+mod verify;
+
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use d3b::client::{Body, ClientError, Endpoint, Method, Request};
+use d3b::tls::ClientTls;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustls::pki_types::ServerName;
+use serde_json::json;
+
+use super::all_serve;
+use super::database::put_file;
+use crate::bench::d3b::{D3b, FILL, Spec, TABLES, content, given_id};
+use crate::bench::load::{LoadPlan, run as load, shares};
+use crate::bench::mix::{Mix, OperationKind};
+use crate::bench::{Ledger, LoadOutcome, LoadTarget, Tls};
+use crate::cli::{Bench, BenchTarget};
+use crate::error::{CliError, Exit, rejected, usage};
+use crate::output::Output;
+use crate::output::progress::Indicator;
+use crate::session::{CATALOGUE, Session, print_error};
+use crate::signals;
+
+use report::Report;
+use verify::{ReplicaAt, Verification, current_slot, verify};
+
+/// The number of files in each database to fetch.
+const FILES: u64 = 64;
+/// The most rows and bytes that one statement inserts before the load.
+const FILL_ROWS_MAX: u64 = 10_000;
+const FILL_BYTES_MAX: u64 = 1 << 20;
+/// How long to try one address of a server before the next one.
+const CONNECT_MAX: Duration = Duration::from_secs(2);
+/// How much longer than its timeout an answer may take.
+const GRACE: Duration = Duration::from_secs(2);
+/// The least timeout of a request before and after the load. `--timeout` is meant for the load.
+const STEP_WAIT: Duration = Duration::from_secs(60);
+
+pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let (spec, run) = spec(arguments, session);
+    if session.settings.flags.dry_run {
+        let databases = spec.databases.len();
+        let line = format!("would create {databases} databases named {run}..., and load them with {}\n", spec.mix);
+        return output.raw(line.as_bytes());
+    }
+    let targets = targets(arguments.target, session)?;
+    let names = if spec.databases.len() == 1 { run.clone() } else { format!("{run}-...") };
+    let leftovers = format!("there may be databases named {names}; drop them with d3bctl delete");
+    let stop = signals::stop_gracefully(leftovers);
+    let mut created = 0;
+    let measured = prepare(&spec, &mut created, session)
+        .and_then(|()| catch_up(&spec, &targets, session))
+        .and_then(|()| measure(arguments, &spec, &targets, stop, session))
+        .and_then(|(outcome, ledgers)| Ok((outcome, verify(&spec, &ledgers, session)?)));
+    let dropped = if arguments.keep {
+        session.note(&format!("kept: {names}"));
+        Ok(())
+    } else {
+        drop_databases(&spec.databases[..created], session)
+    };
+    signals::stop_at_once();
+    let (outcome, verification) = measured?;
+    Report::new(arguments, &spec, &outcome, &verification, session).write(arguments.timeline, output)?;
+    output.flush()?;
+    dropped?;
+    check(&outcome, &verification)
+}
+
+fn check(outcome: &LoadOutcome, verification: &Verification) -> Result<(), CliError> {
+    if !verification.problems.is_empty() {
+        let hint = "this is a bug of d3b or a faulty disk: keep the data and the logs of the replicas";
+        return Err(Exit::Integrity.with_hint("the replicas do not have exactly the acknowledged writes", hint));
+    }
+    if outcome.errors > 0 {
+        let cause = format!("{} operations were answered with an error", outcome.errors);
+        return Err(Exit::Rejected.with_hint(cause, "the report shows the first few errors"));
+    }
+    all_serve(verification.unasked())
+}
+
+fn cannot_run(error: std::io::Error) -> CliError {
+    rejected(format!("the benchmark cannot run: {error}"))
+}
+
+/// The load, and the name of this run, with which the names of its databases begin.
+fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
+    let mix: Mix = arguments.work.clone();
+    let random = uuid::Uuid::now_v7().simple().to_string();
+    let run = format!("bench-{}", &random[random.len() - 12..]);
+    let databases = match arguments.databases {
+        1 => vec![run.clone()],
+        several => (0..several).map(|database| format!("{run}-{database}")).collect(),
+    };
+    let needs_rows = [OperationKind::Read, OperationKind::StaleRead, OperationKind::Update];
+    let needs_rows = needs_rows.into_iter().any(|kind| mix.has(kind));
+    let parameters = session.settings.timeout.map_or_else(String::new, |it| format!("?timeout={}ms", it.as_millis()));
+    let credentials = session.settings.credentials.as_ref();
+    let headers = credentials.map(|credentials| format!("authorization: {}\r\n", credentials.header()));
+    let headers = headers.unwrap_or_default();
+    let spec = Spec {
+        databases,
+        batch: arguments.batch.into(),
+        size: arguments.size as usize,
+        media_size: arguments.media_size as usize,
+        rows: if needs_rows { arguments.rows.into() } else { 0 },
+        files: if mix.has(OperationKind::MediaGet) { FILES } else { 0 },
+        mix,
+        run: run.clone(),
+        parameters,
+        headers,
+    };
+    (Arc::new(spec), run)
+}
+
+/// The servers, in the order in which a client tries them.
+fn targets(target: BenchTarget, session: &Session) -> Result<Vec<LoadTarget>, CliError> {
+    let mut endpoints = session.client.endpoints().to_vec();
+    if target == BenchTarget::Leader {
+        let cluster = session.cluster()?;
+        let leader = cluster.replicas.iter().find(|replica| Some(replica.id) == cluster.leader);
+        let leader = leader.and_then(|replica| replica.http.as_deref()?.parse::<Endpoint>().ok());
+        let leader = leader.ok_or_else(|| Exit::Timeout.error("the address of the leader is not known"))?;
+        endpoints.retain(|endpoint| *endpoint != leader);
+        endpoints.insert(0, leader);
+    }
+    endpoints.iter().map(|endpoint| resolve(endpoint, &session.settings.tls)).collect()
+}
+
+/// The first address of an endpoint that accepts a connection, or else its first address.
+fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError> {
+    let host = endpoint.authority();
+    let addresses: Vec<SocketAddr> = host.to_socket_addrs().map_err(cannot_run)?.collect();
+    let listening = |address: &&SocketAddr| TcpStream::connect_timeout(address, CONNECT_MAX).is_ok();
+    let address = match addresses.as_slice() {
+        [only] => Some(only),
+        several => several.iter().find(listening).or(several.first()),
+    };
+    let no_address = || Exit::Timeout.error(format!("{endpoint} has no address"));
+    let address = *address.ok_or_else(no_address)?;
+    let tls = if endpoint.is_https() {
+        let name = ServerName::try_from(endpoint.host().to_owned()).map_err(|_| no_address())?;
+        Some(Tls { config: tls.config().map_err(usage)?, name })
+    } else {
+        None
+    };
+    Ok(LoadTarget { address, host: host.to_owned(), prefix: endpoint.prefix().to_owned(), tls })
+}
+
+/// Sends a write before or after the load.
+fn change(request: Request, db: &str, session: &Session) -> Result<(), CliError> {
+    let request = session.change(request, db).waiting(session.settings.wait().max(STEP_WAIT), true);
+    session.write(&request).map(|_| ())
+}
+
+/// Creates the databases, and fills them with what the load reads and updates. `created` counts them.
+fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), CliError> {
+    let progress = Indicator::items(&session.settings, "creating databases", spec.databases.len() as u64);
+    let text = "x".repeat(spec.size);
+    for db in &spec.databases {
+        change(put_file(db, Body::default(), false).parameter("owner", "d3bctl bench"), CATALOGUE, session)?;
+        *created += 1;
+        let statements: Vec<_> = TABLES.iter().map(|sql| json!({ "sql": sql })).collect();
+        let batch = Request::post(&["v1", "db", db, "batch"]);
+        change(batch.json(&json!({ "statements": statements })), db, session)?;
+        let step = (FILL_BYTES_MAX / (spec.size as u64 + 16)).clamp(1, FILL_ROWS_MAX);
+        for first in (1..=spec.rows).step_by(usize::try_from(step).expect("a small number")) {
+            let last = spec.rows.min(first + step - 1);
+            let query = Request::post(&["v1", "db", db, "query"]);
+            let fill = json!({ "sql": FILL, "args": [first, last, text] });
+            change(query.json(&fill), db, session)?;
+        }
+        for file in 0..spec.files {
+            let id = given_id(file);
+            let put = Request::new(Method::PUT, &["v1", "db", db, "media", &id]);
+            let bytes = Body::bytes(content(&id, spec.media_size));
+            change(put.body("application/octet-stream", bytes), db, session)?;
+        }
+        progress.add(1);
+    }
+    Ok(())
+}
+
+/// Waits until every replica has applied the preparation, because stale reads need its rows. A replica that cannot be reached is
+/// skipped; the load will report it.
+fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<(), CliError> {
+    let progress = Indicator::waiting(&session.settings, "waiting for the replicas");
+    let slot = current_slot(&spec.databases[0], session)?;
+    for target in targets {
+        let scheme = if target.tls.is_some() { "https" } else { "http" };
+        let Ok(endpoint) = format!("{scheme}://{}{}", target.host, target.prefix).parse::<Endpoint>() else { continue };
+        progress.set_message(format!("waiting for {endpoint}"));
+        match (ReplicaAt { client: session.client.only(&endpoint), slot, session }).catch_up(&spec.databases[0]) {
+            Ok(()) | Err(CliError::Client(ClientError::Unreachable(_))) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Runs the load. Returns its outcome, and for each database what was acknowledged.
+fn measure(
+    arguments: &Bench,
+    spec: &Arc<Spec>,
+    targets: &[LoadTarget],
+    stop: &std::sync::atomic::AtomicBool,
+    session: &Session,
+) -> Result<(LoadOutcome, Vec<Ledger>), CliError> {
+    let clients = arguments.clients as usize;
+    let threads = arguments.threads.min(arguments.clients) as usize;
+    allow_files(clients);
+    let plan = LoadPlan {
+        clients,
+        threads,
+        rate: arguments.rate,
+        warm_up: arguments.warm_up,
+        duration: arguments.duration,
+        patience: session.settings.wait() + GRACE,
+        spread: arguments.target == BenchTarget::All,
+    };
+    let mut first = 0;
+    let works = shares(clients, threads).into_iter().map(|share| {
+        let work = D3b::new(spec, first, share);
+        first += share as u64;
+        work
+    });
+    let whole = arguments.warm_up + arguments.duration;
+    let progress = Indicator::time(&session.settings, "", whole);
+    let mut last = (Duration::ZERO, 0);
+    let (outcome, works) = load(&plan, targets, works.collect(), stop, |now| {
+        let seconds = (now.elapsed - last.0).as_secs_f64();
+        // The rate changes once a second, so that people can read it.
+        if seconds >= 1.0 {
+            let rate = (now.done - last.1) as f64 / seconds;
+            let phase = if now.elapsed < arguments.warm_up { "warming up" } else { "measuring" };
+            progress.set_message(format!("{phase}, {rate:.0} requests/s"));
+            last = (now.elapsed, now.done);
+        }
+        progress.set(u64::try_from(now.elapsed.min(whole).as_millis()).unwrap_or(u64::MAX));
+    })
+    .map_err(cannot_run)?;
+    drop(progress);
+    if stop.load(Ordering::Acquire) {
+        session.note("stopped early; verifying what was written");
+    }
+    let mut ledgers = vec![Ledger::default(); spec.databases.len()];
+    for work in works {
+        ledgers.iter_mut().zip(work.into_ledgers()).for_each(|(all, ledger)| all.merge(ledger));
+    }
+    Ok((outcome, ledgers))
+}
+
+/// Raises the limit of open files, because each client has a connection. If that fails, the report will have connections that
+/// were refused.
+fn allow_files(clients: usize) {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let needed = clients as u64 + 64;
+    if current.is_some_and(|current| current < needed) {
+        let raised = maximum.map_or(needed, |maximum| maximum.min(needed));
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(raised), maximum });
+    }
+}
+
+/// Drops the databases. After an error it goes on with the next one.
+fn drop_databases(databases: &[String], session: &Session) -> Result<(), CliError> {
+    let progress = Indicator::items(&session.settings, "dropping databases", databases.len() as u64);
+    let mut result = Ok(());
+    for db in databases {
+        let dropped = change(Request::new(Method::DELETE, &["v1", "db", db]), CATALOGUE, session);
+        if let Err(error) = dropped {
+            print_error(&format!("{db} could not be dropped: {error}"));
+            result = Err(error);
+        }
+        progress.add(1);
+    }
+    result
+}

@@ -1,0 +1,201 @@
+//! `log verify`: each replica reads its log from end to end, and the logs are compared.
+
+use std::time::Duration;
+
+use d3b::Code;
+use d3b::api::{LogEntryInfo, LogPage, ReplicaInfo, Verified};
+use d3b::client::{HttpClient, Request};
+use serde::Serialize;
+
+use super::{all_serve, in_parallel};
+use crate::error::{CliError, Exit};
+use crate::output::progress::Indicator;
+use crate::output::{Column, Output, columns, json};
+use crate::session::Session;
+
+/// The number of entries in one request.
+const PAGE: u64 = 1_000;
+
+/// How long a replica may take to read its log without `--timeout`.
+const READ_MAX: Duration = Duration::from_secs(3_600);
+
+/// The log of one replica.
+#[derive(Debug, Default, Serialize)]
+struct ReplicaLog {
+    id: u32,
+    /// The first slot in the log.
+    base: Option<u64>,
+    /// The last slot in the log.
+    last: Option<u64>,
+    /// The number of entries that are equal on all replicas.
+    compared: u64,
+    /// What is wrong with the log.
+    damage: Option<String>,
+    /// Why the log could not be read.
+    problem: Option<String>,
+    #[serde(skip)]
+    client: Option<HttpClient>,
+    /// The last slot that the replica has applied.
+    #[serde(skip)]
+    applied: u64,
+}
+
+const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage, problem,];
+
+pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let cluster = session.cluster()?;
+    let progress = Indicator::waiting(&session.settings, "reading the logs");
+    let mut logs = in_parallel(&cluster.replicas, |replica| read(replica, session));
+    compare(&mut logs, session, &progress)?;
+    drop(progress);
+    output.list(&json(&logs), COLUMNS, &logs)?;
+    output.flush()?;
+    let corrupt = logs.iter().filter(|log| log.damage.is_some()).count();
+    if corrupt > 0 {
+        let cause = format!("the logs of {corrupt} replicas are damaged or differ from the others");
+        return Err(Exit::Integrity.with_hint(cause, "see d3b-recovery(7) for what to do about a damaged log"));
+    }
+    all_serve(cluster.replicas.iter().zip(&logs).filter(|(of, log)| !of.is_reader() && log.problem.is_some()).count())
+}
+
+/// Lets a replica check each record of its log against its checksum.
+fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
+    let ask = || -> Result<(HttpClient, Verified), CliError> {
+        let client = session.client_of(replica)?;
+        let request = Request::post(&["v1", "admin", "verify"]).parameter("log", "true");
+        let wait = session.settings.timeout.unwrap_or(READ_MAX);
+        let verified = session.send_with(&client, &request.waiting(wait, false).once())?.json()?;
+        Ok((client, verified))
+    };
+    let mut log = ReplicaLog { id: replica.id, ..ReplicaLog::default() };
+    match ask() {
+        Ok((client, Verified { applied, log: Some(read), .. })) => {
+            log.base = Some(read.base);
+            log.last = Some(read.last);
+            log.damage = read.corrupt.map(|damage| format!("slot {}: {}", damage.slot, damage.problem));
+            log.applied = applied;
+            log.client = Some(client);
+        }
+        Ok(_) => log.problem = Some("it did not read its log".to_owned()),
+        Err(error) => log.problem = Some(error.to_string()),
+    }
+    log
+}
+
+/// Compares the entries that all readable logs have.
+fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> Result<(), CliError> {
+    let mut readable: Vec<&mut ReplicaLog> = logs.iter_mut().filter(|log| log.client.is_some()).collect();
+    let upto = readable.iter().map(|log| log.applied).min().unwrap_or(0);
+    let mut next = readable.iter().filter_map(|log| log.base).max().unwrap_or(1).max(1);
+    while next <= upto && readable.iter().all(|log| log.damage.is_none()) {
+        progress.set_message(format!("slot {next} of {upto}"));
+        let mut pages = Vec::new();
+        let mut base = next;
+        for log in &readable {
+            let client = log.client.as_ref().expect("logs without a client are filtered out");
+            let page = entries(client, next, session)?;
+            base = base.max(page.base);
+            pages.push(page.entries);
+        }
+        if base > next {
+            // A log was cut meanwhile.
+            next = base;
+            continue;
+        }
+        let shared = pages.iter().map(Vec::len).min().unwrap_or(0);
+        if shared == 0 {
+            let missing = readable.iter_mut().zip(&pages).filter(|(_, page)| page.is_empty());
+            missing.for_each(|(log, _)| log.damage = Some(format!("slot {next}: it is missing")));
+            return Ok(());
+        }
+        for index in 0..shared {
+            let entries: Vec<&LogEntryInfo> = pages.iter().map(|page| &page[index]).collect();
+            for (log, difference) in readable.iter_mut().zip(differences(next, &entries)) {
+                match difference {
+                    Some(problem) if log.damage.is_none() => log.damage = Some(problem),
+                    Some(_) => {}
+                    None => log.compared += 1,
+                }
+            }
+            next += 1;
+            if next > upto {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fetches entries from one replica. If its log was cut above `from` meanwhile, the page has no entries but the new base.
+fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage, CliError> {
+    let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
+    match session.send_with(client, &page(PAGE).parameter("from", from).parameter("full", "true")) {
+        Err(error) if error.is(Code::SlotCompacted) => {
+            Ok(LogPage { entries: Vec::new(), ..session.send_with(client, &page(1))?.json()? })
+        }
+        response => Ok(response?.json()?),
+    }
+}
+
+/// Returns for each replica what is wrong with its entry. An entry is wrong if it differs from that of the majority. Without a
+/// majority, all entries are wrong.
+fn differences(slot: u64, entries: &[&LogEntryInfo]) -> Vec<Option<String>> {
+    // Outcomes and fingerprints count only if all replicas know them.
+    let known = entries.iter().all(|entry| entry.outcome.is_some() && entry.fingerprint.is_some());
+    let contents =
+        entries.iter().map(|LogEntryInfo { kind, db, sql, change, time, key, outcome, fingerprint, .. }| {
+            (kind, db, sql, change, time, key, known.then_some((outcome, fingerprint)))
+        });
+    let contents: Vec<_> = contents.collect();
+    let check = |(entry, content): (&&LogEntryInfo, _)| {
+        if entry.slot != slot {
+            return Some(format!("slot {slot}: it is missing"));
+        }
+        let equal = contents.iter().filter(|other| *other == content).count();
+        (equal <= entries.len() / 2).then(|| format!("slot {slot}: it differs from other replicas"))
+    };
+    entries.iter().zip(&contents).map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(slot: u64, sql: &str, fingerprint: &str) -> LogEntryInfo {
+        LogEntryInfo {
+            slot,
+            ballot: format!("{}.1", fingerprint.len()),
+            state: "applied".to_owned(),
+            kind: "sql".to_owned(),
+            db: Some("shop".to_owned()),
+            sql: vec![sql.to_owned()],
+            time: "2026-01-01T00:00:00.000Z".to_owned(),
+            outcome: Some("ok".to_owned()),
+            fingerprint: (!fingerprint.is_empty()).then(|| fingerprint.to_owned()),
+            ..LogEntryInfo::default()
+        }
+    }
+
+    #[track_caller]
+    fn check(entries: &[(u64, &str, &str)], expected: &[bool]) {
+        let entries: Vec<LogEntryInfo> =
+            entries.iter().map(|(slot, sql, fingerprint)| entry(*slot, sql, fingerprint)).collect();
+        let found = differences(7, &entries.iter().collect::<Vec<_>>());
+        assert_eq!(found.iter().map(Option::is_some).collect::<Vec<_>>(), expected, "{found:?}");
+    }
+
+    #[test]
+    fn the_entry_that_differs_from_the_majority_is_wrong() {
+        check(&[(7, "a", "1"), (7, "a", "1"), (7, "a", "1")], &[false, false, false]);
+        check(&[(7, "a", "1"), (7, "b", "1"), (7, "a", "1")], &[false, true, false]);
+        check(&[(7, "a", "1"), (7, "a", "2"), (7, "a", "1")], &[false, true, false]);
+        check(&[(8, "a", "1"), (7, "a", "1"), (7, "a", "1")], &[true, false, false]);
+        check(&[(7, "a", "1"), (7, "b", "1")], &[true, true]);
+        check(&[(7, "a", "1"), (7, "b", "1"), (7, "c", "1")], &[true, true, true]);
+    }
+
+    #[test]
+    fn effects_that_one_replica_does_not_know_are_not_compared() {
+        check(&[(7, "a", ""), (7, "a", "22"), (7, "a", "333")], &[false, false, false]);
+    }
+}

@@ -1,0 +1,81 @@
+//! `media`: the media files of a database.
+
+pub(super) mod get;
+pub(super) mod put;
+
+use d3b::api::{MediaInfo, MediaList, SlotAnswer};
+use d3b::client::{Method, Request, Response};
+
+use super::confirm;
+use crate::cli;
+use crate::config::settings::ReadLevel;
+use crate::error::CliError;
+use crate::output::{Column, Listing, Output, cell, columns, fields, json, text};
+use crate::session::Session;
+
+/// The number of files in one request.
+const PAGE: &str = "1000";
+
+const COLUMNS: &[Column<MediaInfo>] = columns![file_id, size, "type" = |info| text(&info.r#type), slot, sha256,];
+
+pub(super) fn list(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let mut listing = Listing::new(output, Some("media"), COLUMNS);
+    let mut after: Option<String> = None;
+    loop {
+        let request =
+            session.read(&["v1", "db", db, "media"]).parameter("limit", PAGE).optional("after", after.as_ref());
+        let page: MediaList = session.send(&request)?.json()?;
+        page.media.iter().try_for_each(|info| listing.add(info))?;
+        let Some(next) = page.next else { return listing.end() };
+        after = Some(next);
+    }
+}
+
+/// A HEAD request for a file, at the level of the command.
+fn head(db: &str, file_id: &str, session: &Session) -> Request {
+    let request = session.read(&["v1", "db", db, "media", file_id]).head_only();
+    match session.settings.level {
+        // Unlike other reads, those of media files are not linearizable by default.
+        ReadLevel::Linearizable => request.parameter("level", "linearizable"),
+        ReadLevel::Stale | ReadLevel::AtLeast(_) => request,
+    }
+}
+
+/// The description of a file in the headers of an answer.
+fn from_headers(file_id: &str, response: &Response) -> Result<MediaInfo, CliError> {
+    let missing = |name: &str| CliError::from(response.malformed(format!("it has no {name}")));
+    Ok(MediaInfo {
+        file_id: file_id.to_owned(),
+        size: response.number("content-length").ok_or_else(|| missing("Content-Length"))?,
+        sha256: response.digest().ok_or_else(|| missing("Repr-Digest"))?.to_string(),
+        r#type: response.header("content-type").unwrap_or_default().to_owned(),
+        slot: response.number("d3b-slot").ok_or_else(|| missing("D3b-Slot"))?,
+    })
+}
+
+pub(super) fn info(arguments: &cli::MediaId, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let response = session.send(&head(&arguments.db, &arguments.id, session))?;
+    let info = from_headers(&arguments.id, &response)?;
+    output.object(&json(&info), fields(&info, COLUMNS))
+}
+
+/// Deletes files one by one, until the first failure.
+pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &mut Output) -> Result<(), CliError> {
+    let cli::MediaDelete { db, ids } = arguments;
+    if ids.len() > 1 {
+        session.refuse_key()?;
+    }
+    let what = match ids.as_slice() {
+        [id] => format!("the file {id} of {db}"),
+        several => format!("{} files of {db}", several.len()),
+    };
+    confirm(session, &format!("delete {what}"))?;
+    for id in ids {
+        let request = session.change(Request::new(Method::DELETE, &["v1", "db", db, "media", id]), db);
+        let Some(response) = session.write(&request)? else { continue };
+        let (SlotAnswer { slot }, body) = response.json_and_bytes()?;
+        let sentence = format!("{id} deleted at slot {slot}");
+        output.change(&body, &sentence, vec![("file_id", text(id)), ("slot", cell(slot))])?;
+    }
+    Ok(())
+}

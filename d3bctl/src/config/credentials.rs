@@ -1,0 +1,146 @@
+//! Who the user is: a token, an account with its password, or a login.
+
+use std::io::ErrorKind;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use d3b::Code;
+use d3b::client::{ClientError, Endpoint};
+
+use crate::cli::{Globals, given};
+use crate::config::logins::{Logins, SavedLogin};
+use crate::error::{CliError, Exit, at, usage};
+use crate::output::curl::quoted;
+
+/// What proves who the user is. It is never shown.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+pub enum Credentials {
+    #[debug("a token")]
+    Token(String),
+    #[debug("a password")]
+    Password { account: String, password: String },
+    #[debug("a login")]
+    Login(SavedLogin),
+}
+
+impl Globals {
+    /// Whether an option or a variable tells who the user is.
+    pub fn has_credentials(&self) -> bool {
+        given(&self.token_file).is_some() || self.account().is_some() || variable("D3B_TOKEN").is_some()
+    }
+
+    /// Whether the user has to type a password.
+    pub fn needs_password(&self) -> bool {
+        self.account().is_some() && variable("D3B_PASSWORD").is_none()
+    }
+
+    pub fn account(&self) -> Option<String> {
+        self.as_account.clone().filter(|account| !account.is_empty())
+    }
+}
+
+impl Credentials {
+    /// The account of `--as`, else the token of `--token-file` or `D3B_TOKEN`, else the login for these endpoints. Asks for the
+    /// password of an account that has no login.
+    pub fn of(globals: &Globals, endpoints: &[Endpoint]) -> Result<Option<Credentials>, CliError> {
+        let login = |account: Option<&str>| {
+            Logins::load().map(|logins| logins.find(endpoints, account).cloned().map(Credentials::Login))
+        };
+        if let Some(account) = globals.account() {
+            if account.contains(':') {
+                return Err(usage(format!("--as takes the name of an account, not {account:?}")));
+            }
+            let password = match variable("D3B_PASSWORD") {
+                Some(password) => password,
+                None => match login(Some(&account))? {
+                    Some(login) => return Ok(Some(login)),
+                    None => password_of(&account)?,
+                },
+            };
+            return Ok(Some(Credentials::Password { account, password }));
+        }
+        match (given(&globals.token_file), variable("D3B_TOKEN")) {
+            (Some(file), _) => {
+                Ok(Some(Credentials::Token(std::fs::read_to_string(&file).map_err(at(file))?.trim().to_owned())))
+            }
+            (None, Some(token)) => Ok(Some(Credentials::Token(token))),
+            (None, None) => login(None),
+        }
+    }
+
+    /// The value of the header `Authorization`.
+    pub fn header(&self) -> String {
+        match self {
+            Credentials::Token(token) | Credentials::Login(SavedLogin { token, .. }) => format!("Bearer {token}"),
+            Credentials::Password { account, password } => {
+                format!("Basic {}", STANDARD.encode(format!("{account}:{password}")))
+            }
+        }
+    }
+
+    /// The arguments with which curl sends the same, without the secret.
+    pub fn curl(&self) -> String {
+        match self {
+            Credentials::Token(_) | Credentials::Login(_) => "-H \"Authorization: Bearer $D3B_TOKEN\"".to_owned(),
+            Credentials::Password { account, .. } => format!("-u {}", quoted(account)),
+        }
+    }
+}
+
+/// Rewrites an error of missing credentials, or of a login that has ended. The server knows nothing of logins.
+pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints: &[Endpoint]) -> CliError {
+    let mut innermost = &mut error;
+    while let CliError::At { error, .. } = innermost {
+        innermost = error;
+    }
+    let CliError::Client(ClientError::ApiError { problem, .. }) = innermost else { return error };
+    match credentials {
+        _ if problem.code != Code::Unauthorized => {}
+        Some(Credentials::Token(_) | Credentials::Password { .. }) => {}
+        Some(Credentials::Login(login)) => {
+            let account = &login.account;
+            problem.detail = match login.last_day().filter(|_| login.has_expired()) {
+                Some(day) => format!("your login as {account} expired on {day}"),
+                None if login.expires.is_none() => format!("your login as {account} has expired or was revoked"),
+                None => format!(
+                    "your login as {account} was revoked: its token or account was deleted, the password was changed, \
+                     or another cluster has this address now"
+                ),
+            };
+            problem.hint = Some(format!("d3bctl login {account} logs in again"));
+        }
+        None => {
+            problem.detail = "this cluster has accounts, and you are not logged in".to_owned();
+            let usual = || "d3bctl login asks once for your password; programs take a token from D3B_TOKEN".to_owned();
+            problem.hint = Some(other_login(endpoints).unwrap_or_else(usual));
+        }
+    }
+    error
+}
+
+/// A hint if the user has a login, but not for all of these endpoints.
+fn other_login(endpoints: &[Endpoint]) -> Option<String> {
+    let logins = Logins::load().ok()?.all;
+    let login = logins.iter().find(|login| endpoints.iter().any(|it| login.has(it))).or(logins.first())?;
+    let own = login.endpoints.join(",");
+    let other = endpoints.iter().find(|endpoint| !login.has(endpoint))?;
+    Some(format!("your login is for {own}, and is not sent to {other}; run d3bctl login with these endpoints"))
+}
+
+pub fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+pub fn password_of(account: &str) -> Result<String, CliError> {
+    prompt(&format!("Password of {account}: "))
+}
+
+/// Asks for a password on the terminal.
+pub fn prompt(question: &str) -> Result<String, CliError> {
+    let hint = "without a terminal, D3B_PASSWORD has the password, or D3B_TOKEN a token";
+    let failed = |error| Exit::Rejected.with_hint(format!("a password cannot be asked for: {error}"), hint);
+    rpassword::prompt_password(question).map_err(|error| match error.kind() {
+        ErrorKind::Interrupted => Exit::Interrupted.error("interrupted"),
+        _ => failed(error),
+    })
+}

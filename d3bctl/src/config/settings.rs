@@ -1,0 +1,169 @@
+//! The global options and their defaults, validated.
+
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use d3b::IdempotencyKey;
+use d3b::client::Endpoint;
+use d3b::tls::{ClientTls, IdentityFiles};
+
+use crate::cli::{Color, Format, Globals, LevelName, given};
+use crate::config::credentials::Credentials;
+use crate::error::{CliError, Exit, usage};
+use crate::output::curl::quoted;
+
+/// How long to wait for an answer without `--timeout`.
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+
+/// How fresh a read must be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadLevel {
+    Linearizable,
+    Stale,
+    /// The read must see this slot.
+    AtLeast(u64),
+}
+
+/// The global options. [`Globals`] has their descriptions.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// The options as they were given, for those that need no validation.
+    pub flags: Globals,
+    /// Never empty.
+    pub endpoints: Vec<Endpoint>,
+    pub tls: ClientTls,
+    /// `None` for clusters without accounts.
+    pub credentials: Option<Credentials>,
+    /// The options with which curl does the same, as a shell reads them. They hold no secret.
+    pub curl_options: Vec<String>,
+    pub format: Format,
+    pub timeout: Option<Duration>,
+    pub level: ReadLevel,
+    pub key: Option<IdempotencyKey>,
+    /// Whether to use colours on standard output.
+    pub color: bool,
+    /// Whether standard error is a terminal.
+    pub interactive: bool,
+}
+
+impl Settings {
+    pub fn new(globals: &Globals) -> Result<Settings, CliError> {
+        let settings = Settings::anonymous(globals)?;
+        Ok(match Credentials::of(globals, &settings.endpoints)? {
+            Some(credentials) => settings.with_credentials(credentials),
+            None => settings,
+        })
+    }
+
+    /// The settings without credentials. It never asks for a password.
+    pub fn anonymous(globals: &Globals) -> Result<Settings, CliError> {
+        let endpoints: Result<Vec<Endpoint>, _> =
+            globals.endpoints.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse()).collect();
+        let mut endpoints = endpoints.map_err(usage)?;
+        if endpoints.is_empty() {
+            endpoints.push("http://127.0.0.1:8055".parse().expect("the default is an endpoint"));
+        }
+        let (tls, curl_options) = tls(globals)?;
+        let level = match (globals.level, globals.slot) {
+            (None | Some(LevelName::Linearizable), None) => ReadLevel::Linearizable,
+            (Some(LevelName::Stale), None) => ReadLevel::Stale,
+            (None | Some(LevelName::AtLeast), Some(slot)) => ReadLevel::AtLeast(slot),
+            (Some(LevelName::AtLeast), None) => {
+                return Err(
+                    Exit::Usage.with_hint("--level at-least needs --slot", "the answer to a write has its slot")
+                );
+            }
+            (Some(LevelName::Linearizable | LevelName::Stale), Some(_)) => {
+                return Err(usage("--slot belongs to --level at-least"));
+            }
+        };
+        let key = globals.idempotency_key.clone().map(IdempotencyKey::new).transpose().map_err(usage)?;
+        let terminal = std::io::stdout().is_terminal();
+        let format = globals.output.unwrap_or(if terminal { Format::Table } else { Format::Json });
+        Ok(Settings {
+            flags: globals.clone(),
+            endpoints,
+            tls,
+            credentials: None,
+            curl_options,
+            format,
+            timeout: globals.timeout,
+            level,
+            key,
+            color: colored(globals.color, terminal),
+            interactive: std::io::stderr().is_terminal(),
+        })
+    }
+
+    /// Adds credentials to anonymous settings.
+    #[must_use]
+    pub fn with_credentials(mut self, credentials: Credentials) -> Settings {
+        let replaced = self.credentials.as_ref().map(Credentials::curl);
+        self.curl_options.retain(|option| Some(option) != replaced.as_ref());
+        self.curl_options.push(credentials.curl());
+        Settings { credentials: Some(credentials), ..self }
+    }
+
+    /// How long to wait for an answer.
+    pub fn wait(&self) -> Duration {
+        self.timeout.unwrap_or(TIMEOUT_DEFAULT)
+    }
+}
+
+/// Reads the files with certificates.
+fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), CliError> {
+    let ca = given(&globals.ca);
+    let certificate = given(&globals.cert);
+    let key = given(&globals.key);
+    if key.is_some() && certificate.is_none() {
+        return Err(usage("--key belongs to --cert; the key of a backup is --key-file"));
+    }
+    let identity = certificate
+        .as_deref()
+        .map(|certificate| IdentityFiles { certificate, key: key.as_deref().unwrap_or(certificate) });
+    let options = [("--cacert", &ca), ("--cert", &certificate), ("--key", &key)];
+    let curl = options.into_iter().filter_map(|(option, path)| {
+        let path = path.as_ref()?.display().to_string();
+        Some(format!("{option} {}", quoted(&path)))
+    });
+    Ok((ClientTls::read(ca.as_deref(), identity).map_err(usage)?, curl.collect()))
+}
+
+/// Whether to use colours. `terminal` tells whether the output is a terminal.
+pub fn colored(color: Color, terminal: bool) -> bool {
+    match color {
+        Color::Auto => terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
+        Color::Always => true,
+        Color::Never => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    fn settings(line: &[&str]) -> Result<Settings, CliError> {
+        let line = [&["d3bctl", "list"], line].concat();
+        Settings::anonymous(&crate::cli::Cli::try_parse_from(line).unwrap().globals)
+    }
+
+    #[test]
+    fn endpoints_are_a_list_in_order() {
+        let settings = settings(&["-e", "127.0.0.1:1, http://h:2/,[::1]"]).unwrap();
+        let endpoints: Vec<&str> = settings.endpoints.iter().map(Endpoint::as_str).collect();
+        assert_eq!(endpoints, ["http://127.0.0.1:1", "http://h:2", "http://[::1]:8055"]);
+    }
+
+    #[test]
+    fn a_slot_means_the_level_at_least() {
+        assert_eq!(settings(&["--slot", "7"]).unwrap().level, ReadLevel::AtLeast(7));
+        assert_eq!(settings(&["--slot", "7", "--level", "at-least"]).unwrap().level, ReadLevel::AtLeast(7));
+        assert_eq!(settings(&[]).unwrap().level, ReadLevel::Linearizable);
+        let error = settings(&["--level", "at-least"]).unwrap_err();
+        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--level at-least needs --slot"));
+        let error = settings(&["--level", "stale", "--slot", "7"]).unwrap_err();
+        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--slot belongs to --level at-least"));
+    }
+}

@@ -1,0 +1,83 @@
+//! Progress bars on standard error, if it is a terminal.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+
+use crate::config::settings::Settings;
+
+/// How often a bar is drawn. A task that takes less time than this shows no bar, so nothing flickers.
+const TICK: Duration = Duration::from_millis(120);
+
+/// The progress bar of a task. It disappears when it is dropped.
+#[derive(Debug)]
+pub struct Indicator {
+    bar: ProgressBar,
+}
+
+impl Drop for Indicator {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}
+
+impl Indicator {
+    fn new(settings: &Settings, length: Option<u64>, template: &str, message: String) -> Indicator {
+        if settings.flags.quiet || !settings.interactive {
+            return Indicator::hidden();
+        }
+        let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
+        let target = ProgressDrawTarget::stderr();
+        let bar = ProgressBar::with_draw_target(length, target).with_style(style).with_message(message);
+        bar.enable_steady_tick(TICK);
+        Indicator { bar }
+    }
+
+    pub fn hidden() -> Indicator {
+        Indicator { bar: ProgressBar::hidden() }
+    }
+
+    /// Counts bytes.
+    pub fn bytes(settings: &Settings, message: impl Into<String>, length: Option<u64>) -> Indicator {
+        let template = match length {
+            Some(_) => "{msg} [{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {eta}",
+            None => "{msg} {spinner} {bytes} {bytes_per_sec}",
+        };
+        Indicator::new(settings, length, template, message.into())
+    }
+
+    /// Counts items, such as files.
+    pub fn items(settings: &Settings, message: impl Into<String>, length: u64) -> Indicator {
+        Indicator::new(settings, Some(length), "{msg} [{bar:30}] {pos}/{len}", message.into())
+    }
+
+    /// Shows the milliseconds of a task with a known duration.
+    pub fn time(settings: &Settings, message: impl Into<String>, duration: Duration) -> Indicator {
+        let milliseconds = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Indicator::new(settings, Some(milliseconds), "[{bar:30}] {elapsed} {msg}", message.into())
+    }
+
+    /// Shows a task of unknown duration.
+    pub fn waiting(settings: &Settings, message: impl Into<String>) -> Indicator {
+        Indicator::new(settings, None, "{spinner} {msg} ({elapsed})", message.into())
+    }
+
+    pub fn set_message(&self, message: impl Into<String>) {
+        self.bar.set_message(message.into());
+    }
+
+    pub fn set(&self, position: u64) {
+        self.bar.set_position(position);
+    }
+
+    pub fn add(&self, delta: u64) {
+        self.bar.inc(delta);
+    }
+
+    /// A function that calls [`Indicator::set`], for other threads.
+    pub fn setter(&self) -> Arc<dyn Fn(u64) + Send + Sync> {
+        let bar = self.bar.clone();
+        Arc::new(move |position| bar.set_position(position))
+    }
+}

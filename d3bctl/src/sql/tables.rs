@@ -1,0 +1,50 @@
+//! The names of the tables, views and columns of a database.
+
+use std::collections::BTreeMap;
+
+use d3b::Value;
+
+use crate::error::CliError;
+use crate::session::Session;
+use crate::sql::results::select;
+
+/// The tables and views by name, each with the names of its columns.
+#[derive(Debug, Default)]
+pub struct Tables(BTreeMap<String, Vec<String>>);
+
+impl Tables {
+    pub fn fetch(session: &Session, db: &str) -> Result<Tables, CliError> {
+        const SQL: &str = "SELECT s.name, c.name FROM sqlite_schema s, temp.pragma_table_xinfo(s.name) c \
+            WHERE s.type IN ('table', 'view') AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY s.name, c.cid";
+        let mut tables: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for row in select(session, db, SQL)? {
+            if let [Value::Text(table), Value::Text(column)] = row.as_slice() {
+                tables.entry(table.clone()).or_default().push(column.clone());
+            }
+        }
+        Ok(Tables(tables))
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// The columns of all tables.
+    pub fn columns(&self) -> impl Iterator<Item = &str> {
+        self.0.values().flatten().map(String::as_str)
+    }
+
+    /// The columns of one table.
+    pub fn columns_of(&self, table: &str) -> Option<&[String]> {
+        // SQLite ignores the case of ASCII letters in names.
+        let (_, columns) = self.0.iter().find(|(name, _)| name.eq_ignore_ascii_case(table))?;
+        Some(columns)
+    }
+}
+
+#[cfg(test)]
+impl FromIterator<(String, Vec<String>)> for Tables {
+    fn from_iter<I: IntoIterator<Item = (String, Vec<String>)>>(tables: I) -> Tables {
+        Tables(tables.into_iter().collect())
+    }
+}

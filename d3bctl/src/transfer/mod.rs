@@ -1,0 +1,261 @@
+//! Files to upload, and files to download into.
+//!
+//! A download goes into a temporary file beside its target. When it is complete and verified, it is synced and renamed. So the
+//! target is always the old file or the whole new one.
+
+pub(crate) mod names;
+
+use std::ffi::OsString;
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::{self, Read, Seek as _, Write};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use d3b::client::{Body, Response};
+use d3b::{Digest, Hasher};
+use tempfile::TempPath;
+
+use crate::error::{CliError, DownloadCorruption, Exit, at};
+use crate::output::progress::Indicator;
+use crate::signals::Unfinished;
+
+/// The size of buffers for reading and writing files.
+pub const BUFFER_BYTES: usize = 256 << 10;
+
+/// Whether a path is `-`, which means standard input or output.
+pub fn is_standard_stream(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+/// The default target of a download. Only a file that the user has named is replaced, so it must not exist.
+pub fn default_target(path: PathBuf) -> Result<PathBuf, CliError> {
+    let cause = format!("{} exists already", path.display());
+    let hint = "to replace the file, name it on the command line";
+    if path.exists() { Err(Exit::Conflict.with_hint(cause, hint)) } else { Ok(path) }
+}
+
+/// Digests a file from its current position to its end.
+pub fn digest_rest(file: &mut dyn Read, progress: &Indicator) -> io::Result<Hasher> {
+    let mut hasher = Hasher::new();
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(hasher),
+            read => hasher.update(&buffer[..read]),
+        }
+        progress.set(hasher.length());
+    }
+}
+
+/// A file to upload.
+#[derive(Debug)]
+pub struct InputFile {
+    file: File,
+    /// In bytes.
+    pub length: u64,
+}
+
+impl InputFile {
+    /// Opens a file. Standard input (`-`) and pipes are copied to a temporary file first, because the client may have to send
+    /// the file more than once.
+    pub fn open(path: &Path) -> Result<InputFile, CliError> {
+        if is_standard_stream(path) {
+            return InputFile::copy_of(&mut io::stdin().lock(), CliError::Input);
+        }
+        let mut file = File::open(path).map_err(at(path))?;
+        let metadata = file.metadata().map_err(at(path))?;
+        if metadata.is_file() {
+            return Ok(InputFile { file, length: metadata.len() });
+        }
+        // For a directory, reading fails with the right error.
+        InputFile::copy_of(&mut file, at(path))
+    }
+
+    pub fn copy_of(reader: &mut dyn Read, error: impl FnOnce(io::Error) -> CliError) -> Result<InputFile, CliError> {
+        let mut file = tempfile::tempfile().map_err(at(std::env::temp_dir()))?;
+        let length = io::copy(reader, &mut file).map_err(error)?;
+        Ok(InputFile { file, length })
+    }
+
+    /// The first bytes, `length` of them if the file is long enough.
+    pub fn beginning(&self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length.min(usize::try_from(self.length).unwrap_or(length))];
+        self.file.read_exact_at(&mut bytes, 0)?;
+        Ok(bytes)
+    }
+
+    /// The file, to read it from its beginning.
+    pub fn rewound(&self) -> io::Result<&File> {
+        (&self.file).rewind()?;
+        Ok(&self.file)
+    }
+
+    /// The digest, which is sent before the file. So the server notices a file that was damaged on the way, or that has changed
+    /// while it was sent, before the upload takes effect.
+    pub fn digest(&self, progress: &Indicator) -> io::Result<Digest> {
+        let hasher = digest_rest(&mut self.rewound()?.take(self.length), progress)?;
+        if hasher.length() < self.length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(hasher.finish()) }
+    }
+
+    pub fn body(&self) -> io::Result<Body> {
+        Ok(Body::file(self.file.try_clone()?, self.length))
+    }
+
+    pub fn into_body(self) -> Body {
+        Body::file(self.file, self.length)
+    }
+}
+
+/// What the server has announced about a download.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Expected {
+    /// In bytes.
+    pub size: Option<u64>,
+    pub digest: Option<Digest>,
+}
+
+impl Expected {
+    pub fn of(response: &Response) -> Expected {
+        Expected { size: response.number("content-length"), digest: response.digest() }
+    }
+
+    pub fn check(&self, hasher: Hasher) -> Result<(), CliError> {
+        let found = hasher.length();
+        if let Some(expected) = self.size
+            && expected != found
+        {
+            return Err(CliError::Corrupt(DownloadCorruption::Size { expected, found }));
+        }
+        let found = hasher.finish();
+        match self.digest {
+            Some(expected) if expected != found => {
+                Err(CliError::Corrupt(DownloadCorruption::Digest { expected, found }))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Where a download is written.
+#[derive(Debug)]
+pub struct OutputFile {
+    file: File,
+    kind: OutputKind,
+    /// For error messages.
+    path: PathBuf,
+    /// Has read everything that is in the file.
+    hasher: Hasher,
+}
+
+#[derive(Debug)]
+enum OutputKind {
+    /// Standard output, a pipe or a device, which a file must not replace.
+    Stream,
+    /// A file that gets the name `target` when it is complete. Without `_unfinished`, it is kept when the download breaks
+    /// off, to be continued later.
+    Part { part: TempPath, target: PathBuf, _unfinished: Option<Unfinished> },
+}
+
+impl OutputFile {
+    /// Opens a target: a file, a device, or standard output (`-`).
+    pub fn create(path: &Path) -> Result<OutputFile, CliError> {
+        // For a symbolic link, the file that it points to is replaced, not the link.
+        let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let (file, kind) = if is_standard_stream(path) {
+            (io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?.into(), OutputKind::Stream)
+        } else if target.exists() && !target.is_file() {
+            (OpenOptions::new().write(true).open(&target).map_err(at(path))?, OutputKind::Stream)
+        } else {
+            let mut builder = tempfile::Builder::new();
+            builder.prefix(".d3bctl-").permissions(Permissions::from_mode(0o666));
+            let (file, part) = builder.tempfile_in(directory(&target)).map_err(at(path))?.into_parts();
+            (file, OutputKind::Part { _unfinished: Some(Unfinished::new(&part)), part, target })
+        };
+        Ok(OutputFile { file, kind, path: path.to_owned(), hasher: Hasher::new() })
+    }
+
+    /// Opens a target that may have a part from an earlier download, in `FILE.part`.
+    pub fn resume(target: &Path, progress: &Indicator) -> Result<OutputFile, CliError> {
+        let path = with_suffix(target, ".part");
+        let mut file = OpenOptions::new().read(true).append(true).create(true).open(&path).map_err(at(&path))?;
+        let hasher = digest_rest(&mut file, progress).map_err(at(&path))?;
+        let mut part = TempPath::try_from_path(&path).map_err(at(&path))?;
+        part.disable_cleanup(true);
+        Ok(OutputFile {
+            file,
+            kind: OutputKind::Part { part, target: target.to_owned(), _unfinished: None },
+            path,
+            hasher,
+        })
+    }
+
+    /// The number of bytes so far.
+    pub fn length(&self) -> u64 {
+        self.hasher.length()
+    }
+
+    pub fn can_restart(&self) -> bool {
+        matches!(self.kind, OutputKind::Part { .. })
+    }
+
+    /// Discards what was written so far. Only for targets that [`OutputFile::can_restart`].
+    pub fn restart(&mut self) -> Result<(), CliError> {
+        self.hasher = Hasher::new();
+        self.file.set_len(0).and_then(|()| self.file.rewind()).map_err(at(&self.path))
+    }
+
+    /// Writes the body of an answer.
+    pub fn receive(&mut self, response: &mut Response, progress: &Indicator) -> Result<(), CliError> {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while self.receive_piece(response, &mut buffer)? > 0 {
+            progress.set(self.length());
+        }
+        Ok(())
+    }
+
+    /// Reads the next bytes of an answer into `buffer`, writes them, and returns their number.
+    pub fn receive_piece(&mut self, response: &mut Response, buffer: &mut [u8]) -> Result<usize, CliError> {
+        loop {
+            match response.read(buffer) {
+                Ok(read) => return self.write(&buffer[..read]).map(|()| read),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(response.broken_off(&error).into()),
+            }
+        }
+    }
+
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+        self.hasher.update(bytes);
+        let written = self.file.write_all(bytes);
+        if is_standard_stream(&self.path) { written.map_err(CliError::Output) } else { written.map_err(at(&self.path)) }
+    }
+
+    /// Verifies the download, syncs it, gives it its name, and returns its length. A damaged download is deleted.
+    pub fn finish(self, expected: &Expected) -> Result<u64, CliError> {
+        let length = self.length();
+        let checked = expected.check(self.hasher).map(|()| length);
+        let OutputKind::Part { mut part, target, _unfinished } = self.kind else { return checked };
+        if checked.is_err() {
+            part.disable_cleanup(false);
+            return checked;
+        }
+        self.file.sync_all().map_err(at(&self.path))?;
+        part.persist(&target).map_err(|error| at(&target)(error.error))?;
+        File::open(directory(&target)).and_then(|directory| directory.sync_all()).map_err(at(&target))?;
+        Ok(length)
+    }
+}
+
+/// The directory of a file.
+fn directory(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// A path with more characters at its end.
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    [path.as_os_str(), suffix.as_ref()].into_iter().collect::<OsString>().into()
+}
+
+#[cfg(test)]
+mod tests;
