@@ -218,13 +218,15 @@ fn the_daemon_knows_the_replica_and_nothing_behind_it() {
 
 #[test]
 fn log_blobs_and_peer_know_no_insides_of_each_other() {
-    let above = ["crate::api", "crate::apply", "crate::event_loop", "crate::start"];
-    for (module, others) in [("log", ["blobs", "peer"]), ("blobs", ["log", "peer"]), ("peer", ["log", "blobs"])] {
-        check_never_says(&format!("d3bd/replica/src/{module}"), &above, &[]);
+    let above = ["crate::api", "crate::apply", "crate::tasks::event_loop", "crate::start"];
+    let modules = ["storage::log", "storage::blobs", "net::peer"];
+    for module in modules {
+        let directory = format!("d3bd/replica/src/{}", module.replace("::", "/"));
+        check_never_says(&directory, &above, &[]);
         let mut complaints = Vec::new();
-        for source in rust(&format!("d3bd/replica/src/{module}")) {
+        for source in rust(&directory) {
             for (number, line) in source.shipped() {
-                for other in others {
+                for other in modules.iter().filter(|other| **other != module) {
                     // Its types may be named, its modules may not.
                     let insides = line.split(&format!("crate::{other}::")).skip(1).any(|rest| {
                         let name: String = rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
@@ -238,7 +240,7 @@ fn log_blobs_and_peer_know_no_insides_of_each_other() {
         }
         check(complaints);
     }
-    check_never_says("d3bd/replica/src/log", &["crate::blobs", "crate::peer", "tokio"], &[]);
+    check_never_says("d3bd/replica/src/storage/log", &["crate::storage::blobs", "crate::net::peer", "tokio"], &[]);
 }
 
 #[test]
@@ -452,7 +454,7 @@ fn nothing_is_left_undone_or_switched_off() {
 fn tests_wait_on_conditions() {
     let pauses = rust("tests")
         .into_iter()
-        .filter(|source| source.path != "tests/src/wait.rs" && source.text.contains(concat!("thread::", "sleep")));
+        .filter(|source| source.path != "tests/support/wait.rs" && source.text.contains(concat!("thread::", "sleep")));
     check(pauses.map(|source| format!("{} lets time pass by itself", source.path)).collect());
 }
 

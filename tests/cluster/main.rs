@@ -4,54 +4,77 @@
 //! Every test starts its own cluster and waits for conditions. If it fails, the data and the logs are kept, and their
 //! path is printed.
 
-mod access;
-mod admin;
-mod backup;
-mod bad_input;
-mod bench;
-mod blobs;
-mod bucket;
-mod changes;
-mod clients;
-mod connections;
-mod consistency;
-mod console;
-mod data_directory;
-mod deferred;
-mod demo;
-mod escalation;
-mod examples;
-mod failures;
-mod history;
-mod hostile_peer;
-mod hrana;
-mod http2;
-mod isolation;
-mod large;
-mod lifecycle;
-mod lists;
-mod login;
-mod media;
-mod media_bucket;
-mod membership;
-mod migrations;
-mod old_disk;
-mod operations;
-#[cfg(debug_assertions)]
-mod poison;
-mod readers;
-mod regression;
-mod releases;
-mod repair;
-mod schema;
-mod scripts;
-mod shapes;
-mod shares;
-mod shell;
-mod sinks;
-mod slow;
-mod supervised;
-mod tls;
-mod transactions;
-mod upgrade;
-mod websocket;
+mod api {
+    pub mod bad_input;
+    pub mod changes;
+    pub mod console;
+    pub mod databases;
+    pub mod hrana;
+    pub mod http2;
+    pub mod media;
+    pub mod shapes;
+    pub mod sinks;
+    pub mod transactions;
+    pub mod websocket;
+}
+
+mod backup {
+    pub mod archive;
+    pub mod continuous;
+    pub mod media_bucket;
+}
+
+mod cli {
+    pub mod bench;
+    pub mod clients;
+    pub mod demo;
+    pub mod examples;
+    pub mod login;
+    pub mod scripts;
+    pub mod shell;
+}
+
+mod limits {
+    pub mod connections;
+    pub mod fair_share;
+    pub mod isolation;
+    pub mod large_files;
+    pub mod lists;
+    pub mod slow_queries;
+}
+
+mod operations {
+    pub mod admin;
+    pub mod data_directory;
+    pub mod diagnostics;
+    pub mod history;
+    pub mod lifecycle;
+    pub mod sqlite_versions;
+    pub mod supervised;
+    pub mod upgrade;
+}
+
+mod recovery {
+    pub mod lost_commits;
+    #[cfg(debug_assertions)]
+    pub mod poison;
+    pub mod repair;
+    pub mod stale_disk;
+}
+
+mod replication {
+    pub mod blobs;
+    pub mod consistency;
+    pub mod deferred;
+    pub mod failures;
+    pub mod membership;
+    pub mod migrations;
+    pub mod read_replicas;
+}
+
+mod security {
+    pub mod access;
+    pub mod escalation;
+    pub mod hostile_peer;
+    pub mod tls;
+}

@@ -7,7 +7,7 @@ use d3b_tests::faults::network::{CUT, LinkQuality, VirtualNetwork};
 use d3b_tests::faults::preload::{CallFault, FaultRule, Faults, SystemCall};
 use d3b_tests::faults::with_seeds;
 use d3b_tests::recorder::{HistoryRecorder, Keys};
-use d3b_tests::sim::random::Random;
+use d3b_tests::rng::Random;
 use d3b_tests::{Cluster, ClusterOptions};
 
 /// How many faults happen in one run.

@@ -6,7 +6,7 @@ use d3b_tests::faults::needs::{self, are_met};
 use d3b_tests::faults::network::{CUT, LinkQuality, VirtualNetwork};
 use d3b_tests::faults::with_seeds;
 use d3b_tests::recorder::{HistoryRecorder, Keys};
-use d3b_tests::sim::random::Random;
+use d3b_tests::rng::Random;
 use d3b_tests::wait::wait_until_within;
 use d3b_tests::{Cluster, ClusterOptions};
 

@@ -4,8 +4,8 @@ use d3b::Code;
 use d3b_tests::faults::with_seeds;
 use d3b_tests::process::{forget_peak, peak_memory};
 use d3b_tests::recorder::{HistoryRecorder, Keys};
+use d3b_tests::rng::Random;
 use d3b_tests::sample::Noise;
-use d3b_tests::sim::random::Random;
 use d3b_tests::{Cluster, Http, wait_until};
 use serde_json::json;
 

@@ -1,0 +1,148 @@
+// Measures what followers of one shape cost a replica on this machine, and how late they see a write:
+//
+//	go run -C tests/bench/followers . -address 127.0.0.1:8055 -pid PID -followers 10000 -events
+//
+// It makes the database "followers". One follower in 100 reports its delays.
+package main
+
+import (
+	"bufio"
+	"flag"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"sort"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+var (
+	address   = flag.String("address", "127.0.0.1:8055", "the replica")
+	pid       = flag.Int("pid", 0, "its process")
+	followers = flag.Int("followers", 1, "how many follow")
+	events    = flag.Bool("events", false, "server-sent events instead of long polls")
+	rate      = flag.Int("rate", 100, "writes a second")
+	seconds   = flag.Int("seconds", 5, "for how long")
+	rowKey    = regexp.MustCompile(`"key":"(\d+)"`)
+)
+
+const database = "/v1/db/followers"
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func send(method, path, body string) http.Header {
+	request := must(http.NewRequest(method, "http://"+*address+database+path, strings.NewReader(body)))
+	answer := must(http.DefaultClient.Do(request))
+	if text := must(io.ReadAll(answer.Body)); answer.StatusCode >= 300 && method != "DELETE" {
+		log.Fatalf("%s: %s", path, text)
+	}
+	return answer.Header
+}
+
+// The processor time of all threads of the replica.
+func processorTime() (sum time.Duration) {
+	for _, path := range must(filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", *pid))) {
+		var nanoseconds time.Duration
+		text, _ := os.ReadFile(path)
+		fmt.Sscan(string(text), &nanoseconds)
+		sum += nanoseconds
+	}
+	return sum
+}
+
+// Follows until the last row has come, and passes on each piece of the answers. One address only gets half of the connections.
+func follow(number int, start http.Header, connected func(), take func(piece []byte)) {
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, byte(1+number%200))}}
+	connection := must(dialer.Dial("tcp", *address))
+	reader, offset := bufio.NewReaderSize(connection, 32<<10), start.Get("electric-offset")
+	piece, last := make([]byte, 32<<10), fmt.Sprintf(`"key":"%d"`, *rate**seconds)
+	connected()
+	for rest, isDone := 0, false; !isDone; {
+		fmt.Fprintf(connection, "GET %s/shape?table=t&where=id&live=true&live_sse=%t&offset=%s&handle=%s HTTP/1.1\r\nhost: %s\r\n\r\n",
+			database, *events, offset, start.Get("electric-handle"), *address)
+		answer := must(http.ReadResponse(reader, nil))
+		if offset = answer.Header.Get("electric-offset"); answer.StatusCode != 200 {
+			log.Fatalf("%s", must(io.ReadAll(answer.Body)))
+		}
+		for err := error(nil); err == nil && !isDone; {
+			var count int
+			count, err = answer.Body.Read(piece[rest:])
+			text := piece[:rest+count]
+			take(text)
+			isDone = strings.Contains(string(text), last)
+			// A key may be cut in two.
+			rest = copy(piece, text[max(len(text)-16, 0):])
+		}
+	}
+}
+
+func main() {
+	flag.Parse()
+	send("DELETE", "", "")
+	send("PUT", "/file", "")
+	send("POST", "/query", `{"sql":"CREATE TABLE t(id INTEGER PRIMARY KEY, text)"}`)
+	start, writes := send("GET", "/shape?table=t&where=id&offset=-1", ""), *rate**seconds
+
+	var connected, done sync.WaitGroup
+	seen := make([][]time.Time, (*followers+99)/100)
+	ended := make([]time.Time, *followers)
+	for number := 0; number < *followers; number++ {
+		take := func([]byte) {}
+		if number%100 == 0 {
+			times := make([]time.Time, writes+1)
+			seen[number/100], take = times, func(piece []byte) {
+				for _, key := range rowKey.FindAllSubmatch(piece, -1) {
+					if row := must(strconv.Atoi(string(key[1]))); times[row].IsZero() {
+						times[row] = time.Now()
+					}
+				}
+			}
+		}
+		connected.Add(1)
+		done.Add(1)
+		go func(number int) {
+			follow(number, start, connected.Done, take)
+			ended[number] = time.Now()
+			done.Done()
+		}(number)
+		connected.Wait()
+	}
+	time.Sleep(2 * time.Second)
+
+	acknowledged, began, before := make([]time.Time, writes+1), time.Now(), processorTime()
+	for row := 1; row <= writes; row++ {
+		time.Sleep(time.Until(began.Add(time.Second * time.Duration(row) / time.Duration(*rate))))
+		send("POST", "/query", fmt.Sprintf(`{"sql":"INSERT INTO t VALUES(?, 'a text of some length')","args":[%d]}`, row))
+		acknowledged[row] = time.Now()
+	}
+	time.AfterFunc(time.Minute, func() { log.Fatal("some followers did not get the last row") })
+	done.Wait()
+	used := processorTime() - before
+
+	var delays []time.Duration
+	for _, times := range seen {
+		for row := 1; row <= writes; row++ {
+			if times[row].IsZero() {
+				log.Fatalf("a follower has missed row %d", row)
+			}
+			delays = append(delays, times[row].Sub(acknowledged[row]))
+		}
+	}
+	sort.Slice(delays, func(one, other int) bool { return delays[one] < delays[other] })
+	sort.Slice(ended, func(one, other int) bool { return ended[one].After(ended[other]) })
+	fmt.Printf("%d followers, %d writes in %v: processor time %v; delay: median %v, longest %v; all had the last row after %v\n",
+		*followers, writes, acknowledged[writes].Sub(began).Round(time.Millisecond), used.Round(time.Millisecond),
+		delays[len(delays)/2], delays[len(delays)-1], ended[0].Sub(acknowledged[writes]))
+}

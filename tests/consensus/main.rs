@@ -1,0 +1,6 @@
+//! In-memory tests of the Paxos core and the driver.
+
+mod golden;
+mod hostile;
+mod model;
+mod paxos;

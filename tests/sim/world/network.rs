@@ -1,0 +1,118 @@
+//! The simulated network: decides which messages arrive, when, and how often.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use d3b::ReplicaId;
+
+use super::scenario::Scenario;
+use crate::rng::Random;
+
+/// One direction of a connection: sender and receiver.
+pub type Link = (ReplicaId, ReplicaId);
+
+/// The state of all links.
+#[derive(Debug)]
+pub struct SimNetwork {
+    random: Random,
+    delay_min_us: u64,
+    delay_max_us: u64,
+    loss_per_mille: u64,
+    doubled_per_mille: u64,
+    late_per_mille: u64,
+    /// Half of all messages are lost until this time.
+    lossy_until: u64,
+    dead: BTreeSet<Link>,
+    /// Links that alternate between up and down, with the length of each phase.
+    flapping: BTreeMap<Link, u64>,
+    /// Replicas that are cut off until the end of the run.
+    isolated: BTreeSet<ReplicaId>,
+}
+
+impl SimNetwork {
+    /// The network of a scenario.
+    #[must_use]
+    pub fn new(scenario: &Scenario, random: Random) -> SimNetwork {
+        SimNetwork {
+            random,
+            delay_min_us: scenario.delay_min_us,
+            delay_max_us: scenario.delay_max_us,
+            loss_per_mille: scenario.loss_per_mille,
+            doubled_per_mille: scenario.doubled_per_mille,
+            late_per_mille: scenario.late_per_mille,
+            lossy_until: 0,
+            dead: BTreeSet::new(),
+            flapping: BTreeMap::new(),
+            isolated: BTreeSet::new(),
+        }
+    }
+
+    /// Whether the link delivers messages.
+    #[must_use]
+    pub fn is_up(&self, link: Link, now: u64) -> bool {
+        let flaps = self.flapping.get(&link).is_some_and(|period| (now / period) % 2 == 1);
+        let isolated = self.isolated.contains(&link.0) || self.isolated.contains(&link.1);
+        !(flaps || isolated || self.dead.contains(&link))
+    }
+
+    /// The arrival times of a message that is sent now: none, one or two.
+    pub fn arrivals(&mut self, link: Link, now: u64) -> Vec<u64> {
+        let loss = if now < self.lossy_until { 500 } else { self.loss_per_mille };
+        if !self.is_up(link, now) || self.random.per_mille(loss) {
+            return Vec::new();
+        }
+        let copies = if self.random.per_mille(self.doubled_per_mille) { 2 } else { 1 };
+        (0..copies).map(|_| now + self.delay()).collect()
+    }
+
+    /// Draws the delay of a message.
+    pub fn delay(&mut self) -> u64 {
+        let usual = self.random.between(self.delay_min_us, self.delay_max_us);
+        if self.random.per_mille(self.late_per_mille) { usual + self.random.below(1_000_000) } else { usual }
+    }
+
+    /// Cuts every link between `side` and the other replicas.
+    pub fn cut(&mut self, side: &BTreeSet<ReplicaId>, all: &[ReplicaId]) {
+        for from in all {
+            for to in all {
+                if side.contains(from) != side.contains(to) {
+                    self.dead.insert((*from, *to));
+                }
+            }
+        }
+    }
+
+    /// Cuts one direction of a connection.
+    pub fn kill(&mut self, link: Link) {
+        self.dead.insert(link);
+    }
+
+    /// Makes a link alternate between up and down.
+    pub fn flap(&mut self, link: Link, period: u64) {
+        self.flapping.insert(link, period.max(1));
+    }
+
+    /// Has half of all messages lost until a time.
+    pub fn lose_until(&mut self, until: u64) {
+        self.lossy_until = until;
+    }
+
+    /// Repairs every link, except those of isolated replicas. Messages are lost as often as the scenario says.
+    pub fn heal(&mut self) {
+        self.dead.clear();
+        self.flapping.clear();
+        self.lossy_until = 0;
+    }
+
+    /// Repairs every link, and loses, duplicates or delays no more messages.
+    pub fn become_fair(&mut self) {
+        self.heal();
+        self.loss_per_mille = 0;
+        self.doubled_per_mille = 0;
+        self.late_per_mille = 0;
+    }
+
+    /// Cuts a replica off until the end of the run.
+    pub fn isolate(&mut self, replica: ReplicaId) {
+        self.isolated.insert(replica);
+    }
+}

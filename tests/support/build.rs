@@ -1,0 +1,72 @@
+//! Builds the programs under test, once in every test process. So no test runs an outdated program.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+
+#[derive(Debug)]
+pub struct Programs {
+    pub d3bd: PathBuf,
+    pub d3bctl: PathBuf,
+}
+
+static PROGRAMS: OnceLock<Programs> = OnceLock::new();
+
+/// Builds them with the profile and the target directory of the running test.
+pub fn programs() -> &'static Programs {
+    PROGRAMS.get_or_init(build)
+}
+
+/// Uses the programs in a directory instead of building them. Call it before the first cluster starts.
+pub fn use_programs_in(directory: &Path) {
+    let directory = directory.canonicalize().unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
+    let programs = Programs { d3bd: directory.join("d3bd"), d3bctl: directory.join("d3bctl") };
+    PROGRAMS.set(programs).expect("no cluster has started yet");
+}
+
+fn build() -> Programs {
+    let directory = profile_directory();
+    let profile = match directory.file_name().and_then(|name| name.to_str()) {
+        Some("debug") => "dev",
+        Some(other) => other,
+        None => panic!("{} is not a target directory", directory.display()),
+    };
+    let target = directory.parent().expect("the profile's directory lies in the target directory");
+    let mut command = Command::new(env!("CARGO"));
+    command.args(["build", "--quiet", "-p", "d3bd", "-p", "d3bctl", "--bins", "--profile", profile, "--target-dir"]);
+    command.arg(target).current_dir(workspace());
+    if profile == "dev" {
+        // With the features of the tests, most of it is built already. A planted bug does nothing until a test plants it.
+        command.args(["-p", "d3b-backup", "-p", "d3b-driver", "-p", "d3b-engine", "-p", "d3b-paxos"]);
+        command.args(["--features", "planted-bugs"]);
+    }
+    // Cargo describes the package of the running test in the environment. Some build scripts depend on these variables, so
+    // everything above them would be built again, here and by the next call of cargo.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_MANIFEST_", "CARGO_PKG_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    let status = command.status().expect("cargo can be run");
+    assert!(status.success(), "the programs under test do not build");
+    Programs { d3bd: directory.join("d3bd"), d3bctl: directory.join("d3bctl") }
+}
+
+/// `target/PROFILE`. This program is either `target/PROFILE/deps/TEST` or `target/PROFILE/PROGRAM`.
+pub fn profile_directory() -> PathBuf {
+    let this = std::env::current_exe().expect("a program knows its own path");
+    let directory = this.parent().expect("a program lies in a directory");
+    let directory =
+        if directory.ends_with("deps") { directory.parent().expect("`deps` has a parent") } else { directory };
+    directory.to_owned()
+}
+
+/// The root of the source tree.
+pub fn workspace() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate lies in the workspace")
+}
+
+/// A file in `tests/support/fixtures`.
+pub fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("support/fixtures").join(name)
+}
