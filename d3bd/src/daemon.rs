@@ -10,10 +10,11 @@ use d3b_replica::{Host, OpenReplica, ReplicaEnd, ReplicaError, ReplicaSettings, 
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::config::DaemonSettings;
 use crate::systemd::{self, Notification};
-use crate::{default_key, http};
+use crate::{default_key, server, webhooks};
 
 /// How long a stopping daemon waits for requests under way.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -25,6 +26,9 @@ const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the daemon checks whether a certificate expires soon.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+/// Maximum number of connections to webhooks, if the open file limit allows it.
+const WEBHOOK_CONNECTIONS_MAX: u64 = 2_048;
 
 /// Why the daemon could not start, or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -149,7 +153,12 @@ async fn serve(
     let listener = tokio::net::TcpListener::from_std(listener).map_err(refused("a socket"))?;
     let unix = settings.listen_unix.as_deref().map(listen_unix).transpose()?;
     let (draining, drain) = watch::channel(false);
-    let server = tokio::spawn(http::serve(listener, unix, replica.handle().clone(), settings.http.clone(), drain));
+    let handle = replica.handle();
+    let (sinks_sender, sinks) = watch::channel(Vec::new());
+    let webhook_connections = WEBHOOK_CONNECTIONS_MAX.min(settings.http.connection_limit(handle) / 2);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(webhooks::run(handle.clone(), sinks_sender, webhook_connections, drain.clone()));
+    tasks.spawn(server::serve(listener, unix, handle.clone(), settings.http.clone(), sinks, drain));
     tracing::info!(
         replica = %replica.handle().replica(),
         http = %settings.listen,
@@ -175,10 +184,10 @@ async fn serve(
         replica.hand_over().await;
     }
     let _ = draining.send(true);
-    let abort = server.abort_handle();
-    if tokio::time::timeout(DRAIN_MAX, server).await.is_err() {
+    let drained = async { while tasks.join_next().await.is_some() {} };
+    if tokio::time::timeout(DRAIN_MAX, drained).await.is_err() {
         tracing::warn!("requests were still under way after {DRAIN_MAX:?}; their connections are closed");
-        abort.abort();
+        tasks.abort_all();
     }
     if let Some(path) = &settings.listen_unix {
         let _ = std::fs::remove_file(path);

@@ -1,0 +1,259 @@
+//! `/v1/db/{db}/changes`: the rows that writes have changed in a database, for programs that follow them.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use d3b::api::SlotAnswer;
+use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
+use d3b::sink::SinkSource;
+use d3b::{ApiError, Code, DatabaseName, Role, Slot, Value};
+use d3b_replica::{ChangedEntry, ChangesPage, Handle, Shares, WriteOptions};
+use hyper::header::HeaderName;
+use hyper::{Method, StatusCode};
+use serde_json::json;
+use warp::reply::Response;
+
+use super::context::{Call, json as json_response, request_digest, set_header, with_slot};
+use crate::auth::access::{Caller, Permission};
+use crate::encode::size_bound;
+use crate::server::error::bad_request;
+use crate::server::memory::{self, Memory};
+use crate::shapes::follow::{self, Lines};
+
+/// How long this replica may take to read a page of changes.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Lines are encoded in pieces of about this many bytes. Each line repeats the column names, so the lines of one entry can be
+/// far larger than the entry.
+const PIECE_BYTES: usize = 1 << 20;
+
+const EVENTS: &str = "text/event-stream";
+
+/// `PUT /v1/db/{db}/changes` and `DELETE /v1/db/{db}/changes`.
+pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
+    let keep = call.method == Method::PUT;
+    let options = write_options(&db, keep, call)?;
+    if !keep && has_sinks(&db, call).await? {
+        return Err(ApiError::new(Code::Precondition, format!("the database {db} has sinks, which need its changes"))
+            .with_hint("an admin can remove them: d3bctl sink list, d3bctl sink remove"));
+    }
+    let slot = call.handle().databases().keep_changes(db, keep, options).await?;
+    Ok(with_slot(json_response(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
+}
+
+/// The options for the write that makes a database keep its changes, or drop them.
+pub(crate) fn write_options(db: &DatabaseName, keep: bool, call: &Call) -> Result<WriteOptions, ApiError> {
+    call.write_options(db, request_digest(&[b"changes", db.as_str().as_bytes(), &[keep.into()]]))
+}
+
+async fn has_sinks(db: &DatabaseName, call: &Call) -> Result<bool, ApiError> {
+    let sinks = call.handle().sinks().list(call.read_options()?).await?;
+    Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
+}
+
+/// `GET /v1/db/{db}/changes`.
+pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
+    let from = call.parameters.number("from")?;
+    let to = call.parameters.number("to")?.map(Slot);
+    let table = call.parameters.text("table");
+    let integers = call.parameters.integers()?;
+    let as_events = call.accepted().any(|media_type| media_type == EVENTS);
+    // A browser that lost the connection says which event it has seen last.
+    let from = match call.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
+        None => from,
+        Some(id) => Some(id.parse().map_err(|_| bad_request("this server did not send that Last-Event-ID"))?),
+    };
+    let handle = call.handle().clone();
+    let next = from.map_or_else(|| handle.newest_slot().next(), Slot);
+    // If the changes are not there, the client gets an error status, because nothing was streamed yet.
+    handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
+    let memory = call.shared.result_memory.clone();
+    let feed = Feed { handle, memory, db, table, integers, next, to, as_events, unsent: None };
+    let mut response = follow::response(call, Permission::Database(Role::Reader), feed)?;
+    set_header(&mut response, "content-type", if as_events { EVENTS } else { "application/x-ndjson" });
+    set_header(&mut response, "cache-control", "no-store");
+    Ok(response)
+}
+
+/// The changes that a client follows.
+struct Feed {
+    handle: Handle,
+    memory: Shares,
+    db: DatabaseName,
+    /// Only the changes of this table.
+    table: Option<String>,
+    integers: Integers,
+    /// Everything before this slot was sent.
+    next: Slot,
+    /// The last slot that the client wants.
+    to: Option<Slot>,
+    /// Whether the lines are server-sent events.
+    as_events: bool,
+    unsent: Option<Unsent>,
+}
+
+/// A page whose lines are partly sent.
+struct Unsent {
+    page: ChangesPage,
+    /// The index of the next line's entry.
+    entry: usize,
+    /// How many lines of that entry are sent.
+    line: usize,
+}
+
+impl Lines for Feed {
+    async fn read(&mut self, caller: &Caller, applied: Slot) -> Result<Bytes, ApiError> {
+        let mut lines = Vec::new();
+        let mut memory = Memory::new(&self.memory, caller.client());
+        while lines.is_empty() && self.next <= applied && !self.is_complete() {
+            let mut unsent = match self.unsent.take() {
+                Some(unsent) => unsent,
+                None => {
+                    let deadline = Instant::now() + READ_TIMEOUT;
+                    let page = self.handle.databases().changes(self.db.clone(), self.next, deadline).await?;
+                    // A deferred entry counts as applied, and may turn out to take long.
+                    if page.next <= self.next {
+                        break;
+                    }
+                    Unsent { page, entry: 0, line: 0 }
+                }
+            };
+            match self.write_piece(&mut lines, &mut unsent, &mut memory)? {
+                Some(slot) => (self.next, self.unsent) = (slot, Some(unsent)),
+                None => self.next = unsent.page.next,
+            }
+        }
+        Ok(memory::held(lines, memory))
+    }
+
+    fn is_complete(&self) -> bool {
+        self.to.is_some_and(|to| self.next > to)
+    }
+
+    fn quiet(&self) -> Bytes {
+        if self.as_events {
+            // An event without data is not shown to the page, but the browser remembers its id.
+            return format!("id: {}\n\n", self.next).into();
+        }
+        format!("{{\"next\":{}}}\n", self.next).into()
+    }
+
+    fn last(&self, problem: Option<&ApiError>) -> Bytes {
+        let line = match problem {
+            Some(problem) => json!({ "error": problem.to_json(), "next": self.next.0 }),
+            None => json!({ "end": true, "next": self.next.0 }),
+        };
+        if self.as_events {
+            // The browser connects again after the end, and is told the reason with an error status then.
+            return format!("event: end\ndata: {line}\n\n").into();
+        }
+        format!("{line}\n").into()
+    }
+}
+
+impl Feed {
+    /// Writes about [`PIECE_BYTES`] of lines. Returns the slot of the next line, or `None` at the end of the page.
+    fn write_piece(
+        &self,
+        out: &mut Vec<u8>,
+        unsent: &mut Unsent,
+        memory: &mut Memory,
+    ) -> Result<Option<Slot>, ApiError> {
+        let is_wanted = |entry: &&ChangedEntry| self.to.is_none_or(|to| entry.slot <= to);
+        while let Some(entry) = unsent.page.entries.get(unsent.entry).filter(is_wanted) {
+            let encoder = EntryEncoder::new(entry, Style { integers: self.integers, non_json: NonJsonValues::Tagged });
+            for item in items(entry, self.table.as_deref()).skip(unsent.line) {
+                if out.len() >= PIECE_BYTES {
+                    return Ok(Some(entry.slot));
+                }
+                if let FeedItem::Row(at) = item {
+                    let row = &entry.changes.rows[at];
+                    let values = row.old.iter().chain(&row.new).flatten();
+                    memory.grow(out.len() + values.map(|value| size_bound(&value.as_ref())).sum::<usize>())?;
+                }
+                if self.as_events {
+                    out.extend_from_slice(format!("id: {}\ndata: ", entry.slot).as_bytes());
+                }
+                encoder.write(out, item);
+                out.extend_from_slice(if self.as_events { b"\n\n" } else { b"\n" });
+                memory.grow(out.len())?;
+                unsent.line += 1;
+            }
+            unsent.entry = unsent.entry + 1;
+            unsent.line = 0;
+        }
+        Ok(None)
+    }
+}
+
+/// What one line says about an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FeedItem {
+    /// Something else than a row, by its `op`.
+    Notice(&'static str),
+    /// The changed row at this place of the entry.
+    Row(usize),
+}
+
+/// The lines of an entry. With `table`, the rows of other tables are left out.
+pub(crate) fn items(entry: &ChangedEntry, table: Option<&str>) -> impl Iterator<Item = FeedItem> {
+    let changes = &entry.changes;
+    let notices = [("schema", changes.schema), ("left-out", changes.left_out)];
+    let notices = notices.into_iter().filter_map(|(op, applies)| applies.then_some(FeedItem::Notice(op)));
+    let is_wanted = move |at: &usize| {
+        table.is_none_or(|wanted| wanted.eq_ignore_ascii_case(&changes.tables[changes.rows[*at].table].name))
+    };
+    notices.chain((0..changes.rows.len()).filter(is_wanted).map(FeedItem::Row))
+}
+
+/// Writes what an entry has changed as JSON.
+pub(crate) struct EntryEncoder<'e> {
+    entry: &'e ChangedEntry,
+    style: Style,
+    /// The members that all objects begin with, without a closing brace.
+    head: String,
+    /// The name of each table as JSON, and its columns.
+    tables: Vec<(String, ObjectKeys)>,
+}
+
+impl EntryEncoder<'_> {
+    pub(crate) fn new(entry: &ChangedEntry, style: Style) -> EntryEncoder<'_> {
+        let time = d3b::time::rfc3339(entry.time_ms);
+        let mut head = json!({ "slot": entry.slot.0, "time": time, "account": entry.account }).to_string();
+        head.pop();
+        let tables = entry.changes.tables.iter().map(|table| {
+            let names: Vec<String> = table.columns.iter().flatten().cloned().collect();
+            (json!(table.name).to_string(), ObjectKeys::new(&names))
+        });
+        EntryEncoder { entry, style, head, tables: tables.collect() }
+    }
+
+    /// Writes the object of one line.
+    pub(crate) fn write(&self, out: &mut Vec<u8>, item: FeedItem) {
+        out.extend_from_slice(self.head.as_bytes());
+        let row = match item {
+            FeedItem::Notice(op) => return out.extend_from_slice(format!(",\"op\":\"{op}\"}}").as_bytes()),
+            FeedItem::Row(at) => &self.entry.changes.rows[at],
+        };
+        let op = match (&row.old, &row.new) {
+            (None, _) => "insert",
+            (Some(_), None) => "delete",
+            (Some(_), Some(_)) => "update",
+        };
+        out.extend_from_slice(format!(",\"table\":{},\"op\":\"{op}\"", self.tables[row.table].0).as_bytes());
+        for (member, values) in [("old", &row.old), ("new", &row.new)] {
+            let Some(values) = values else { continue };
+            out.extend_from_slice(format!(",\"{member}\":").as_bytes());
+            self.write_values(out, row.table, values);
+        }
+        out.push(b'}');
+    }
+
+    /// Writes a row of the table at a place of the entry, as an object.
+    pub(crate) fn write_values(&self, out: &mut Vec<u8>, table: usize, values: &[Value]) {
+        let stored =
+            values.iter().zip(&self.entry.changes.tables[table].columns).filter(|(_, column)| column.is_some());
+        let stored: Vec<_> = stored.map(|(value, _)| Value::as_ref(value)).collect();
+        self.tables[table].1.write_object(out, &stored, self.style);
+    }
+}

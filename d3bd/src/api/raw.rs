@@ -1,0 +1,242 @@
+//! `POST /`: the original wire form. It never changes, so that old clients keep working. A browser that opens `/` gets the
+//! console.
+
+use d3b::{
+    ApiError, Arguments, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Role, RowSink, SinkClosed,
+    Statement, Value, ValueRef,
+};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use warp::reply::Response;
+
+use super::context::{Call, request_digest};
+use super::media;
+use super::multipart;
+use super::results::{MakeWriteOptions, Run, written};
+use super::statement;
+use crate::encode::Form;
+use crate::hrana::{self, older};
+use crate::server::addressing::no_database;
+use crate::server::body::utf8;
+use crate::server::error::{self, bad_request};
+use d3b_replica::{Level, ReadOptions};
+
+/// The JSON of a request. Unknown members are ignored, as they always were.
+#[derive(Deserialize)]
+struct RawBody<'a> {
+    table: Option<String>,
+    query: Option<String>,
+    #[serde(default, borrow)]
+    args: Option<&'a RawValue>,
+    media_op: Option<String>,
+    file_id: Option<String>,
+}
+
+/// A request that was read.
+#[derive(Debug, PartialEq)]
+struct RawRequest {
+    table: DatabaseName,
+    /// `None` if `query` is empty.
+    statement: Option<Statement>,
+    media: Option<MediaRequest>,
+}
+
+#[derive(Debug, PartialEq)]
+enum MediaRequest {
+    Upload(FileId),
+    Delete(FileId),
+    Get(FileId),
+}
+
+/// `POST /`.
+pub(crate) async fn post(call: &mut Call) -> Result<Response, ApiError> {
+    let read = call.parameters.read()?;
+    if multipart::is_form(call) {
+        return Box::pin(upload(call)).await;
+    }
+    let body = call.json_body().await?;
+    let text = utf8(&body)?;
+    let RawRequest { table, statement, media } = match read_request(&text) {
+        Err(_) if older::is_plain(&text) => {
+            let response = Box::pin(of_libsql(&text, call)).await.unwrap_or_else(error::response);
+            return Ok(hrana::problem::write_out(response, &call.request_id));
+        }
+        request => request?,
+    };
+    let request = move || request_digest(&[b"raw", &body]);
+    call.caller.check(Role::Reader, &table)?;
+    if let Some(media) = media {
+        return Box::pin(with_media(table, statement, media, request(), call)).await;
+    }
+    let statement = statement.ok_or_else(|| bad_request("\"query\" is empty"))?;
+    let write: MakeWriteOptions = Box::new(call.make_write_options(&table, request)?);
+    Run { db: table, statement, read, write: Some(write), form: Form::Legacy }.run(call).await
+}
+
+async fn with_media(
+    table: DatabaseName,
+    statement: Option<Statement>,
+    media: MediaRequest,
+    request: Digest,
+    call: &Call,
+) -> Result<Response, ApiError> {
+    match media {
+        MediaRequest::Get(file_id) if table.is_catalogue() => {
+            let db = database_of(call, &file_id).await?;
+            call.caller.check(Role::Reader, &db)?;
+            super::db::send_copy(call, db).await
+        }
+        MediaRequest::Get(file_id) => {
+            let media = call.handle().media().open(table, file_id).await?;
+            media::serve(call, &media).await
+        }
+        MediaRequest::Delete(file_id) => {
+            let options = call.write_options(&table, request)?;
+            let answer = if table.is_catalogue() {
+                let statement = statement.ok_or_else(|| catalogue_query("DELETE FROM tables WHERE name = ?"))?;
+                call.handle().databases().raw_delete(statement, file_id, options).await?
+            } else {
+                call.handle().write(operation(table, statement, MediaChange::Delete { file_id }), options).await?
+            };
+            Ok(written(Form::Legacy, &answer))
+        }
+        MediaRequest::Upload(_) => Err(bad_request("\"media_op\":\"upload\" needs the file")
+            .with_hint("send multipart/form-data with the parts \"json\" and \"file\"")),
+    }
+}
+
+/// Older clients of libsql send their statements to the same path.
+async fn of_libsql(body: &str, call: &Call) -> Result<Response, ApiError> {
+    let db = call.default_database.clone().ok_or_else(no_database)?;
+    call.caller.check(Role::Reader, &db)?;
+    older::run_plain(db, body, call).await
+}
+
+async fn upload(call: &mut Call) -> Result<Response, ApiError> {
+    let caller = call.caller.clone();
+    let received = multipart::receive(call, |text| {
+        let request = read_request(text)?;
+        caller.check(Role::Writer, &request.table)?;
+        match request.media {
+            Some(MediaRequest::Upload(file_id)) => Ok((request.table, request.statement, file_id)),
+            Some(MediaRequest::Delete(_) | MediaRequest::Get(_)) | None => {
+                Err(bad_request("a form with a file needs \"media_op\":\"upload\" and \"file_id\""))
+            }
+        }
+    })
+    .await?;
+    let (table, statement, file_id) = received.json;
+    let parts = [&b"raw"[..], &received.text, received.media_type.as_bytes(), &received.blob.digest.0];
+    let options = call.write_options(&table, request_digest(&parts))?;
+    let handle = call.handle();
+    let blob = received.blob;
+    let answer = if table.is_catalogue() {
+        let statement =
+            statement.ok_or_else(|| catalogue_query("INSERT INTO tables (owner, name, fileid) VALUES (?,?,?)"))?;
+        handle.databases().raw_upload(statement, file_id, blob, options).await?
+    } else {
+        let media = MediaChange::Upload { file_id, blob, media_type: received.media_type };
+        handle.write(operation(table, statement, media), options).await?
+    };
+    Ok(written(Form::Legacy, &answer))
+}
+
+/// The database that was uploaded under this file id, as far as this replica knows. In the original wire form,
+/// databases are the media of the catalogue.
+async fn database_of(call: &Call, file_id: &FileId) -> Result<DatabaseName, ApiError> {
+    let statement = Statement {
+        sql: "SELECT name FROM tables WHERE fileid = ?".to_owned(),
+        arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
+        expect: None,
+    };
+    let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..call.read_options()? };
+    let (FirstText(name), _) =
+        call.handle().read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
+    let missing = || ApiError::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));
+    Ok(DatabaseName::new(name.ok_or_else(missing)?)?)
+}
+
+/// Keeps the first text of a result.
+struct FirstText(Option<String>);
+
+impl RowSink for FirstText {
+    fn columns(&mut self, _: &[String], _: &[String]) -> Result<(), SinkClosed> {
+        Ok(())
+    }
+
+    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+        if let (None, Some(ValueRef::Text(text))) = (&self.0, values.first()) {
+            self.0 = Some(text.to_string());
+        }
+        Ok(())
+    }
+
+    fn restart(&mut self) -> bool {
+        self.0 = None;
+        true
+    }
+}
+
+fn catalogue_query(example: &str) -> ApiError {
+    bad_request("on \"schemas\", \"query\" must not be empty").with_hint(format!("it is {example}"))
+}
+
+fn operation(db: DatabaseName, statement: Option<Statement>, media: MediaChange) -> Operation {
+    let statements = statement.into_iter().collect();
+    Operation::Sql { db, statements, deferred_foreign_keys: false, media: Some(media) }
+}
+
+fn read_request(text: &str) -> Result<RawRequest, ApiError> {
+    let body: RawBody<'_> = statement::read(text)?;
+    let missing = |name: &str| bad_request(format!("{name:?} is missing"));
+    let table = body.table.ok_or_else(|| missing("table"))?;
+    let query = body.query.ok_or_else(|| missing("query"))?;
+    let args = body.args.ok_or_else(|| missing("args"))?;
+    let table = DatabaseName::new(table)?;
+    let statement = if query.is_empty() { None } else { Some(statement::statement(query, Some(args))?) };
+    let file_id = || Ok::<_, ApiError>(FileId::new(body.file_id.ok_or_else(|| missing("file_id"))?)?);
+    let media = match body.media_op.as_deref() {
+        None => None,
+        Some("upload") => Some(MediaRequest::Upload(file_id()?)),
+        Some("delete") => Some(MediaRequest::Delete(file_id()?)),
+        Some("get") => Some(MediaRequest::Get(file_id()?)),
+        Some(other) => return Err(bad_request(format!("\"media_op\" must be upload, delete or get, not {other:?}"))),
+    };
+    Ok(RawRequest { table, statement, media })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check_refused(text: &str, expected: &str) {
+        let problem = read_request(text).expect_err(text);
+        assert!(problem.detail.contains(expected), "{text}: {problem}");
+    }
+
+    #[test]
+    fn requests_are_read() {
+        let request = read_request(r#"{"table":"shop","query":"SELECT ?","args":[7],"extra":[[[]]]}"#).unwrap();
+        assert_eq!(request.table.as_str(), "shop");
+        assert_eq!(request.statement.unwrap().arguments, d3b::Arguments::Positional(vec![Value::Integer(7)]));
+        assert_eq!(request.media, None);
+        let get = r#"{"table":"shop","query":"","args":[],"media_op":"get","file_id":"cat.jpg"}"#;
+        let request = read_request(get).unwrap();
+        assert_eq!(
+            (request.statement, request.media),
+            (None, Some(MediaRequest::Get(FileId::new("cat.jpg").unwrap())))
+        );
+    }
+
+    #[test]
+    fn what_is_missing_is_named() {
+        check_refused(r#"{"query":"","args":[]}"#, "\"table\" is missing");
+        check_refused(r#"{"table":"a","args":[]}"#, "\"query\" is missing");
+        check_refused(r#"{"table":"a","query":""}"#, "\"args\" is missing");
+        check_refused(r#"{"table":"a","query":"","args":[],"media_op":"get"}"#, "\"file_id\" is missing");
+        check_refused(r#"{"table":"a","query":"","args":[],"media_op":"put","file_id":"x"}"#, "upload, delete or get");
+        check_refused(r#"{"table":"../a","query":"","args":[]}"#, "database name");
+        check_refused("[]", "not what this route takes");
+    }
+}

@@ -1,0 +1,89 @@
+//! `/v1/sinks`: manages the sinks that deliver changes to webhooks.
+
+use d3b::api::sinks::{SinkInfo, SinkList, SinkPause, SinkSummary};
+use d3b::sink::{SinkChange, SinkTarget, StoredSink};
+use d3b::{ApiError, DatabaseName};
+use hyper::StatusCode;
+use warp::reply::Response;
+
+use super::context::{Call, json, request_digest, with_slot};
+use crate::server::error::bad_request;
+use crate::webhooks::{Webhook, shown_url};
+
+/// `POST /v1/db/{db}/sinks`.
+pub(crate) async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
+    let target: SinkTarget = call.read_json().await?;
+    Webhook::new(&target)?;
+    // The digest of a request is stored, and would help to guess the secrets.
+    let request = format!("add {db} {} {target:?}", shown_url(&target.url));
+    change(SinkChange::Add { db, target: Box::new(target) }, &request, StatusCode::CREATED, call).await
+}
+
+/// `PATCH /v1/sinks/{id}`.
+pub(crate) async fn pause(id: String, call: &mut Call) -> Result<Response, ApiError> {
+    let (id, SinkPause { paused }) = (parse_id(&id)?, call.read_json().await?);
+    change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), StatusCode::OK, call).await
+}
+
+/// `DELETE /v1/sinks/{id}`.
+pub(crate) async fn remove(id: String, call: &Call) -> Result<Response, ApiError> {
+    let id = parse_id(&id)?;
+    change(SinkChange::Remove { id }, &format!("remove {id}"), StatusCode::OK, call).await
+}
+
+/// `GET /v1/sinks`.
+pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
+    let db = call.parameters.text("db");
+    let sinks = call.handle().sinks().list(call.read_options()?).await?;
+    let sinks = sinks.into_iter().filter(|sink| db.as_ref().is_none_or(|db| db == sink.db.as_str()));
+    Ok(json(StatusCode::OK, &SinkList { sinks: sinks.map(info).collect() }))
+}
+
+/// How all sinks are doing; `None` if there are none.
+pub(crate) fn summary(sinks: &[StoredSink], now_ms: u64) -> Option<SinkSummary> {
+    let mut summary = SinkSummary::default();
+    for StoredSink { is_paused, progress, .. } in sinks {
+        let age_ms = progress.backlog.since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
+        summary.count += 1;
+        summary.failing += u64::from(progress.problem.is_some() && !is_paused);
+        summary.paused += u64::from(*is_paused);
+        summary.backlog_bytes = summary.backlog_bytes.max(progress.backlog.bytes);
+        summary.backlog_age_ms = summary.backlog_age_ms.max(age_ms);
+        summary.gaps += progress.gaps;
+    }
+    (summary.count > 0).then_some(summary)
+}
+
+fn info(StoredSink { id, db, target, is_paused, progress, .. }: StoredSink) -> SinkInfo {
+    let state = match (is_paused, &progress.problem, progress.backlog.bytes) {
+        (true, ..) => "paused",
+        (false, Some(_), _) => "failing",
+        (false, None, 0) => "idle",
+        (false, None, _) => "sending",
+    };
+    SinkInfo {
+        id,
+        db: db.to_string(),
+        table: target.table,
+        url: shown_url(&target.url),
+        format: target.format,
+        headers: target.headers.into_keys().collect(),
+        signed: target.secret.is_some(),
+        state: state.to_owned(),
+        next: progress.next.0,
+        backlog_bytes: progress.backlog.bytes,
+        backlog_since: progress.backlog.since_ms.map(d3b::time::rfc3339),
+        gaps: progress.gaps,
+        problem: progress.problem,
+    }
+}
+
+fn parse_id(id: &str) -> Result<u64, ApiError> {
+    id.parse().map_err(|_| bad_request("the id of a sink is a number").with_hint("d3bctl sink list shows the ids"))
+}
+
+async fn change(change: SinkChange, request: &str, status: StatusCode, call: &Call) -> Result<Response, ApiError> {
+    let options = call.write_options(&DatabaseName::catalogue(), request_digest(&[b"sink", request.as_bytes()]))?;
+    let changed = call.handle().sinks().change(change, options).await?;
+    Ok(with_slot(json(status, &changed), d3b::Slot(changed.slot)))
+}

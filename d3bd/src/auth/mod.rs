@@ -1,0 +1,5 @@
+//! Authentication and authorization: accounts, sessions, passwords and shape tokens.
+
+pub(crate) mod access;
+pub(crate) mod passwords;
+pub(crate) mod shape_token;

@@ -1,0 +1,117 @@
+//! Errors as Hrana has them. Codes and the beginnings of messages are those of libsql-server 0.24, because programs compare them.
+
+use d3b::{ApiError, Code};
+use serde::Serialize;
+
+use super::dialect::Dialect;
+use super::hrana_protobuf::write_entry;
+use super::protobuf::{write_bytes, write_number};
+
+#[derive(Serialize)]
+pub(crate) struct Error {
+    pub(crate) message: String,
+    pub(crate) code: String,
+    /// Which kind of constraint has failed. libsql-server does not tell that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    extended_code: Option<String>,
+}
+
+impl From<&ApiError> for Error {
+    fn from(problem: &ApiError) -> Error {
+        let code = code(problem);
+        let detail = &problem.detail;
+        let message = match (code.as_str(), problem.offset) {
+            ("SQL_PARSE_ERROR", _) => format!("SQL string could not be parsed: {detail}"),
+            ("SQL_INPUT_ERROR", Some(offset)) => format!("SQL input error: {detail} (at offset {offset})"),
+            _ if problem.sqlite_code.is_some() => format!("SQLite error: {detail}"),
+            _ => detail.clone(),
+        };
+        let message = match &problem.hint {
+            Some(hint) => format!("{message} ({hint})"),
+            None => message,
+        };
+        Error { message, code, extended_code: problem.sqlite_code.and_then(constraint_name) }
+    }
+}
+
+pub(crate) fn encode_error(problem: &ApiError, dialect: Dialect) -> Vec<u8> {
+    let mut out = Vec::new();
+    let error = Error::from(problem);
+    if dialect.is_protobuf() {
+        write_bytes(&mut out, 1, error.message);
+        write_bytes(&mut out, 2, error.code);
+    } else {
+        d3b::json::write(&mut out, &error);
+    }
+    out
+}
+
+/// The entry of a cursor that says that a step has failed.
+pub(crate) fn step_error(step: usize, problem: &ApiError, dialect: Dialect) -> Vec<u8> {
+    let error = encode_error(problem, dialect);
+    if !dialect.is_protobuf() {
+        return [format!("{{\"type\":\"step_error\",\"step\":{step},\"error\":").as_bytes(), &error, b"}\n"].concat();
+    }
+    let mut out = Vec::new();
+    write_entry(&mut out, 3, |out| {
+        write_number(out, 1, step as u64);
+        write_bytes(out, 2, error);
+    });
+    out
+}
+
+/// Errors that libsql-server tells apart, and that have one code in SQLite or in the log of d3b: that code, a part of the text, and
+/// the code of libsql-server.
+const BY_TEXT: &[(Code, &str, &str)] = &[
+    (Code::SqlError, "\": syntax error", "SQL_PARSE_ERROR"),
+    (Code::SqlError, "unrecognized token: ", "SQL_PARSE_ERROR"),
+    (Code::SqlError, "incomplete input", "SQL_PARSE_ERROR"),
+    (Code::BadRequest, "holds no statement", "SQL_NO_STATEMENT"),
+    (Code::BadRequest, "more than one statement", "SQL_MANY_STATEMENTS"),
+    (Code::BadRequest, " parameters, and ", "ARGS_INVALID"),
+    (Code::BadRequest, "the statement has no parameter", "ARGS_INVALID"),
+    (Code::BadRequest, "no argument was given", "ARGS_INVALID"),
+    (Code::TooLarge, "the result", "RESPONSE_TOO_LARGE"),
+];
+
+fn code(problem: &ApiError) -> String {
+    /// The primary codes of SQLite, from 2. The first one, SQLITE_ERROR, says nothing.
+    const PRIMARY: &str = "INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
+        CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";
+    if let Some((.., name)) =
+        BY_TEXT.iter().find(|(code, text, _)| *code == problem.code && problem.detail.contains(text))
+    {
+        return (*name).to_owned();
+    }
+    if let Some(name) = problem.sqlite_code.and_then(|code| word(PRIMARY, (code & 0xff) - 2)) {
+        return format!("SQLITE_{name}");
+    }
+    match problem.code {
+        // Programs that know SQLite try again after this one.
+        Code::Conflict | Code::Overloaded => "SQLITE_BUSY",
+        Code::SqlError if problem.offset.is_some() => "SQL_INPUT_ERROR",
+        Code::SqlError => "SQLITE_UNKNOWN",
+        Code::Constraint => "SQLITE_CONSTRAINT",
+        Code::StatementDenied => "SQLITE_AUTH",
+        Code::TooLarge => "SQLITE_TOOBIG",
+        Code::DiskFull => "SQLITE_FULL",
+        Code::Cancelled => "SQLITE_INTERRUPT",
+        Code::TransactionNotFound => "TRANSACTION_TIMEOUT",
+        other => return other.name().replace('-', "_").to_ascii_uppercase(),
+    }
+    .to_owned()
+}
+
+/// The name of an extended result code, if it is one of a constraint.
+fn constraint_name(code: i32) -> Option<String> {
+    const SQLITE_CONSTRAINT: i32 = 19;
+    /// From 1.
+    const KINDS: &str =
+        "CHECK COMMITHOOK FOREIGNKEY FUNCTION NOTNULL PRIMARYKEY TRIGGER UNIQUE VTAB ROWID PINNED DATATYPE";
+    let kind = word(KINDS, (code >> 8) - 1).filter(|_| code & 0xff == SQLITE_CONSTRAINT)?;
+    Some(format!("SQLITE_CONSTRAINT_{kind}"))
+}
+
+fn word(words: &str, index: i32) -> Option<&str> {
+    words.split(' ').nth(usize::try_from(index).ok()?)
+}

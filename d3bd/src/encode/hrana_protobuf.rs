@@ -1,0 +1,43 @@
+//! The parts of a result as the protocol Hrana has them in protobuf. The numbers are the tags of its specification.
+
+use d3b::ValueRef;
+use prost::encoding::{double, sint64};
+
+use super::RowCounts;
+use super::protobuf::{write_bytes, write_delimited, write_message, write_number};
+
+/// Writes a `CursorEntry`.
+pub(super) fn write_entry(out: &mut Vec<u8>, tag: u32, write: impl FnOnce(&mut Vec<u8>)) {
+    write_delimited(out, |out| write_message(out, tag, write));
+}
+
+pub(super) fn write_columns(out: &mut Vec<u8>, tag: u32, names: &[String], types: &[String]) {
+    for (name, kind) in names.iter().zip(types) {
+        write_message(out, tag, |out| {
+            write_bytes(out, 1, name);
+            if !kind.is_empty() {
+                write_bytes(out, 2, kind);
+            }
+        });
+    }
+}
+
+pub(super) fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>]) {
+    for value in values {
+        write_message(out, 1, |out| match value {
+            ValueRef::Null => write_bytes(out, 1, b""),
+            ValueRef::Integer(integer) => sint64::encode(2, integer, out),
+            ValueRef::Real(real) => double::encode(3, real, out),
+            ValueRef::Text(text) => write_bytes(out, 4, text.as_bytes()),
+            ValueRef::Blob(bytes) => write_bytes(out, 5, bytes),
+        });
+    }
+}
+
+/// Writes the counts, with this tag and the next one.
+pub(super) fn write_end(out: &mut Vec<u8>, tag: u32, end: RowCounts) {
+    write_number(out, tag, end.rows_affected);
+    if end.last_insert_rowid != 0 {
+        sint64::encode(tag + 1, &end.last_insert_rowid, out);
+    }
+}

@@ -1,0 +1,151 @@
+//! Reads the requests of `protocol` from JSON and from protobuf. The numbers are the tags of the specification of Hrana 3.
+
+use bytes::Bytes;
+use d3b::{ApiError, Value};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::protocol::{
+    Argument, BatchStep, Condition, CursorBody, HranaBatch, HranaRequest, NamedArgument, Pipeline, Stmt, check_count,
+    missing, request_types,
+};
+use crate::api::context::Call;
+use crate::encode::dialect::Dialect;
+use crate::encode::protobuf::{WireMessage, WireValue};
+use crate::server::body::utf8;
+use crate::server::error::bad_request;
+
+/// How deep conditions may be nested.
+const DEPTH_MAX: usize = 64;
+
+/// Reads the body of a request in the encoding that its path names. The answer has the same one.
+pub(super) async fn body<T: DeserializeOwned>(
+    call: &mut Call,
+    protobuf: fn(&[u8]) -> Result<T, ApiError>,
+) -> Result<(T, Dialect), ApiError> {
+    let body: Bytes = call.json_body().await?;
+    if call.uri.path().split('/').nth(4) == Some("v3-protobuf") {
+        return Ok((protobuf(&body)?, Dialect::Protobuf));
+    }
+    Ok((json(&utf8(&body)?)?, Dialect::json_for(&call.headers)))
+}
+
+pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {
+    serde_json::from_str(text).map_err(|error| bad_request(format!("this is not a request of Hrana: {error}")))
+}
+
+pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline, ApiError> {
+    let message = WireMessage::new(bytes)?;
+    check_count("requests", message.repeated(2).count())?;
+    Ok(Pipeline { baton: message.text(1)?, requests: message.repeated(2).map(request).collect::<Result<_, _>>()? })
+}
+
+pub(super) fn cursor(bytes: &[u8]) -> Result<CursorBody, ApiError> {
+    let message = WireMessage::new(bytes)?;
+    Ok(CursorBody { baton: message.text(1)?, batch: batch(message.bytes(2).unwrap_or_default())? })
+}
+
+pub(super) fn request(bytes: &[u8]) -> Result<HranaRequest, ApiError> {
+    let message = WireMessage::new(bytes)?;
+    let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, message.bytes(tag)?))).unwrap_or_default();
+    let message = WireMessage::new(bytes)?;
+    let mut request = HranaRequest { r#type: name.to_owned(), ..HranaRequest::default() };
+    match name {
+        "execute" => request.stmt = message.bytes(1).map(stmt).transpose()?,
+        "batch" => request.batch = message.bytes(1).map(batch).transpose()?,
+        "sequence" | "describe" => (request.sql, request.sql_id) = (message.text(1)?, message.int32(2)),
+        "store_sql" | "close_sql" => {
+            request.sql_id = Some(message.int32(1).unwrap_or_default());
+            request.sql = Some(message.text(2)?.unwrap_or_default());
+        }
+        _ => {}
+    }
+    Ok(request)
+}
+
+pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch, ApiError> {
+    let message = WireMessage::new(bytes)?;
+    check_count("steps", message.repeated(1).count())?;
+    let steps = message.repeated(1).map(|bytes| {
+        let step = WireMessage::new(bytes)?;
+        let condition = step.bytes(1).map(|bytes| condition(bytes, 0)).transpose()?;
+        let bytes = step.bytes(2).filter(|bytes| !bytes.is_empty()).ok_or_else(|| missing("a step", "stmt"))?;
+        Ok(BatchStep { condition, stmt: stmt(bytes)? })
+    });
+    Ok(HranaBatch { steps: steps.collect::<Result<_, ApiError>>()? })
+}
+
+fn condition(bytes: &[u8], depth: usize) -> Result<Condition, ApiError> {
+    if depth > DEPTH_MAX {
+        return Err(bad_request(format!("conditions are nested more than {DEPTH_MAX} times")));
+    }
+    let step = |number| usize::try_from(number).unwrap_or(usize::MAX);
+    let list = |bytes| -> Result<Vec<Condition>, ApiError> {
+        WireMessage::new(bytes)?.repeated(1).map(|bytes| condition(bytes, depth + 1)).collect()
+    };
+    Ok(match WireMessage::new(bytes)?.one_of(1..=6) {
+        Some((1, WireValue::Number(number))) => Condition::Ok(step(number)),
+        Some((2, WireValue::Number(number))) => Condition::Error(step(number)),
+        Some((3, WireValue::Bytes(bytes))) => Condition::Not(Box::new(condition(bytes, depth + 1)?)),
+        Some((4, WireValue::Bytes(bytes))) => Condition::And(list(bytes)?),
+        Some((5, WireValue::Bytes(bytes))) => Condition::Or(list(bytes)?),
+        Some((6, _)) => Condition::IsAutocommit,
+        _ => return Err(missing("a condition", "a known type")),
+    })
+}
+
+fn stmt(bytes: &[u8]) -> Result<Stmt, ApiError> {
+    let message = WireMessage::new(bytes)?;
+    let named = message.repeated(4).map(|bytes| {
+        let named = WireMessage::new(bytes)?;
+        Ok(NamedArgument {
+            name: named.text(1)?.unwrap_or_default(),
+            value: argument(named.bytes(2).unwrap_or_default())?,
+        })
+    });
+    Ok(Stmt {
+        sql: message.text(1)?,
+        sql_id: message.int32(2),
+        args: Some(message.repeated(3).map(argument).collect::<Result<_, _>>()?),
+        named_args: Some(named.collect::<Result<_, ApiError>>()?),
+        want_rows: message.int32(5).map(|flag| flag != 0),
+    })
+}
+
+fn argument(bytes: &[u8]) -> Result<Argument, ApiError> {
+    let message = WireMessage::new(bytes)?;
+    Ok(Argument(match message.one_of(1..=5) {
+        Some((1, _)) => Value::Null,
+        Some((2, WireValue::Number(zigzag))) => {
+            Value::Integer((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+        }
+        // SQLite does the same.
+        Some((3, WireValue::Real(real))) if real.is_nan() => Value::Null,
+        Some((3, WireValue::Real(real))) => Value::Real(real),
+        Some((4, WireValue::Bytes(_))) => Value::Text(message.text(4)?.unwrap_or_default()),
+        Some((5, WireValue::Bytes(bytes))) => Value::Blob(bytes.to_vec()),
+        _ => return Err(missing("a value", "a known type")),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::protobuf::write_bytes;
+    use super::*;
+
+    #[test]
+    fn protobuf_is_bounded_and_must_be_complete() {
+        let wrap = |inner: Vec<u8>, tag| {
+            let mut out = Vec::new();
+            write_bytes(&mut out, tag, inner);
+            out
+        };
+        let nested = |depth| std::iter::repeat_n(3, depth).fold(wrap(Vec::new(), 6), wrap);
+        assert!(condition(&nested(DEPTH_MAX), 0).is_ok());
+        assert!(condition(&nested(DEPTH_MAX + 1), 0).unwrap_err().detail.contains("nested"));
+        let whole = [1, 1, 2, 2].into_iter().fold(b"SELECT 1".to_vec(), wrap);
+        assert_eq!(pipeline(&whole).unwrap().requests[0].stmt.as_ref().unwrap().sql.as_deref(), Some("SELECT 1"));
+        assert!((1..whole.len()).all(|length| pipeline(&whole[..length]).is_err()));
+        assert_eq!(pipeline(&whole.repeat(10_001)).unwrap_err().code, d3b::Code::TooLarge);
+    }
+}

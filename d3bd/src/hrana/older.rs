@@ -1,0 +1,142 @@
+//! The routes of libsql from before batons: Hrana 1, and plain statements. Each request has a stream of its own.
+
+use base64::Engine as _;
+use d3b::json::{self, ObjectMembers, parse_value, write_list};
+use d3b::{ApiError, Code, DatabaseName, Value};
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use warp::reply::Response;
+
+use super::answer::HranaResponse;
+use super::control::Control;
+use super::decode;
+use super::protocol::{Argument, BASE64, Condition, CursorBody, ExecuteBody, NamedArgument, Stmt, check_count};
+use super::steps::{self, HranaOutcome, Step};
+use super::stream::{Encoding, Stream};
+use crate::api::context::{self, Call};
+use crate::api::statement::read;
+use crate::encode::dialect::Dialect;
+use crate::encode::hrana_error::Error;
+use crate::server::body::utf8;
+use crate::server::error::bad_request;
+use crate::server::streams;
+
+/// `POST /v1/db/{db}/v1/execute`.
+pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
+    let ExecuteBody { stmt } = decode::json(&utf8(&call.json_body().await?)?)?;
+    let mut stream = Stream::open(call, db, None)?;
+    let steps = [steps::of_stmt(&mut stream, None, stmt)];
+    let mut outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&call.headers))).await;
+    match outcomes.remove(0).into_result() {
+        // django-libsql-backend takes any other status for a failure of the server.
+        Err(problem) if matches!(problem.code, Code::Constraint | Code::StatementDenied) => {
+            Ok(context::json(StatusCode::BAD_REQUEST, &Error::from(&problem)))
+        }
+        result => Ok(respond(&HranaResponse::Statement(result?), stream)),
+    }
+}
+
+/// `POST /v1/db/{db}/v1/batch`.
+pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
+    let CursorBody { batch, .. } = decode::json(&utf8(&call.json_body().await?)?)?;
+    let mut stream = Stream::open(call, db, None)?;
+    let steps = steps::of_batch(&mut stream, batch)?;
+    let outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&call.headers))).await;
+    Ok(respond(&HranaResponse::Batch(outcomes), stream))
+}
+
+/// Runs steps, and rolls back a transaction that they leave open.
+async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<HranaOutcome> {
+    let outcomes = steps::run(stream, steps, encoding).await;
+    stream.close().await;
+    outcomes
+}
+
+fn respond(response: &HranaResponse, stream: Stream) -> Response {
+    let mut out = vec![b'{'];
+    response.write_json(&mut out);
+    out.extend_from_slice(b"}\n");
+    streams::whole("application/json", out, stream.into_memory())
+}
+
+#[derive(Deserialize)]
+struct PlainBody<'a> {
+    /// Each is a text, or a [`PlainStatement`].
+    #[serde(borrow)]
+    statements: Vec<&'a RawValue>,
+}
+
+#[derive(Deserialize)]
+struct PlainStatement<'a> {
+    q: String,
+    #[serde(borrow)]
+    params: Option<&'a RawValue>,
+}
+
+#[derive(Deserialize)]
+struct PlainBlob {
+    base64: String,
+}
+
+/// Whether a body has plain statements.
+pub(crate) fn is_plain(body: &str) -> bool {
+    read::<PlainBody<'_>>(body).is_ok()
+}
+
+/// `POST /v1/db/{db}`.
+pub(crate) async fn plain(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
+    let body = call.json_body().await?;
+    run_plain(db, &utf8(&body)?, call).await
+}
+
+/// Runs statements up to the first that fails. As in libsql-server, they are one transaction only between BEGIN and COMMIT.
+pub(crate) async fn run_plain(db: DatabaseName, body: &str, call: &Call) -> Result<Response, ApiError> {
+    let PlainBody { statements } = read(body)?;
+    check_count("statements", statements.len())?;
+    let mut stream = Stream::open(call, db, None)?;
+    let mut steps = Vec::new();
+    for (at, statement) in statements.into_iter().enumerate() {
+        steps.push(steps::of_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?));
+    }
+    let is_left_open = steps.iter().fold(false, |is_open, step| match step.control {
+        Some(Control::Begin { .. } | Control::Savepoint(_)) => true,
+        Some(Control::Commit | Control::Rollback) => false,
+        _ => is_open,
+    });
+    if is_left_open {
+        return Err(bad_request("on this route, a transaction must end with COMMIT or ROLLBACK in the same request"));
+    }
+    let mut out = Vec::new();
+    write_list(&mut out, run(&mut stream, &steps, Encoding::Plain).await, |out, outcome| match outcome {
+        HranaOutcome::Done(result) => out.extend(result),
+        HranaOutcome::Failed(problem) => json::write(out, &serde_json::json!({"error": Error::from(&problem).message})),
+        HranaOutcome::Skipped => out.extend_from_slice(b"null"),
+    });
+    Ok(streams::whole("application/json", out, stream.into_memory()))
+}
+
+fn stmt(text: &str) -> Result<Stmt, ApiError> {
+    let PlainStatement { q, params } =
+        if text.starts_with('"') { PlainStatement { q: decode::json(text)?, params: None } } else { read(text)? };
+    let mut stmt = Stmt { sql: Some(q), ..Stmt::default() };
+    let params = params.map_or("[]", RawValue::get);
+    if params.starts_with('[') {
+        let values: Vec<&RawValue> = decode::json(params)?;
+        stmt.args = Some(values.into_iter().map(argument).collect::<Result<_, _>>()?);
+    } else {
+        let ObjectMembers(members) = read(params)?;
+        let named = members.into_iter().map(|(name, value)| argument(value).map(|value| NamedArgument { name, value }));
+        stmt.named_args = Some(named.collect::<Result<_, _>>()?);
+    }
+    Ok(stmt)
+}
+
+fn argument(value: &RawValue) -> Result<Argument, ApiError> {
+    if !value.get().starts_with('{') {
+        return parse_value(value).map(Argument).map_err(|error| bad_request(error.to_string()));
+    }
+    let PlainBlob { base64 } = read(value.get())?;
+    let bytes = BASE64.decode(base64).map_err(|error| bad_request(format!("the blob is not base64: {error}")))?;
+    Ok(Argument(Value::Blob(bytes)))
+}

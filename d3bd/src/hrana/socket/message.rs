@@ -1,0 +1,246 @@
+//! The envelopes of a WebSocket, and those of HTTP into which their contents are moved. The numbers are the tags of the
+//! specification of Hrana 3.
+
+use bytes::Bytes;
+use d3b::ApiError;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::super::decode;
+use super::super::protocol::{HranaRequest, missing, tag_of};
+use crate::encode::dialect::Dialect;
+use crate::encode::hrana_error::encode_error;
+use crate::encode::protobuf::{WireMessage, WireValue, write_bytes, write_message, write_number};
+use crate::server::body::utf8;
+use crate::server::error::bad_request;
+
+/// The types of requests and responses, with their tags.
+fn request_types() -> impl Iterator<Item = (u32, &'static str)> {
+    const NAMES: &str = "open_stream close_stream execute batch open_cursor close_cursor fetch_cursor sequence describe \
+        store_sql close_sql get_autocommit";
+    (2..).zip(NAMES.split(' '))
+}
+
+pub(super) enum SocketMessage {
+    /// With a token, or empty.
+    Hello(String),
+    Request(SocketRequest),
+}
+
+/// Its type says which members count.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct SocketRequest {
+    #[serde(skip)]
+    pub id: i32,
+    pub r#type: String,
+    pub stream_id: i32,
+    pub cursor_id: i32,
+    pub max_count: u32,
+    /// The same request as a pipeline has it. For `open_cursor`, the batch.
+    #[serde(skip)]
+    content: Vec<u8>,
+}
+
+/// The members of all envelopes in JSON.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct JsonEnvelope<'a> {
+    r#type: String,
+    jwt: Option<String>,
+    request_id: Option<i32>,
+    #[serde(borrow)]
+    request: Option<&'a RawValue>,
+    batch: Option<&'a RawValue>,
+}
+
+impl SocketMessage {
+    pub fn read(bytes: &Bytes, dialect: Dialect) -> Result<SocketMessage, ApiError> {
+        let unknown = || bad_request("a message must be a hello, or a request with an id");
+        if dialect.is_protobuf() {
+            return match WireMessage::new(bytes)?.one_of(1..=2) {
+                Some((1, WireValue::Bytes(hello))) => {
+                    Ok(SocketMessage::Hello(WireMessage::new(hello)?.text(1)?.unwrap_or_default()))
+                }
+                Some((_, WireValue::Bytes(request))) => SocketRequest::of_protobuf(request).map(SocketMessage::Request),
+                _ => Err(unknown()),
+            };
+        }
+        let text = utf8(bytes)?;
+        let envelope: JsonEnvelope<'_> = decode::json(&text)?;
+        match (envelope.r#type.as_str(), envelope.request_id, envelope.request) {
+            ("hello", ..) => Ok(SocketMessage::Hello(envelope.jwt.unwrap_or_default())),
+            ("request", Some(id), Some(mut content)) => {
+                let request: SocketRequest = decode::json(content.get())?;
+                if request.opens_cursor() {
+                    let JsonEnvelope { batch, .. } = decode::json(content.get())?;
+                    content = batch.ok_or_else(|| missing("open_cursor", "batch"))?;
+                }
+                Ok(SocketMessage::Request(SocketRequest { id, content: content.get().into(), ..request }))
+            }
+            _ => Err(unknown()),
+        }
+    }
+}
+
+impl SocketRequest {
+    fn of_protobuf(bytes: &[u8]) -> Result<SocketRequest, ApiError> {
+        let outer = WireMessage::new(bytes)?;
+        let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, outer.bytes(tag)?))).unwrap_or_default();
+        let inner = WireMessage::new(bytes)?;
+        let [id, first, second] = [outer.int32(1), inner.int32(1), inner.int32(2)].map(Option::unwrap_or_default);
+        let mut request = SocketRequest { id, r#type: name.to_owned(), stream_id: first, ..SocketRequest::default() };
+        match (name, tag_of(name)) {
+            ("open_cursor", _) => {
+                (request.cursor_id, request.content) = (second, inner.bytes(3).unwrap_or_default().into())
+            }
+            (_, None) => (request.cursor_id, request.max_count) = (first, second.cast_unsigned()),
+            ("store_sql" | "close_sql", Some(tag)) => write_bytes(&mut request.content, tag, bytes),
+            // A pipeline has no id of the stream in the first field, so the others move up.
+            (_, Some(tag)) => write_message(&mut request.content, tag, |out| {
+                for field in inner.fields() {
+                    match field {
+                        (tag @ 2.., WireValue::Bytes(bytes)) => write_bytes(out, tag - 1, bytes),
+                        (tag @ 2.., WireValue::Number(number)) => write_number(out, tag - 1, number),
+                        _ => {}
+                    }
+                }
+            }),
+        }
+        Ok(request)
+    }
+
+    /// The request of a pipeline that closes its stream.
+    pub fn close(dialect: Dialect) -> SocketRequest {
+        let mut content = Vec::new();
+        if dialect.is_protobuf() {
+            write_bytes(&mut content, 1, b"");
+        } else {
+            content.extend_from_slice(br#"{"type":"close"}"#);
+        }
+        SocketRequest { content, ..SocketRequest::default() }
+    }
+
+    pub fn opens_cursor(&self) -> bool {
+        self.r#type == "open_cursor"
+    }
+
+    /// Reads the statements and texts of the request.
+    pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest, ApiError> {
+        let of_batch = |batch| HranaRequest { batch: Some(batch), ..HranaRequest::default() };
+        match (dialect.is_protobuf(), self.opens_cursor()) {
+            (true, true) => decode::batch(&self.content).map(of_batch),
+            (true, false) => decode::request(&self.content),
+            (false, true) => decode::json(&String::from_utf8_lossy(&self.content)).map(of_batch),
+            (false, false) => decode::json(&String::from_utf8_lossy(&self.content)),
+        }
+    }
+
+    /// The body of a cursor, or of a pipeline with only this request.
+    pub fn http_body(&self, baton: &str, dialect: Dialect) -> Vec<u8> {
+        if dialect.is_protobuf() {
+            let mut out = Vec::new();
+            write_bytes(&mut out, 1, baton);
+            write_bytes(&mut out, 2, &self.content);
+            return out;
+        }
+        let (before, after) = if self.opens_cursor() { ("\"batch\":", "}") } else { ("\"requests\":[", "]}") };
+        [format!("{{\"baton\":\"{baton}\",{before}").as_bytes(), &self.content, after.as_bytes()].concat()
+    }
+
+    /// The answer with an encoded response or error.
+    pub fn answer(&self, result: Result<&[u8], &[u8]>, dialect: Dialect) -> Vec<u8> {
+        let (Ok(content) | Err(content)) = result;
+        if !dialect.is_protobuf() {
+            let (end, member) = if result.is_ok() { ("ok", "response") } else { ("error", "error") };
+            let before = format!(r#"{{"type":"response_{end}","request_id":{},"{member}":"#, self.id);
+            return [before.as_bytes(), content, b"}"].concat();
+        }
+        let response_tag = request_types().find(|(_, name)| result.is_ok() && *name == self.r#type);
+        let (outer, inner) = response_tag.map_or((4, 2), |(tag, _)| (3, tag));
+        let mut out = Vec::new();
+        write_message(&mut out, outer, |out| {
+            prost::encoding::int32::encode(1, &self.id, out);
+            write_bytes(out, inner, content);
+        });
+        out
+    }
+
+    /// The answer that says only whether the request has succeeded.
+    pub fn short_answer(&self, result: Result<(), &ApiError>, dialect: Dialect) -> Bytes {
+        Bytes::from(match result {
+            Err(problem) => self.answer(Err(&encode_error(problem, dialect)), dialect),
+            Ok(()) if dialect.is_protobuf() => self.answer(Ok(b""), dialect),
+            Ok(()) => self.answer(Ok(format!(r#"{{"type":"{}"}}"#, self.r#type).as_bytes()), dialect),
+        })
+    }
+
+    /// The answer to `fetch_cursor`.
+    pub fn entries_answer(&self, entries: Vec<Vec<u8>>, done: bool, dialect: Dialect) -> Vec<u8> {
+        let mut out = Vec::new();
+        if dialect.is_protobuf() {
+            entries.into_iter().for_each(|entry| write_bytes(&mut out, 1, entry));
+            write_number(&mut out, 2, done.into());
+        } else {
+            out.extend_from_slice(format!(r#"{{"type":"fetch_cursor","done":{done},"entries":"#).as_bytes());
+            d3b::json::write_list(&mut out, entries, |out, entry| out.extend_from_slice(entry.trim_ascii_end()));
+            out.push(b'}');
+        }
+        self.answer(Ok(&out), dialect)
+    }
+}
+
+pub(super) fn hello_answer(refusal: Option<&ApiError>, dialect: Dialect) -> Bytes {
+    let mut out = Vec::new();
+    match (refusal.map(|problem| encode_error(problem, dialect)), dialect.is_protobuf()) {
+        (None, true) => write_bytes(&mut out, 1, b""),
+        (Some(error), true) => write_message(&mut out, 2, |out| write_bytes(out, 1, error)),
+        (None, false) => out.extend_from_slice(br#"{"type":"hello_ok"}"#),
+        (Some(error), false) => out = [br#"{"type":"hello_error","error":"#, &error[..], b"}"].concat(),
+    }
+    out.into()
+}
+
+/// What a pipeline with one request has answered, or the first entry of a cursor.
+pub(super) struct BatonAnswer<'a> {
+    pub baton: String,
+    /// The encoded response or error. A cursor has neither.
+    pub result: Option<Result<&'a [u8], &'a [u8]>>,
+}
+
+#[derive(Deserialize)]
+struct JsonBatonAnswer<'a> {
+    baton: String,
+    #[serde(borrow)]
+    results: Option<[JsonPipelineResult<'a>; 1]>,
+}
+
+#[derive(Deserialize)]
+struct JsonPipelineResult<'a> {
+    #[serde(borrow)]
+    response: Option<&'a RawValue>,
+    error: Option<&'a RawValue>,
+}
+
+impl<'a> BatonAnswer<'a> {
+    pub fn read(bytes: &'a [u8], dialect: Dialect) -> Option<BatonAnswer<'a>> {
+        if !dialect.is_protobuf() {
+            let JsonBatonAnswer { baton, results } = serde_json::from_slice(bytes).ok()?;
+            let result = results.and_then(|[JsonPipelineResult { response, error }]| match response {
+                Some(response) => Some(Ok(response.get().as_bytes())),
+                None => Some(Err(error?.get().as_bytes())),
+            });
+            return Some(BatonAnswer { baton, result });
+        }
+        let only_field = |bytes| match WireMessage::new(bytes).ok()?.fields().next()? {
+            (tag, WireValue::Bytes(bytes)) => Some((tag, bytes)),
+            _ => None,
+        };
+        let message = WireMessage::new(bytes).ok()?;
+        let result = match message.bytes(3).and_then(only_field) {
+            Some((1, response)) => Some(Ok(only_field(response)?.1)),
+            error => error.map(|(_, error)| Err(error)),
+        };
+        Some(BatonAnswer { baton: message.text(1).ok()??, result })
+    }
+}

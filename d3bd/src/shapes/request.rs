@@ -1,0 +1,234 @@
+//! Reads the parameters of a request for a shape, and writes handles and offsets.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use d3b::shape::{Shape, ShapeFilter, ShapeOffset, Subset, names};
+use d3b::{ApiError, ClusterId, DatabaseName, Slot};
+use hyper::Method;
+use serde::Deserialize;
+
+use crate::api::context::Call;
+use crate::api::parameters::Parameters;
+use crate::auth::shape_token::{HistoryBound, ShapeAccess};
+use crate::encode::shape::{MessageFrame, MessageValues};
+use crate::server::error::bad_request;
+
+pub(super) struct ShapeRequest {
+    pub db: DatabaseName,
+    pub shape: Shape,
+    pub offset: ShapeOffset,
+    /// There is one if the offset has a slot.
+    pub handle: Option<ShapeHandle>,
+    /// A handle that the client would take for the mistake of a cache.
+    expired_handle: Option<String>,
+    pub values: MessageValues,
+    /// How the client wants to get changes for which it waits. Only after the copy, and not for a subset.
+    pub live: Option<MessageFrame>,
+    /// What makes the URL of this long poll differ from that of the last one.
+    pub cursor: u64,
+    /// `None` unless the client has a shape token.
+    access: Option<ShapeAccess>,
+}
+
+/// A subset as a client sends it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SubsetBody {
+    r#where: String,
+    params: BTreeMap<String, serde_json::Value>,
+    order_by: String,
+    limit: Option<u32>,
+    offset: u32,
+}
+
+impl ShapeRequest {
+    pub async fn read(db: DatabaseName, call: &mut Call) -> Result<ShapeRequest, ApiError> {
+        let subset =
+            if call.method == Method::POST { Some(call.read_json().await?) } else { subset_in(&call.parameters)? };
+        let parameters = &call.parameters;
+        let required =
+            |name| parameters.text(name).ok_or_else(|| bad_request(format!("the parameter {name} is missing")));
+        let is_other = |name: &str, [default, other]: [&str; 2]| match parameters.text(name) {
+            Some(value) if value != default && value != other => {
+                Err(bad_request(format!("{name} must be {default} or {other}")))
+            }
+            value => Ok(value.as_deref() == Some(other)),
+        };
+
+        let table = table_name(required("table")?);
+        let columns = parameters.text("columns").map_or(Some(Vec::new()), |list| names(&list));
+        let columns = columns.ok_or_else(|| bad_request("columns must be names with commas between them"))?;
+        let filter =
+            ShapeFilter { sql: parameters.text("where").unwrap_or_default(), arguments: parameters.indexed("params") };
+        let grant = call.caller.grant(&db, &table)?;
+        let subset = subset.map(SubsetBody::into_subset);
+        let shape = Shape { table, columns, filter, grant, subset };
+
+        let offset = parse_offset(&required("offset")?)
+            .ok_or_else(|| bad_request("this server did not send that offset").with_hint("begin with offset=-1"))?;
+        let only_changes = is_other("log", ["full", "changes_only"])?;
+        let offset = if only_changes && offset == ShapeOffset::Start { ShapeOffset::Now } else { offset };
+        let handle = parameters.text("handle").map(|handle| ShapeHandle::parse(&handle));
+        let values =
+            if is_other("replica", ["default", "full"])? { MessageValues::Whole } else { MessageValues::Changed };
+        let as_events = parameters.flag("live_sse")? || parameters.flag("experimental_live_sse")?;
+        let is_live = parameters.flag("live")? && shape.subset.is_none();
+        if is_live && !matches!(offset, ShapeOffset::Following(_)) {
+            return Err(bad_request("live=true comes after the copy").with_hint("go on without it until up-to-date"));
+        }
+        let live = is_live.then_some(if as_events { MessageFrame::Event } else { MessageFrame::Element });
+        let cursor = parameters.text("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
+        let expired_handle = parameters.text("expired_handle");
+        let access = call.caller.shape_access().cloned();
+        let request = ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, access };
+        if request.slot().is_some() && request.handle.is_none() {
+            return Err(
+                bad_request("this offset needs a handle").with_hint("electric-handle of the last answer has it")
+            );
+        }
+        Ok(request)
+    }
+
+    /// Whether the client may read the changes after its offset.
+    pub fn may_resume(&self) -> bool {
+        let (Some(access), Some(offset), Some(handle)) = (&self.access, self.slot(), &self.handle) else { return true };
+        handle.history.as_ref().is_some_and(|bound| access.allows(&handle.scope(&self.shape), bound, offset))
+    }
+
+    /// The slot of the client's copy, if it has begun one.
+    pub fn slot(&self) -> Option<Slot> {
+        slot_of(&self.offset)
+    }
+}
+
+fn slot_of(offset: &ShapeOffset) -> Option<Slot> {
+    match offset {
+        ShapeOffset::Start | ShapeOffset::Now => None,
+        ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => Some(*slot),
+    }
+}
+
+impl SubsetBody {
+    fn into_subset(self) -> Subset {
+        let text = |value: serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let arguments = self.params.into_iter().map(|(number, value)| (number, text(value))).collect();
+        let filter = ShapeFilter { sql: self.r#where, arguments };
+        Subset { filter, order: self.order_by, limit: self.limit, skip: self.offset }
+    }
+}
+
+fn subset_in(parameters: &Parameters) -> Result<Option<SubsetBody>, ApiError> {
+    let mut body = serde_json::Map::new();
+    for name in ["where", "order_by", "params", "limit", "offset"] {
+        let Some(text) = parameters.text(&format!("subset__{name}")) else { continue };
+        let json = serde_json::from_str(&text).ok().filter(|_| !matches!(name, "where" | "order_by"));
+        body.insert(name.to_owned(), json.unwrap_or(text.into()));
+    }
+    let body = (!body.is_empty()).then(|| serde_json::from_value(body.into())).transpose();
+    body.map_err(|error| bad_request(format!("the subset is malformed: {error}")))
+}
+
+/// Clients that were written for Postgres may name a schema, and put names in quotes.
+fn table_name(text: String) -> String {
+    let bare = ["main.", "public.", "\"main\".", "\"public\"."].iter().find_map(|schema| text.strip_prefix(schema));
+    match names(bare.unwrap_or(&text)).as_deref() {
+        Some([name]) => name.clone(),
+        _ => text,
+    }
+}
+
+/// Clients make `SLOT_0` themselves from the last `up-to-date`. They take any other offset as it is.
+pub(super) fn offset_text(offset: &ShapeOffset) -> String {
+    match offset {
+        ShapeOffset::Start => "-1".to_owned(),
+        ShapeOffset::Now => "now".to_owned(),
+        ShapeOffset::Copying { slot, after } => {
+            format!("{slot}_{}", URL_SAFE_NO_PAD.encode(postcard::to_stdvec(after).expect("postcard can write values")))
+        }
+        ShapeOffset::Following(slot) => format!("{slot}_0"),
+    }
+}
+
+fn parse_offset(text: &str) -> Option<ShapeOffset> {
+    let Some((slot, after)) = text.split_once('_') else {
+        return [ShapeOffset::Start, ShapeOffset::Now].into_iter().find(|offset| offset_text(offset) == text);
+    };
+    let slot = Slot(slot.parse::<i64>().ok()?.try_into().ok()?);
+    if after == "0" {
+        return Some(ShapeOffset::Following(slot));
+    }
+    Some(ShapeOffset::Copying { slot, after: postcard::from_bytes(&URL_SAFE_NO_PAD.decode(after).ok()?).ok()? })
+}
+
+/// Names what a client has a copy of. Equal shapes have equal handles on all replicas, so caches can join their requests.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ShapeHandle {
+    /// The beginning of the cluster's id.
+    cluster: String,
+    /// That of the plan.
+    pub digest: u64,
+    /// How often the client has begun anew. It refuses the handle that it had before.
+    generation: u32,
+    /// Only for shape tokens.
+    history: Option<HistoryBound>,
+}
+
+impl ShapeHandle {
+    /// `next` is the offset of the response. A request that resumes has passed [`ShapeRequest::may_resume`].
+    pub fn new(cluster: ClusterId, digest: u64, request: &ShapeRequest, next: &ShapeOffset) -> ShapeHandle {
+        let generation = request.handle.as_ref().map_or(0, |handle| handle.generation);
+        let mut handle = ShapeHandle { cluster: beginning(cluster), digest, generation, history: None };
+        handle.history = request.access.as_ref().and_then(|access| match request.slot() {
+            Some(_) => request.handle.as_ref()?.history.clone(),
+            None => Some(access.bound(&handle.scope(&request.shape), slot_of(next)?)),
+        });
+        let is_expired = request.expired_handle.as_ref().is_some_and(|expired| *expired == handle.to_string());
+        if is_expired { handle.successor() } else { handle }
+    }
+
+    /// A handle of another server is of no cluster, so its client begins anew.
+    fn parse(text: &str) -> ShapeHandle {
+        let parse = || {
+            let parts: Vec<&str> = text.split('-').collect();
+            let [cluster, digest, generation, ref history @ ..] = parts[..] else { return None };
+            let digest = u64::from_str_radix(digest, 16).ok()?;
+            let generation = generation.parse().ok()?;
+            let history = match history {
+                [] => None,
+                [slot, mac] => {
+                    Some(HistoryBound { slot: Slot(slot.parse().ok()?), mac: u128::from_str_radix(mac, 16).ok()? })
+                }
+                _ => return None,
+            };
+            Some(ShapeHandle { cluster: cluster.to_owned(), digest, generation, history })
+        };
+        parse().unwrap_or_default()
+    }
+
+    /// What a [`HistoryBound`] is valid for. It spells out the grant, because the digest is not collision-resistant.
+    fn scope(&self, shape: &Shape) -> String {
+        format!("{} {:x} {}", self.cluster, self.digest, serde_json::json!(shape.grant))
+    }
+
+    pub fn is_of(&self, cluster: ClusterId) -> bool {
+        self.cluster == beginning(cluster)
+    }
+
+    pub fn successor(&self) -> ShapeHandle {
+        ShapeHandle { generation: self.generation.wrapping_add(1), ..self.clone() }
+    }
+}
+
+impl fmt::Display for ShapeHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:x}-{}", self.cluster, self.digest, self.generation)?;
+        self.history.iter().try_for_each(|bound| write!(f, "-{}-{:x}", bound.slot, bound.mac))
+    }
+}
+
+fn beginning(cluster: ClusterId) -> String {
+    d3b::beginning(&cluster.to_string(), 8).to_owned()
+}

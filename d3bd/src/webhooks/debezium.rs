@@ -1,0 +1,59 @@
+//! Changes as Debezium's events, in JSON without a schema.
+
+use d3b::DatabaseName;
+use d3b::json::{Integers, NonJsonValues, Style};
+use d3b_replica::ChangedEntry;
+use data_encoding::BASE64;
+use serde_json::json;
+
+use crate::api::changes::{EntryEncoder, FeedItem};
+
+/// Debezium writes a BLOB as a string in base64.
+pub(super) const STYLE: Style = Style { integers: Integers::Numbers, non_json: NonJsonValues::Legacy };
+
+/// Whether there is an event for a line. Debezium keeps changes of the schema out of the streams of rows, and readers of those
+/// refuse them.
+pub(super) fn has_event(item: FeedItem) -> bool {
+    item != FeedItem::Notice("schema")
+}
+
+/// Writes the event for the line of an entry that has this `index`.
+pub(super) fn write(
+    out: &mut Vec<u8>,
+    db: &DatabaseName,
+    (entry, encoder): (&ChangedEntry, &EntryEncoder<'_>),
+    (index, item): (usize, FeedItem),
+) {
+    let source = |table: Option<&str>| {
+        json!({
+            "version": env!("CARGO_PKG_VERSION"), "connector": "d3b", "name": db, "ts_ms": entry.time_ms, "snapshot": "false",
+            "db": db, "schema": "main", "table": table, "slot": entry.slot.0, "index": index, "account": entry.account,
+        })
+    };
+    let row = match item {
+        FeedItem::Row(at) => &entry.changes.rows[at],
+        FeedItem::Notice(op) => {
+            let mut line = Vec::new();
+            encoder.write(&mut line, item);
+            let message = json!({ "prefix": format!("d3b.{op}"), "content": BASE64.encode(&line) });
+            let event = json!({ "op": "m", "ts_ms": entry.time_ms, "source": source(None), "message": message });
+            return d3b::json::write(out, &event);
+        }
+    };
+    let op = match (&row.old, &row.new) {
+        (None, _) => "c",
+        (Some(_), None) => "d",
+        (Some(_), Some(_)) => "u",
+    };
+    for (member, values) in [("{\"before\":", &row.old), (",\"after\":", &row.new)] {
+        out.extend_from_slice(member.as_bytes());
+        match values {
+            Some(values) => encoder.write_values(out, row.table, values),
+            None => out.extend_from_slice(b"null"),
+        }
+    }
+    let source = source(Some(&entry.changes.tables[row.table].name));
+    let time_ms = entry.time_ms;
+    let rest = format!(",\"source\":{source},\"op\":\"{op}\",\"ts_ms\":{time_ms},\"transaction\":null}}");
+    out.extend_from_slice(rest.as_bytes());
+}

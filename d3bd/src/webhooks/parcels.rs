@@ -1,0 +1,259 @@
+//! Cuts the changes of a database into the bodies of requests.
+
+use std::collections::VecDeque;
+
+use d3b::Slot;
+use d3b::json::Style;
+use d3b::sink::{SinkFormat, StoredSink};
+use d3b_replica::{ChangedEntry, Changes, SinkPage};
+
+use super::debezium;
+use crate::api::changes::{EntryEncoder, FeedItem, items};
+
+/// The largest body, in bytes, unless it has only one line. Many receivers refuse more than 100 kB.
+pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// A line of a sink.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, derive_more::Display)]
+#[display("{slot}.{index}")]
+pub(super) struct LinePosition {
+    pub slot: Slot,
+    /// Counts the lines that the sink has for the slot, from 0.
+    pub index: usize,
+}
+
+impl LinePosition {
+    pub(super) fn first_of(slot: Slot) -> LinePosition {
+        LinePosition { slot, index: 0 }
+    }
+}
+
+/// What one request carries.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Parcel {
+    /// Empty if the sink only passes changes that its receiver does not get.
+    pub body: Vec<u8>,
+    /// Its first line.
+    pub first: LinePosition,
+    /// Where the sink goes on when the receiver has acknowledged it.
+    pub after: LinePosition,
+    /// Whether it says that changes are missing.
+    pub has_gap: bool,
+}
+
+/// Packs the changes from a position on. Stops after the parcel that makes them `bytes_max` bytes long.
+pub(super) fn pack(sink: &StoredSink, read: &SinkPage, from: LinePosition, bytes_max: usize) -> VecDeque<Parcel> {
+    let mut packer = Packer::new(sink);
+    if let Some(slot) = read.gap {
+        packer.open.has_gap = true;
+        packer.add_notice(slot, "gap");
+    }
+    for entry in &read.page.entries {
+        let skipped = if entry.slot == from.slot { from.index } else { 0 };
+        if !packer.add(entry, items(entry, sink.target.table.as_deref()), skipped, bytes_max) {
+            return packer.closed;
+        }
+    }
+    packer.finish()
+}
+
+/// The last parcel of a sink whose database was dropped at a slot.
+pub(super) fn pack_dropped(sink: &StoredSink, slot: Slot) -> VecDeque<Parcel> {
+    let mut packer = Packer::new(sink);
+    packer.add_notice(slot, "dropped");
+    packer.finish()
+}
+
+struct Packer<'s> {
+    sink: &'s StoredSink,
+    closed: VecDeque<Parcel>,
+    /// The length of their bodies.
+    closed_bytes: usize,
+    open: Parcel,
+}
+
+impl Packer<'_> {
+    fn new(sink: &StoredSink) -> Packer<'_> {
+        Packer { sink, closed: VecDeque::new(), closed_bytes: 0, open: Parcel::default() }
+    }
+
+    /// Adds a line that no entry has.
+    fn add_notice(&mut self, slot: Slot, op: &'static str) {
+        let entry = ChangedEntry { slot, time_ms: d3b::time::now_ms(), account: None, changes: Changes::default() };
+        self.add(&entry, [FeedItem::Notice(op)].into_iter(), 0, usize::MAX);
+    }
+
+    /// Adds the lines of an entry after the first `skipped`. Returns false if it stops, because the closed parcels are long enough.
+    fn add(
+        &mut self,
+        entry: &ChangedEntry,
+        items: impl Iterator<Item = FeedItem>,
+        skipped: usize,
+        bytes_max: usize,
+    ) -> bool {
+        let is_debezium = self.sink.target.format == SinkFormat::Debezium;
+        let encoder = EntryEncoder::new(entry, if is_debezium { debezium::STYLE } else { Style::default() });
+        // The bytes of the open parcel that belong to earlier entries.
+        let mut earlier = self.open.body.len();
+        let mut line = Vec::new();
+        for (index, item) in items.filter(|item| !is_debezium || debezium::has_event(*item)).enumerate().skip(skipped) {
+            let here = LinePosition { slot: entry.slot, index };
+            if is_debezium {
+                debezium::write(&mut line, &self.sink.db, (entry, &encoder), (index, item));
+            } else {
+                encoder.write(&mut line, item);
+                line.push(b'\n');
+            }
+            while !self.open.body.is_empty() && (is_debezium || self.open.body.len() + line.len() > BODY_BYTES_MAX) {
+                // An entry is only divided if it does not fit into a parcel of its own.
+                match std::mem::take(&mut earlier) {
+                    0 => self.close(self.open.body.len(), here),
+                    length => self.close(length, LinePosition::first_of(entry.slot)),
+                }
+                if self.closed_bytes >= bytes_max {
+                    return false;
+                }
+            }
+            if self.open.body.is_empty() {
+                self.open.first = here;
+            }
+            self.open.body.append(&mut line);
+        }
+        self.open.after = LinePosition::first_of(entry.slot.next());
+        true
+    }
+
+    /// Closes the open parcel after `length` bytes. The next one begins with the rest, which is the line at `after`.
+    fn close(&mut self, length: usize, after: LinePosition) {
+        let next = Parcel { body: self.open.body.split_off(length), first: after, after, has_gap: false };
+        self.closed.push_back(Parcel { after, ..std::mem::replace(&mut self.open, next) });
+        self.closed_bytes += length;
+    }
+
+    fn finish(mut self) -> VecDeque<Parcel> {
+        if self.open != Parcel::default() {
+            self.closed.push_back(self.open);
+        }
+        self.closed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use d3b::sink::{SinkProgress, SinkSource, SinkTarget};
+    use d3b::{DatabaseId, DatabaseName, Value};
+    use d3b_replica::{ChangedRow, ChangedTable, ChangesPage};
+    use serde_json::json;
+
+    use super::*;
+
+    fn sink(format: SinkFormat, table: Option<&str>) -> StoredSink {
+        let target = SinkTarget { format, table: table.map(str::to_owned), ..SinkTarget::default() };
+        let db = DatabaseName::new("shop").unwrap();
+        let source = SinkSource::Database(DatabaseId::catalogue());
+        StoredSink { id: 1, db, source, target, is_paused: false, progress: SinkProgress::default() }
+    }
+
+    /// An entry that inserts numbered rows with texts of these lengths.
+    fn entry(slot: u64, lengths: &[usize]) -> ChangedEntry {
+        let columns = vec![Some("n".to_owned()), Some("x".to_owned())];
+        let rows = lengths.iter().zip(0..).map(|(length, n)| ChangedRow {
+            rowids: None,
+            table: 0,
+            old: None,
+            new: Some(vec![Value::Integer(n), Value::Text("x".repeat(*length))]),
+        });
+        let tables = vec![ChangedTable { name: "t".to_owned(), columns }];
+        let changes = Changes { tables, rows: rows.collect(), ..Changes::default() };
+        ChangedEntry { slot: Slot(slot), time_ms: 5, account: None, changes }
+    }
+
+    fn page(gap: Option<u64>, entries: &[ChangedEntry], from: LinePosition) -> SinkPage {
+        let entries = entries.iter().filter(|entry| entry.slot >= from.slot).cloned().collect();
+        SinkPage { gap: gap.map(Slot), page: ChangesPage { entries, next: Slot(99), ..ChangesPage::default() } }
+    }
+
+    fn lines(parcel: &Parcel) -> Vec<serde_json::Value> {
+        serde_json::Deserializer::from_slice(&parcel.body).into_iter().map(Result::unwrap).collect()
+    }
+
+    /// Sends everything as a delivery does. Returns the parcels.
+    fn send_all(sink: &StoredSink, entries: &[ChangedEntry], bytes_max: usize) -> Vec<Parcel> {
+        let mut sent = Vec::new();
+        let mut from = LinePosition::default();
+        loop {
+            let parcels = pack(sink, &page(None, entries, from), from, bytes_max);
+            let Some(last) = parcels.back() else { return sent };
+            assert_ne!(last.after, from);
+            from = last.after;
+            sent.extend(parcels);
+        }
+    }
+
+    #[test]
+    fn every_line_is_sent_once_and_in_order_wherever_the_parcels_end() {
+        let lengths: [&[usize]; 6] = [&[10], &[30_000; 2], &[30_000; 5], &[10, 200_000, 10], &[1; 900], &[64_000]];
+        let entries: Vec<ChangedEntry> = lengths.iter().zip(1..).map(|(it, n)| entry(2 * n, it)).collect();
+        let expected = entries.iter().flat_map(|it| (0..it.changes.rows.len()).map(|n| format!("{}.{n}", it.slot)));
+        let expected: Vec<String> = expected.collect();
+        for format in [SinkFormat::Changes, SinkFormat::Debezium] {
+            for bytes_max in [0, 100_000, usize::MAX] {
+                let mut got = Vec::new();
+                for parcel in send_all(&sink(format, None), &entries, bytes_max) {
+                    let position = |line: &serde_json::Value| match format {
+                        SinkFormat::Changes => format!("{}.{}", line["slot"], line["new"]["n"]),
+                        SinkFormat::Debezium => format!("{}.{}", line["source"]["slot"], line["source"]["index"]),
+                    };
+                    let lines = lines(&parcel);
+                    assert!(lines.len() == 1 || format == SinkFormat::Changes && parcel.body.len() <= BODY_BYTES_MAX);
+                    assert_eq!(parcel.first.to_string(), position(&lines[0]));
+                    got.extend(lines.iter().map(position));
+                }
+                assert_eq!(got, expected, "{format:?} {bytes_max}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_entry_that_fits_into_a_parcel_is_not_divided() {
+        let entries = [entry(1, &[20_000; 2]), entry(2, &[20_000; 2]), entry(3, &[10])];
+        let sent = send_all(&sink(SinkFormat::Changes, None), &entries, usize::MAX);
+        assert_eq!(sent.iter().map(|parcel| lines(parcel).len()).collect::<Vec<_>>(), [2, 3]);
+    }
+
+    #[test]
+    fn a_sink_for_another_table_passes_the_entries() {
+        let sent = send_all(&sink(SinkFormat::Changes, Some("other")), &[entry(7, &[1])], 0);
+        assert_eq!(sent, [Parcel { after: LinePosition::first_of(Slot(8)), ..Parcel::default() }]);
+    }
+
+    #[test]
+    fn a_gap_comes_with_the_changes_after_it() {
+        // The entry that the sink had begun to send is gone.
+        let from = LinePosition { slot: Slot(4), index: 3 };
+        let parcels = pack(&sink(SinkFormat::Changes, None), &page(Some(4), &[entry(6, &[1])], from), from, 0);
+        let told: Vec<_> = lines(&parcels[0]).iter().map(|line| json!([line["slot"], line["op"]])).collect();
+        assert_eq!(told, [json!([4, "gap"]), json!([6, "insert"])]);
+        assert!(parcels[0].has_gap && parcels[0].after.slot == Slot(7));
+    }
+
+    #[test]
+    fn debezium_has_events_for_rows_and_for_what_is_missing() {
+        let mut entry = entry(3, &[1]);
+        entry.changes.rows[0].old = Some(vec![Value::Null, Value::Blob(vec![0, 255])]);
+        entry.changes.schema = true;
+        entry.changes.left_out = true;
+        let events: Vec<_> = send_all(&sink(SinkFormat::Debezium, None), &[entry], 0).iter().flat_map(lines).collect();
+        assert_eq!((events.len(), &events[0]["op"]), (2, &json!("m")));
+        assert_eq!(events[0]["message"]["prefix"], "d3b.left-out");
+        let source = json!({
+            "version": env!("CARGO_PKG_VERSION"), "connector": "d3b", "name": "shop", "ts_ms": 5, "snapshot": "false",
+            "db": "shop", "schema": "main", "table": "t", "slot": 3, "index": 1, "account": null,
+        });
+        let update = json!({
+            "before": {"n": null, "x": "AP8="}, "after": {"n": 0, "x": "x"}, "source": source, "op": "u", "ts_ms": 5,
+            "transaction": null,
+        });
+        assert_eq!(events[1], update);
+    }
+}
