@@ -41,7 +41,7 @@ pub use engine::Engine;
 pub use entry::ApplyResult;
 pub use error::Fatal;
 pub use reader::snapshot::{SnapshotError, SnapshotSource};
-pub use reader::{Readers, branch, release, scrub, snapshot};
+pub use reader::{Readers, overlay, release, scrub, snapshot};
 pub use schedule::EngineLoad;
 pub use schedule::job::Job;
 pub use schedule::replay::{Replay, ReplayError};

@@ -1,6 +1,6 @@
 //! Interactive transactions: runs a statement for its client, and runs all of them again at the commit.
 //!
-//! The client has run the statements on a [branch](crate::reader::branch). Each replica runs them again at the slot of the
+//! The client has run the statements on a [branch](crate::reader::overlay). Each replica runs them again at the slot of the
 //! commit, with the same times and seeds. If everything that the client saw is still so, the transaction takes effect as if
 //! it had run alone at this slot. Otherwise nothing happens, and the client is told to run it again.
 //!

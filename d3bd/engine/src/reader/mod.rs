@@ -12,7 +12,6 @@
 //! * `quick` decides which statements may run on threads that must not block.
 
 mod accounts;
-pub mod branch;
 mod cache;
 mod cancel_token;
 mod changes;
@@ -22,6 +21,7 @@ mod describe;
 mod export;
 mod inspect;
 mod outcomes;
+pub mod overlay;
 mod pool;
 pub(crate) mod progress;
 mod query;

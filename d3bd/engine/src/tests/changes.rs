@@ -7,7 +7,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::generated::{Generator, Making};
 use super::*;
-use crate::reader::branch::StepStamp;
+use crate::reader::overlay::StepStamp;
 use crate::{ChangedRow, Changes};
 
 fn keep(lab: &mut Lab, keep: bool) -> Applied {

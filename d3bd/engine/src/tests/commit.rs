@@ -7,7 +7,7 @@ use d3b::{Counters, Shown};
 use rusqlite::Connection;
 
 use super::*;
-use crate::reader::branch::{Branch, StepStamp};
+use crate::reader::overlay::{Branch, StepStamp};
 
 /// Each child table has an orphan with the key 7.
 const ORPHANS: &str = "PRAGMA foreign_keys = OFF;

@@ -1,4 +1,4 @@
-//! Files of other programs, and of other builds of SQLite. `tests/corpus/` has real ones.
+//! Files of other programs, and of other builds of SQLite. `tests/compat/corpus/` has real ones.
 
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use d3b::{Counters, Shown};
 
 use super::*;
-use crate::reader::branch::StepStamp;
+use crate::reader::overlay::StepStamp;
 
 #[test]
 fn a_commit_that_read_the_schema_succeeds_on_a_replica_with_other_page_numbers() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use d3b::{Counters, Rejection, Shown, Ticket, Transaction};
 
 use super::*;
-use crate::reader::branch::{Answered, Branch, StepStamp};
+use crate::reader::overlay::{Answered, Branch, StepStamp};
 
 /// Time and randomness of the statements on branches.
 const MOMENT: StepStamp = StepStamp { time_ms: 946_684_800_000, seed: 7 };

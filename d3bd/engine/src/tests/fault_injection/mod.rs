@@ -13,7 +13,7 @@ use d3b::{AccessChange, AccountName, Counters, Identity, Rights, Shown};
 
 use super::crash::content;
 use super::*;
-use crate::reader::branch::StepStamp;
+use crate::reader::overlay::StepStamp;
 use injector::Fault;
 
 const OPTIONS: fn() -> Options = || Options { open_entries_max: 16, ..Options::default() };

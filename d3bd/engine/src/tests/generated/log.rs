@@ -9,7 +9,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension};
 use super::applications::{APPLICATIONS, Application, complete};
 use super::schema::{Kind, Schema};
 use super::{Generator, Rng};
-use crate::reader::branch::StepStamp;
+use crate::reader::overlay::StepStamp;
 use crate::tests::*;
 
 /// The databases of generated statements, some more often than others, and the one of an application.
