@@ -1,14 +1,15 @@
-//! The replicated state machine: applies entries of the log to the databases in a directory.
+//! The replicated state machine: applies log entries to the databases in a directory.
 //!
-//! The engine has no threads. Its owner repeats these steps, and may run many jobs at once:
+//! The engine has no threads of its own. The caller repeats these steps, and may run many jobs concurrently:
 //!
-//! 1. [`Engine::queue`] puts entries into the queues of their databases.
-//! 2. [`Engine::next_job`] gives out work on one database, [`Job::run`] does it, and [`Engine::end_job`] takes it back.
-//! 3. [`Engine::publish`] tells readers what is committed, and returns the results.
+//! 1. [`Engine::queue`] routes entries to per-database queues.
+//! 2. [`Engine::next_job`] hands out work for one database, [`Job::run`] executes it, and [`Engine::end_job`] collects
+//!    it.
+//! 3. [`Engine::publish`] makes commits visible to readers and returns the results.
 //!
-//! After a crash some databases are ahead of others. Then the entries after the durable mark are applied again. Each
-//! database knows its last slot and skips the entries that it has. Names are resolved as of the entry's slot. A
-//! database's file is either missing or complete. So all databases come to the same state.
+//! After a crash some databases are ahead of others, and the entries after the durable mark are reapplied. Each
+//! database stores its last applied slot and skips earlier entries, names are resolved as of the entry's slot, and a
+//! database file is either missing or complete. All databases therefore converge to the same state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -37,33 +38,33 @@ use crate::schedule::router::Router;
 use crate::schedule::{EngineLoad, Scheduler};
 use crate::{Blobs, Options};
 
-/// How many ids of databases the search for media reads at once.
+/// Number of database IDs that a media scan reads per batch.
 const MEDIA_DATABASES: u32 = 64;
 
-/// How many dropped databases lose their files in one checkpoint, at most. Entries wait meanwhile.
+/// Maximum number of dropped databases whose files are deleted per checkpoint. Deletion blocks new entries.
 const REMOVED_PER_CHECKPOINT: usize = 100;
 
-/// The replicated state machine of one replica. After any error the replica must stop, and the next process applies again what was
-/// not committed.
+/// The replicated state machine of one replica. After any error the replica must stop; the next process reapplies the
+/// uncommitted entries.
 pub struct Engine {
     directory: PathBuf,
     pub(crate) scheduler: Scheduler,
     router: Router,
     readers: Readers,
-    /// The newest execution version that it applies.
+    /// The newest supported execution version.
     execution: u32,
     queued: Slot,
     media_unlisted: std::cell::Cell<u64>,
     durable: Slot,
-    /// About how much memory the answers take that wait for [`Engine::publish`], in bytes.
+    /// Approximate size of the results awaiting [`Engine::publish`], in bytes.
     answer_bytes: usize,
-    /// The databases that are not known to be durable, each with the number of the first checkpoint that covers it.
+    /// Databases that may not be durable yet, each with the number of the first checkpoint that covers it.
     pub(crate) dirty: BTreeMap<DatabaseId, u64>,
     /// The number of the next checkpoint.
     checkpoints: u64,
-    /// Whether files of dropped databases may be left, or the list of fenced databases is not stored yet.
-    has_chores: bool,
-    /// Every [`SnapshotSource`] has a clone.
+    /// Whether files of dropped databases may remain, or the list of fenced databases has yet to be stored.
+    has_pending_cleanup: bool,
+    /// Pins the files of dropped databases. Every [`SnapshotSource`] holds a clone.
     pin: Arc<()>,
 }
 
@@ -74,10 +75,11 @@ impl std::fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Opens the databases in a directory. Creates the directory and the catalogue if they are missing.
+    /// Opens the databases in a directory, creating the directory and the catalogue if they are missing.
     ///
     /// # Errors
-    /// The directory or the catalogue cannot be created, opened or read.
+    ///
+    /// Fails if the directory or the catalogue cannot be created, opened or read.
     pub fn open(directory: &Path, options: Options) -> Result<Engine, Fatal> {
         let id = DatabaseId::catalogue();
         let io = file_failed(Slot::ZERO, directory);
@@ -90,8 +92,8 @@ impl Engine {
         let durable = catalogue::mark(&catalogue).map_err(sqlite)?;
         let readers = Readers::new(directory, options.readers_max);
         let mut scheduler = Scheduler::new(directory, options, readers.clone());
-        // The snapshot or backup from which this directory comes may have left out a damaged database.
-        // A database that was created after the durable mark may still have to be built.
+        // The snapshot or backup that this directory came from may have omitted a corrupt database. Databases created
+        // after the durable mark are excluded, because they may not have been built yet.
         let live = catalogue::live_since(&catalogue, durable).map_err(sqlite)?;
         let missing = files::without_file(directory, live).map_err(io)?;
         let mut fenced: BTreeMap<_, _> = missing.into_iter().map(|id| (id, "its file is missing".to_owned())).collect();
@@ -102,7 +104,7 @@ impl Engine {
             promises.map(|(slot, database)| (slot, Promise { database, is_durable: true })).collect();
         readers.progress().set_queued(durable);
         scheduler.publish(durable);
-        // SQLite does not count what the allocator, the statement caches and the records need beside its memory.
+        // Half the budget, because SQLite does not count allocator overhead, statement caches or the engine's records.
         // SAFETY: SQLite only stores the number.
         unsafe { ffi::sqlite3_soft_heap_limit64(i64::try_from(options.memory / 2).unwrap_or(i64::MAX)) };
         Ok(Engine {
@@ -117,7 +119,7 @@ impl Engine {
             answer_bytes: 0,
             dirty: BTreeMap::new(),
             checkpoints: 0,
-            has_chores: true,
+            has_pending_cleanup: true,
             pin: Arc::default(),
         })
     }
@@ -133,7 +135,7 @@ impl Engine {
         self.router.revoked.changed
     }
 
-    /// The last entry that the engine has taken.
+    /// Slot of the last queued entry.
     #[must_use]
     pub fn queued(&self) -> Slot {
         self.queued
@@ -151,7 +153,7 @@ impl Engine {
         self.scheduler.committed(self.applied(), |_, _| true)
     }
 
-    /// The durable mark: every database is durable up to this slot. After a restart, the entries after it are applied again.
+    /// The durable mark: every database is durable up to this slot. Later entries are reapplied after a restart.
     #[must_use]
     pub fn resume_after(&self) -> Slot {
         self.durable
@@ -162,11 +164,13 @@ impl Engine {
         self.scheduler.load()
     }
 
-    /// Takes entries in order, from the one after [`Engine::queued`] on. Returns how many. It takes no more while the queues are
-    /// full, or after an entry that may concern any database. Jobs end both.
+    /// Queues entries in slot order, starting right after [`Engine::queued`], and returns how many were accepted. Stops
+    /// when the queues are full or after a barrier entry, which may affect any database. Running jobs clears both
+    /// conditions.
     ///
     /// # Errors
-    /// An entry is missing, needs a newer build, or the catalogue cannot be read.
+    ///
+    /// Fails if there is a gap in the slots, an entry needs a newer build, or the catalogue cannot be read.
     pub fn queue<'a>(&mut self, entries: impl IntoIterator<Item = ChosenEntry<'a>>) -> Result<usize, Fatal> {
         let mut count = 0;
         for entry @ ChosenEntry { slot, execution, .. } in entries {
@@ -187,10 +191,11 @@ impl Engine {
         Ok(count)
     }
 
-    /// The next piece of work; `None` if nothing is due, or if large answers wait for [`Engine::publish`].
+    /// Returns the next job, or `None` if there is no work or large results are awaiting [`Engine::publish`].
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn next_job(&mut self) -> Result<Option<Job>, Fatal> {
         if self.answer_bytes >= ANSWER_BYTES_MAX {
             return Ok(None);
@@ -199,7 +204,7 @@ impl Engine {
         databases.into_iter().for_each(|id| self.scheduler.hurry(id));
         self.scheduler.ask_for_all(all);
         self.router.advance_handovers(&mut self.scheduler).map_err(failed(self.queued))?;
-        // The catalogue comes first, but not twice in a row.
+        // The catalogue has priority, but never runs twice in a row while other work is waiting.
         if std::mem::take(&mut self.router.was_last)
             && let Some(job) = self.scheduler.next_job()
         {
@@ -209,10 +214,11 @@ impl Engine {
         Ok(change.or_else(|| self.scheduler.next_job()))
     }
 
-    /// Takes a job back.
+    /// Collects a finished job.
     ///
     /// # Errors
-    /// The catalogue has failed. A failure of any other database only takes that database out of service.
+    ///
+    /// Fails if the catalogue has failed. A failure of any other database only takes that database out of service.
     pub fn end_job(&mut self, mut job: Job) -> Result<(), Fatal> {
         self.answer_bytes += job.answer_bytes;
         if let Some(work) = job.catalogue.take() {
@@ -231,12 +237,12 @@ impl Engine {
         self.router.advance_handovers(&mut self.scheduler).map_err(failed(self.queued))
     }
 
-    /// Notes that the job on a database takes long. Stale reads and checkpoints do not wait for it.
+    /// Marks a database's running job as slow. Stale reads and checkpoints do not wait for it.
     pub fn set_slow(&mut self, id: DatabaseId) {
         self.scheduler.change(id, DatabaseRecord::set_slow);
     }
 
-    /// Tells readers how far the databases are committed, and returns the results since the last call.
+    /// Publishes the commit progress to readers and returns the results since the last call.
     pub fn publish(&mut self) -> ApplyResult {
         self.answer_bytes = 0;
         let applied = self.scheduler.publish(self.router.barrier.map_or(self.queued, Slot::previous));
@@ -244,19 +250,22 @@ impl Engine {
         ApplyResult { applied, needs_blob }
     }
 
-    /// Resumes the databases whose blob has arrived or whose backoff has ended. Call it often while any waits.
+    /// Resumes the databases whose blob has arrived or whose backoff has expired. Call it frequently while any are
+    /// waiting.
     pub fn retry(&mut self, blobs: &dyn Blobs) {
-        let come = self.scheduler.without_file.iter().filter(|(_, (_, blob))| blobs.path(&blob.digest).is_some());
-        for id in come.map(|(id, _)| *id).collect::<Vec<_>>() {
+        let arrived = self.scheduler.without_file.iter().filter(|(_, (_, blob))| blobs.path(&blob.digest).is_some());
+        for id in arrived.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.scheduler.change(id, |record| record.state = RecordState::Idle);
         }
         self.scheduler.retry_suspended(false);
     }
 
-    /// Takes all steps on this thread. It stops early if a file or room is missing, or the answers are large.
+    /// Queues, runs and publishes entries on the calling thread. Stops early if a blob is missing, the disk is full, or
+    /// the results are large.
     ///
     /// # Errors
-    /// Those of the steps.
+    ///
+    /// Returns the errors of [`Engine::queue`], [`Engine::next_job`] and [`Engine::end_job`].
     pub fn apply(&mut self, mut entries: &[ChosenEntry<'_>], blobs: &dyn Blobs) -> Result<ApplyResult, Fatal> {
         self.retry(blobs);
         loop {
@@ -267,40 +276,43 @@ impl Engine {
         }
     }
 
-    /// Asks for the work that was put off, up to a slot. Returns whether all of it is committed, except in databases that take long.
+    /// Requests a flush of deferred work up to `upto`. Returns whether all of it is committed, ignoring slow databases.
     pub fn ask_for_all(&mut self, upto: Slot) -> bool {
         self.scheduler.ask_for_all(upto);
         self.scheduler.committed_soon(upto) == upto
     }
 
-    /// Has the databases closed that were not used since the last call, and closes the connections of reads that were idle for too
-    /// long. So databases that are not in use take neither file handles nor memory.
+    /// Schedules databases that were unused since the last call for closing, and closes idle read connections, so that
+    /// unused databases hold no file descriptors or memory.
     pub fn close_unused(&mut self) {
         self.scheduler.close_unused();
         self.readers.close_stale();
     }
 
-    /// Makes the jobs that are out end soon and roll back. The engine can still make a checkpoint.
+    /// Interrupts and rolls back the running jobs. The engine can still checkpoint afterwards.
     pub fn interrupt(&self) {
         self.scheduler.interrupt();
     }
 
-    // After a crash.
+    // Crash recovery.
 
-    /// The highest slot that an earlier process is known to have applied. If the log ends before it, the log has lost entries.
+    /// The highest slot that an earlier process is known to have applied. If the log ends before it, the log has lost
+    /// entries.
     ///
     /// # Errors
-    /// The directory cannot be listed.
+    ///
+    /// Fails if the directory cannot be listed.
     pub fn newest_slot(&self) -> Result<Slot, Fatal> {
         let newest = files::newest_slot(&self.directory, &self.readers.watermarks)
             .map_err(file_failed(self.queued, &self.directory))?;
         Ok(newest.max(self.router.catalogue.state.slot).max(self.queued))
     }
 
-    /// Whether the entry's database has already applied it, as it may have before a crash. No job may be out.
+    /// Whether the entry's database has already applied it, for example before a crash. No job may be running.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn has_applied(&mut self, entry: &ChosenEntry<'_>) -> Result<bool, Fatal> {
         let Some(Ok(command)) = entry.command.map(command::decode) else { return Ok(false) };
         let created = catalogue::created_by(&self.router.catalogue, entry.slot, &command.keyed.operation);
@@ -315,16 +327,17 @@ impl Engine {
         match self.readers.watermarks.open_reader(id) {
             Ok((_, _, state)) => Ok(entry.slot <= state.slot),
             Err(DatabaseError::Failed(error)) if id == DatabaseId::catalogue() => Err(failed(entry.slot)(error)),
-            // A database that cannot be read applies nothing.
+            // An unreadable database applies nothing.
             Err(_) => Ok(false),
         }
     }
 
-    /// Forgets what is known of entries after a slot, because the log will have others there. Only for a new cluster that goes on with
-    /// the databases of a lost one.
+    /// Discards all state about entries after `last`, because those slots will be reused. Only for a new cluster that
+    /// takes over the databases of a lost one.
     ///
     /// # Errors
-    /// Those of [`Engine::end_checkpoint`].
+    ///
+    /// Same as [`Engine::end_checkpoint`].
     pub fn end_log_at(&mut self, last: Slot) -> Result<(), Fatal> {
         self.router.serials.end_log_at(last);
         self.router.revoked.end_log_at(last);
@@ -337,11 +350,11 @@ impl Engine {
     /// Whether a checkpoint has anything to do.
     #[must_use]
     pub fn needs_checkpoint(&self) -> bool {
-        self.durable < self.queued || self.has_chores || !self.dirty.is_empty()
+        self.durable < self.queued || self.has_pending_cleanup || !self.dirty.is_empty()
     }
 
-    /// Begins a checkpoint of what is committed, see [`Engine::ask_for_all`]. Another thread can run it while the engine goes on.
-    /// One checkpoint ends before the next begins.
+    /// Starts a checkpoint of the committed state, see [`Engine::ask_for_all`]. It can run on another thread while the
+    /// engine continues. Checkpoints must not overlap.
     pub fn begin_checkpoint(&mut self) -> Checkpoint {
         let slot = self.scheduler.committed(self.queued, |_, record| {
             !planted::breaks(if record.is_running() { Planted::MarkPassesJob } else { Planted::MarkPassesPutOff })
@@ -361,11 +374,12 @@ impl Engine {
         }
     }
 
-    /// Moves the durable mark, and removes the files of databases that were dropped up to there. Returns the mark. It stays where it
-    /// is while a job changes the catalogue, and until all databases have recovered from failed syncs.
+    /// Advances the durable mark, deletes the files of databases dropped up to it, and returns it. The mark does not
+    /// advance while a catalogue job is running, or until all databases have recovered from failed syncs.
     ///
     /// # Errors
-    /// The catalogue or its directory cannot be synced.
+    ///
+    /// Fails if the catalogue or its directory cannot be synced.
     pub fn end_checkpoint(&mut self, mut checkpoint: Checkpoint) -> Result<Slot, Fatal> {
         checkpoint.run();
         checkpoint.synced.transpose()?;
@@ -379,26 +393,28 @@ impl Engine {
         Ok(self.durable)
     }
 
-    /// Makes a whole checkpoint on this thread.
+    /// Runs a complete checkpoint on the calling thread.
     ///
     /// # Errors
-    /// Those of [`Engine::end_checkpoint`].
+    ///
+    /// Same as [`Engine::end_checkpoint`].
     pub fn checkpoint(&mut self) -> Result<Slot, Fatal> {
         let checkpoint = self.begin_checkpoint();
         self.end_checkpoint(checkpoint)
     }
 
-    /// Stores the durable mark, the fenced databases and the poison entries. Returns false if a job changes the catalogue.
+    /// Stores the durable mark, the fenced databases and the poison entries. Returns false if a catalogue job is
+    /// running.
     fn store_mark(&mut self, slot: Slot) -> Result<bool, Fatal> {
-        // The log is cut up to the mark.
-        assert!(self.durable <= slot && slot <= self.queued, "the durable mark moves from {} to {slot}", self.durable);
+        // The log is truncated up to the mark.
+        assert!(self.durable <= slot && slot <= self.queued, "invalid durable mark change from {} to {slot}", self.durable);
         if self.load().is_changing_catalogue {
-            self.has_chores = true;
+            self.has_pending_cleanup = true;
             return Ok(false);
         }
         let Router { catalogue, serials, revoked, .. } = &mut self.router;
         serials.forget_repetitions(slot);
-        // A snapshot that is being taken begins at an earlier mark.
+        // A snapshot in progress starts at an earlier mark.
         if Arc::strong_count(&self.pin) == 1 {
             revoked.forget(slot);
         }
@@ -416,7 +432,7 @@ impl Engine {
         self.readers.watermarks.stored();
         self.durable = slot;
         failures.poisoned.values_mut().for_each(|promise| promise.is_durable = true);
-        // On a full disk everything is still safe in the write-ahead log.
+        // On a full disk, the data is still safe in the WAL.
         catalogue.checkpoint().or_else(|error| if is_full(&error) { Ok(()) } else { Err(failed(slot)(error)) })?;
         Ok(true)
     }
@@ -429,18 +445,18 @@ impl Engine {
         let count = dropped.len();
         // A snapshot may still have to copy these files.
         if Arc::strong_count(&self.pin) > 1 && !planted::breaks(Planted::DroppedFilesRemovedUnderSnapshot) {
-            self.has_chores = count > 0;
+            self.has_pending_cleanup = count > 0;
             return Ok(());
         }
-        // A suspended database holds the durable mark back, and may be waiting for the space of one that was dropped after it.
-        // If recovery replays the entries of that one, it rejects them, and nothing depends on those.
+        // A suspended database holds back the durable mark, and may be waiting for the space of a database that was
+        // dropped later. If recovery replays that database's entries, they are rejected, and nothing depends on them.
         if self.load().suspended > 0 {
             for id in self.router.retired_after(slot, self.queued, &self.scheduler).map_err(failed(slot))? {
                 self.remove_files(id);
             }
         }
         dropped.retain(|id| self.remove_files(*id));
-        self.has_chores = count == REMOVED_PER_CHECKPOINT || dropped.len() < count;
+        self.has_pending_cleanup = count == REMOVED_PER_CHECKPOINT || dropped.len() < count;
         if dropped.is_empty() {
             return Ok(());
         }
@@ -450,7 +466,7 @@ impl Engine {
             self.readers.watermarks.forget(*id);
         }
         files::sync_directory(&self.directory).map_err(file_failed(slot, &self.directory))?;
-        // The catalogue forgets the databases last, because only its history finds their files after a crash.
+        // The catalogue rows are removed last, because after a crash the files can only be found through the history.
         let catalogue = &self.router.catalogue;
         let forget = || dropped.iter().try_for_each(|id| catalogue::forget(catalogue, *id));
         catalogue.write_locally(forget).map_err(failed(slot))
@@ -472,28 +488,29 @@ impl Engine {
             self.readers.forget(id);
         }
         let removed = install::remove(&database::path(&self.directory, id));
-        removed.inspect_err(|error| tracing::warn!(database = %id, %error, "cannot delete a dropped database")).is_ok()
+        removed.inspect_err(|error| tracing::warn!(database = %id, %error, "failed to delete a dropped database")).is_ok()
     }
 
-    /// Begins a snapshot at the durable mark. It can be taken on another thread while the engine goes on. Until the source is dropped,
-    /// the files of dropped databases stay.
+    /// Starts a snapshot at the durable mark. It can be taken on another thread while the engine continues. The files
+    /// of dropped databases are retained until the source is dropped.
     #[must_use]
     pub fn snapshot_at_mark(&self) -> SnapshotSource {
         let serials = self.router.serials.encode();
         SnapshotSource::new(&self.directory, self.durable, serials, self.readers(), Arc::clone(&self.pin))
     }
 
-    /// The same after a checkpoint on this thread.
+    /// Like [`Engine::snapshot_at_mark`], but first runs a checkpoint on the calling thread.
     ///
     /// # Errors
-    /// Those of [`Engine::end_checkpoint`].
+    ///
+    /// Same as [`Engine::end_checkpoint`].
     pub fn begin_snapshot(&mut self) -> Result<SnapshotSource, Fatal> {
         self.checkpoint().map(|_| self.snapshot_at_mark())
     }
 
     // Repair.
 
-    /// The databases that this replica does not serve, with the damage of their files.
+    /// The databases that this replica has fenced as corrupt, each with the reason.
     #[must_use]
     pub fn corrupt(&self) -> &BTreeMap<DatabaseId, String> {
         &self.scheduler.fenced
@@ -511,17 +528,18 @@ impl Engine {
         self.scheduler.failures.entries()
     }
 
-    /// Declares that earlier processes may have acknowledged the entries up to a slot. The engine never promises that it has not
-    /// applied one of them.
+    /// Declares that earlier processes may have acknowledged the entries up to `slot`. The engine never promises that
+    /// it has not applied one of them.
     pub fn set_possibly_applied(&mut self, slot: Slot) {
         self.scheduler.failures.possibly_applied = slot;
     }
 
-    /// Rejects one of [`Engine::failed_entries`] instead of executing it, because the cluster has voided it. If a retry has
-    /// applied it in the meantime, its database needs a repair.
+    /// Rejects one of [`Engine::failed_entries`] instead of executing it, because the cluster has voided it. If a retry
+    /// has applied it in the meantime, its database needs a repair.
     ///
     /// # Errors
-    /// Those of [`Engine::set_corrupt`].
+    ///
+    /// Same as [`Engine::set_corrupt`].
     pub fn void(&mut self, entry: FailedEntry) -> Result<(), Fatal> {
         let FailedEntry { database, slot, .. } = entry;
         let is_queued = self.scheduler.record(database).and_then(DatabaseRecord::first).is_some_and(|it| it <= slot);
@@ -534,7 +552,8 @@ impl Engine {
         Ok(())
     }
 
-    /// The databases in service in which any connection has found a checksum mismatch since the last call, with the problem.
+    /// Returns the in-service databases in which a checksum mismatch was detected since the last call, each with a
+    /// description.
     #[must_use]
     pub fn take_corrupt(&self) -> Vec<(DatabaseId, String)> {
         let served = |found: checksum::Corruption| {
@@ -544,10 +563,12 @@ impl Engine {
         checksum::take_corrupt(&self.directory).into_iter().filter_map(served).collect()
     }
 
-    /// Stops serving a damaged database, and stores that.
+    /// Durably fences a corrupt database.
     ///
     /// # Errors
-    /// The database is the catalogue, without which the replica cannot serve anything; or the catalogue cannot be written.
+    ///
+    /// Fails if the database is the catalogue, without which the replica cannot serve anything, or if the catalogue
+    /// cannot be written.
     pub fn set_corrupt(&mut self, id: DatabaseId, problem: String) -> Result<(), Fatal> {
         if id == DatabaseId::catalogue() {
             return Err(Fatal::State { slot: self.queued, database: id, problem });
@@ -556,11 +577,12 @@ impl Engine {
         self.store_mark(self.durable).map(|_| ())
     }
 
-    /// Fences the databases whose files a reader has found to have lost committed entries. Returns all fenced databases that a
-    /// replay may heal.
+    /// Fences the databases that readers found to have lost committed entries. Returns all fenced databases that a
+    /// replay may repair.
     ///
     /// # Errors
-    /// Those of [`Engine::set_corrupt`].
+    ///
+    /// Same as [`Engine::set_corrupt`].
     pub fn fence_regressed(&mut self) -> Result<Vec<DatabaseId>, Fatal> {
         for id in self.readers.watermarks.take_regressed() {
             // The database may have been repaired since the report.
@@ -573,22 +595,25 @@ impl Engine {
         Ok(self.corrupt().iter().filter(|(_, problem)| watermarks::is_replayable(problem)).map(|(id, _)| *id).collect())
     }
 
-    /// Like [`Engine::begin_repair`], for a database from [`Engine::fence_regressed`] whose copy is made from this replica's log.
+    /// Like [`Engine::begin_repair`], but rebuilds a database from [`Engine::fence_regressed`] from this replica's own
+    /// log.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn begin_replay(&mut self, id: DatabaseId) -> Result<Option<Replay>, Fatal> {
         let replay = Replay::new(id, self.queued, self.durable, &self.router, &self.scheduler);
         let Some(replay) = replay.map_err(failed(self.queued))? else { return Ok(None) };
         Ok(self.begin_repair(id)?.map(|_| replay))
     }
 
-    /// Begins the repair of a database that is not served: from now on its entries wait. Returns the slot up to which the copy of
-    /// another replica must contain every entry ([`Readers::copy_database`]). Returns `None` if the database is served, was dropped,
-    /// or is still in use.
+    /// Starts repairing an out-of-service database; its entries are held back from now on. Returns the slot up to which
+    /// a peer's copy must contain every entry ([`Readers::copy_database`]), or `None` if the database is in service,
+    /// was dropped, or is still in use.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn begin_repair(&mut self, id: DatabaseId) -> Result<Option<Slot>, Fatal> {
         let after = self.queued;
         let exists = catalogue::exists(&self.router.catalogue, id).map_err(failed(after))?;
@@ -605,14 +630,16 @@ impl Engine {
         Ok(Some(after))
     }
 
-    /// Ends the repair that began with `after`. Takes the file `copy`, which must be in the directory of the databases. The database
-    /// goes on with its queue, and skips the entries that the copy contains. Without a copy, it stays out of service.
+    /// Ends the repair for which [`Engine::begin_repair`] returned `after`, and installs the file `copy`, which must be
+    /// in the database directory. The database resumes its queue, skipping the entries that the copy contains. Without
+    /// a copy, it stays out of service.
     ///
-    /// Returns the last slot that has changed the copy, and the fingerprint after it; `None` if the engine has given the repair up, or
-    /// cannot use the copy.
+    /// Returns the copy's last applied slot and fingerprint, or `None` if the repair was abandoned or the copy is
+    /// unusable.
     ///
     /// # Errors
-    /// The catalogue cannot be written.
+    ///
+    /// Fails if the catalogue cannot be written.
     pub fn end_repair(
         &mut self,
         id: DatabaseId,
@@ -624,7 +651,7 @@ impl Engine {
             return Ok(None);
         }
         let read = |copy| database::read_state(&connection::open_immutable(copy)?, id);
-        let warn = |problem: &_| tracing::warn!(database = %id, ?problem, "the copy of a database cannot be used");
+        let warn = |error: &_| tracing::warn!(database = %id, ?error, "repair copy of the database is unusable");
         let state = copy.and_then(|copy| read(copy).inspect_err(warn).ok());
         if let (Some(copy), Some(state)) = (copy, state) {
             let path = database::path(&self.directory, id);
@@ -649,20 +676,23 @@ impl Engine {
 
     // Media.
 
-    /// How often [`Engine::media_in_part`] has left out a database that it could not read.
+    /// Number of times [`Engine::media_in_part`] has skipped an unreadable database.
     pub fn media_unlisted(&self) -> u64 {
         self.media_unlisted.get()
     }
 
-    /// Calls `visit` with the media files of the databases after one of them, ordered by the ids of the databases. With
-    /// `created_after`, only reads databases that were created after that slot. Asks `enough` after each database. If it
-    /// is true, stops and returns that database.
+    /// Calls `visit` for the media files of the databases after `after`, in ID order. With `created_after`, reads only
+    /// databases created after that slot. Calls `enough` after each database; if it returns true, stops and returns
+    /// that database's ID.
     ///
     /// # Errors
-    /// A database cannot be read, and its file is not damaged. The engine stays usable, and the search can be repeated later.
+    ///
+    /// Fails if a database cannot be read for a reason other than corruption. The engine stays usable, and the scan can
+    /// be retried.
     ///
     /// # Panics
-    /// A job changes the catalogue. It could pass media on to a new database, which the search would miss.
+    ///
+    /// Panics if a catalogue job is running. It could move media to a new database, which the scan would miss.
     pub fn media_in_part(
         &self,
         created_after: Option<Slot>,
@@ -670,7 +700,7 @@ impl Engine {
         enough: &dyn Fn() -> bool,
         visit: &mut dyn FnMut(BlobReference),
     ) -> Result<Option<DatabaseId>, Fatal> {
-        assert!(!self.load().is_changing_catalogue, "the search for media waits for changes of the catalogue");
+        assert!(!self.load().is_changing_catalogue, "a media scan must not run during a catalogue change");
         if after.is_none() {
             let mut predecessors = self.router.handovers.predecessors();
             predecessors.try_for_each(|id| self.visit_media(id, visit))?;
@@ -693,16 +723,15 @@ impl Engine {
 
     fn visit_media(&self, id: DatabaseId, visit: &mut dyn FnMut(BlobReference)) -> Result<(), Fatal> {
         let path = database::path(&self.directory, id);
-        // Its media are those of its predecessor, or those that its entry names.
+        // Its media files are those of its predecessor, or those named by its entry.
         if self.router.handovers.is_creating(id) && !path.exists() {
             return Ok(());
         }
         let opened = self.readers.watermarks.open_reader(id);
         match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, visit)?)) {
             Err(DatabaseError::Failed(error)) if path.exists() => return Err(sqlite_failed(error, self.queued, id)),
-            Err(problem) => {
-                self.media_unlisted.set(self.media_unlisted.get() + 1);
-                tracing::warn!(database = %id, ?problem, "the media of a database cannot be listed")
+            Err(error) => { self.media_unlisted.set(self.media_unlisted.get() + 1);
+                tracing::warn!(database = %id, ?error, "failed to list the database's media files")
             }
             Ok(()) => {}
         }
@@ -710,7 +739,7 @@ impl Engine {
     }
 }
 
-/// Converts an error of the catalogue.
+/// Converts a catalogue error.
 fn failed(slot: Slot) -> impl Fn(rusqlite::Error) -> Fatal + Copy {
     move |error| sqlite_failed(error, slot, DatabaseId::catalogue())
 }

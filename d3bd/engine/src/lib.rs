@@ -1,16 +1,16 @@
 //! The replicated state machine of d3b: deterministic SQL over many SQLite files.
 //!
-//! [`Engine::apply`] takes the entries of the log in the order of their slots, and changes the databases. The same
-//! entries give the same rows and the same answers on every replica, whenever they are applied and however they are
-//! divided into batches. The engine knows nothing of consensus, sockets and HTTP.
+//! [`Engine::apply`] applies log entries to the databases in slot order. The same entries produce the same rows and
+//! results on every replica, regardless of when they are applied or how they are batched. The engine is independent of
+//! consensus, networking and HTTP.
 //!
-//! * `schedule` decides which entries are applied when. `engine` is what its owner calls.
-//! * `catalogue` knows which databases exist and who may use them, and creates their files.
-//! * `database` is one database that is open for writing. It applies one entry.
-//! * [`reader`] reads beside the engine: queries, private branches for transactions, snapshots, and the search for damage.
-//! * `entry` and `error` are plain types. [`planted`] has bugs that tests switch on.
+//! * `engine` is the public API, and `schedule` decides when each entry is applied.
+//! * `catalogue` tracks which databases exist and who may access them, and creates their files.
+//! * `database` applies entries to one database that is open for writing.
+//! * [`reader`] runs concurrently with the engine: queries, transaction overlays, snapshots and scrubbing.
+//! * `entry` and `error` define plain data types.
 //!
-//! The crate `d3b-sqlite` makes SQLite itself deterministic and bounded.
+//! The `d3b-sqlite` crate makes SQLite itself deterministic and bounds its resource use.
 
 mod catalogue;
 mod database;
@@ -46,35 +46,37 @@ pub use schedule::EngineLoad;
 pub use schedule::job::Job;
 pub use schedule::replay::{Replay, ReplayError};
 
-/// The newest version of the SQL semantics that this build has. Leaders write it into entries.
+/// The newest execution version (version of the SQL semantics) that this build supports. Leaders record it in entries.
 ///
-/// It covers everything that an outcome depends on, but for the [release] of SQLite: limits of memory and steps, and the rules
-/// of this crate. An entry of an older version is applied with the rules of that version, see `entry::set_clock`.
+/// It covers everything that an outcome depends on except the [SQLite version](release): memory and step limits, and
+/// the rules of this crate. An entry with an older version is applied under that version's rules, see
+/// `entry::set_clock`.
 ///
-/// Version 2 has added sinks.
+/// Version 2 added sinks.
 pub const EXECUTION: u32 = 2;
 
-/// The stack that a thread needs to run SQL, in bytes. SQLite recurses over triggers that fire triggers, nested
-/// expressions and views. This is bounded, and takes up to 4 MiB.
+/// Stack size for threads that run SQL, in bytes. SQLite recurses over nested triggers, expressions and views. The
+/// recursion is bounded and uses up to 4 MiB.
 pub const STACK_BYTES: usize = 8 << 20;
 
 /// The settings of an [`Engine`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// How many databases may be open for writing. To open another one, the one that was idle longest is closed.
+    /// Maximum number of databases open for writing. Beyond that, the least recently used one is closed.
     pub connections_max: usize,
-    /// How many connections for reads may be open.
+    /// Maximum number of open read connections.
     pub readers_max: usize,
-    /// When open databases take about this many bytes, connections cache no more pages. It holds for all engines of the process.
+    /// Approximate memory budget for open databases, in bytes. Page caches stop growing at this size. The limit is
+    /// process-wide.
     pub memory: u64,
-    /// How many jobs may be out at once, beside that of the catalogue. One client gets half of them.
+    /// Maximum number of concurrent jobs, not counting the catalogue's. One client may use half of them.
     pub jobs_max: usize,
-    /// The most entries in a transaction that stays open after they are answered. With 0, every job commits.
+    /// Maximum number of acknowledged entries in a transaction that is left open. With 0, every job commits.
     pub open_entries_max: usize,
-    /// This replica, if it may defer the entries that other replicas answer.
+    /// This replica's ID, if it may defer entries whose responses come from other replicas.
     pub defers_on: Option<ReplicaId>,
-    /// The newest execution version that the engine applies. Tests of updates set it to [`EXECUTION`] + 1, which has
-    /// one other rule.
+    /// The newest execution version that the engine applies. Upgrade tests set it to [`EXECUTION`] + 1, which differs
+    /// in one rule.
     pub execution: u32,
 }
 
@@ -92,11 +94,11 @@ impl Default for Options {
     }
 }
 
-/// The files that commands refer to by digest.
+/// Content-addressed files that commands refer to by digest.
 pub trait Blobs: Send + Sync {
-    /// The path of a complete and durable file; `None` if this replica does not have it yet.
+    /// Returns the path of a complete, durable file, or `None` if this replica does not have it yet.
     fn path(&self, digest: &Digest) -> Option<PathBuf>;
 
-    /// The file does not match its digest. From now on this replica counts as not having it.
+    /// Quarantines a file that does not match its digest. The replica treats it as missing from then on.
     fn set_aside(&self, digest: &Digest);
 }

@@ -46,7 +46,7 @@
 //! # The protocol step by step
 //!
 //! Paxos chooses one value for one slot (PMS §2). Multi-Paxos runs one instance per slot, and all slots share the
-//! ballots and the promise (PMS §3). So one election is enough for any number of writes. `tests/golden/scenes` shows
+//! ballots and the promise (PMS §3). So one election is enough for any number of writes. `tests/consensus/golden/scenes` shows
 //! each case below with every message and every write.
 //!
 //! ## One write (scene 01)

@@ -6,7 +6,7 @@
 //! and reads can be checked ([`crate::serializability`]).
 
 use d3b::{Rejection, ReplicaId, Statement, StatementResult, Transaction, Value};
-use d3b_engine::branch::StepStamp;
+use d3b_engine::overlay::StepStamp;
 
 use super::clients::SimRequest;
 use super::machine::{Audit, Machine};

@@ -175,7 +175,7 @@ impl<M: Machine> World<'_, M> {
         process.next_ticket += 1;
         let ticket = Ticket(process.next_ticket);
         let key = request.key.clone().expect("transfers have keys");
-        let client = d3b::Client::Address([10, 0, 0, u8::try_from(index % 3).expect("a small number")].into());
+        let client = d3b::Client::Address([10, 0, 0, u8::try_from(index % 3).expect("value fits in usize")].into());
         let turn = Turn { db: workload::name(workload::DATABASE), key, client };
         request.turn = Some((id, turn.clone()));
         self.waiting.insert((id, ticket.0), index);

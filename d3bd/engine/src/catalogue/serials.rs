@@ -1,11 +1,11 @@
-//! Recognizes repetitions of writes that have no idempotency key, by their [`Serial`].
+//! Deduplicates writes that have no idempotency key, by their [`Serial`].
 //!
-//! What is known here depends on the log only, not on databases or batches. So all replicas skip the same entries. For
-//! each process that sends writes it takes little room: the numbers that were executed lie close together, and those below
-//! the oldest write that may come again are forgotten.
+//! This state depends only on the log, not on databases or batch boundaries, so all replicas skip the same entries. It
+//! is small for each sending process: executed serial numbers form a few dense ranges, and numbers below the oldest
+//! write that may still be retried are discarded.
 //!
-//! All of it is stored with the durable mark. After a restart, the entries after the mark are taken in again. By then the
-//! numbers of most of them are known, so it is also stored which of them were repetitions.
+//! The state is stored with the durable mark. After a restart, the entries after the mark are processed again. Most of
+//! their numbers are already recorded by then, so the state also records which slots were duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,54 +14,55 @@ use serde::{Deserialize, Serialize};
 
 use crate::planted::{self, Planted};
 
-/// How many processes have their numbers kept. When there are more, those of the process that wrote nothing for the
-/// longest time are forgotten.
+/// Maximum number of tracked processes. Beyond that, the least recently active one is evicted.
 const PROCESSES_MAX: usize = 64;
 
-/// How many ranges of numbers are kept for a process. When there are more, gaps between the lowest are closed. That takes a
-/// process that sends thousands of writes at once and loses most of them.
+/// Maximum number of ranges per process. Beyond that, the lowest gaps are closed. This only happens if a process sends
+/// thousands of concurrent writes and most of them are lost.
 const RANGES_MAX: usize = 32 * 1024;
 
-/// How many repetitions up to the durable mark are remembered, for the replay of a single database.
+/// Number of duplicates at or below the durable mark that are retained for single-database replay.
 pub(crate) const REPETITIONS_KEPT: usize = 1024;
 
-/// The serials that an engine has taken in.
+/// The serials that an engine has processed.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Serials {
     /// The last slot that had a serial.
     last: Slot,
-    /// What was executed, by replica and incarnation.
+    /// Executed serials, by replica and incarnation.
     processes: BTreeMap<(ReplicaId, u64), ExecutedSerials>,
-    /// The slots that were repetitions: all after the durable mark, and the last ones before it. There are few.
+    /// Slots that were duplicates: all of those after the durable mark, and the most recent ones before it. These are
+    /// rare.
     repetitions: BTreeSet<Slot>,
 }
 
-/// What was executed for one process.
+/// The executed serials of one process.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 struct ExecutedSerials {
-    /// The last slot with a write of the process.
+    /// Slot of the process's last write.
     last: Slot,
-    /// The process sends no write below this number again.
+    /// The process never retries a write below this number.
     oldest: u64,
-    /// The other numbers that were executed: the first one of each range, and the one after its end.
+    /// The remaining executed numbers, as half-open ranges (start to end).
     ranges: BTreeMap<u64, u64>,
 }
 
 impl Serials {
-    /// Reads what [`Serials::encode`] returned.
+    /// Decodes the output of [`Serials::encode`].
     ///
     /// # Errors
-    /// The bytes are something else.
+    ///
+    /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> postcard::Result<Serials> {
         postcard::from_bytes(bytes)
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("numbers are what postcard can write")
+        postcard::to_stdvec(self).expect("serializing to a Vec cannot fail")
     }
 
-    /// Takes in the serial of an entry. Returns true if the engine must skip the entry, because an earlier entry has
-    /// executed the same write, or because the replica that sent the write has stopped waiting for its outcome.
+    /// Records an entry's serial. Returns true if the engine must skip the entry, either because an earlier entry
+    /// executed the same write or because the sending replica has stopped waiting for its outcome.
     pub fn is_repetition(&mut self, slot: Slot, origin: Origin, serial: Serial) -> bool {
         if planted::breaks(Planted::SerialsIgnored) {
             return false;
@@ -86,25 +87,25 @@ impl Serials {
         is_repetition
     }
 
-    /// Forgets which entries after a slot were taken in. The processes that sent them have ended.
+    /// Discards the verdicts for slots after `last`. The processes that sent those entries have exited.
     pub fn end_log_at(&mut self, last: Slot) {
         self.last = self.last.min(last);
         self.repetitions.split_off(&last.next());
     }
 
-    /// Forgets all but the last [`REPETITIONS_KEPT`] repetitions up to the new durable mark.
+    /// Discards all but the last [`REPETITIONS_KEPT`] duplicates at or below the new durable mark.
     pub fn forget_repetitions(&mut self, mark: Slot) {
         if let Some(&oldest) = self.repetitions.range(..=mark).nth_back(REPETITIONS_KEPT - 1) {
             self.repetitions = self.repetitions.split_off(&oldest);
         }
     }
 
-    /// Whether an entry that was taken in earlier was a repetition.
+    /// Whether a previously processed entry was a duplicate.
     pub fn was_repetition(&self, slot: Slot) -> bool {
         self.repetitions.contains(&slot)
     }
 
-    /// Whether [`Serials::was_repetition`] is right for all entries after a slot.
+    /// Whether [`Serials::was_repetition`] is accurate for all entries after `slot`.
     pub fn knows_after(&self, slot: Slot) -> bool {
         self.repetitions.len() < REPETITIONS_KEPT || self.repetitions.first().is_some_and(|oldest| *oldest <= slot)
     }
@@ -144,9 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_known_in_any_order_and_take_little_room() {
+    fn merges_out_of_order_serials_into_ranges() {
         let mut process = ExecutedSerials::default();
-        // Write 1 is never executed, and 2 is late.
+        // Write 1 is never executed, and write 2 arrives late.
         for number in (3..10_000).chain([2]) {
             assert!(!process.has(number));
             process.add(Serial { number, oldest: 1 });
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_with_too_many_gaps_loses_the_lowest() {
+    fn closes_lowest_gaps_at_range_limit() {
         let mut process = ExecutedSerials::default();
         for number in 1..=RANGES_MAX as u64 + 10 {
             process.add(Serial { number: 2 * number, oldest: 1 });
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_process_that_was_idle_longest_is_forgotten() {
+    fn evicts_least_recently_active_process() {
         let mut serials = Serials::default();
         for replica in 0..PROCESSES_MAX as u64 + 1 {
             let first = Serial { number: 1, oldest: 1 };
@@ -177,30 +178,30 @@ mod tests {
             serials.is_repetition(Slot(2 * replica + 2), origin(0), first);
         }
         assert_eq!(serials.processes.len(), PROCESSES_MAX);
-        let knows = |replica: u32| serials.processes.contains_key(&(ReplicaId(replica), 5));
-        assert!(knows(0) && !knows(1) && knows(2));
+        let is_tracked = |replica: u32| serials.processes.contains_key(&(ReplicaId(replica), 5));
+        assert!(is_tracked(0) && !is_tracked(1) && is_tracked(2));
     }
 
     #[test]
-    fn entries_that_are_taken_in_again_are_judged_as_before() {
+    fn reprocessed_entries_get_the_same_verdict() {
         let mut serials = Serials::default();
         let numbers = [1, 2, 1, 3, 2, 5];
-        let take_in = |serials: &mut Serials, from: usize| -> Vec<bool> {
+        let process = |serials: &mut Serials, from: usize| -> Vec<bool> {
             let entries = numbers.iter().enumerate().skip(from);
             let serial = |number: u64| Serial { number, oldest: 1 };
             entries.map(|(at, number)| serials.is_repetition(Slot(at as u64 + 1), origin(1), serial(*number))).collect()
         };
-        let verdicts = take_in(&mut serials, 0);
+        let verdicts = process(&mut serials, 0);
         assert_eq!(verdicts, [false, false, true, false, true, false]);
         for mark in 0..=numbers.len() {
             serials.forget_repetitions(Slot(mark as u64));
             let mut stored = Serials::decode(&serials.encode()).unwrap();
-            assert_eq!(take_in(&mut stored, mark), verdicts[mark..], "after slot {mark}");
+            assert_eq!(process(&mut stored, mark), verdicts[mark..], "after slot {mark}");
         }
     }
 
     #[test]
-    fn old_repetitions_are_bounded() {
+    fn bounds_retained_duplicates() {
         let mut serials = Serials::default();
         let last = Slot(REPETITIONS_KEPT as u64 + 10);
         for slot in 1..=last.0 {
@@ -212,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ends_earlier_goes_on_with_other_entries() {
+    fn accepts_new_entries_after_log_truncation() {
         let mut serials = Serials::default();
         let first = Serial { number: 1, oldest: 1 };
         assert!(!serials.is_repetition(Slot(1), origin(1), first) && serials.is_repetition(Slot(2), origin(1), first));
         serials.end_log_at(Slot(1));
-        assert!(!serials.is_repetition(Slot(2), origin(2), first), "the new cluster has another write there");
+        assert!(!serials.is_repetition(Slot(2), origin(2), first), "the new cluster has a different write in this slot");
         assert!(serials.is_repetition(Slot(3), origin(2), first));
     }
 }

@@ -1,10 +1,11 @@
-//! Applies one entry to its database: looks up the key, runs the operation in a savepoint, and stores the outcome and
-//! the fingerprint.
+//! Applies one entry to its database: looks up the idempotency key, runs the operation in a savepoint, and stores the
+//! outcome and fingerprint.
 //!
-//! Operations of many requests share a transaction, and must not affect each other. So each operation has a savepoint
-//! of its own, and a dry run of COMMIT must succeed before it is released. Some errors end the whole transaction in
-//! spite of the savepoint: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK)`, the step limit, a full `sqlite_sequence`. Then
-//! the caller executes the earlier operations again, and stores the rejection after them (see [`Execution::Ended`]).
+//! Operations from many requests share a transaction and must not affect each other. Each operation therefore has its
+//! own savepoint, which is released only after a dry run of COMMIT succeeds. Some errors roll back the whole
+//! transaction despite the savepoint: `ON CONFLICT ROLLBACK`, `RAISE(ROLLBACK)`, the step limit and a full
+//! `sqlite_sequence`. The caller then re-executes the earlier operations and stores the rejection after them (see
+//! [`Execution::Ended`]).
 
 use d3b::script::ScriptText;
 use d3b::{
@@ -35,22 +36,22 @@ pub(crate) enum Execution {
     Done(Conclusion),
     /// A blob must be fetched from a peer first. Nothing was done.
     NeedsBlob(BlobReference),
-    /// The operation was rejected, and SQLite has rolled back the open transaction. The caller must execute again what
-    /// was in the transaction, and then [`conclude`] this entry with the rejection.
+    /// The operation was rejected and SQLite rolled back the open transaction. The caller must re-execute the
+    /// transaction's earlier entries, then [`conclude`] this one with the rejection.
     Ended(Rejection),
 }
 
-/// The answer to an entry.
+/// The result of applying an entry.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Conclusion {
     pub outcome: Outcome,
-    /// The slot at which the operation was executed: an earlier one if the request was repeated.
+    /// The slot at which the operation was executed. For a retried request, this is an earlier slot.
     pub executed_at: Slot,
     /// The database's fingerprint after this entry.
     pub fingerprint: Fingerprint,
 }
 
-/// Executes an SQL operation on its database, in the open transaction. `file` is the blob of a script.
+/// Executes an SQL operation in the open transaction. `file` is the script's blob, if any.
 pub(crate) fn execute(
     database: &mut Database,
     entry: Entry<'_>,
@@ -60,14 +61,14 @@ pub(crate) fn execute(
     if !database.guard.has_used_virtual() || matches!(execution, Execution::Ended(_)) {
         return Ok(execution);
     }
-    // FTS3 and FTS4 merge segments during COMMIT, which a dry run cannot predict. So an operation that used a virtual table
-    // commits before it is acknowledged, and a failure that follows from the data is its outcome.
+    // FTS3 and FTS4 merge segments during COMMIT, which a dry run cannot predict. An operation that used a virtual
+    // table therefore commits before it is acknowledged, and a data-dependent failure becomes its outcome.
     let Err(error) = database.commit() else { return Ok(execution) };
-    let follows_from_data = sqlite_error(&error).is_some_and(|error| {
+    let is_data_error = sqlite_error(&error).is_some_and(|error| {
         use ErrorCode as E;
         matches!(error.code, E::ConstraintViolation | E::TypeMismatch | E::TooBig | E::Unknown | E::DatabaseCorrupt)
     });
-    if follows_from_data && database.has_ended() {
+    if is_data_error && database.has_ended() {
         rejection(error, &database.guard).map(Execution::Ended)
     } else {
         Err(error)
@@ -86,13 +87,13 @@ fn execute_operation(
         Operation::Sql { statements, deferred_foreign_keys, media, .. } => (statements, deferred_foreign_keys, media),
         Operation::Transaction(transaction) => return execute_transaction(database, entry, transaction),
         Operation::Script { .. } if database.id == DatabaseId::catalogue() => {
-            let rejection = Rejection::new(Code::StatementDenied, "the catalogue takes no scripts");
+            let rejection = Rejection::new(Code::StatementDenied, "scripts cannot be run on the catalogue");
             return conclude(database, entry, Err(rejection), "").map(Execution::Done);
         }
         Operation::Script { text, .. } => {
             let results = atomically(database, entry, false, |database| match text {
                 ScriptText::Inline(bytes) => script::run(database, &mut &bytes[..], text.size()),
-                ScriptText::Blob(_) => script::run(database, &mut file.expect("the job has opened it"), text.size()),
+                ScriptText::Blob(_) => script::run(database, &mut file.expect("the job opened the script file"), text.size()),
             });
             database.set_foreign_keys(true)?;
             database.defer_foreign_keys(false)?;
@@ -117,7 +118,7 @@ fn execute_operation(
         }
         Operation::Compare { .. } => unreachable!("the job handles comparisons"),
         Operation::Catalogue(_) => {
-            let rejection = Rejection::new(Code::Internal, "a change of the catalogue was sent to a database");
+            let rejection = Rejection::new(Code::Internal, "a catalogue change was routed to a user database");
             return conclude(database, entry, Err(rejection), "").map(Execution::Done);
         }
     };
@@ -153,7 +154,7 @@ fn execute_transaction(
     conclude_sql(database, entry, results.map(|()| Vec::new()), "")
 }
 
-/// Concludes an entry after [`atomically`]. `change` describes effects that are not rows changed by SQL.
+/// Concludes an entry after [`atomically`]. `change` describes any effects other than SQL row changes.
 fn conclude_sql(
     database: &mut Database,
     entry: Entry<'_>,
@@ -177,16 +178,15 @@ pub(crate) fn reject_unknown_database(
     reject(catalogue, entry, || catalogue::not_found(name))
 }
 
-/// Rejects an operation that the cluster has voided. Its key stores the outcome, so a client that sends it again gets
-/// the same answer.
+/// Rejects a voided entry. The outcome is stored under its idempotency key, so a retry gets the same response.
 pub(crate) fn reject_voided(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Execution> {
     reject(database, entry, || {
         let detail = "the operation failed on every replica with an internal error, so the cluster voided it";
-        Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not send it again")
+        Rejection::new(Code::Voided, detail).with_hint("nothing was changed; do not retry this request")
     })
 }
 
-/// Rejects an operation, unless its key has an outcome already.
+/// Rejects an operation, unless its idempotency key already has an outcome.
 fn reject(
     database: &mut Database,
     entry: Entry<'_>,
@@ -199,7 +199,8 @@ fn reject(
     Ok(Execution::Done(conclusion))
 }
 
-/// Concludes an entry if its key is known or invalid; `None` means that the operation must be executed.
+/// Concludes an entry whose idempotency key is a duplicate or invalid. Returns `None` if the operation must be
+/// executed.
 pub(crate) fn conclude_by_key(database: &mut Database, entry: Entry<'_>) -> rusqlite::Result<Option<Conclusion>> {
     match requests::look_up(database, entry)? {
         Verdict::Fresh => Ok(None),
@@ -211,15 +212,14 @@ pub(crate) fn conclude_by_key(database: &mut Database, entry: Entry<'_>) -> rusq
     }
 }
 
-/// Refuses an entry, and stores nothing under its key. So the client can send the request again, for example with another
-/// token.
+/// Rejects an entry without storing the outcome under its key, so the client can retry, for example with another token.
 pub(crate) fn refuse(database: &mut Database, entry: Entry<'_>, rejection: Rejection) -> rusqlite::Result<Conclusion> {
     let fingerprint = advance(database, entry.slot, rejection.code.name(), "")?;
     Ok(Conclusion { outcome: Err(rejection), executed_at: entry.slot, fingerprint })
 }
 
-/// Concludes an entry that was executed: adds its effects and its code to the fingerprint, and stores the outcome under
-/// its key. `change` describes effects that are not rows changed by SQL.
+/// Concludes an executed entry: adds its effects and result code to the fingerprint, and stores the outcome under its
+/// key. `change` describes any effects other than SQL row changes.
 pub(crate) fn conclude(
     database: &mut Database,
     entry: Entry<'_>,
@@ -235,20 +235,20 @@ pub(crate) fn conclude(
     Ok(Conclusion { outcome, executed_at: entry.slot, fingerprint })
 }
 
-/// Moves the state of a database to a slot, and returns the new fingerprint.
+/// Advances the database state to `slot` and returns the new fingerprint.
 fn advance(database: &mut Database, slot: Slot, code: &str, change: &str) -> rusqlite::Result<Fingerprint> {
     let mut schema = None;
     if std::mem::take(&mut database.touched_schema) {
-        // The tables of the catalogue never change. How they are defined may depend on the version that created them.
+        // The catalogue's schema never changes, but its text may depend on the version that created it.
         schema = if database.id == DatabaseId::catalogue() { None } else { Some(database.schema_text()?) };
         database.reload_schema()?;
     }
-    // Every outcome passes here, so none can depend on a read error that SQLite has ignored or disguised.
+    // Every outcome passes through here, so none can depend on a read error that SQLite ignored or masked.
     d3b_sqlite::checksum::check(&database.connection)?;
     let previous = database.state.fingerprint;
     let fingerprint = database.recorder.finish(previous, slot, code, change, schema.as_deref());
-    assert!(database.state.slot < slot, "a database at slot {} applies the entry {slot}", database.state.slot);
-    debug_assert!(database.in_transaction(), "the state and the effects are committed together");
+    assert!(database.state.slot < slot, "cannot apply slot {slot} to a database at slot {}", database.state.slot);
+    debug_assert!(database.in_transaction(), "state and effects must commit in the same transaction");
     database.state.slot = slot;
     database.state.fingerprint = fingerprint;
     Ok(fingerprint)
@@ -272,13 +272,13 @@ fn run(
     slot: Slot,
 ) -> Result<Vec<StatementResult>, OperationError> {
     if statements.is_empty() && media.is_none() {
-        return Err(Rejection::new(Code::BadRequest, "the operation holds no statement").into());
+        return Err(Rejection::new(Code::BadRequest, "the operation contains no statements").into());
     }
     let mut budget = result_bytes_max();
     let mut results = Vec::with_capacity(statements.len());
     for (index, statement) in statements.iter().enumerate() {
         #[cfg(debug_assertions)]
-        abort_if_deadly(&statement.sql);
+        crash_if_requested(&statement.sql);
         let result = statement::run(database, statement, mode, &mut budget);
         results.push(result.map_err(|error| match error {
             OperationError::Rejected(rejection) => {
@@ -295,14 +295,14 @@ fn run(
     Ok(results)
 }
 
-/// Lets tests kill a replica with SQL, as a statement would that no limit covers. A statement that contains the text in
-/// `D3B_TEST_DEADLY` aborts the process. If it also contains `endless`, it never ends; with `panics`, it panics instead.
+/// Test hook that simulates a statement which escapes every limit. A statement containing the value of
+/// `D3B_TEST_DEADLY` aborts the process. If it also contains `endless` it hangs instead, and with `panics` it panics.
 #[cfg(debug_assertions)]
-fn abort_if_deadly(sql: &str) {
-    static DEADLY: std::sync::LazyLock<Option<String>> =
+fn crash_if_requested(sql: &str) {
+    static CRASH_MARKER: std::sync::LazyLock<Option<String>> =
         std::sync::LazyLock::new(|| std::env::var("D3B_TEST_DEADLY").ok());
-    if DEADLY.as_ref().is_some_and(|text| sql.contains(text)) {
-        assert!(!sql.contains("panics"), "a test asked for this panic");
+    if CRASH_MARKER.as_ref().is_some_and(|text| sql.contains(text)) {
+        assert!(!sql.contains("panics"), "panic requested by a test");
         while sql.contains("endless") {
             std::thread::park();
         }
@@ -310,9 +310,9 @@ fn abort_if_deadly(sql: &str) {
     }
 }
 
-/// Runs `work` in a savepoint with the time and randomness of an entry: all of it takes effect, or nothing.
+/// Runs `work` atomically in a savepoint, with the entry's clock and random seed.
 ///
-/// After a rejection the database is as before, unless SQLite has rolled back the transaction
+/// After a rejection the database is unchanged, unless SQLite rolled back the whole transaction
 /// ([`Database::has_ended`]).
 pub(crate) fn atomically<T>(
     database: &mut Database,
@@ -337,14 +337,14 @@ pub(crate) fn atomically<T>(
         let _clock =
             crate::entry::set_clock(planted::time_ms(Planted::ReplicasClockInSql, entry.time_ms), entry.execution);
         let _random = random::enter_entry(planted::time_ms(Planted::ReplicasDiceInSql, entry.seed));
-        // An earlier write, such as that of a checkpoint, may have found the disk full.
+        // Clear any disk-full flag left by an earlier write, such as a checkpoint.
         let _ = vfs::take_disk_full();
-        let result = work(database).and_then(|value| settle(database).map(|()| value));
+        let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));
         database.has_long_tail |= result.is_err() && limits::has_written_much();
         result
     };
     database.end_operation()?;
-    let refusal = match result {
+    let rejected = match result {
         Ok(value) => {
             if deferred_foreign_keys {
                 database.defer_foreign_keys(false)?;
@@ -367,11 +367,11 @@ pub(crate) fn atomically<T>(
         database.touched_schema = false;
         database.reload_schema()?;
     }
-    Err(refusal.into())
+    Err(rejected.into())
 }
 
-/// Completes the effects of an operation and checks them, while it can still be rejected.
-fn settle(database: &mut Database) -> Result<(), OperationError> {
+/// Flushes and validates an operation's effects while it can still be rejected.
+fn flush_and_validate(database: &mut Database) -> Result<(), OperationError> {
     if let Err(error) = database.flush_virtual_tables() {
         return Err(rejection(error, &database.guard)?.into());
     }

@@ -1,11 +1,12 @@
-//! Fingerprints: a hash chain over the effects of all operations on a database. Replicas compare them.
+//! Fingerprints: a hash chain over the effects of all operations on a database, which replicas compare to detect
+//! divergence.
 //!
-//! SQLite's preupdate hook reports every row that an operation removes or adds. The next fingerprint is the hash of the
-//! previous one, the operation's effects, its result code and, after a change of the schema, the new schema. Replicas
-//! that have applied the same entries have the same fingerprint, so a replica with another one has diverged.
+//! SQLite's [preupdate hook](https://www.sqlite.org/c3ref/preupdate_blobwrite.html) reports every row that an operation
+//! changes. Each fingerprint hashes the previous one, the operation's effects, its result code and, after a schema
+//! change, the new schema. Replicas that have applied the same entries must have the same fingerprint.
 //!
-//! The effects of a rejected operation are left out, because they were rolled back. d3b's own tables are left out too,
-//! because their content follows from the rest.
+//! The effects of a rejected operation are excluded because they were rolled back. d3b's internal tables are excluded
+//! because their contents are derived from the rest.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
@@ -56,8 +57,8 @@ type Hook = unsafe extern "C" fn(
     ffi::sqlite3_int64,
 );
 
-// Declared here, because libsqlite3-sys only has them with a feature that needs libclang. SQLite is built with
-// SQLITE_ENABLE_PREUPDATE_HOOK (.cargo/config.toml). Without it, linking fails.
+// Declared here because libsqlite3-sys exposes them only with a feature that needs libclang. Linking fails unless
+// SQLite is built with SQLITE_ENABLE_PREUPDATE_HOOK.
 unsafe extern "C" {
     fn sqlite3_preupdate_hook(db: *mut ffi::sqlite3, hook: Option<Hook>, context: *mut c_void) -> *mut c_void;
     fn sqlite3_preupdate_count(db: *mut ffi::sqlite3) -> c_int;
@@ -65,31 +66,31 @@ unsafe extern "C" {
     fn sqlite3_preupdate_new(db: *mut ffi::sqlite3, column: c_int, value: *mut *mut ffi::sqlite3_value) -> c_int;
 }
 
-/// The effects of the current operation, which the hook writes.
+/// The effects of the current operation, written by the hook.
 struct Effects {
     /// Whether an operation is running.
     active: Cell<bool>,
-    /// How many rows were changed.
+    /// Number of changed rows.
     rows: Cell<u64>,
     /// The hash of the changed rows.
     hasher: RefCell<Xxh3>,
-    /// Whether a row got the greatest rowid.
+    /// Whether a row was given the maximum rowid.
     greatest_rowid: Cell<bool>,
     /// Whether a value could not be read.
     failed: Cell<bool>,
-    /// The changed rows, if the database keeps them.
+    /// The changed rows, if the change feed is enabled.
     changes: RefCell<Option<Collector>>,
-    /// Tells which changed rows lie side by side; `None` if that does not matter.
+    /// Tracks whether changed rows are adjacent; `None` if there is no write budget.
     neighbours: RefCell<Option<Neighbours>>,
 }
 
-/// Rows with rowids that are at most so far apart lie in the same page, or in the next one.
+/// Rows whose rowids differ by at most this much are assumed to be in the same or the next page.
 const NEIGHBOURS_MAX: u64 = 16;
 
-/// How many indexes each table has that has any.
+/// Index count by table name. Tables without indexes are omitted.
 pub(crate) type Indexes = Arc<HashMap<Vec<u8>, u64>>;
 
-/// Tells in how many pages a changed row may lie.
+/// Estimates how many pages a changed row touches.
 struct Neighbours {
     indexes: Indexes,
     /// The table and the rowid of the last changed row.
@@ -97,17 +98,17 @@ struct Neighbours {
 }
 
 impl Neighbours {
-    /// Whether a changed row may lie in other pages than the last one. For tables without rowids, SQLite reports always the
-    /// same one.
+    /// Whether a changed row may be in different pages than the previous one. For WITHOUT ROWID tables, SQLite always
+    /// reports the same rowid.
     fn is_scattered(&mut self, table: &[u8], rowid: i64) -> bool {
         let (last_table, last_rowid) = &mut self.last;
-        let is_beside = last_table == table && (1..=NEIGHBOURS_MAX).contains(&last_rowid.abs_diff(rowid));
+        let is_adjacent = last_table == table && (1..=NEIGHBOURS_MAX).contains(&last_rowid.abs_diff(rowid));
         if last_table != table {
             last_table.clear();
             last_table.extend_from_slice(table);
         }
         *last_rowid = rowid;
-        !is_beside
+        !is_adjacent
     }
 }
 
@@ -143,8 +144,8 @@ impl Recorder {
         Recorder { effects }
     }
 
-    /// Begins an operation. With `keeps_changes`, the changed rows themselves are collected, too. With `indexes`, the pages are
-    /// counted that the changed rows lie in.
+    /// Starts an operation. With `keeps_changes`, the changed rows are also collected. With `indexes`, the number of
+    /// touched pages is estimated.
     pub fn begin(&self, keeps_changes: bool, indexes: Option<Indexes>) {
         self.discard();
         self.effects.neighbours.replace(indexes.map(|indexes| Neighbours { indexes, last: (Vec::new(), 0) }));
@@ -152,12 +153,12 @@ impl Recorder {
         self.effects.changes.replace(keeps_changes.then(Collector::default));
     }
 
-    /// The rows that the operation has changed; `None` if they are not collected.
+    /// The rows that the operation has changed; `None` if they are not being collected.
     pub fn changes(&self) -> RefMut<'_, Option<Collector>> {
         self.effects.changes.borrow_mut()
     }
 
-    /// Ends an operation that was rolled back, and drops its effects.
+    /// Discards the effects of an operation that was rolled back.
     pub fn discard(&self) {
         self.effects.active.set(false);
         self.effects.greatest_rowid.set(false);
@@ -168,13 +169,13 @@ impl Recorder {
         }
     }
 
-    /// Forgets the greatest rowid, because the statement that used it was rolled back by itself.
+    /// Clears the maximum-rowid flag after the statement that set it was rolled back individually.
     pub fn forget_greatest_rowid(&self) {
         self.effects.greatest_rowid.set(false);
     }
 
     /// Adds a new row that the hook does not report.
-    pub fn fold(&self, table: &str, values: &[ValueRef<'_>]) {
+    pub fn record_row(&self, table: &str, values: &[ValueRef<'_>]) {
         self.effects.rows.set(self.effects.rows.get() + 1);
         let mut hasher = self.effects.hasher.borrow_mut();
         for part in [b"row of", table.as_bytes()] {
@@ -204,20 +205,20 @@ impl Recorder {
         }
     }
 
-    /// Whether the operation gave a row the greatest rowid. SQLite would choose the next one at random.
+    /// Whether the operation gave a row the maximum rowid, after which SQLite chooses rowids at random.
     #[must_use]
     pub fn saw_greatest_rowid(&self) -> bool {
         self.effects.greatest_rowid.get() && !planted::breaks(Planted::GreatestRowidAllowed)
     }
 
-    /// Whether a value could not be read for lack of memory. The fingerprint would be wrong.
+    /// Whether a value could not be read because memory ran out, which would make the fingerprint wrong.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.effects.failed.get()
     }
 
-    /// Ends an operation and returns the next fingerprint. `code` is the operation's result, `change` describes effects
-    /// that are not rows changed by SQL, and `schema` is the new schema if it may have changed.
+    /// Ends an operation and returns the next fingerprint. `code` is the operation's result code, `change` describes
+    /// any effects other than SQL row changes, and `schema` is the new schema if it may have changed.
     #[must_use]
     pub fn finish(
         &self,
@@ -253,9 +254,9 @@ unsafe extern "C" fn preupdate(
     old_rowid: ffi::sqlite3_int64,
     new_rowid: ffi::sqlite3_int64,
 ) {
-    // SAFETY: the context is the one of `attach`, and the table is a C string during the call.
+    // SAFETY: the context was registered by `attach`, and the table name is a valid C string during the call.
     let (effects, table) = unsafe { (&*context.cast::<Effects>(), CStr::from_ptr(table)) };
-    // The rows of the schema have numbers of pages, so only its text counts.
+    // Schema rows contain page numbers, so only the schema text is hashed.
     if !effects.active.get() || text::is_own_table(table.to_bytes()) || table == c"sqlite_master" {
         return;
     }
@@ -275,7 +276,7 @@ unsafe extern "C" fn preupdate(
         hasher.update(&count.to_le_bytes());
         let rows = [(ffi::SQLITE_INSERT, sqlite3_preupdate_old as Get), (ffi::SQLITE_DELETE, sqlite3_preupdate_new)];
         let [old, new] = rows.map(|(absent, get)| {
-            let bytes = if operation == absent { Some(0) } else { fold_row(&mut hasher, db, count, get) };
+            let bytes = if operation == absent { Some(0) } else { hash_row(&mut hasher, db, count, get) };
             bytes.unwrap_or_else(|| {
                 effects.failed.set(true);
                 0
@@ -296,21 +297,22 @@ unsafe extern "C" fn preupdate(
     }
 }
 
-/// Reads a value of a row before or after its change.
+/// Reads one old or new column value.
 type Get = unsafe extern "C" fn(*mut ffi::sqlite3, c_int, *mut *mut ffi::sqlite3_value) -> c_int;
 
-/// Adds a row before or after its change to the hash. Returns the length of its values; `None` if memory ran out.
+/// Hashes the old or new version of a row. Returns the total size of its values, or `None` if memory ran out.
 ///
 /// # Safety
-/// Only within the hook, for an operation with the values that `get` reads.
-unsafe fn fold_row(hasher: &mut Xxh3, db: *mut ffi::sqlite3, count: c_int, get: Get) -> Option<u64> {
+///
+/// Must be called from the hook, for an operation that has the values which `get` reads.
+unsafe fn hash_row(hasher: &mut Xxh3, db: *mut ffi::sqlite3, count: c_int, get: Get) -> Option<u64> {
     let mut bytes = 0;
     for column in 0..count {
         let mut value = std::ptr::null_mut();
-        // SAFETY: the caller guarantees this. A value is valid until the hook returns.
+        // SAFETY: guaranteed by the caller. A value is valid until the hook returns.
         unsafe {
             match get(db, column, &mut value) {
-                ffi::SQLITE_OK if !value.is_null() => bytes += fold_value(hasher, value)?,
+                ffi::SQLITE_OK if !value.is_null() => bytes += hash_value(hasher, value)?,
                 ffi::SQLITE_OK | ffi::SQLITE_NOMEM => return None,
                 // SQLite stores no value for a virtual column (SQLITE_RANGE). Any other code is the same on every
                 // replica.
@@ -321,14 +323,15 @@ unsafe fn fold_row(hasher: &mut Xxh3, db: *mut ffi::sqlite3, count: c_int, get: 
     Some(bytes)
 }
 
-/// Copies a row before or after its change. [`fold_row`] has read it, so memory cannot run out.
+/// Copies the old or new version of a row. [`hash_row`] has already read it, so this cannot run out of memory.
 ///
 /// # Safety
-/// Only within the hook, for an operation with the values that `get` reads.
+///
+/// Must be called from the hook, for an operation that has the values which `get` reads.
 unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get) -> Vec<Value> {
     let value = |column| {
         let mut value = std::ptr::null_mut();
-        // SAFETY: the caller guarantees this. A value is valid until the hook returns.
+        // SAFETY: guaranteed by the caller. A value is valid until the hook returns.
         unsafe {
             if get(db, column, &mut value) != ffi::SQLITE_OK || value.is_null() {
                 return Value::Null;
@@ -352,8 +355,8 @@ unsafe fn values(db: *mut ffi::sqlite3, count: c_int, get: Get) -> Vec<Value> {
 ///
 /// # Safety
 /// The value must be valid and protected.
-unsafe fn fold_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Option<u64> {
-    // SAFETY: the caller guarantees this. Text and blob are read before their length, as SQLite requires.
+unsafe fn hash_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Option<u64> {
+    // SAFETY: guaranteed by the caller. Text and blob pointers are fetched before their lengths, as SQLite requires.
     unsafe {
         let kind = ffi::sqlite3_value_type(value);
         hasher.update(&[u8::try_from(kind).unwrap_or(u8::MAX)]);
@@ -362,7 +365,7 @@ unsafe fn fold_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Optio
             ffi::SQLITE_FLOAT => hasher.update(&ffi::sqlite3_value_double(value).to_bits().to_le_bytes()),
             ffi::SQLITE_TEXT => {
                 let start = ffi::sqlite3_value_text(value);
-                // A text has no address only if memory ran out during its conversion.
+                // A text pointer is null only if the conversion ran out of memory.
                 if start.is_null() {
                     return None;
                 }
@@ -378,11 +381,12 @@ unsafe fn fold_value(hasher: &mut Xxh3, value: *mut ffi::sqlite3_value) -> Optio
 }
 
 /// # Safety
-/// `start` is the text or blob of the value, and the value outlives the result.
+///
+/// `start` must point to the value's text or blob, and the value must outlive the result.
 unsafe fn bytes<'v>(start: *const u8, value: *mut ffi::sqlite3_value) -> &'v [u8] {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let length = usize::try_from(unsafe { ffi::sqlite3_value_bytes(value) }).unwrap_or(0);
-    // An empty blob has no address.
+    // An empty blob has a null pointer.
     if start.is_null() || length == 0 {
         return &[];
     }
@@ -390,7 +394,7 @@ unsafe fn bytes<'v>(start: *const u8, value: *mut ffi::sqlite3_value) -> &'v [u8
     unsafe { std::slice::from_raw_parts(start, length) }
 }
 
-/// Adds bytes with their length to a hash. Returns the length.
+/// Hashes length-prefixed bytes and returns the length.
 pub(crate) fn fold_bytes(hasher: &mut Xxh3, bytes: &[u8]) -> u64 {
     hasher.update(&(bytes.len() as u64).to_le_bytes());
     hasher.update(bytes);
@@ -426,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn every_effect_counts() {
+    fn every_effect_changes_the_fingerprint() {
         check_differ(
             SCHEMA,
             &[
@@ -450,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_without_rowid_count_too() {
+    fn covers_without_rowid_tables() {
         check_differ(
             "CREATE TABLE w(a, b, c, PRIMARY KEY(b, a)) WITHOUT ROWID; INSERT INTO w VALUES(1, 2, 3), (4, 5, 6);",
             &[
@@ -465,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_columns_can_be_read() {
+    fn covers_generated_columns() {
         check_differ(
             "CREATE TABLE g(a INTEGER PRIMARY KEY, v AS (a + 1), b, s AS (b || a) STORED); INSERT INTO g(b) VALUES(1), (2);
              ALTER TABLE g ADD COLUMN late DEFAULT 5;",
@@ -474,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_tables_count_by_their_shadows() {
+    fn covers_virtual_tables_through_shadow_tables() {
         check_differ(
             "CREATE VIRTUAL TABLE f USING fts5(x); INSERT INTO f VALUES('one');",
             &["", "INSERT INTO f VALUES('two')", "INSERT INTO f VALUES('three')", "DELETE FROM f"],

@@ -18,19 +18,20 @@ use crate::database::{Database, changes, media};
 use crate::entry::Entry;
 use crate::planted::{self, Planted};
 
-/// How many slots a replica-generated key stays relevant for. A replica retries a write within seconds, if at all.
+/// Number of slots for which a replica-generated key stays relevant. A replica retries a write within seconds, if at
+/// all.
 const REPLICAS_KEY_SLOTS: u64 = 65_536;
 
-/// How many keys of a dropped database one catalogue transaction stores. Other databases wait for that transaction.
+/// Number of a dropped database's keys stored per catalogue transaction. Other databases wait for that transaction.
 const BATCH_KEYS: usize = 1_000;
 
-/// The disk space that a key takes in addition to two copies of its text, in bytes: its row, index entries and page overhead.
+/// Disk space per key in addition to two copies of its text, in bytes: its row, index entries and page overhead.
 const KEY_OVERHEAD_BYTES: u64 = 256;
 
-/// Keys and results may always take this many bytes. They come from the space reserved for the log and the catalogue.
+/// Keys and results may always use this many bytes, taken from the space reserved for the log and the catalogue.
 const INHERITED_BYTES_MIN: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
 
-/// The key of a marker row. No client can use it.
+/// The key of a marker row. Clients cannot use it.
 const MARKER: &str = "\ndrop";
 
 const INSERT: &str = "INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
@@ -51,7 +52,7 @@ pub(crate) struct KeyRow {
 impl KeyRow {
     const COLUMNS: &str = "slot, key, request, time_ms, code, fingerprint";
 
-    /// The key of an entry whose outcome this replica does not know.
+    /// The row for an entry whose outcome is unknown on this replica.
     fn of(entry: Entry<'_>) -> KeyRow {
         KeyRow {
             slot: entry.slot.0.cast_signed(),
@@ -75,9 +76,9 @@ impl KeyRow {
     }
 
     /// Returns whether a row was inserted.
-    fn insert(&self, statement: &mut rusqlite::Statement<'_>, answer: &[u8]) -> rusqlite::Result<bool> {
+    fn insert(&self, statement: &mut rusqlite::Statement<'_>, result: &[u8]) -> rusqlite::Result<bool> {
         let KeyRow { slot, key, request, time_ms, code, fingerprint } = self;
-        statement.execute(params![slot, key, request, time_ms, code, answer, fingerprint]).map(|rows| rows > 0)
+        statement.execute(params![slot, key, request, time_ms, code, result, fingerprint]).map(|rows| rows > 0)
     }
 }
 
@@ -89,7 +90,7 @@ pub(crate) struct UnappliedWrite {
     effect: InheritedEffect,
 }
 
-/// What a write changes of the state that a replacement inherits.
+/// How a write changes the state that a replacement inherits.
 #[derive(Debug, Clone)]
 enum InheritedEffect {
     None,
@@ -140,7 +141,7 @@ impl ExportStatus {
     }
 }
 
-/// The slot of the last drop of a name before `entry` that ended with a status, unless its keys have expired.
+/// Returns the slot of the last drop of `name` before `entry` that ended with `status`, unless its keys have expired.
 fn last_drop(
     catalogue: &Connection,
     name: &DatabaseName,
@@ -153,7 +154,7 @@ fn last_drop(
     catalogue.query_row(sql, arguments, |row| row.get(0))
 }
 
-/// Whether this replica is missing keys that the database which `entry` creates must inherit.
+/// Whether this replica is missing keys that the database created by `entry` must inherit.
 pub(crate) fn lacks_dropped_keys(
     catalogue: &Connection,
     name: &DatabaseName,
@@ -163,7 +164,7 @@ pub(crate) fn lacks_dropped_keys(
     Ok(last(ExportStatus::Incomplete)? > last(ExportStatus::Complete)?.max(last(ExportStatus::Discarded)?))
 }
 
-/// Which rows fit into an entry's write budget: those with a greater slot.
+/// Slot thresholds: only rows with a higher slot fit into the entry's write budget.
 struct Cutoffs {
     keys_after: i64,
     results_after: i64,
@@ -194,7 +195,7 @@ impl Cutoffs {
     }
 }
 
-/// Copies the keys of a database into the one that `entry` replaces it with.
+/// Copies a database's keys into the replacement that `entry` creates.
 pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) -> rusqlite::Result<()> {
     if planted::breaks(Planted::KeysLostOnReplace) {
         return Ok(());
@@ -213,8 +214,8 @@ pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) ->
     Ok(())
 }
 
-/// Copies the keys of dropped databases with a name into the database that `entry` creates. If a key was used more than once, the
-/// last use wins.
+/// Copies the keys of dropped databases named `name` into the database that `entry` creates. If a key was used more
+/// than once, the last use wins.
 pub(crate) fn copy_dropped_keys(
     catalogue: &Connection,
     name: &DatabaseName,
@@ -235,11 +236,11 @@ pub(crate) fn copy_dropped_keys(
     read.query_map(arguments, KeyRow::read)?.try_for_each(|key| key?.insert(&mut write, &dropped).map(drop))
 }
 
-/// Adds the keys and the inherited effects of unapplied writes to the database that is created at a slot.
+/// Adds the keys and inherited effects of unapplied writes to the database created at slot `created`.
 pub(crate) fn add_unapplied(writes: &[UnappliedWrite], to: &Connection, created: Slot) -> rusqlite::Result<()> {
     let mut insert = to.prepare(&format!("INSERT OR IGNORE {INSERT}"))?;
     for UnappliedWrite { key, effect } in writes {
-        // A write whose key is known was a duplicate.
+        // If the key already exists, the write was a duplicate.
         if !key.insert(&mut insert, &requests::dropped_answer())? {
             continue;
         }
@@ -261,7 +262,7 @@ pub(crate) struct KeyExport {
     unapplied: Vec<KeyRow>,
     marker: KeyRow,
     is_finished: bool,
-    /// The keys that were read last, until the engine takes them.
+    /// The most recently read batch, until the engine takes it.
     pub batch: Option<Vec<KeyRow>>,
 }
 
@@ -279,7 +280,7 @@ impl KeyExport {
         Ok(KeyExport { source, after, unapplied, ..KeyExport::empty(ExportStatus::Complete, drop) })
     }
 
-    /// An export that only has its marker row.
+    /// An export that consists only of its marker row.
     pub fn empty(status: ExportStatus, drop: Entry<'_>) -> KeyExport {
         let marker = KeyRow { key: MARKER.to_owned(), code: status.name().to_owned(), ..KeyRow::of(drop) };
         KeyExport { source: None, after: i64::MIN, unapplied: Vec::new(), marker, is_finished: false, batch: None }
@@ -297,7 +298,7 @@ impl KeyExport {
         ExportStatus::Incomplete.name().clone_into(&mut self.marker.code);
     }
 
-    /// Reads the next batch, without expired and obsolete keys.
+    /// Reads the next batch, skipping expired and obsolete keys.
     pub fn read_batch(&mut self) -> rusqlite::Result<()> {
         let mut keys = Vec::new();
         if let Some(source) = &self.source {

@@ -1,8 +1,8 @@
-//! One database that is open for writing: its connection, its transaction, and d3b's own tables in it.
+//! A database that is open for writing: its connection, its transaction and its internal tables.
 //!
-//! Only the engine writes to a database, through one connection. What d3b knows about a database is stored in the same
-//! file, in tables that users never see, and commits in the same transaction as the effects that it describes. So after
-//! a crash the file itself says up to which slot it is applied.
+//! Only the engine writes to a database, through a single connection. d3b's metadata is stored in the same file, in
+//! tables hidden from users, and commits in the same transaction as the effects it describes. After a crash, the file
+//! itself therefore records the last applied slot.
 
 mod alter_column;
 pub(crate) mod apply;
@@ -41,17 +41,18 @@ use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 use crate::planted::{self, Planted};
 
-/// The layout of d3b's own tables in a database file.
+/// Format version of the internal tables.
 const FORMAT: u32 = 1;
 
-/// d3b's own tables in every database file, the catalogue included. Tools leave out tables whose names begin with `sqlite_`.
+/// d3b's internal tables, present in every database file including the catalogue. SQLite tools hide tables whose names
+/// start with `sqlite_`.
 ///
-/// * `sqlite_d3b_state` has one row. `slot` is the last slot that concerned the database, `created` the slot that created it,
-///   `fingerprint` its fingerprint after `slot`.
-/// * `sqlite_d3b_requests` has the outcome of each idempotency key, see [`crate::database::requests`]. `code` is `ok` or the code of
-///   the rejection, `fingerprint` the database's fingerprint after that slot.
-/// * `sqlite_d3b_media` has the attached files, with the digests of their blobs.
-/// * `sqlite_d3b_changes` has the changed rows, if a client has asked to keep them, see [`crate::database::changes`].
+/// * `sqlite_d3b_state` has one row. `slot` is the last slot applied to the database, `created` the slot that created
+///   it, and `fingerprint` its fingerprint after `slot`.
+/// * `sqlite_d3b_requests` stores the outcome for each idempotency key, see [`crate::database::requests`]. `code` is
+///   `ok` or the rejection code, and `fingerprint` is the database's fingerprint after that slot.
+/// * `sqlite_d3b_media` lists the media files with their blob digests.
+/// * `sqlite_d3b_changes` is the change feed, if enabled, see [`crate::database::changes`].
 const TABLES: &str = "
     CREATE TABLE sqlite_d3b_state(
         id INTEGER PRIMARY KEY CHECK(id = 1),
@@ -86,7 +87,7 @@ const TABLES: &str = "
     );
 ";
 
-/// How many prepared statements a connection caches.
+/// Capacity of each connection's prepared statement cache.
 const STATEMENTS_MAX: usize = 256;
 
 /// The row of `sqlite_d3b_state`.
@@ -94,7 +95,7 @@ const STATEMENTS_MAX: usize = 256;
 pub(crate) struct State {
     /// The slot that created the database.
     pub created: Slot,
-    /// The last slot that concerned the database.
+    /// The last slot applied to the database.
     pub slot: Slot,
     /// The fingerprint after `slot`.
     pub fingerprint: Fingerprint,
@@ -106,50 +107,49 @@ pub(crate) struct Database {
     connection: Connection,
     pub guard: Guard,
     pub recorder: Recorder,
-    /// What `sqlite_d3b_state` will say when the open transaction is committed.
+    /// The state that the open transaction will commit.
     pub state: State,
-    /// What `sqlite_d3b_state` says on disk.
+    /// The last committed state.
     committed: State,
-    /// Told about every commit; `None` for a private copy.
+    /// Raised on every commit; `None` for a private copy.
     watermarks: Option<Arc<Watermarks>>,
-    /// Whether a transaction has begun that was neither committed nor rolled back by this struct.
+    /// Whether this struct has started a transaction that it has not committed or rolled back.
     in_transaction: bool,
     admission: Admission,
     /// Whether the current operation ran a statement that may have changed the schema.
     pub touched_schema: bool,
-    /// Whether the database has virtual tables; `None` if that is not known.
+    /// Whether the database has virtual tables; `None` if not cached.
     has_virtual: Option<bool>,
-    /// The indexes with a missing collation. They are known when `has_virtual` is.
+    /// Indexes whose collation is missing. Valid whenever `has_virtual` is cached.
     unordered_indexes: Vec<String>,
-    /// See [`Database::indexes`]; `None` if that is not known.
+    /// Cache for [`Database::indexes`].
     indexes: Option<Indexes>,
-    /// The columns of the tables whose changes were kept since the schema has changed.
+    /// Cached columns of the tables with captured changes. Cleared on schema changes.
     changed_columns: HashMap<String, Vec<Option<String>>>,
-    /// Whether it keeps the rows that operations change, see [`crate::database::changes`].
+    /// Whether the change feed is enabled, see [`crate::database::changes`].
     pub keeps_changes: bool,
-    /// Whether a refused operation has left much in the write-ahead log, which is given back with the next commit.
+    /// Whether a rejected operation left many dead frames in the WAL. The next commit trims them.
     pub has_long_tail: bool,
-    /// No idempotency key expires before this log time, in milliseconds; `None` if that is not known.
+    /// No idempotency key expires before this log time, in milliseconds; `None` if unknown.
     pub keys_expire_at: Option<u64>,
 }
 
-/// What users may do in the catalogue.
+/// Restrictions on user SQL in the catalogue.
 pub(crate) fn catalogue_restriction() -> Restriction {
     Restriction {
-        // Later changes of the catalogue wait for the operation.
+        // Kept low because the operation blocks later catalogue changes.
         steps_max: steps_max() / 50,
         one_table: "users",
         whole_rows: "tables",
-        refusal: "of the catalogue only rows of tables can be inserted and deleted, together with a file",
+        refusal: "the catalogue only allows inserting or deleting rows of tables, together with a file",
     }
 }
 
-/// The path of a database's file.
 pub(crate) fn path(directory: &Path, id: DatabaseId) -> PathBuf {
     directory.join(format!("{id}.sqlite3"))
 }
 
-/// Creates d3b's own tables in a database file without them.
+/// Creates d3b's internal tables in a database file that does not have them yet.
 pub(crate) fn create_tables(
     connection: &Connection,
     id: DatabaseId,
@@ -174,13 +174,13 @@ pub(crate) fn create_reserved(connection: &Connection, tables: &str) -> rusqlite
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true).and(created)
 }
 
-/// Whether an object of a schema is one of [`TABLES`] with exactly that definition, or the automatic index of one.
+/// Whether a schema object exactly matches one of [`TABLES`], or is an automatic index on one.
 pub(crate) fn is_own(table: &str, sql: &str) -> bool {
     let tables = ["sqlite_d3b_state", "sqlite_d3b_requests", "sqlite_d3b_media", "sqlite_d3b_changes"];
     tables.contains(&table) && (sql.is_empty() || TABLES.split(';').any(|made| made.trim() == sql))
 }
 
-/// Reads `sqlite_d3b_state`, and checks that the file is that of the database with this id.
+/// Reads `sqlite_d3b_state` and checks that the file belongs to database `id`.
 pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<State, DatabaseError> {
     let sql = "SELECT format, database, created, slot, fingerprint FROM sqlite_d3b_state";
     let row = connection
@@ -189,13 +189,13 @@ pub(crate) fn read_state(connection: &Connection, id: DatabaseId) -> Result<Stat
             Ok((row.get::<_, u32>(0)?, row.get::<_, String>(1)?, state))
         })
         .optional()?;
-    let problem = match row {
-        None => "d3b's own row in it is missing".to_owned(),
+    let reason = match row {
+        None => "its sqlite_d3b_state row is missing".to_owned(),
         Some((FORMAT, database, state)) if database == id.to_string() => return Ok(state),
-        Some((FORMAT, database, _)) => format!("its file is that of database {database}"),
-        Some((format, ..)) => format!("its file has format {format}, this build has {FORMAT}"),
+        Some((FORMAT, database, _)) => format!("its file belongs to database {database}"),
+        Some((format, ..)) => format!("its file has format {format}, but this build supports format {FORMAT}"),
     };
-    Err(DatabaseError::Corrupt(problem))
+    Err(DatabaseError::Corrupt(reason))
 }
 
 impl Database {
@@ -208,7 +208,7 @@ impl Database {
         Database::with(connection, guard, id)
     }
 
-    /// Takes a connection that is open for writing.
+    /// Wraps a connection that is open for writing.
     pub fn with(connection: Connection, guard: Guard, id: DatabaseId) -> Result<Database, DatabaseError> {
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         if id == DatabaseId::catalogue() {
@@ -236,28 +236,27 @@ impl Database {
             has_long_tail: false,
             keys_expire_at: None,
         };
-        database.keeps_changes = database.finds_changes()?;
+        database.keeps_changes = database.read_change_feed_enabled()?;
         Ok(database)
     }
 
-    /// Closes the database without folding its write-ahead log into it, which would cost two syncs. The next connection
-    /// goes on with the log.
+    /// Closes the database without a WAL checkpoint, which would cost two syncs. The next connection reuses the WAL.
     pub fn close_quickly(self) {
         let setting = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
         if let Err(error) = self.connection.set_db_config(setting, true) {
-            tracing::debug!(database = %self.id, %error, "closing a database will take a moment");
+            tracing::debug!(database = %self.id, %error, "failed to disable checkpoint on close");
         }
     }
 
-    /// Closes the database after it has found the disk full.
+    /// Closes the database after a disk-full error.
     pub fn close_full(self) {
         if let Err(error) = self.trim_log() {
-            tracing::debug!(database = %self.id, %error, "a write-ahead log keeps the room that it does not need");
+            tracing::debug!(database = %self.id, %error, "failed to trim the WAL");
         }
         self.close_quickly();
     }
 
-    /// Rolls back the open transaction, and gives back the room that it has taken in the write-ahead log.
+    /// Rolls back the open transaction and frees the space that it used in the WAL.
     fn trim_log(&self) -> rusqlite::Result<()> {
         if !self.connection.is_autocommit() {
             self.run_own("/*d3b*/ROLLBACK")?;
@@ -269,27 +268,27 @@ impl Database {
             .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))
     }
 
-    /// Prepares a statement of d3b's own, or takes it from the cache.
+    /// Prepares an internal statement, using the statement cache.
     pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
         debug_assert!(sql.starts_with(OWN), "{sql}");
         self.guard.set(Mode::Internal);
         self.connection.prepare_cached(sql)
     }
 
-    /// Whether the file says that the database keeps its changes.
-    fn finds_changes(&self) -> rusqlite::Result<bool> {
+    /// Reads whether the change feed is enabled.
+    fn read_change_feed_enabled(&self) -> rusqlite::Result<bool> {
         self.own("/*d3b*/SELECT 1 FROM sqlite_d3b_changes")?.exists([])
     }
 
-    /// Runs a statement of d3b's own that has neither arguments nor rows.
+    /// Runs an internal statement that takes no parameters and returns no rows.
     pub fn run_own(&self, sql: &str) -> rusqlite::Result<()> {
         self.own(sql)?.execute([]).map(|_| ())
     }
 
-    /// Begins a transaction, unless one is open.
+    /// Starts a transaction, unless one is open.
     pub fn begin(&mut self) -> rusqlite::Result<()> {
         if !self.in_transaction {
-            debug_assert_eq!(self.state, self.committed, "only a transaction changes the state");
+            debug_assert_eq!(self.state, self.committed, "the state may only change inside a transaction");
             self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
             self.in_transaction = true;
             self.run_own(commit_check::JOIN)?;
@@ -332,7 +331,7 @@ impl Database {
         if std::mem::take(&mut self.has_long_tail) { self.trim_log() } else { Ok(()) }
     }
 
-    /// Writes what belongs to this replica and to no entry, in a transaction of its own.
+    /// Writes replica-local state, which belongs to no entry, in a separate transaction.
     pub fn write_locally(&self, write: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
         forget_foreign_syncs(self.id);
         self.run_own("/*d3b*/BEGIN IMMEDIATE")?;
@@ -349,12 +348,12 @@ impl Database {
         self.in_transaction
     }
 
-    /// Whether SQLite has rolled back the open transaction by itself.
+    /// Whether SQLite has automatically rolled back the open transaction.
     pub fn has_ended(&self) -> bool {
         self.in_transaction && self.connection.is_autocommit()
     }
 
-    /// Forgets the effects of a transaction that SQLite has rolled back.
+    /// Resets in-memory state after SQLite has rolled back the transaction.
     pub fn forget_transaction(&mut self) -> rusqlite::Result<()> {
         self.in_transaction = false;
         self.state = self.committed;
@@ -362,29 +361,30 @@ impl Database {
         self.recorder.discard();
         self.guard.take_used_virtual();
         self.reload_schema()?;
-        self.keeps_changes = self.finds_changes()?;
+        self.keeps_changes = self.read_change_feed_enabled()?;
         Ok(())
     }
 
-    /// Makes the connection remember what that of the client does, instead of the earlier operations of other clients.
+    /// Sets `last_insert_rowid()`, `changes()` and `total_changes()` to the client's values, so they do not leak
+    /// between clients.
     pub fn set_counters(&mut self, counters: Counters) -> rusqlite::Result<()> {
         if planted::breaks(Planted::ConnectionStateKept) {
             return Ok(());
         }
         self.run_own("/*d3b*/DELETE FROM sqlite_d3b_state WHERE 0")?;
-        // SAFETY: the handle is that of an open connection that only this thread uses.
+        // SAFETY: the handle belongs to an open connection that only this thread uses.
         unsafe { ffi::sqlite3_set_last_insert_rowid(self.connection.handle(), counters.last_insert_rowid) };
         counters::begin(&self.connection, counters.changes, counters.total_changes)
     }
 
-    /// What the connection remembers.
+    /// The connection's current `last_insert_rowid()`, `changes()` and `total_changes()`.
     pub fn counters(&self) -> Counters {
         let (changes, total_changes) = counters::of(&self.connection);
         Counters { last_insert_rowid: self.connection.last_insert_rowid(), changes, total_changes }
     }
 
-    /// Notes that a statement has counted the rows that it changed. From now on `changes()` is the number of SQLite, also if
-    /// that is 0.
+    /// Records that a statement has counted its changed rows. From now on `changes()` returns SQLite's own count, even
+    /// if that is 0.
     pub fn note_counted(&self) -> rusqlite::Result<()> {
         counters::forget_last(&self.connection)
     }
@@ -394,7 +394,8 @@ impl Database {
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max()).map(|_| ())
     }
 
-    /// Ends an operation, and its PRAGMAs. d3b's own rows may be longer than the values in an operation.
+    /// Ends an operation and resets its PRAGMAs. Also restores the length limit, because internal rows may be longer
+    /// than user values.
     pub fn end_operation(&mut self) -> rusqlite::Result<()> {
         if self.guard.take_switched() {
             self.guard.set(Mode::Internal);
@@ -408,19 +409,20 @@ impl Database {
     /// Whether a deferred foreign key would make COMMIT fail now. The transaction stays open.
     ///
     /// # Errors
-    /// COMMIT would fail for a reason that is local to this replica.
+    ///
+    /// Fails if COMMIT would fail for a reason local to this replica.
     pub fn has_deferred_violations(&self) -> rusqlite::Result<bool> {
         let violated = commit_check::violates_foreign_keys(|| self.run_own("/*d3b*/COMMIT"))?;
         Ok(violated && !planted::breaks(Planted::DeferredKeysUnchecked))
     }
 
-    /// Borrows at once what a user's statement needs.
+    /// Splits the borrow into the parts needed to run a user statement.
     pub fn parts(&mut self) -> (&Connection, &Guard, &mut Admission) {
         (&self.connection, &self.guard, &mut self.admission)
     }
 
-    /// Drops what depends on the schema. Statements that were prepared before would still work. But the errors and
-    /// column names that they report depend on when they were prepared, which differs between replicas.
+    /// Invalidates schema-dependent caches. Previously prepared statements would still work, but their errors and
+    /// column names depend on when they were prepared, which differs between replicas.
     pub fn schema_changed(&mut self) {
         self.admission.clear();
         self.has_virtual = None;
@@ -429,11 +431,11 @@ impl Database {
         self.connection.flush_prepared_statement_cache();
     }
 
-    /// Reads the schema again, so that this process has in memory what a new process would have.
+    /// Reloads the schema, so that this connection's in-memory state matches that of a new process.
     ///
-    /// What SQLite keeps in memory depends on the past. ANALYZE and PRAGMA table_list visit tables in the order of a
-    /// hash table, which depends on dropped tables. Statistics stay in memory after a rollback or a later ANALYZE has
-    /// removed them. Both determine the order of rows, and so the rowids that new rows get.
+    /// SQLite's in-memory schema depends on history. ANALYZE and PRAGMA table_list visit tables in hash table order,
+    /// which depends on dropped tables. Statistics stay in memory after a rollback or a later ANALYZE has removed them.
+    /// Both affect row order, and therefore the rowids of new rows.
     pub fn reload_schema(&mut self) -> rusqlite::Result<()> {
         self.schema_changed();
         if planted::breaks(Planted::SchemaKeptInMemory) {
@@ -443,8 +445,8 @@ impl Database {
         self.connection.execute_batch("PRAGMA writable_schema=RESET")
     }
 
-    /// Makes virtual tables write their buffers. Otherwise they would do so at the next savepoint or at COMMIT, and
-    /// where that is depends on how the log was cut into batches.
+    /// Makes virtual tables flush their buffers. Otherwise they would flush at the next savepoint or COMMIT, whose
+    /// position depends on how the log was batched.
     pub fn flush_virtual_tables(&mut self) -> rusqlite::Result<()> {
         if self.has_virtual_tables()? && !planted::breaks(Planted::EffectsHeldBack) {
             self.run_own("/*d3b*/SAVEPOINT sqlite_d3b_flush")?;
@@ -453,29 +455,29 @@ impl Database {
         Ok(())
     }
 
-    /// After an operation that used a virtual table: commits, and drops what the table's module has in memory. Returns
-    /// whether the operation used one.
+    /// If the operation used a virtual table, commits and discards the module's in-memory state. Returns whether it
+    /// did.
     ///
-    /// The memory of modules shows in rows that they write later. FTS5 keeps its settings and the last values that were
-    /// bound to its statements, and those statements count steps since they were prepared. FTS3 and FTS4 merge segments
-    /// at COMMIT. So each operation must find modules as in a new process, and commit alone.
+    /// Module state affects rows that are written later. FTS5 caches its settings and the values last bound to its
+    /// statements, and those statements count steps since they were prepared. FTS3 and FTS4 merge segments at COMMIT.
+    /// Each operation must therefore start with fresh modules and commit on its own.
     pub fn end_virtual_use(&mut self) -> rusqlite::Result<bool> {
         if !self.guard.take_used_virtual() || planted::breaks(Planted::ModulesKeptInMemory) {
             return Ok(false);
         }
-        // SQLite keeps a module's memory until the end of the transaction in which it was used.
+        // SQLite retains a module's state until the end of the transaction that used it.
         self.commit()?;
         self.reload_schema()?;
         Ok(true)
     }
 
-    /// Whether the database has virtual tables. Also tells the guard their names, which it needs before a text is
-    /// prepared.
+    /// Whether the database has virtual tables. Also passes their names to the guard, which needs them before user SQL
+    /// is prepared.
     pub fn has_virtual_tables(&mut self) -> rusqlite::Result<bool> {
         if let Some(known) = self.has_virtual {
             return Ok(known);
         }
-        // Another replica may have the answer in memory, so this work must not count for the operation.
+        // Another replica may have this cached, so the lookup must not count toward the operation's limits.
         let _limited = Limited::apart();
         let sql = "/*d3b*/SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
         let name = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
@@ -487,7 +489,7 @@ impl Database {
         Ok(has_any)
     }
 
-    /// How many indexes each table has.
+    /// Returns the index count of each table.
     pub fn indexes(&mut self) -> rusqlite::Result<Indexes> {
         if let Some(known) = &self.indexes {
             return Ok(Arc::clone(known));
@@ -498,7 +500,7 @@ impl Database {
         Ok(Arc::clone(self.indexes.insert(Arc::new(counts))))
     }
 
-    /// The schema without d3b's own tables, and the two numbers that users may set beside it, for the fingerprint.
+    /// The schema text for the fingerprint: all user objects, plus `user_version` and `application_id`.
     pub fn schema_text(&self) -> rusqlite::Result<String> {
         let user: i64 = self.own("/*d3b*/PRAGMA user_version")?.query_row([], |row| row.get(0))?;
         let application: i64 = self.own("/*d3b*/PRAGMA application_id")?.query_row([], |row| row.get(0))?;
@@ -529,41 +531,41 @@ impl Database {
         let mut rows = statement.raw_query();
         while let Some(row) = rows.next()? {
             let values = (0..width).map(|column| row.get_ref(column)).collect::<rusqlite::Result<Vec<_>>>()?;
-            self.recorder.fold(table, &values);
+            self.recorder.record_row(table, &values);
         }
         Ok(())
     }
 
-    /// A number that changes with every change of the schema.
     pub fn schema_version(&self) -> rusqlite::Result<i64> {
         self.own("/*d3b*/PRAGMA main.schema_version")?.query_row([], |row| row.get(0))
     }
 
-    /// Folds the write-ahead log into the file as far as readers allow.
+    /// Runs a passive WAL checkpoint.
     pub fn checkpoint(&self) -> rusqlite::Result<()> {
         self.own("/*d3b*/PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()))
     }
 
-    /// Recovers from a failed fsync: copies the whole WAL into the file, syncs that, and truncates the WAL. A second fsync of the
-    /// WAL would not do, because the kernel may have marked the unwritten pages as clean.
+    /// Recovers from a failed fsync: checkpoints the whole WAL, syncs the main file and truncates the WAL. Retrying the
+    /// WAL fsync is not enough, because the kernel may have marked the unwritten pages as clean.
     pub fn flush(&self) -> rusqlite::Result<()> {
         let is_busy: bool = self.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |row| row.get(0))?;
         let failure = |code, text: String| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text));
         if is_busy {
-            return Err(failure(ffi::SQLITE_BUSY, "a long read blocks the recovery from a failed fsync".to_owned()));
+            return Err(failure(ffi::SQLITE_BUSY, "a long-running read is blocking recovery from a failed fsync".to_owned()));
         }
         check_syncs()?;
         let path = Path::new(self.connection.path().unwrap_or_default());
         files::sync_log(path).map_err(|error| failure(ffi::SQLITE_IOERR_FSYNC, error.to_string()))
     }
 
-    /// Makes every commit fold the write-ahead log into the file.
+    /// Makes every commit run a WAL checkpoint.
     #[cfg(test)]
     pub fn fold_at_every_commit(&self) -> rusqlite::Result<()> {
         self.own("/*d3b*/PRAGMA wal_autocheckpoint=1")?.query_row([], |_| Ok(()))
     }
 
-    /// Sets whether foreign keys are enforced. Between operations none is violated, so this may change in a transaction.
+    /// Enables or disables foreign key enforcement. No violations are pending between operations, so this is safe
+    /// inside a transaction.
     pub fn set_foreign_keys(&mut self, enforced: bool) -> rusqlite::Result<()> {
         let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
         if self.connection.db_config(setting)? != enforced {
@@ -574,7 +576,7 @@ impl Database {
 
     /// Sets whether foreign keys are checked at the end of the operation instead of at each statement.
     pub fn defer_foreign_keys(&mut self, defer: bool) -> rusqlite::Result<()> {
-        // Otherwise SQLite would prepare every cached statement again in its first step.
+        // Otherwise SQLite would re-prepare every cached statement on its first step.
         self.connection.flush_prepared_statement_cache();
         self.guard.set(Mode::Internal);
         self.connection.execute_batch(if defer {
@@ -585,7 +587,8 @@ impl Database {
     }
 }
 
-/// The catalogue's thread also closes other databases. A sync that failed then left their WAL in place, and must not fail the catalogue.
+/// The catalogue's thread also closes other databases. A sync failure there leaves their WAL in place and must not fail
+/// the catalogue.
 fn forget_foreign_syncs(committing: DatabaseId) {
     if committing == DatabaseId::catalogue() {
         let _ = vfs::take_sync_failed();
@@ -597,6 +600,6 @@ fn check_syncs() -> rusqlite::Result<()> {
     if !vfs::take_sync_failed() {
         return Ok(());
     }
-    let problem = "the disk has failed to keep what was written".to_owned();
-    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_FSYNC), Some(problem)))
+    let reason = "fsync failed: written data may not have reached the disk".to_owned();
+    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_FSYNC), Some(reason)))
 }

@@ -1,16 +1,16 @@
-//! Idempotency keys: each operation is executed exactly once.
+//! Idempotency keys, which make each operation execute exactly once.
 //!
-//! Every database stores the keys that were used on it, in `sqlite_d3b_requests`. Key, request and outcome commit with the
-//! effects of the operation. Keys expire by log time, so every replica removes the same rows at the same slot.
+//! Each database stores its keys in `sqlite_d3b_requests`. Key, request digest and outcome commit together with the
+//! operation's effects. Keys expire by log time, so every replica removes the same rows at the same slot.
 //!
-//! A UUIDv7 key contains its own time. Such a key is refused once its row may have been removed. A key may be dated
-//! ahead by [`KEY_AHEAD_MAX_MS`], so rows are kept for that much longer than a key is valid. The newest expired row
-//! always stays: it says until which time rows may have been removed. So if log time once was a year ahead because of a
-//! wrong clock, keys that were made since are still accepted.
+//! A [UUIDv7](https://www.rfc-editor.org/rfc/rfc9562#section-5.7) key contains a timestamp, and is rejected once its
+//! row may have been removed. A key may be dated up to [`KEY_AHEAD_MAX_MS`] in the future, so rows are retained that
+//! much longer than a key is valid. The newest expired row is never removed: it bounds the timestamps of the removed
+//! rows. So even if a wrong clock once pushed log time a year ahead, keys generated since then are still accepted.
 //!
 //! Keys outlive a replacement or drop of their database, see [`crate::database::inheritance`].
 //!
-//! A write to which its client gave no key stores nothing here. [`crate::catalogue::serials`] recognizes its repetitions.
+//! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
 use d3b::{Code, DatabaseName, Digest, IdempotencyKey, Outcome, Rejection, Slot};
 use rusqlite::types::ToSqlOutput;
@@ -22,34 +22,34 @@ use crate::database::fingerprint::Fingerprint;
 use crate::entry::Entry;
 use crate::planted::{self, Planted};
 
-/// How old a UUIDv7 key may be, in milliseconds of log time.
+/// Maximum age of a UUIDv7 key, in milliseconds of log time.
 pub(crate) const KEY_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
 
 /// How far ahead of log time a UUIDv7 key may be dated, in milliseconds.
 pub(crate) const KEY_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 
-/// How long a key and its outcome are kept after the execution, in milliseconds of log time.
+/// Retention period for a key and its outcome, in milliseconds of log time after execution.
 pub(crate) const KEPT_MS: u64 = KEY_AGE_MAX_MS + KEY_AHEAD_MAX_MS;
 
-/// The longest encoded outcome that is kept, in bytes.
-const ANSWER_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+/// Maximum size of a stored outcome, in bytes.
+const STORED_RESULT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 
-/// How many expired keys one operation removes at most. It adds one key.
+/// Maximum number of expired keys removed per operation. Each operation adds one key.
 const EXPIRED_PER_OPERATION: usize = 8;
 
-/// A key from a backup was executed at a slot of another log. For each restore, `sqlite_d3b_requests.slot` is lowered by this
-/// much. So such keys come before all slots of this log, and keep their order.
+/// Keys from a backup were executed at slots of another log. Each restore subtracts this offset from
+/// `sqlite_d3b_requests.slot`, so those keys sort before all slots of this log and keep their order.
 pub(crate) const EARLIER_LOG: i64 = 1 << 48;
 
 /// The first byte of every encoded outcome.
 const VERSION: u8 = 1;
 
-/// The content of `sqlite_d3b_requests.answer`, after the version byte.
+/// The content of `sqlite_d3b_requests.result`, after the version byte.
 #[derive(Serialize, Deserialize)]
 enum StoredAnswer {
     /// The outcome, and the [`Operation::subject`](d3b::Operation::subject).
     Outcome(DatabaseName, Outcome),
-    /// The outcome was too long to be kept.
+    /// The outcome was too large to store.
     Omitted { db: DatabaseName, bytes: u64 },
     /// The database on which the request was executed was dropped or replaced.
     Dropped,
@@ -57,12 +57,12 @@ enum StoredAnswer {
 
 /// This build cannot read a stored outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a stored answer cannot be read: {problem}")]
+#[error("cannot decode a stored result: {reason}")]
 pub(crate) struct StoredAnswerError {
-    problem: String,
+    reason: String,
 }
 
-/// What the stored keys say about an entry.
+/// The result of looking up an entry's idempotency key.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Verdict {
     /// The operation must be executed.
@@ -81,22 +81,23 @@ pub(crate) fn code(outcome: &Outcome) -> &'static str {
     }
 }
 
-/// Decodes `sqlite_d3b_requests.answer`. An outcome that was too long to be kept becomes `too-large`, with the slot of the
-/// execution. Also returns the database that the request was about, unless that was dropped.
+/// Decodes `sqlite_d3b_requests.result`. An outcome that was too large to store becomes `too-large`, with the execution
+/// slot. Also returns the request's database, unless it was dropped.
 ///
 /// # Errors
-/// The bytes have another version, or are damaged.
+///
+/// Fails if the bytes are corrupt or have an unknown version.
 pub(crate) fn decode_answer(bytes: &[u8], slot: Slot) -> Result<(Option<DatabaseName>, Outcome), StoredAnswerError> {
-    let problem = |problem: String| StoredAnswerError { problem };
+    let reason = |reason: String| StoredAnswerError { reason };
     match bytes.split_first() {
-        None => Err(problem("it is empty".to_owned())),
+        None => Err(reason("it is empty".to_owned())),
         Some((&VERSION, body)) => match postcard::from_bytes(body) {
             Ok(StoredAnswer::Outcome(db, outcome)) => Ok((Some(db), outcome)),
             Ok(StoredAnswer::Omitted { db, bytes }) => Ok((Some(db), Err(omitted(bytes, slot)))),
             Ok(StoredAnswer::Dropped) => Ok((None, Err(dropped(slot)))),
-            Err(error) => Err(problem(error.to_string())),
+            Err(error) => Err(reason(error.to_string())),
         },
-        Some((version, _)) => Err(problem(format!("it has version {version}, and only {VERSION} is known"))),
+        Some((version, _)) => Err(reason(format!("unsupported version {version}, expected {VERSION}"))),
     }
 }
 
@@ -104,25 +105,26 @@ fn omitted(bytes: u64, slot: Slot) -> Rejection {
     Rejection::new(
         Code::TooLarge,
         format!(
-            "the request was executed once, at slot {slot}; its answer of {bytes} bytes was too large to be kept \
-             under its key"
+            "the request was executed once, at slot {slot}, but its result ({bytes} bytes) was too large to \
+             store under the idempotency key"
         ),
     )
-    .with_hint("do not send it again; read what it wrote")
+    .with_hint("do not retry; query the data that it wrote instead")
 }
 
 fn dropped(slot: Slot) -> Rejection {
     let detail = format!(
-        "the request was executed once, at slot {slot}, on an earlier database of this name, which was dropped or replaced"
+        "the request was executed once, at slot {slot}, on an earlier database with this name that has since \
+         been dropped or replaced"
     );
     Rejection::new(Code::DatabaseNotFound, detail).with_hint("use a new key for a new request")
 }
 
 fn encode(stored: &StoredAnswer) -> Vec<u8> {
-    postcard::to_extend(stored, vec![VERSION]).expect("an outcome is made of what postcard can write")
+    postcard::to_extend(stored, vec![VERSION]).expect("serializing to a Vec cannot fail")
 }
 
-/// The stored result of a key that was inherited without its own.
+/// The placeholder result for a key that was inherited without its stored result.
 pub(crate) fn dropped_answer() -> Vec<u8> {
     encode(&StoredAnswer::Dropped)
 }
@@ -130,8 +132,8 @@ pub(crate) fn dropped_answer() -> Vec<u8> {
 fn encode_answer(db: DatabaseName, outcome: &Outcome) -> Vec<u8> {
     // Measured first, so that a large outcome is never copied. The version and the variant take one byte each.
     let size = postcard::serialize_with_flavor(&(&db, outcome), postcard::ser_flavors::Size::default());
-    let bytes = 2 + size.expect("an outcome is made of what postcard can write");
-    if bytes > ANSWER_BYTES_MAX {
+    let bytes = 2 + size.expect("serializing to a Vec cannot fail");
+    if bytes > STORED_RESULT_BYTES_MAX {
         return encode(&StoredAnswer::Omitted { db, bytes: bytes as u64 });
     }
     encode(&StoredAnswer::Outcome(db, outcome.clone()))
@@ -143,7 +145,6 @@ pub(crate) fn slot_of(stored: i64) -> Slot {
     Slot(slot.unsigned_abs())
 }
 
-/// Looks up the key of an entry.
 pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Verdict> {
     if entry.has_serial {
         return Ok(Verdict::Fresh);
@@ -151,13 +152,13 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
     let keyed = entry.keyed;
     let time_ms = planted::time_ms(Planted::KeysExpireByWallClock, entry.time_ms);
     let found = find(database, &keyed.key)?;
-    let is_forgotten = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
-    if let Some(found) = found.filter(|_| !is_forgotten) {
+    let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
+    if let Some(found) = found.filter(|_| !has_expired) {
         if found.request != keyed.request {
             return Ok(Verdict::Refused(
                 Rejection::new(
                     Code::KeyReused,
-                    format!("the idempotency key was used at slot {} with another request", found.slot),
+                    format!("the idempotency key was already used at slot {} for a different request", found.slot),
                 )
                 .with_hint("use a new key for a new request"),
             ));
@@ -167,25 +168,25 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
     Ok(match keyed.key.uuid_v7_time_ms() {
         Some(key_ms)
             if key_ms.saturating_add(KEY_AGE_MAX_MS) < time_ms
-                && (is_forgotten || may_be_forgotten(database, key_ms, time_ms)?) =>
+                && (has_expired || may_have_expired(database, key_ms, time_ms)?) =>
         {
             Verdict::Refused(
                 Rejection::new(
                     Code::KeyExpired,
-                    "the idempotency key is older than 24 hours, so whether it was used before is no longer known",
+                    "the idempotency key is older than 24 hours, so it can no longer be checked for duplicates",
                 )
                 .with_hint("check whether the request took effect, then use a new key"),
             )
         }
         Some(key_ms) if key_ms > time_ms.saturating_add(KEY_AHEAD_MAX_MS) => Verdict::Refused(
-            Rejection::new(Code::KeyExpired, "the idempotency key is dated more than 5 minutes ahead")
-                .with_hint("set the clock of the client"),
+            Rejection::new(Code::KeyExpired, "the idempotency key's timestamp is more than 5 minutes in the future")
+                .with_hint("check the client's clock"),
         ),
         Some(_) | None => Verdict::Fresh,
     })
 }
 
-/// The outcome of an entry that an earlier process applied, and the slot of its execution; `None` if that is no longer
+/// Returns the execution slot and outcome of an entry that an earlier process applied, or `None` if they are no longer
 /// stored.
 pub(crate) fn recall(database: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<(Slot, Outcome)>> {
     Ok(match look_up(database, entry)? {
@@ -196,19 +197,19 @@ pub(crate) fn recall(database: &Database, entry: Entry<'_>) -> rusqlite::Result<
     })
 }
 
-/// Whether a key that was used at one log time has expired at another one.
+/// Whether a key used at log time `used_ms` has expired by `time_ms`.
 fn is_expired(used_ms: u64, time_ms: u64) -> bool {
     used_ms.saturating_add(KEPT_MS) < time_ms
 }
 
-/// Whether a key without a row may have had one that was removed. `key_ms` is the time in the key.
-fn may_be_forgotten(database: &Database, key_ms: u64, time_ms: u64) -> rusqlite::Result<bool> {
-    // The newest expired row stays, so all removed rows are older than the first one here.
+/// Whether a key's row may have been removed by expiry. `key_ms` is the key's embedded timestamp.
+fn may_have_expired(database: &Database, key_ms: u64, time_ms: u64) -> rusqlite::Result<bool> {
+    // The newest expired row is never removed, so all removed rows are older than the first remaining one.
     let oldest = oldest(database, 1)?.first().map(|(_, used_ms)| *used_ms);
     Ok(oldest.is_some_and(|used_ms| is_expired(used_ms, time_ms) && key_ms <= used_ms.saturating_add(KEY_AHEAD_MAX_MS)))
 }
 
-/// The rows with the lowest slots: slot and log time of each.
+/// Returns the slot and log time of the `count` oldest rows.
 fn oldest(database: &Database, count: usize) -> rusqlite::Result<Vec<(i64, u64)>> {
     let mut statement = database.own("/*d3b*/SELECT slot, time_ms FROM sqlite_d3b_requests ORDER BY slot LIMIT ?")?;
     statement.query_map([count], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
@@ -228,8 +229,8 @@ fn find(database: &Database, key: &IdempotencyKey) -> rusqlite::Result<Option<Fo
     statement
         .query_row([key.as_str()], |row| {
             let slot = slot_of(row.get(0)?);
-            let answer = row.get_ref(3)?.as_blob()?;
-            let (_, outcome) = decode_answer(answer, slot).map_err(|error| {
+            let result = row.get_ref(3)?.as_blob()?;
+            let (_, outcome) = decode_answer(result, slot).map_err(|error| {
                 rusqlite::Error::FromSqlConversionFailure(3, rusqlite::types::Type::Blob, error.into())
             })?;
             Ok(FoundRequest { slot, request: Digest(row.get(1)?), time_ms: row.get(2)?, outcome })
@@ -251,22 +252,22 @@ pub(crate) fn store(
     }
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \
                VALUES(?, ?, ?, ?, ?, ?, ?)";
-    let answer = encode_answer(keyed.operation.subject(), outcome);
+    let result = encode_answer(keyed.operation.subject(), outcome);
     database
         .own(sql)?
-        .execute(params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), answer, fingerprint])
+        .execute(params![slot.0, keyed.key.as_str(), keyed.request.0, time_ms, code(outcome), result, fingerprint])
         .map(|_| ())
 }
 
 /// Replaces the stored outcome of an entry, in the open transaction.
 pub(crate) fn overwrite(database: &Database, entry: Entry<'_>, outcome: &Outcome) -> rusqlite::Result<()> {
     let sql = "/*d3b*/UPDATE sqlite_d3b_requests SET code = ?, answer = ? WHERE slot = ?";
-    let answer = encode_answer(entry.keyed.operation.subject(), outcome);
-    database.own(sql)?.execute(params![code(outcome), answer, entry.slot.0]).map(drop)
+    let result = encode_answer(entry.keyed.operation.subject(), outcome);
+    database.own(sql)?.execute(params![code(outcome), result, entry.slot.0]).map(drop)
 }
 
-/// Removes a few of the oldest keys that are expired, but never the newest expired one. Log time rises along the log,
-/// so the oldest keys have the lowest slots.
+/// Removes a few of the oldest expired keys, but never the newest expired one. Log time is monotonic, so the oldest
+/// keys have the lowest slots.
 fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
     if database.keys_expire_at.is_some_and(|expire_at| time_ms <= expire_at) {
         return Ok(());
@@ -276,7 +277,7 @@ fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
     if expired > 1 {
         database.own("/*d3b*/DELETE FROM sqlite_d3b_requests WHERE slot < ?")?.execute([oldest[expired - 1].0])?;
     }
-    // The next removal is due when the row after the one that stays expires. If there is none yet, `store` adds it now.
+    // The next removal is due when the second remaining row expires. If there is none yet, `store` is about to add it.
     database.keys_expire_at = match oldest.get(expired.max(1)) {
         Some((_, used_ms)) => Some(used_ms.saturating_add(KEPT_MS)),
         None if expired > EXPIRED_PER_OPERATION => None,
@@ -285,7 +286,7 @@ fn expire(database: &mut Database, time_ms: u64) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Copies the keys of a backup's catalogue into this catalogue. Keys that are already here stay as they are.
+/// Copies the keys of a backup's catalogue into this catalogue. Existing keys take precedence.
 pub(crate) fn restore(from: &rusqlite::Connection, to: &mut Database) -> rusqlite::Result<()> {
     to.keys_expire_at = None;
     let sql = "SELECT slot, key, request, time_ms, code, answer, fingerprint FROM sqlite_d3b_requests ORDER BY slot";

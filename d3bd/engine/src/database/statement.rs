@@ -1,5 +1,4 @@
-//! Runs one statement of a user in an operation: prepares it, binds its arguments, and collects its result within
-//! bounds.
+//! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
 use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value};
 use d3b_sqlite::arguments;
@@ -17,20 +16,20 @@ use crate::database::Database;
 use crate::database::{alter_column, changes};
 use crate::planted::{self, Planted};
 
-/// SQLite makes up column names that end with a number: 1, 2 and 3 for the first ones, then random numbers of 32 bits.
-/// Those rarely have fewer digits than this.
+/// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
+/// which rarely have fewer digits than this.
 const RANDOM_DIGITS_MIN: usize = 5;
 
-/// What a value costs in a result beside its bytes: about the memory of a row with this value alone. So a result of
-/// many empty texts is bounded too.
+/// Overhead charged per result value: roughly the memory of a single-value row. This also bounds results made of many
+/// empty strings.
 pub(crate) const VALUE_OVERHEAD: u64 = 64;
 
-/// What each value of a column costs in addition to its bytes. Some response formats repeat the column name in every row.
+/// Overhead charged per value in a column. Some response formats repeat the column name in every row.
 pub(crate) fn value_overhead(column: &str) -> u64 {
     VALUE_OVERHEAD.max(column.len() as u64)
 }
 
-/// Runs a statement, and checks its expectation. `budget` is how many bytes the operation's result may still take.
+/// Runs a statement and checks its expectation. `budget` is the operation's remaining result size, in bytes.
 pub(crate) fn run(
     database: &mut Database,
     statement: &Statement,
@@ -72,7 +71,7 @@ pub(crate) fn run(
     if kind == Kind::Data && !text::only_reads(&statement.sql) {
         database.note_counted()?;
     }
-    // OR FAIL keeps the rows before the one that has failed.
+    // OR FAIL keeps the rows written before the failing one.
     if matches!(&result, Err(OperationError::Rejected(it)) if it.code == Code::Constraint)
         && vector_index::take_changed()
     {
@@ -108,9 +107,10 @@ fn step(
 ) -> Result<StatementResult, OperationError> {
     let (connection, guard, admission) = database.parts();
     let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
-    check_answer(&prepared, &statement.sql)?;
+    check_deterministic_result(&prepared, &statement.sql)?;
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
-    // SQLite calls the progress handler at multiples of this counter, so it must be 0 for a cached statement too.
+    // SQLite calls the progress handler at multiples of this counter, so it must start at 0 even for a cached
+    // statement.
     if !planted::breaks(Planted::StepsOfKeptStatements) {
         prepared.reset_status(StatementStatus::VmStep);
     }
@@ -148,7 +148,7 @@ fn step(
     Ok(result)
 }
 
-/// The bytes of a value once it is copied.
+/// The size of a value after it is copied, in bytes.
 pub(crate) fn size(value: ValueRef<'_>) -> u64 {
     match value {
         ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 0,
@@ -171,7 +171,8 @@ fn owned(value: ValueRef<'_>) -> Value {
     }
 }
 
-/// Refuses vectors that do not fit their index. Without a code of SQLite, a transaction takes back the whole statement.
+/// Rejects vectors that do not match their index. The SQLite code is cleared so that an interactive transaction rolls
+/// back the whole statement.
 fn check_vectors(database: &Database) -> Result<(), OperationError> {
     let Err(error) = vector_index::check(&database.connection) else { return Ok(()) };
     Err(Rejection { sqlite_code: None, offset: None, ..rejection(error, &database.guard)? }.into())
@@ -183,11 +184,11 @@ pub(super) fn check_full_text(database: &mut Database) -> Result<(), OperationEr
         return Ok(());
     }
     database.guard.set(Mode::Internal);
-    let Some(problem) = d3b_sqlite::full_text::find_tampering(&database.connection)? else { return Ok(()) };
-    Err(Rejection::new(Code::StatementDenied, problem).with_hint("leave this table to its module").into())
+    let Some(reason) = d3b_sqlite::full_text::find_tampering(&database.connection)? else { return Ok(()) };
+    Err(Rejection::new(Code::StatementDenied, reason).with_hint("this table is managed by its full-text module").into())
 }
 
-/// Refuses a trigger that is in the temporary schema only because of its name, which the authorizer does not see.
+/// Rejects a trigger that was placed in the temp schema by a qualified name, which the authorizer does not see.
 fn check_temporary(database: &Database) -> Result<(), OperationError> {
     if database.own("/*d3b*/SELECT 1 FROM sqlite_temp_schema LIMIT 1")?.exists([])? {
         return Err(Rejection::new(Code::StatementDenied, guard::TEMPORARY).into());
@@ -195,23 +196,24 @@ fn check_temporary(database: &Database) -> Result<(), OperationError> {
     Ok(())
 }
 
-/// Refuses tables and views with column names that SQLite made up because a query gave several columns one name: from
-/// the fifth on, such names are random. Adds the rows of CREATE TABLE AS to the fingerprint, because the preupdate hook
-/// does not see them.
+/// Rejects tables and views with column names that SQLite generated for duplicate names: from the fifth duplicate on,
+/// they are random. Also adds the rows of CREATE TABLE AS to the fingerprint, because the preupdate hook does not
+/// report them.
 fn check_created(database: &Database, sql: &str) -> Result<(), OperationError> {
     for created in database.guard.take_created() {
         let (Created::Table(name) | Created::View(name)) = &created;
         let columns = match columns_of(database, name) {
             Ok(columns) => columns,
-            // A view may refer to what does not exist yet, or be wrong. SQLite reports that when the view is used.
+            // A view may be invalid or reference objects that do not exist yet. SQLite reports that when the view is
+            // used.
             Err(error) => {
                 rejection(error, &database.guard)?;
                 continue;
             }
         };
-        if let Some(column) = columns.iter().find(|column| is_made_up(column, sql, 1)) {
-            let detail = format!("{name} would have several columns with one name, one of them called {column:?}");
-            return Err(Rejection::new(Code::StatementDenied, detail).with_hint("name every column with AS").into());
+        if let Some(column) = columns.iter().find(|column| is_generated_name(column, sql, 1)) {
+            let detail = format!("{name} would have duplicate column names, one of them renamed to {column:?}");
+            return Err(Rejection::new(Code::StatementDenied, detail).with_hint("give every column a unique name with AS").into());
         }
         match &created {
             Created::Table(name) => database.fold_rows(name)?,
@@ -228,33 +230,33 @@ fn columns_of(database: &Database, table: &str) -> rusqlite::Result<Vec<String>>
         .collect()
 }
 
-/// Whether SQLite made up the name of a column: it ends with a colon and at least `digits_min` digits, and is
-/// not in the statement.
-fn is_made_up(column: &str, sql: &str, digits_min: usize) -> bool {
+/// Whether SQLite generated a column name: it ends with a colon and at least `digits_min` digits, and does not appear
+/// in the statement.
+fn is_generated_name(column: &str, sql: &str, digits_min: usize) -> bool {
     column.rsplit_once(':').is_some_and(|(_, digits)| {
         digits.len() >= digits_min && digits.bytes().all(|digit| digit.is_ascii_digit()) && !sql.contains(column)
     })
 }
 
-/// Refuses statements whose answer would be different on each replica.
-fn check_answer(prepared: &Prepared<'_>, sql: &str) -> Result<(), Rejection> {
+/// Rejects statements whose result would differ between replicas.
+fn check_deterministic_result(prepared: &Prepared<'_>, sql: &str) -> Result<(), Rejection> {
     if prepared.is_explain() == 1 {
         return Err(Rejection::new(
             Code::StatementDenied,
             "EXPLAIN is not allowed in a write: its output differs between replicas",
         )
-        .with_hint("send EXPLAIN as a query of its own, or use EXPLAIN QUERY PLAN"));
+        .with_hint("send EXPLAIN as a separate query, or use EXPLAIN QUERY PLAN"));
     }
-    if prepared.columns().any(|column| is_made_up(column.name(), sql, RANDOM_DIGITS_MIN)) {
-        return Err(Rejection::new(Code::StatementDenied, "too many columns with one name get random names")
-            .with_hint("name every column with AS"));
+    if prepared.columns().any(|column| is_generated_name(column.name(), sql, RANDOM_DIGITS_MIN)) {
+        return Err(Rejection::new(Code::StatementDenied, "too many duplicate column names: SQLite would rename them randomly")
+            .with_hint("give every column a unique name with AS"));
     }
     Ok(())
 }
 
 fn too_large() -> OperationError {
     let bound = result_bytes_max() >> 20;
-    Rejection::new(Code::TooLarge, format!("the result is larger than {bound} MiB, so nothing was done"))
+    Rejection::new(Code::TooLarge, format!("the result is larger than {bound} MiB, so the request was rolled back"))
         .with_hint("return fewer rows from a write; large reads are streamed when they are not part of a batch")
         .into()
 }
@@ -270,6 +272,6 @@ fn check_expectation(statement: &Statement, result: &StatementResult) -> Result<
     }
     Err(Rejection::new(
         Code::ExpectationFailed,
-        format!("the statement was expected to {what} {expected} rows, and did so with {found}"),
+        format!("expected the statement to {what} {expected} rows, but got {found}"),
     ))
 }

@@ -22,21 +22,22 @@ use crate::database::statement;
 use crate::entry::Entry;
 use crate::planted::{self, Planted};
 
-/// What a statement of a transaction did. A rejected statement leaves the transaction open, unless SQLite has rolled it
-/// back.
+/// The outcome of one statement in a transaction. A rejected statement leaves the transaction open, unless SQLite
+/// rolled it back.
 pub(crate) type StepOutcome = Result<StatementResult, Rejection>;
 
-/// Runs the statements of a transaction that its client commits.
+/// Replays the statements of a committing transaction.
 ///
 /// # Errors
-/// `conflict` if an answer has changed.
+///
+/// Returns `conflict` if a statement's result has changed.
 pub(crate) fn replay(
     database: &mut Database,
     entry: Entry<'_>,
     transaction: &Transaction,
 ) -> Result<(), OperationError> {
     if transaction.steps.is_empty() {
-        let detail = "the transaction was given up before its commit arrived";
+        let detail = "the transaction was aborted before its commit arrived";
         return Err(Rejection::new(Code::TransactionNotFound, detail).with_hint("nothing was changed").into());
     }
     if database.state.created > transaction.began {
@@ -47,16 +48,17 @@ pub(crate) fn replay(
         if step.reads && planted::breaks(Planted::ReadsNotReplayed) {
             continue;
         }
-        // The entry is not earlier than what the client saw, unless many clocks have been wrong. It must not store a later time.
+        // The entry's time is not earlier than the step's unless many clocks were wrong. A later time must never be
+        // stored.
         let time_ms = step.time_ms.min(entry.time_ms);
         let outcome = run(database, step, time_ms, entry.execution)?;
         let differs = digest(&outcome, step.shown) != step.answer && !planted::breaks(Planted::AnswersNotCompared);
-        // The same error text may roll back the transaction here although it did not for the client.
+        // An error with the same message may roll back the transaction here even though it did not for the client.
         if differs || database.has_ended() {
             let rejection = match outcome {
-                // The whole transaction does more than an operation may, although no statement does.
+                // The transaction as a whole exceeds an operation limit, although no single statement does.
                 Err(rejection) if matches!(rejection.code, Code::TooLarge | Code::DiskFull) => rejection,
-                Ok(_) | Err(_) => conflict("what this statement answered has changed since"),
+                Ok(_) | Err(_) => conflict("serialization failure: a concurrent write changed this statement's result"),
             };
             return Err(Rejection { statement: u32::try_from(index).ok(), ..rejection }.into());
         }
@@ -65,14 +67,15 @@ pub(crate) fn replay(
 }
 
 fn conflict(detail: &str) -> Rejection {
-    let rejection = Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; run the transaction again");
+    let rejection = Rejection::new(Code::Conflict, detail).with_hint("nothing was changed; retry the transaction");
     Rejection { sqlite_code: Some(rusqlite::ffi::SQLITE_BUSY), ..rejection }
 }
 
-/// Runs one statement of a transaction, with a seed of its own. It sees the time `time_ms`.
+/// Runs one statement of a transaction, with its own random seed and the clock set to `time_ms`.
 ///
 /// # Errors
-/// This replica has failed, which is no outcome of the statement.
+///
+/// Fails on a local error, which is not an outcome of the statement.
 pub(crate) fn run(
     database: &mut Database,
     step: &TransactionStep,
@@ -102,13 +105,14 @@ pub(crate) fn run(
     if !is_undone && database.recorder.saw_greatest_rowid() {
         outcome = Err(greatest_rowid());
     }
-    // What SQLite refuses may keep a part of its effects, as after INSERT OR FAIL. What d3b refuses keeps none.
-    let is_refused = outcome.as_ref().is_err_and(|rejection| rejection.sqlite_code.is_none());
-    if is_refused {
+    // A statement that SQLite rejects may keep partial effects, as with INSERT OR FAIL. One that d3b rejects keeps
+    // none.
+    let is_rejected_by_d3b = outcome.as_ref().is_err_and(|rejection| rejection.sqlite_code.is_none());
+    if is_rejected_by_d3b {
         database.run_own("/*d3b*/ROLLBACK TO sqlite_d3b_statement")?;
     }
     database.recorder.forget_greatest_rowid();
-    if (is_refused || is_undone)
+    if (is_rejected_by_d3b || is_undone)
         && let Some(changes) = &mut *database.recorder.changes()
     {
         changes.return_to(collected_before);
@@ -119,8 +123,8 @@ pub(crate) fn run(
     }
 }
 
-/// Rolls back the transaction after a virtual table has failed to flush its buffer at a savepoint. That can follow from the
-/// data, and loses the buffered writes of earlier statements.
+/// Rolls back the transaction after a virtual table failed to flush its buffer at a savepoint. Such a failure can be
+/// caused by the data, and loses the buffered writes of earlier statements.
 fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOutcome> {
     let rejection = rejection(error, &database.guard)?;
     if !database.has_ended() {
@@ -129,7 +133,7 @@ fn abort(database: &Database, error: rusqlite::Error) -> rusqlite::Result<StepOu
     Ok(Err(rejection))
 }
 
-/// Tells the collected rows about the savepoint that was set, released or returned to.
+/// Forwards a savepoint operation to the change collector.
 fn note_savepoint(database: &Database) {
     let savepoint = database.guard.take_savepoint();
     if let (Some((operation, name)), Some(changes)) = (savepoint, &mut *database.recorder.changes()) {
@@ -156,19 +160,19 @@ fn run_savepoint(database: &mut Database, sql: &str) -> rusqlite::Result<StepOut
     if outcome.is_ok() {
         note_savepoint(database);
     }
-    // It may have brought back an older schema.
+    // A rollback may have restored an older schema.
     database.schema_changed();
     Ok(outcome.map(|()| StatementResult { counters: database.counters(), ..StatementResult::default() }))
 }
 
-/// The digest of what the client sees of an answer.
+/// Hashes the part of an outcome that the client sees.
 pub(crate) fn digest(outcome: &StepOutcome, shown: Shown) -> AnswerDigest {
     let seen = outcome.as_ref().map(|result| {
         let StatementResult { columns, types, rows, rows_affected, counters } = result;
         let names = (shown.rows || shown.summary).then_some(columns);
         (names, shown.rows.then_some(rows), shown.summary.then_some((types, rows_affected, counters.last_insert_rowid)))
     });
-    let bytes = postcard::to_allocvec(&seen).expect("an outcome is made of what postcard can write");
+    let bytes = postcard::to_allocvec(&seen).expect("serializing to a Vec cannot fail");
     let mut digest = [0; 16];
     digest.copy_from_slice(&Digest::of(&bytes).0[..16]);
     AnswerDigest(digest)
