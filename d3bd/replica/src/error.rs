@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use d3b::{ApiError, Code, ReplicaId};
 
-use crate::log::LogError;
-use crate::snapshot;
+use crate::storage::log::LogError;
+use crate::storage::snapshot;
 
 /// Why a replica could not start, or had to stop.
 #[derive(Debug, thiserror::Error)]

@@ -6,62 +6,35 @@
 mod api;
 mod apply;
 mod backup;
-mod blobs;
-mod blocking;
-mod catalogue;
-mod copies;
-mod describe;
-mod disk;
-mod entry_files;
 mod error;
-mod event_loop;
-mod events;
-mod fullness;
-pub mod handshakes;
-mod history;
-mod join;
-mod log;
-mod log_page;
-mod mailbox;
-pub mod measure;
-pub mod offline;
-mod peer;
-mod peer_service;
-mod process;
-mod quarantine;
-mod rate;
-mod releases;
-mod removal;
-mod repair;
-mod replies;
+pub mod metrics;
+mod net;
 mod resources;
-mod scrub;
 mod settings;
-mod shares;
-mod snapshot;
 mod start;
-mod steps;
-pub mod tls;
-mod transactions;
+mod storage;
+mod tasks;
 
 pub use d3b_engine::STACK_BYTES;
-pub use d3b_engine::branch::Answered;
+pub use d3b_engine::overlay::Answered;
 pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
 
+pub use api::fair_share::{Share, Shares};
+pub use api::log::describe::EntryForm;
+pub use api::log::page::{LogQuery, PageAnchor};
+pub use api::open_transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, TransactionId};
 pub use api::{
-    BackupStream, BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, Recorded, RestoreAnswer,
-    SinkSlots, WriteAnswer, WriteOptions, client,
+    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, Recorded, SinkSlots, WriteAnswer,
+    WriteOptions, client, offline,
 };
 pub use backup::RestoreWish;
-pub use blocking::{BlockingTask, NoResult, blocking};
-pub use describe::EntryForm;
-pub use disk::lacks_room;
+pub use backup::api::{BackupStream, RestoreAnswer};
 pub use error::ReplicaError;
-pub use log_page::{LogQuery, PageAnchor};
-pub use peer::{ClusterKey, KeyTooShort, PeerStream};
+pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
+pub use net::{handshakes, tls};
 pub use settings::{BackupSettings, MediaSettings, ReplicaSettings, is_address};
-pub use shares::{Share, Shares};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
-pub use transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, TransactionId};
+pub use storage::disk::lacks_room;
+pub use tasks::blocking::{BlockingTask, NoResult, blocking};

@@ -19,35 +19,35 @@ use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
 use tokio::sync::{mpsc, watch};
 
+use crate::api::open_transactions::{Remote, Transactions};
 use crate::api::{Handle, Parts};
-use crate::apply::marks::{self, Marks};
+use crate::apply::crash_marker::{self, Marks};
 use crate::apply::watchdog::Watchdog;
 use crate::apply::{self, ApplierParts, ApplierRequests, ApplierWaker, Retain};
 use crate::backup::BackupState;
-use crate::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
-use crate::copies::OneAtATime;
-use crate::disk::{Room, is_full, sync_directory};
 use crate::error::ReplicaError;
-use crate::event_loop::effects::EffectRunner;
-use crate::event_loop::{self, EventLoop};
-use crate::events::Events;
-use crate::fullness::{self, Fullness};
-use crate::log::{self, LogError};
-use crate::peer::{self, Patience, PeerConfig, PeerEvent, PeerNetwork};
-use crate::peer_service::PeerService;
-use crate::process::{Clock, Stop};
-use crate::quarantine;
-use crate::rate::Rate;
-use crate::removal::Removal;
-use crate::repair::{Copier, Repairer};
-use crate::replies::Replies;
+use crate::net::peer::{self, Patience, PeerConfig, PeerEvent, PeerNetwork};
+use crate::net::service::PeerService;
+use crate::net::tls::Certificates;
 use crate::resources::{clients_max, connections_max, raise_file_limit};
-use crate::scrub::{self, Scrubber};
 use crate::settings::ReplicaSettings;
-use crate::snapshot::exchange::{SnapshotFetcher, Snapshotter};
-use crate::snapshot::{self, PublishedSnapshot};
-use crate::tls::Certificates;
-use crate::transactions::{Remote, Transactions};
+use crate::storage::blobs::{self, BlobStore, Fetcher, Forwarder, MediaBucket, Prefetcher};
+use crate::storage::copies::OneAtATime;
+use crate::storage::disk::{Room, is_full, sync_directory};
+use crate::storage::log::{self, LogError};
+use crate::storage::quarantine;
+use crate::storage::removal::Removal;
+use crate::storage::snapshot::exchange::{SnapshotFetcher, Snapshotter};
+use crate::storage::snapshot::{self, PublishedSnapshot};
+use crate::tasks::disk_monitor::{self, Fullness};
+use crate::tasks::event_loop::effects::EffectRunner;
+use crate::tasks::event_loop::events::Events;
+use crate::tasks::event_loop::replies::Replies;
+use crate::tasks::event_loop::{self, EventLoop};
+use crate::tasks::process::{Clock, Stop};
+use crate::tasks::repair::{Copier, Repairer};
+use crate::tasks::scrub::{self, Scrubber};
+use crate::tasks::throttle::Rate;
 
 /// How many events may wait for the driver. When the queue is full, clients get `overloaded` and messages of peers are
 /// dropped.
@@ -138,14 +138,14 @@ impl OpenReplica {
 
     fn open_files(given: &mut ReplicaSettings) -> Result<OpenReplica, ReplicaError> {
         let mut settings = given.clone();
-        crate::join::prepare(&mut settings)?;
+        crate::net::join::prepare(&mut settings)?;
         let directory = |source| ReplicaError::Directory { path: given.data_dir.clone(), source };
         make_directory(&settings.data_dir).map_err(directory)?;
         let events = Events::new(EVENTS_MAX, event_loop::kind);
         let stop = Arc::new(Stop::default());
         let log = open_log(&settings, &events, &stop)?;
-        log.configuration.as_ref().map_or(Ok(()), |formed| crate::join::check_cluster(formed, &settings))?;
-        given.is_reader = crate::join::is_reader(&log, &settings)?;
+        log.configuration.as_ref().map_or(Ok(()), |formed| crate::net::join::check_cluster(formed, &settings))?;
+        given.is_reader = crate::net::join::is_reader(&log, &settings)?;
         let connections_max = connections_max(settings.database_memory, raise_file_limit());
         let options = d3b_engine::Options {
             connections_max,
@@ -156,11 +156,11 @@ impl OpenReplica {
             execution: execution(),
             ..d3b_engine::Options::default()
         };
-        let release_mark = crate::releases::open(&settings.data_dir).map_err(directory)?;
+        let release_mark = crate::storage::sqlite_version::open(&settings.data_dir).map_err(directory)?;
         let blobs = BlobStore::open(&settings.data_dir.join("blobs")).map_err(ReplicaError::Blobs)?;
         let (mut engine, lost_catalogue) =
-            crate::catalogue::open_engine(&settings.data_dir, options, &log, &blobs, release_mark)?;
-        let reached = marks::reached(&settings.data_dir).map_err(directory)?;
+            crate::storage::catalogue::open_engine(&settings.data_dir, options, &log, &blobs, release_mark)?;
+        let reached = crash_marker::reached(&settings.data_dir).map_err(directory)?;
         check_end(&settings.data_dir, &log, engine.newest_slot()?.max(reached))?;
         let open_marks = || Marks::open(&settings.data_dir, engine.resume_after(), log.last);
         // On a full disk this small file takes some of the room that was kept for the log.
@@ -228,7 +228,7 @@ impl OpenReplica {
         } = log;
         let is_new = configuration.is_none();
         let bound = peers.local_addr().unwrap_or(settings.peer_listen);
-        let bound = crate::join::reachable(bound, settings.join.as_deref());
+        let bound = crate::net::join::reachable(bound, settings.join.as_deref());
         // The cluster may know an address of a replica that listens on all.
         let known = configuration.as_ref().and_then(|formed| formed.members.get(&settings.id));
         let known = known.filter(|_| bound.ip().is_unspecified()).map(|member| member.peer.clone());
@@ -270,7 +270,7 @@ impl OpenReplica {
                 listener: peers,
                 peers: configuration.as_ref().map_or_else(
                     || settings.replicas.clone(),
-                    |configuration| crate::join::addresses(configuration, &settings.given_addresses),
+                    |configuration| crate::net::join::addresses(configuration, &settings.given_addresses),
                 ),
                 key: cluster_key(&settings)?,
                 tls: settings.peer_tls.clone(),
@@ -417,11 +417,11 @@ impl OpenReplica {
             applier_requests: applier_requests.clone(),
             stop: Arc::clone(&stop),
         };
-        host.runtime.spawn(crate::api::sampler::run(handle.clone(), Arc::clone(&stop)));
+        host.runtime.spawn(crate::tasks::sampler::run(handle.clone(), Arc::clone(&stop)));
         if let Some((published, held)) = held {
-            host.runtime.spawn(crate::api::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));
+            host.runtime.spawn(crate::backup::continuous::watch(handle.clone(), published, held, Arc::clone(&stop)));
         }
-        crate::api::media_mover::spawn(&handle, &stop, host.runtime)?;
+        crate::tasks::media_mover::spawn(&handle, &stop, host.runtime)?;
         let effects = EffectRunner {
             orders,
             data_dir: settings.data_dir.clone(),
@@ -451,7 +451,7 @@ impl OpenReplica {
             stop: Arc::clone(&stop),
         };
         let watchdog = Watchdog::new(marks, watched);
-        fullness::watch(&settings.data_dir, fullness, events.clone(), Arc::clone(&stop))
+        disk_monitor::watch(&settings.data_dir, fullness, events.clone(), Arc::clone(&stop))
             .map_err(|source| ReplicaError::System { what: "a thread", source })?;
         let event_loop = EventLoop::new(driver, effects, watchdog, clock, status, Arc::clone(&stop), host.alive);
         let ended = Arc::clone(&stop);
@@ -461,7 +461,7 @@ impl OpenReplica {
         let scrubber = (settings.scrub_bytes_per_second > 0).then(|| scrub::spawn(scrubber)).transpose();
         let scrubber = scrubber.map_err(|source| ReplicaError::System { what: "a thread", source })?;
         if is_new {
-            crate::join::ask(&settings, disk, peer_address, &stop)?;
+            crate::net::join::ask(&settings, disk, peer_address, &stop)?;
         }
         let data_dir = settings.data_dir;
         Ok(RunningReplica {
@@ -718,7 +718,7 @@ fn peer_service(
     rate: &Arc<Rate>,
     copier: Copier,
     backup: &Arc<BackupState>,
-    history: &Arc<crate::history::SampleRing>,
+    history: &Arc<crate::tasks::history::SampleRing>,
 ) -> peer::OnStream {
     let published = published.clone();
     let rate = Arc::clone(rate);

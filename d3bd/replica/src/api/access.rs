@@ -7,7 +7,7 @@ use d3b::access::Accounts;
 use d3b::{AccessChange, Answer, ApiError, Operation, Slot};
 
 use super::{Handle, WriteOptions};
-use crate::blocking::blocking;
+use crate::tasks::blocking::blocking;
 
 /// How long a change of the accounts waits for the other replicas to apply it.
 const EVERYWHERE_MAX: Duration = Duration::from_secs(2);

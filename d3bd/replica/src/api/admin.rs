@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use super::{Handle, stopping};
 use crate::apply::ApplierRequest;
-use crate::blocking::blocking;
-use crate::log::{LogCheck, LogReader};
+use crate::storage::log::{LogCheck, LogReader};
+use crate::tasks::blocking::blocking;
 use d3b_driver::{DriverStatus, Event, Phase};
 
 /// How often [`AdminApi::compact`] checks whether the log was cut.
@@ -21,7 +21,7 @@ const PIECE: u64 = 1 << 20;
 /// Inspects and maintains this replica.
 #[derive(Clone, Copy)]
 pub struct AdminApi<'h> {
-    pub(super) handle: &'h Handle,
+    pub(crate) handle: &'h Handle,
 }
 
 impl AdminApi<'_> {

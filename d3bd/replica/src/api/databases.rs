@@ -16,11 +16,11 @@ use d3b_engine::reader::{ChangesPage, DatabasePage};
 use futures_util::Stream;
 
 use super::reads::run_cancellable;
-use super::running::StatementKind;
+use super::statements::StatementKind;
 use super::{Handle, Level, ReadOptions, WriteAnswer, WriteOptions, about, holding, place};
-use crate::copies::Temporary;
+use crate::api::fair_share::Share;
 use crate::error::io_error;
-use crate::shares::Share;
+use crate::storage::copies::Temporary;
 
 /// About how many bytes of changes are read at once.
 const PAGE_BYTES: usize = 1 << 20;
@@ -34,7 +34,7 @@ const CHECK_TIME_MAX: Duration = Duration::from_secs(1800);
 /// Lists, describes, creates and drops databases.
 #[derive(Clone, Copy)]
 pub struct DatabaseApi<'h> {
-    pub(super) handle: &'h Handle,
+    pub(crate) handle: &'h Handle,
 }
 
 impl DatabaseApi<'_> {
@@ -359,7 +359,7 @@ impl ExportedFile {
                 file.read_pages(&mut piece, offset)?;
                 Ok(Some((piece.into(), (file, offset + EXPORT_PIECE_BYTES))))
             };
-            crate::blocking::blocking(read).await?
+            crate::tasks::blocking::blocking(read).await?
         };
         holding(self.place, futures_util::stream::try_unfold((self.file, 0), next))
     }
@@ -367,13 +367,13 @@ impl ExportedFile {
 
 /// Makes the id that raw clients find in `tables.fileid`: a file name, or a digest if the database's name is too long
 /// for that.
-pub(super) fn file_id(name: &DatabaseName) -> FileId {
+pub(crate) fn file_id(name: &DatabaseName) -> FileId {
     FileId::new(format!("{name}.sqlite3"))
         .or_else(|_| FileId::new(Digest::of(name.as_str().as_bytes()).to_string()))
         .expect("a digest is a valid file id")
 }
 
-pub(super) fn refuse_catalogue(name: &DatabaseName) -> Result<(), ApiError> {
+pub(crate) fn refuse_catalogue(name: &DatabaseName) -> Result<(), ApiError> {
     if name.is_catalogue() {
         return Err(ApiError::new(
             Code::Forbidden,

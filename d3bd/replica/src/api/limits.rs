@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use d3b::ApiError;
 
 use super::client::current_client;
-use crate::copies::OneAtATime;
-use crate::shares::{Share, Shares};
+use crate::api::fair_share::{Share, Shares};
+use crate::storage::copies::OneAtATime;
 
 /// One client gets half of each of the [`Shares`].
-pub(super) struct Limits {
+pub(crate) struct Limits {
     /// Reads that run in SQLite.
     pub reads: Shares,
     /// Those of them that stream their results. A streamed read lasts as long as its client takes to receive it.
@@ -58,13 +58,13 @@ impl Default for Limits {
 }
 
 /// The largest command that takes no share of [`Limits::writes`], in bytes.
-pub(super) const SMALL_WRITE: usize = 16 << 10;
+pub(crate) const SMALL_WRITE: usize = 16 << 10;
 
 /// How long a request waits for a place if its own deadline is later or unknown.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Waits for a place for the client of this task.
-pub(super) async fn place(of: &Shares, deadline: Option<Instant>) -> Result<Share, ApiError> {
+pub(crate) async fn place(of: &Shares, deadline: Option<Instant>) -> Result<Share, ApiError> {
     let deadline = deadline.unwrap_or_else(|| Instant::now() + PATIENCE);
     of.wait(&current_client(), 1, deadline).await
 }

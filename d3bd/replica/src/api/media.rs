@@ -10,9 +10,9 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _};
 
 use super::{Handle, Level, ReadOptions, about, holding, place};
-use crate::blobs::Kept;
-use crate::blocking::{blocking, on_own_thread};
 use crate::error::io_error;
+use crate::storage::blobs::Kept;
+use crate::tasks::blocking::{blocking, on_own_thread};
 
 /// Reads media files.
 #[derive(Clone, Copy)]
@@ -89,7 +89,7 @@ impl MediaApi<'_> {
         if let Some(bucket) = parts.blobs.bucket() {
             bucket.known().entry(digest).and_modify(|copy| copy.used = Some(SystemTime::now()));
         }
-        match async { crate::blobs::blob_stream(&parts.blobs, local?, blob, offset, length).await }.await {
+        match async { crate::storage::blobs::blob_stream(&parts.blobs, local?, blob, offset, length).await }.await {
             Ok(stream) => Ok(Either::Left(stream)),
             Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::InvalidData) => {
                 // The place that probably has the file is asked first. The bucket's error tells more.

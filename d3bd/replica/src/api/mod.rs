@@ -2,22 +2,21 @@
 
 mod access;
 mod admin;
-mod backup;
 pub mod client;
-pub(crate) mod continuous;
-mod databases;
+pub(crate) mod databases;
+pub(crate) mod fair_share;
 mod limits;
-mod log;
-mod measurements;
+pub(crate) mod log;
 mod media;
-pub(crate) mod media_mover;
 mod members;
-mod operate;
+mod metrics;
+pub mod offline;
+pub(crate) mod open_transactions;
 mod reads;
 mod relay;
-mod running;
-pub(crate) mod sampler;
 mod sinks;
+mod statements;
+mod status;
 mod transactions;
 mod upload;
 mod watchers;
@@ -40,35 +39,33 @@ use d3b_paxos::types::Ticks;
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 
-use crate::blobs::{BlobStore, Fetcher, Forwarder, Kept};
-use crate::blocking::blocking;
-use crate::events::Events;
-use crate::log::LogReader;
-use crate::mailbox::Refused;
-use crate::measure;
-use crate::peer::{PeerNetwork, PeerStream};
-use crate::replies::{Replies, UnsentWrite};
-use crate::shares::Share;
-use crate::steps::Steps;
-use crate::tls::Certificates;
-use crate::transactions::{Remote, Transactions};
+use crate::api::fair_share::Share;
+use crate::api::open_transactions::{Remote, Transactions};
+use crate::net::peer::{PeerNetwork, PeerStream};
+use crate::net::tls::Certificates;
+use crate::storage::blobs::{BlobStore, Fetcher, Forwarder, Kept};
+use crate::storage::log::LogReader;
+use crate::tasks::blocking::blocking;
+use crate::tasks::event_loop::events::Events;
+use crate::tasks::event_loop::mailbox::Refused;
+use crate::tasks::event_loop::replies::{Replies, UnsentWrite};
+use crate::tasks::event_loop::timeline::Steps;
 use d3b_driver::{DriverStatus, Event, Need, Unavailable, WriteFailure, WriteRequest};
 
-use admin::AdminApi;
-use backup::BackupApi;
-pub use backup::{BackupStream, RestoreAnswer};
+pub use self::metrics::Measurements;
+pub(crate) use admin::AdminApi;
 use databases::DatabaseApi;
 pub use databases::Recorded;
-use limits::{Limits, SMALL_WRITE, place};
+pub(crate) use limits::place;
+use limits::{Limits, SMALL_WRITE};
 use log::LogApi;
-pub use measurements::Measurements;
 use media::MediaApi;
 pub use media::MediaFile;
 use members::MemberApi;
 use relay::RelayApi;
-use running::{StatementKind, StatementList};
 use sinks::SinkApi;
 pub use sinks::SinkSlots;
+use statements::{StatementKind, StatementList};
 use transactions::{TransactionApi, WeakHandle};
 pub use upload::BlobUpload;
 use watchers::EntryWatchers;
@@ -170,19 +167,19 @@ pub(crate) struct Parts {
     pub(crate) applier_requests: crate::apply::ApplierRequests,
     /// Statements that take at least this long are logged; `None` for none.
     pub(crate) slow: Option<Duration>,
-    pub(crate) removal: Arc<crate::removal::Removal>,
+    pub(crate) removal: Arc<crate::storage::removal::Removal>,
     pub(crate) backup: Arc<crate::backup::BackupState>,
-    pub(crate) history: Arc<crate::history::SampleRing>,
+    pub(crate) history: Arc<crate::tasks::history::SampleRing>,
 }
 
 impl Parts {
     /// Converts a moment to the driver's ticks, which count milliseconds since the start of this process.
-    fn ticks(&self, moment: Instant) -> Ticks {
+    pub(crate) fn ticks(&self, moment: Instant) -> Ticks {
         let since = moment.saturating_duration_since(self.started);
         Ticks(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn send(&self, event: crate::events::DriverEvent) -> Result<(), ApiError> {
+    pub(crate) fn send(&self, event: crate::tasks::event_loop::events::DriverEvent) -> Result<(), ApiError> {
         self.events.try_send(event).map_err(|refused| match refused {
             Refused::Full => ApiError::new(Code::Overloaded, "the queue of requests is full"),
             Refused::Closed => stopping(),
@@ -190,7 +187,7 @@ impl Parts {
     }
 
     /// Refuses an operation before it is proposed if a disk has no room for it.
-    fn check_room(&self, need: Need, command_bytes: usize) -> Result<(), ApiError> {
+    pub(crate) fn check_room(&self, need: Need, command_bytes: usize) -> Result<(), ApiError> {
         // The disks are not known before there is a cluster.
         let Some((replica, disk)) = self.status.borrow().least_room else { return Ok(()) };
         let Some(room) = disk.left_for(need, command_bytes) else { return Ok(()) };
@@ -215,7 +212,7 @@ impl Parts {
     ///
     /// # Errors
     /// `not-ready` if the file was collected already.
-    fn keep_blob(&self, blob: &BlobReference) -> Result<Kept, ApiError> {
+    pub(crate) fn keep_blob(&self, blob: &BlobReference) -> Result<Kept, ApiError> {
         let blobs = &self.blobs;
         let kept = blobs.keep(&blob.digest);
         if blobs.contains(&blob.digest) {
@@ -226,19 +223,19 @@ impl Parts {
         }
     }
 
-    fn other_replicas(&self) -> Vec<ReplicaId> {
+    pub(crate) fn other_replicas(&self) -> Vec<ReplicaId> {
         self.status.borrow().others(self.replica)
     }
 }
 
-struct Inner {
-    parts: Parts,
+pub(crate) struct Inner {
+    pub(crate) parts: Parts,
     running: StatementList,
     next_ticket: AtomicU64,
     /// The tick from which on the driver is told of a local read again.
     local_read_due: AtomicU64,
-    limits: Limits,
-    staged: Arc<Mutex<backup::StagedFiles>>,
+    pub(crate) limits: Limits,
+    pub(crate) staged: Arc<Mutex<crate::backup::StagedFiles>>,
     watchers: Arc<Mutex<EntryWatchers>>,
 }
 
@@ -246,7 +243,7 @@ struct Inner {
 /// Clones are cheap and share everything.
 #[derive(Clone)]
 pub struct Handle {
-    inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
 }
 
 impl Handle {
@@ -266,10 +263,6 @@ impl Handle {
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.parts().replica
-    }
-
-    pub fn backups(&self) -> BackupApi<'_> {
-        BackupApi { handle: self }
     }
 
     pub fn members(&self) -> MemberApi<'_> {
@@ -304,11 +297,11 @@ impl Handle {
         TransactionApi { handle: self }
     }
 
-    fn parts(&self) -> &Parts {
+    pub(crate) fn parts(&self) -> &Parts {
         &self.inner.parts
     }
 
-    fn ticket(&self) -> Ticket {
+    pub(crate) fn ticket(&self) -> Ticket {
         Ticket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -355,11 +348,11 @@ impl Handle {
         unsent.sent();
         let began = Instant::now();
         let answer = answer.await;
-        measure::PROPOSALS.add_since(began);
+        crate::metrics::PROPOSALS.add_since(began);
         match &answer {
             Ok(Ok((slot, outcome))) => running.statement.set_outcome(*slot, outcome),
             Ok(Err(_)) | Err(_) => {
-                measure::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
+                crate::metrics::PROPOSALS_FAILED.fetch_add(1, Ordering::Relaxed);
             }
         }
         match answer {
@@ -440,7 +433,7 @@ fn about(db: &DatabaseName, rejection: Rejection) -> ApiError {
     ApiError::from(rejection).with_db(db.as_str())
 }
 
-fn stopping() -> ApiError {
+pub(crate) fn stopping() -> ApiError {
     ApiError::new(Code::NotReady, "this replica is stopping").with_hint("ask another replica")
 }
 

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use d3b::{ApiError, Code, DatabaseName, Operation, Rejection, RowSink, Slot, Statement};
 use d3b_engine::reader::{CancelToken, Demand, Inspection, Kind, Readers, timed_out};
 
-use super::running::{Counted, StatementKind};
+use super::statements::{Counted, StatementKind};
 use super::{Executed, Handle, Level, ReadOptions, WriteOptions, about, client, place, stopping, unavailable};
-use crate::blocking::blocking;
-use crate::measure;
+use crate::metrics;
+use crate::tasks::blocking::blocking;
 use d3b_driver::{CLIENTS_STAY, Event, ReadRequest};
 
 /// How long a streamed read waits for its place.
@@ -153,7 +153,7 @@ impl Handle {
         options: ReadOptions,
         mut sink: S,
     ) -> Result<(S, Slot), ApiError> {
-        let _stopwatch = measure::QUERIES.stopwatch();
+        let _stopwatch = metrics::QUERIES.stopwatch();
         let options = match options.result_bytes_max {
             None => options,
             Some(_) => {
@@ -277,7 +277,7 @@ impl Handle {
     }
 
     /// The one place in which a read waits for entries.
-    pub(super) async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), ApiError> {
+    pub(crate) async fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> Result<(), ApiError> {
         let progress = self.parts().readers.progress();
         if progress.ask(demand, slot) {
             return Ok(());

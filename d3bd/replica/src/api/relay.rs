@@ -5,8 +5,8 @@ use d3b_driver::Unavailable;
 use tokio::sync::mpsc;
 
 use super::{Handle, client, unavailable};
-use crate::blocking::blocking;
-use crate::peer::PeerStream;
+use crate::net::peer::PeerStream;
+use crate::tasks::blocking::blocking;
 
 /// Passes requests on to other replicas, and takes theirs.
 #[derive(Clone, Copy)]
@@ -91,7 +91,7 @@ impl Handle {
     }
 
     /// Refuses to show data that a release of SQLite may have computed which does not count.
-    pub(super) fn check_release(&self) -> Result<(), ApiError> {
+    pub(crate) fn check_release(&self) -> Result<(), ApiError> {
         if self.parts().status.borrow().sqlite.is_witness { Ok(()) } else { Err(unavailable(Unavailable::Release)) }
     }
 }

@@ -9,7 +9,7 @@ use d3b_driver::Phase;
 use d3b_engine::reader::{Demand, SinkPage, SinkReader};
 
 use super::{Handle, ReadOptions, WriteOptions, place};
-use crate::blocking::blocking;
+use crate::tasks::blocking::blocking;
 
 /// How long a read for a sink waits for a long write. Then it reads the changes before that write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);

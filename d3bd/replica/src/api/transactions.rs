@@ -8,18 +8,18 @@ use d3b::{
     ApiError, Author, Code, Counters, DatabaseName, Digest, Operation, Rejection, Shown, Slot, Statement, Transaction,
 };
 use d3b_driver::{Event, Turn, TurnRequest};
-use d3b_engine::branch::Answered;
+use d3b_engine::overlay::Answered;
 use d3b_engine::reader::{Inspection, Readers, timed_out};
 use d3b_paxos::types::Ticks;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::{Handle, Inner, Level, ReadOptions, StatementKind, WriteOptions, about, client, place, stopping};
-use crate::blocking::blocking;
-use crate::measure;
-use crate::transactions::{
+use crate::api::open_transactions::{
     BeginOptions, Finished, HeldTurn, TransactionAction, TransactionHost, TransactionId, TransactionReply,
 };
+use crate::metrics;
+use crate::tasks::blocking::blocking;
 
 /// How long a transaction waits for its turn. Then it goes on without.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,7 +75,7 @@ impl TransactionApi<'_> {
     ///
     /// # Errors
     /// `not-ready`: this replica has not heard a leader yet.
-    pub(super) fn log_time_ms(self) -> Result<u64, Rejection> {
+    pub(crate) fn log_time_ms(self) -> Result<u64, Rejection> {
         let Some((time, at)) = self.handle.status().log_time else {
             return Err(Rejection::new(Code::NotReady, "no leader has been heard from yet"));
         };
@@ -194,7 +194,7 @@ impl TransactionApi<'_> {
         let committed = self.handle.write(Operation::Transaction(transaction), options).await;
         if committed.as_ref().is_err_and(|problem| problem.code == Code::Conflict) {
             self.handle.parts().transactions.note_conflict(&db);
-            measure::CONFLICTS.fetch_add(1, Ordering::Relaxed);
+            metrics::CONFLICTS.fetch_add(1, Ordering::Relaxed);
         }
         self.end_transaction(&db, id);
         committed.map(|answer| answer.slot)

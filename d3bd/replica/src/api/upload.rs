@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 use d3b::{ApiError, BlobReference, Code};
 
 use super::{Handle, place};
-use crate::blobs::BlobWriter;
-use crate::blocking::{BlockingTask, blocking};
+use crate::api::fair_share::Share;
 use crate::error::io_error;
-use crate::shares::Share;
+use crate::storage::blobs::BlobWriter;
+use crate::tasks::blocking::{BlockingTask, blocking};
 
 /// How many bytes of an upload are hashed and written at once.
 const UPLOAD_PIECE: usize = 1 << 20;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use d3b::{BlobReference, DatabaseId, Slot};
 use d3b_engine::{Engine, Fatal};
 
-use crate::blobs::{BlobStore, Prefetcher};
 use crate::error::with_causes;
+use crate::storage::blobs::{BlobStore, Prefetcher};
 
 /// The pause after a search, or after a sweep of the blob store, is this many times as long as the work took.
 pub(crate) const SWEEP_PAUSE: u32 = 20;

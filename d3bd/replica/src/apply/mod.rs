@@ -2,11 +2,11 @@
 //! makes [checkpoints], and keeps the blob store tidy.
 
 mod checkpoints;
-pub(crate) mod marks;
+pub(crate) mod crash_marker;
+mod gc;
 pub(crate) mod missing_files;
 mod pool;
 mod replay;
-mod sweep;
 pub(crate) mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,24 +26,24 @@ use d3b_paxos::types::Record;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::blobs::{BlobStore, Fetcher, Prefetcher, Sources};
-use crate::disk::{self, Room};
-use crate::entry_files::blobs_needed_by;
 use crate::error::Failure;
-use crate::events::Events;
-use crate::fullness::Fullness;
-use crate::log::{LogReader, Spare};
-use crate::measure;
-use crate::process::{Clock, Stop};
-use crate::snapshot::PublishedSnapshot;
-use crate::snapshot::exchange::{CopyPurpose, Snapshotter};
+use crate::metrics;
+use crate::storage::blobs::{BlobStore, Fetcher, Prefetcher, Sources};
+use crate::storage::disk::{self, Room};
+use crate::storage::entry_blobs::blobs_needed_by;
+use crate::storage::log::{LogReader, Spare};
+use crate::storage::snapshot::PublishedSnapshot;
+use crate::storage::snapshot::exchange::{CopyPurpose, Snapshotter};
+use crate::tasks::disk_monitor::Fullness;
+use crate::tasks::event_loop::events::Events;
+use crate::tasks::process::{Clock, Stop};
 use checkpoints::Checkpoints;
+use crash_marker::Marks;
 use d3b_driver::entries::{Needed, chosen_entry, operation_on_files};
 use d3b_driver::{ApplyReport, DriverStatus, Event, Process, Retention};
-use marks::Marks;
+use gc::Sweeps;
 use missing_files::MissingFiles;
 use replay::Replays;
-use sweep::Sweeps;
 
 /// How many bytes of entries are read from the log at once.
 const CHUNK_BYTES: usize = 4 << 20;
@@ -132,7 +132,7 @@ impl ApplierWaker {
 /// The parts of the replica that the applier uses.
 pub(crate) struct ApplierParts {
     pub(crate) engine: Engine,
-    /// False if the engine is an empty placeholder, see [`crate::catalogue`].
+    /// False if the engine is an empty placeholder, see [`crate::storage::catalogue`].
     pub(crate) has_catalogue: bool,
     pub(crate) data_dir: PathBuf,
     pub(crate) marks: Arc<Marks>,
@@ -303,7 +303,7 @@ impl Applier {
         }
         self.round = None;
         if self.parts.engine.load().results > 0 {
-            measure::APPLIES.add_since(began);
+            metrics::APPLIES.add_since(began);
         }
         self.report();
         self.upkeep()?;
@@ -402,7 +402,7 @@ impl Applier {
             self.told_accounts = engine.accounts_changed();
             events.send(Event::AccountsChanged(self.told_accounts));
         }
-        measure::DATABASES_OPEN.store(load.open as u64, Ordering::Relaxed);
+        metrics::DATABASES_OPEN.store(load.open as u64, Ordering::Relaxed);
         fullness.database_waits.store(load.without_room > 0, Ordering::Relaxed);
         let finished = self.range.take_if(|range| *range.slots.end() <= engine.queued()).is_some();
         let has_news = load.has_changes || load.results > 0;
@@ -498,7 +498,7 @@ impl Applier {
 
     fn upkeep(&mut self) -> Result<(), Failure> {
         self.parts.engine.retry(&self.parts.blobs);
-        crate::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
+        crate::storage::log::corruption::check_reports(&self.parts.data_dir).map_err(|error| error.to_string())?;
         for (database, problem) in self.parts.engine.take_corrupt() {
             self.is_catalogue_corrupt |= database == DatabaseId::catalogue();
             self.parts.engine.set_corrupt(database, problem)?;

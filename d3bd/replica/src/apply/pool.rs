@@ -14,8 +14,8 @@ use d3b::DatabaseId;
 use d3b_engine::{Job, ThreadPriority};
 
 use super::{Applier, ApplierWaker, NextStep, Work};
-use crate::blobs::BlobStore;
-use crate::process::Stop;
+use crate::storage::blobs::BlobStore;
+use crate::tasks::process::Stop;
 
 /// The most seats. The log, HTTP and the peers need processors too.
 const SEATS_MAX: usize = 5;

@@ -12,12 +12,12 @@ use d3b_driver::entries::chosen_entry;
 use d3b_engine::{Fatal, Replay};
 
 use super::{ApplierParts, ApplierWaker, CHUNK_BYTES};
-use crate::blobs::BlobStore;
-use crate::copies;
 use crate::error::with_causes;
-use crate::log::LogReader;
-use crate::process::Stop;
-use crate::rate::Rate;
+use crate::storage::blobs::BlobStore;
+use crate::storage::copies;
+use crate::storage::log::LogReader;
+use crate::tasks::process::Stop;
+use crate::tasks::throttle::Rate;
 
 /// The delay after the first failed replay of a database. It doubles with each failure, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_secs(5);

@@ -12,8 +12,8 @@ use d3b::Slot;
 use d3b_paxos::Storage as _;
 use d3b_paxos::types::Ticks;
 
-use crate::apply::marks::Marks;
-use crate::log::LogReader;
+use crate::apply::crash_marker::Marks;
+use crate::storage::log::LogReader;
 use d3b_driver::entries::{Needed, blob_of};
 
 /// How long the engine may work on the same first entry, together with the entries that it applies at once with it. A

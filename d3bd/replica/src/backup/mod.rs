@@ -27,6 +27,7 @@ pub(crate) use unpack::Unpacked;
 
 use d3b::{ApiError, Code, Digest};
 use d3b_backup::archive::ArchiveError;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::io_error;
 

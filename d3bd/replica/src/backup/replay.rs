@@ -14,8 +14,8 @@ use d3b_engine::{Blobs as _, CheckError, Engine, Fatal, SnapshotError, check_res
 use d3b_paxos::types::{Payload, Record};
 
 use super::{Unpacked, records};
-use crate::blobs::{BlobStore, Kept};
 use crate::error::io_error;
+use crate::storage::blobs::{BlobStore, Kept};
 use d3b_driver::entries::chosen_entry;
 
 /// What to restore.
@@ -292,7 +292,7 @@ impl Collecting<'_> {
                         databases.push(RestoredDatabase { id: one.id(), name: one.name().clone(), file });
                         continue;
                     }
-                    Err(CheckError::Refused(rejection)) => rejection.detail,
+                    Err(CheckError::Rejected(rejection)) => rejection.detail,
                     Err(local) => return Err(local.into_rejection().into()),
                 },
                 Err(corrupt @ SnapshotError::Corrupt { .. }) => corrupt.to_string(),

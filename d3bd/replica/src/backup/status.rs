@@ -7,8 +7,8 @@ use d3b::Slot;
 use d3b::api::backup::BackupStatus;
 use d3b_engine::Readers;
 
-use crate::log::LogReader;
 use crate::settings::BackupSettings;
+use crate::storage::log::LogReader;
 
 /// The path at which other replicas get [`BackupState::status`] as JSON.
 pub(crate) const STATUS_PATH: &str = "/backup";

@@ -1,0 +1,195 @@
+//! The statements that run on this replica now: to list them, to cancel reads, and to log the slow ones.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use d3b::api::{RequestList, RunningRequest};
+use d3b::{Answer, ApiError, Code, DatabaseName, Identity, Outcome, RowSink, SinkClosed, Slot, ValueRef};
+
+use super::AdminApi;
+use super::client::{self, ClientRequest};
+use crate::api::log::describe::command_text;
+
+/// The most bytes of a statement in a list or in the log.
+const TEXT_BYTES_MAX: usize = 2_000;
+
+pub(super) enum StatementKind {
+    /// The text of a statement.
+    Read(String),
+    /// A command that was proposed. Its text is only made when it is asked for.
+    Write(Bytes),
+}
+
+impl StatementKind {
+    pub fn read(sql: &str) -> StatementKind {
+        StatementKind::Read(d3b::beginning(sql, TEXT_BYTES_MAX).to_owned())
+    }
+
+    fn text(&self) -> String {
+        match self {
+            StatementKind::Read(text) => text.clone(),
+            StatementKind::Write(command) => command_text(command),
+        }
+    }
+}
+
+pub(super) struct StatementList {
+    /// Statements that take at least this long are logged.
+    slow: Option<Duration>,
+    next: AtomicU64,
+    /// By a number that grows, so that the oldest is the first.
+    statements: Mutex<BTreeMap<u64, Arc<RunningStatement>>>,
+}
+
+pub(super) struct RunningStatement {
+    /// `None` for the replica's own work.
+    request: Option<Arc<ClientRequest>>,
+    db: DatabaseName,
+    began: Instant,
+    work: StatementKind,
+    rows: AtomicU64,
+    /// The slot of a write; 0 until it has an outcome.
+    slot: AtomicU64,
+}
+
+impl StatementList {
+    pub fn new(slow: Option<Duration>) -> StatementList {
+        StatementList { slow, next: AtomicU64::new(0), statements: Mutex::default() }
+    }
+
+    /// Notes a statement of this task's request, until the result is dropped.
+    pub fn begin(&self, db: &DatabaseName, work: StatementKind) -> ListedStatement<'_> {
+        let rows = AtomicU64::new(0);
+        let slot = AtomicU64::new(0);
+        let request = client::current();
+        let db = db.clone();
+        let began = Instant::now();
+        let statement = Arc::new(RunningStatement { request, db, began, work, rows, slot });
+        let number = self.next.fetch_add(1, Relaxed);
+        self.statements().insert(number, Arc::clone(&statement));
+        ListedStatement { running: self, number, statement }
+    }
+
+    fn statements(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<RunningStatement>>> {
+        self.statements.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A statement in the list of those that run.
+pub(super) struct ListedStatement<'r> {
+    running: &'r StatementList,
+    number: u64,
+    pub statement: Arc<RunningStatement>,
+}
+
+impl Drop for ListedStatement<'_> {
+    fn drop(&mut self) {
+        self.running.statements().remove(&self.number);
+        self.statement.log(self.running.slow);
+    }
+}
+
+impl RunningStatement {
+    pub fn set_rows(&self, rows: u64) {
+        self.rows.store(rows, Relaxed);
+    }
+
+    pub fn set_outcome(&self, slot: Slot, outcome: &Outcome) {
+        self.slot.store(slot.0, Relaxed);
+        if let Ok(Answer::Results(results)) = outcome {
+            self.set_rows(results.iter().map(|result| result.rows_affected.max(result.rows.len() as u64)).sum());
+        }
+    }
+
+    /// Logs the end of a write, so that the id of its request leads to its slot, and every slow statement.
+    fn log(&self, slow: Option<Duration>) {
+        let took = self.began.elapsed();
+        let slot = self.slot.load(Relaxed);
+        let is_slow = slow.is_some_and(|slow| took >= slow);
+        if !is_slow && (slot == 0 || !tracing::enabled!(target: "write", tracing::Level::DEBUG)) {
+            return;
+        }
+        let request_id = self.request.as_ref().map(|request| request.id.as_str());
+        let account = self.request.as_ref().and_then(|request| request.author.identity.name());
+        let account = account.as_deref();
+        let db = self.db.as_str();
+        let microseconds = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        if slot > 0 {
+            tracing::debug!(target: "write", request_id, account, db, slot, microseconds, "write");
+        }
+        if is_slow {
+            let slot = Some(slot).filter(|slot| *slot > 0);
+            let rows = self.rows.load(Relaxed);
+            let statement = self.work.text();
+            let statement = d3b::sql::without_values(&statement, TEXT_BYTES_MAX);
+            tracing::warn!(request_id, account, db, slot, microseconds, rows, statement, "slow statement");
+        }
+    }
+}
+
+/// Counts the rows of a read.
+pub(super) struct Counted<'s, S> {
+    pub sink: &'s mut S,
+    pub statement: &'s RunningStatement,
+}
+
+impl<S: RowSink> RowSink for Counted<'_, S> {
+    fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
+        self.sink.columns(names, types)
+    }
+
+    fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
+        self.statement.rows.fetch_add(1, Relaxed);
+        self.sink.row(values)
+    }
+}
+
+impl AdminApi<'_> {
+    /// Lists what runs on this replica for some senders.
+    #[must_use]
+    pub fn requests(self, is_visible: impl Fn(&Identity) -> bool) -> RequestList {
+        let statements: Vec<_> = self.handle.inner.running.statements().values().cloned().collect();
+        let requests = statements.iter().filter_map(|statement| {
+            let request = statement.request.as_ref().filter(|request| is_visible(&request.author.identity))?;
+            let began = SystemTime::now().checked_sub(statement.began.elapsed())?.duration_since(UNIX_EPOCH).ok()?;
+            Some(RunningRequest {
+                id: request.id.clone(),
+                account: request.author.identity.name(),
+                db: statement.db.to_string(),
+                since: d3b::time::rfc3339(u64::try_from(began.as_millis()).ok()?),
+                kind: if matches!(statement.work, StatementKind::Write(_)) { "write" } else { "read" }.to_owned(),
+                statement: d3b::beginning(&statement.work.text(), TEXT_BYTES_MAX).to_owned(),
+            })
+        });
+        RequestList { requests: requests.collect() }
+    }
+
+    /// Cancels a request of some senders that runs on this replica.
+    ///
+    /// # Errors
+    /// `not-found`; `precondition` if it waits for the outcome of a write.
+    pub fn cancel_request(self, id: &str, is_visible: impl Fn(&Identity) -> bool) -> Result<(), ApiError> {
+        let statements = self.handle.inner.running.statements();
+        let of_request = |statement: &&Arc<RunningStatement>| {
+            statement.request.as_ref().is_some_and(|request| request.id == id && is_visible(&request.author.identity))
+        };
+        let Some(statement) = statements.values().find(of_request) else {
+            return Err(ApiError::new(
+                Code::NotFound,
+                format!("no request {id} runs on replica {}", self.handle.replica()),
+            )
+            .with_hint("it has ended, or runs on another replica: the id begins with that replica's"));
+        };
+        if matches!(statement.work, StatementKind::Write(_)) {
+            return Err(ApiError::new(Code::Precondition, "this write was proposed, and cannot be taken back")
+                .with_hint("its outcome will be in the log: d3bctl log tail"));
+        }
+        if let Some(request) = &statement.request {
+            request.cancel();
+        }
+        Ok(())
+    }
+}

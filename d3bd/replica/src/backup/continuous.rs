@@ -1,0 +1,436 @@
+//! The continuous backup. The leader runs the shipper and the keeper of [`d3b_backup`], each on a thread that may wait for the
+//! store for any time. Every other replica asks the leader how far they are, and keeps the log that a successor would need.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use d3b::api::backup::BackupStatus;
+use d3b::{ApiError, BlobReference, Code, ReplicaId, Slot};
+use d3b_backup::archive::{ArchivedDatabase, Header, LOG_BYTES_MAX};
+use d3b_backup::keeper::{BaseSnapshot, DatabaseSource, Keeper, SnapshotUpload};
+use d3b_backup::repository::{BackupFile, LoggedEntry, Repository};
+use d3b_backup::shipper::{LogSource, Shipper, last_unavailable};
+use d3b_driver::Phase;
+use d3b_driver::entries::{Needed, operation_on_files};
+use d3b_paxos::types::{Ballot, Record};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
+use crate::api::{Handle, stopping};
+use crate::backup::{self, BackupContext, CopySink, LOG_PATH, SEGMENT_BYTES, STATUS_PATH};
+use crate::error::io_error;
+use crate::settings::BackupSettings;
+use crate::storage::blobs::FetchError;
+use crate::storage::copies::Temporary;
+use crate::storage::entry_blobs::blobs_needed_by;
+use crate::storage::snapshot::{PublishedSnapshot, Reservation};
+use crate::tasks::process::Stop;
+
+/// How often the log is uploaded, and how often the other replicas ask.
+const TICK: Duration = Duration::from_secs(1);
+/// How often a waiting thread looks whether its term is over.
+const LOOK: Duration = Duration::from_millis(100);
+/// The pause between two rounds of the keeper.
+const ROUND: Duration = Duration::from_secs(120);
+/// How long another replica may take to send a segment.
+const BORROW_MAX: Duration = Duration::from_secs(30);
+
+/// Runs on every replica until it stops. `held` keeps the log.
+pub(crate) async fn watch(handle: Handle, published: PublishedSnapshot, mut held: Reservation, stop: Arc<Stop>) {
+    let parts = handle.parts();
+    let mut led = None;
+    let mut asked = Instant::now();
+    let Some(settings) = &parts.backup.settings else { return };
+    while !stop.asked() {
+        let status = Arc::clone(&parts.status.borrow());
+        if let (Phase::Leader, Some(cluster)) = (&status.phase, status.cluster)
+            && led != Some(status.ballot)
+        {
+            let term = Term {
+                handle: handle.clone(),
+                repository: settings.repository(cluster.to_string()),
+                settings: settings.clone(),
+                ballot: status.ballot,
+                stop: Arc::clone(&stop),
+                runtime: tokio::runtime::Handle::current(),
+                state: Mutex::default(),
+                has_met_corruption: AtomicBool::new(false),
+                incidents: AtomicU64::new(0),
+            };
+            let thread = std::thread::Builder::new().name("d3bd-backup".to_owned());
+            led = thread.spawn(move || term.run()).ok().map(|_| status.ballot);
+        }
+        if asked.elapsed() >= TICK {
+            asked = Instant::now();
+            if let Some(leader) = status.leader.filter(|leader| *leader != parts.replica)
+                && let Ok(Some(told)) = tokio::time::timeout(TICK, ask(&handle, leader)).await
+            {
+                parts.backup.learn(told);
+            }
+            drop(std::mem::replace(&mut held, published.reserve(first_needed(&handle, settings))));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Asks the leader. The inner `None` says that it makes no backups.
+async fn ask(handle: &Handle, leader: ReplicaId) -> Option<Option<BackupStatus>> {
+    serde_json::from_slice(&handle.parts().fetcher.get(leader, STATUS_PATH, 64 << 10).await?).ok()
+}
+
+/// Asks the other replicas for the records from a slot on. Returns those of the first one that has a record after that slot.
+async fn borrow(handle: Handle, slot: u64) -> Option<Vec<Record>> {
+    let handle = &handle;
+    let path = &format!("{LOG_PATH}{slot}");
+    let ask = |peer| async move {
+        let records: Vec<Record> =
+            postcard::from_bytes(&handle.parts().fetcher.get(peer, path, LOG_BYTES_MAX as usize).await?).ok()?;
+        let fits = records.iter().zip(slot.max(1)..).all(|(record, due)| record.slot.0 == due);
+        (fits && records.last()?.slot.0 > slot).then_some(records)
+    };
+    let answers: FuturesUnordered<_> = handle.parts().other_replicas().into_iter().map(ask).collect();
+    tokio::time::timeout(BORROW_MAX, answers.filter_map(std::future::ready).next()).await.ok()?
+}
+
+/// The slot from which the log and its files are kept. The writes of users come first: a disk that fills up keeps nothing.
+fn first_needed(handle: &Handle, settings: &BackupSettings) -> Slot {
+    let parts = handle.parts();
+    let Some(room) = parts.blobs.room().ok().filter(|room| room.for_forwarded(0).is_ok()) else {
+        return Slot(parts.backup.status().and_then(|it| it.slot.filter(|_| !it.is_late())).unwrap_or(u64::MAX));
+    };
+    let bound = parts.log.cut_due(room.for_log(settings.log_bytes_max), 0).unwrap_or(Slot::ZERO);
+    Slot(parts.backup.status().map_or(0, |status| status.settled)).max(bound)
+}
+
+/// The backup for as long as this replica leads with one ballot.
+struct Term {
+    handle: Handle,
+    repository: Repository,
+    settings: BackupSettings,
+    ballot: Ballot,
+    stop: Arc<Stop>,
+    runtime: tokio::runtime::Handle,
+    state: Mutex<TermState>,
+    /// Whether a damaged database has ended the last snapshot. The next one takes it as it is, or leaves it out.
+    has_met_corruption: AtomicBool,
+    /// [`DriverStatus::incidents`](d3b_driver::DriverStatus::incidents) at the start of the last snapshot of this term.
+    incidents: AtomicU64,
+}
+
+/// What the two threads tell each other.
+#[derive(Default)]
+struct TermState {
+    /// [`Shipper::shipped`]; `None` until the shipper has resumed.
+    shipped: Option<u64>,
+    skipped: u64,
+    /// The store has all entries that were chosen at this moment.
+    complete: Option<Instant>,
+    /// [`Keeper::base`]
+    base: Option<BaseSnapshot>,
+    settled: u64,
+    /// What has failed last: in the shipper, and in the keeper.
+    problems: [Option<String>; 2],
+}
+
+impl Term {
+    fn run(&self) {
+        d3b_engine::ThreadPriority::of_this_thread().lower(2);
+        std::thread::scope(|scope| {
+            let keeper = std::thread::Builder::new().name("d3bd-keeper".to_owned()).stack_size(d3b_engine::STACK_BYTES);
+            if let Err(error) = keeper.spawn_scoped(scope, || self.keep()) {
+                self.report(1, Err(io_error(error)));
+            }
+            let mut shipper = None;
+            while !self.is_over() {
+                let began = Instant::now();
+                self.report(0, self.ship(&mut shipper, began));
+                self.wait(|| began.elapsed() >= TICK);
+            }
+        });
+    }
+
+    fn is_over(&self) -> bool {
+        let status = self.handle.parts().status.borrow();
+        self.stop.asked() || status.ballot != self.ballot || status.phase != Phase::Leader
+    }
+
+    fn wait(&self, is_due: impl Fn() -> bool) {
+        while !self.is_over() && !is_due() {
+            std::thread::sleep(LOOK / 2);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, TermState> {
+        self.state.lock().expect("no panic while held")
+    }
+
+    /// Waits for a request to the replica. Its runtime may end meanwhile.
+    fn call<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> Result<T, ApiError> {
+        let (reply, answer) = tokio::sync::oneshot::channel();
+        self.runtime.spawn(async move { drop(reply.send(request.await)) });
+        answer.blocking_recv().map_err(|_| stopping())
+    }
+
+    /// Uploads all entries that were chosen at `began`.
+    fn ship(&self, shipper: &mut Option<Shipper>, began: Instant) -> Result<(), ApiError> {
+        // This also proves that no other replica leads, and waits until this one has the entries.
+        let handle = self.handle.clone();
+        let chosen = self.call(async move { handle.read_index(began + 5 * TICK).await })??;
+        let shipper = match shipper {
+            Some(shipper) => shipper,
+            none => none.insert(Shipper::resume(&self.repository, self)?),
+        };
+        let upto = self.range().1;
+        while shipper.shipped < upto {
+            let is_cut = shipper.shipped < last_unavailable(self);
+            let borrowed = is_cut.then(|| self.call(borrow(self.handle.clone(), shipper.shipped))).transpose()?;
+            let done = match borrowed.flatten() {
+                Some(records) => shipper.ship(&self.repository, &BorrowedLog { term: self, records }, upto),
+                None => shipper.ship(&self.repository, self, upto),
+            };
+            let mut state = self.state();
+            state.shipped = Some(shipper.shipped);
+            state.skipped = shipper.skipped;
+            done?;
+        }
+        let mut state = self.state();
+        state.shipped = Some(upto);
+        state.complete = (chosen.0 <= upto).then_some(began).or(state.complete);
+        Ok(())
+    }
+
+    fn keep(&self) {
+        d3b_engine::ThreadPriority::of_this_thread().lower(10);
+        let settled = self.handle.parts().backup.status().map_or(0, |status| status.settled);
+        let mut keeper = Keeper::new(self.settings.keep.as_millis() as u64, settled);
+        let round = ROUND.min(self.settings.keep / 4);
+        let mut back_off = TICK;
+        self.wait(|| self.state().shipped.is_some());
+        while !self.is_over() {
+            let TermState { shipped, skipped, .. } = *self.state();
+            let done = keeper.round(&self.repository, self, shipped.unwrap_or(0));
+            back_off = if done.is_ok() && keeper.base.is_some() { TICK } else { back_off.min(round) * 2 };
+            let mut state = self.state();
+            state.base = keeper.base;
+            state.settled = keeper.settled;
+            drop(state);
+            let lacks = |db| {
+                let detail = format!("the newest snapshot has no sound copy of the damaged database {db}");
+                Err(ApiError::new(Code::DatabaseFenced, detail))
+            };
+            self.report(1, done.and(keeper.corrupt.first().map_or(Ok(()), lacks)));
+            let due = Instant::now() + if back_off == TICK { round } else { back_off.min(round) };
+            let must_retake = || back_off == TICK && self.distrusts_snapshot();
+            self.wait(|| Instant::now() >= due || self.state().skipped > skipped || must_retake());
+        }
+    }
+
+    /// Publishes the state, with the last result of one of the two threads.
+    fn report(&self, thread: usize, result: Result<(), ApiError>) {
+        if self.is_over() {
+            return;
+        }
+        let mut state = self.state();
+        let words = |it: ApiError| it.hint.map_or_else(|| it.detail.clone(), |hint| format!("{} ({hint})", it.detail));
+        let problem = result.err().map(words);
+        match (&state.problems[thread], &problem) {
+            (None, Some(problem)) => tracing::warn!(problem, "the backup fails, and is tried again"),
+            (Some(_), None) => tracing::info!("the backup goes on"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        state.problems[thread] = problem;
+        let is_whole =
+            state.base.zip(state.shipped).is_some_and(|(base, shipped)| base.restores(shipped, state.skipped));
+        let reached = state.shipped.zip(state.complete).filter(|_| is_whole);
+        self.handle.parts().backup.learn(Some(BackupStatus {
+            url: self.settings.url.clone(),
+            uploader: Some(self.handle.replica().0),
+            slot: reached.map(|(slot, _)| slot),
+            age_ms: reached.map_or(0, |(_, complete)| complete.elapsed().as_millis() as u64),
+            settled: state.settled,
+            problem: state.problems.iter().flatten().next().cloned(),
+        }));
+    }
+
+    /// Makes sure that a file is on this disk. Returns false if no replica has it.
+    fn fetch(&self, blob: BlobReference) -> Result<bool, ApiError> {
+        let parts = self.handle.parts();
+        if parts.blobs.contains(&blob.digest) {
+            return Ok(true);
+        }
+        let fetcher = parts.fetcher.clone();
+        let others = parts.other_replicas();
+        match self.call(async move { fetcher.fetch(blob, &others).await })? {
+            Ok(()) => Ok(true),
+            Err(error @ FetchError::Disk(_)) => Err(ApiError::new(Code::DiskFull, error.to_string())),
+            // The keeper asks again. The log must not wait for a replica that is down.
+            Err(_) => Ok(false),
+        }
+    }
+
+    fn logged(&self, record: Record) -> Result<LoggedEntry, ApiError> {
+        let mut files = Vec::new();
+        if let Some(operation) = operation_on_files(&record) {
+            // The files of a restore are only known from its manifest.
+            operation.blob().filter(|_| operation.changes_accounts()).map(|blob| self.fetch(blob)).transpose()?;
+            for (needed, blob) in blobs_needed_by(&operation, &self.handle.parts().blobs) {
+                let is_media = needed == Needed::Later;
+                let db = (is_media && !operation.may_concern_any()).then(|| operation.subject().to_string());
+                files.push(BackupFile { blob, tag: record.slot.0, db, is_media });
+            }
+        }
+        // Replicas may have accepted the entry at different ballots.
+        let record = Record { ballot: Ballot { round: 0, replica: ReplicaId(0) }, ..record };
+        let bytes = Bytes::from(postcard::to_allocvec(&record).expect("plain data can be written"));
+        Ok(LoggedEntry { time_ms: record.entry.stamp.time_ms, bytes, files })
+    }
+}
+
+impl LogSource for Term {
+    fn range(&self) -> (u64, u64) {
+        (self.handle.parts().log.base().0, self.handle.newest_slot().0)
+    }
+
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
+        if self.is_over() {
+            return Err(stopping());
+        }
+        let records = self.handle.parts().log.records(Slot(first), Slot(last), SEGMENT_BYTES);
+        let records =
+            records.map_err(|error| ApiError::new(Code::Internal, format!("the log cannot be read: {error}")))?;
+        records.into_iter().map(|record| self.logged(record)).collect()
+    }
+
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError> {
+        if self.is_over() {
+            return Err(stopping());
+        }
+        let blobs = &self.handle.parts().blobs;
+        let _kept = blobs.keep(&blob.digest);
+        // A file that is damaged here would stop the log for good.
+        if let Ok((_, false)) = blobs.check(&blob.digest, &mut |_| Ok(())) {
+            blobs.set_aside(&blob.digest);
+        }
+        // All media files together may not fit on this disk.
+        let bucket = blobs.bucket().filter(|bucket| bucket.takes(blob) && !blobs.contains(&blob.digest));
+        match bucket.map_or(Ok(None), |bucket| bucket.open(*blob, 0..blob.size)) {
+            Ok(Some(reader)) => return Ok(Some(Box::new(reader))),
+            // A bucket that is away has not lost the file.
+            Err(problem) if problem.code == Code::NotReady && !self.fetch(*blob)? => return Err(problem),
+            Ok(None) | Err(_) => {}
+        }
+        let file = self.fetch(*blob)?.then(|| blobs.open_file(&blob.digest)).transpose().map_err(io_error)?;
+        Ok(file.map(|file| Box::new(file) as _))
+    }
+
+    fn voided(&self) -> Vec<u64> {
+        self.handle.parts().status.borrow().voided.slots().map(|slot| slot.0).collect()
+    }
+}
+
+/// Records of another replica. A leader that has installed a snapshot lacks the log before it, which the store may lack, too.
+struct BorrowedLog<'t> {
+    term: &'t Term,
+    /// Consecutive, and at least one.
+    records: Vec<Record>,
+}
+
+impl LogSource for BorrowedLog<'_> {
+    fn range(&self) -> (u64, u64) {
+        (self.records[0].slot.0, self.records[self.records.len() - 1].slot.0)
+    }
+
+    fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError> {
+        if self.term.is_over() {
+            return Err(stopping());
+        }
+        let wanted = self.records.iter().filter(|record| (first..=last).contains(&record.slot.0));
+        wanted.map(|record| self.term.logged(record.clone())).collect()
+    }
+
+    fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError> {
+        self.term.file(blob)
+    }
+
+    fn voided(&self) -> Vec<u64> {
+        self.term.voided()
+    }
+}
+
+impl DatabaseSource for Term {
+    fn now_ms(&self) -> u64 {
+        self.handle.transactions().log_time_ms().unwrap_or(0)
+    }
+
+    fn distrusts_snapshot(&self) -> bool {
+        self.handle.parts().status.borrow().incidents > self.incidents.load(Ordering::Relaxed)
+    }
+
+    fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError> {
+        let incidents = self.handle.parts().status.borrow().incidents;
+        let handle = self.handle.clone();
+        let whole = !self.has_met_corruption.load(Ordering::Relaxed);
+        let (mut source, about) =
+            self.call(async move { handle.backups().begin(whole, SystemTime::now()).await })??;
+        source.source.compute_digests();
+        let parts = self.handle.parts();
+        let context = BackupContext {
+            log: &parts.log,
+            blobs: &parts.blobs,
+            applied: &|| self.handle.newest_slot(),
+            abandoned: &|| self.is_over(),
+        };
+        let header = backup::copy_all(&mut source, about, &context, &mut BucketSink::new(upload, &self.handle));
+        let is_corrupt = header.as_ref().is_err_and(|problem| problem.code == Code::DatabaseFenced);
+        self.has_met_corruption.store(is_corrupt, Ordering::Relaxed);
+        header.inspect(|_| self.incidents.store(incidents, Ordering::Relaxed))
+    }
+}
+
+/// Uploads each copy at once, so that the disk needs room for one only.
+struct BucketSink<'a, 'u> {
+    upload: &'a mut SnapshotUpload<'u>,
+    handle: &'a Handle,
+    /// The databases of the last snapshot that the store still has, with their media files, by their ids.
+    earlier: HashMap<&'u str, (&'u ArchivedDatabase, Vec<BlobReference>)>,
+}
+
+impl<'a, 'u> BucketSink<'a, 'u> {
+    fn new(upload: &'a mut SnapshotUpload<'u>, handle: &'a Handle) -> BucketSink<'a, 'u> {
+        let mut media: HashMap<_, Vec<_>> = HashMap::new();
+        for file in upload.previous.into_iter().flat_map(|list| &list.files).filter(|file| file.is_media) {
+            media.entry(file.db.as_deref()).or_default().push(file.blob);
+        }
+        let databases = upload.previous.into_iter().flat_map(|list| &list.header.databases);
+        let sound = databases.filter(|it| it.damage.is_none() && upload.find(it.file.into()).is_some());
+        let earlier =
+            sound.map(|it| (&*it.id, (it, media.get(&Some(&*it.name)).cloned().unwrap_or_default()))).collect();
+        BucketSink { upload, handle, earlier }
+    }
+}
+
+impl CopySink for BucketSink<'_, '_> {
+    fn earlier(&self, id: &str) -> Option<(ArchivedDatabase, Vec<BlobReference>)> {
+        self.earlier.get(id).map(|(database, media)| ((*database).clone(), media.clone()))
+    }
+
+    fn add(
+        &mut self,
+        of: &ArchivedDatabase,
+        copy: Option<Temporary>,
+        media: Vec<BlobReference>,
+    ) -> Result<(), ApiError> {
+        let _kept: Vec<_> = media.iter().map(|blob| self.handle.parts().blobs.keep(&blob.digest)).collect();
+        let content: &mut dyn Read = match &copy {
+            Some(copy) => &mut File::open(&copy.0).map_err(io_error)?,
+            None => &mut io::empty(),
+        };
+        let db = Some(&*of.name).filter(|name| *name != d3b::DatabaseName::CATALOGUE);
+        self.upload.add(db, (of.file.into(), content), &media)
+    }
+}

@@ -1,0 +1,48 @@
+//! The secret with which replicas authenticate each other.
+
+use crate::net::tls::Certificates;
+
+/// The minimum key length, in bytes.
+const BYTES_MIN: usize = 16;
+
+/// A cluster key. No constructor returns an empty one.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ClusterKey(Vec<u8>);
+
+/// A key is too short to be a secret.
+#[derive(Debug, thiserror::Error)]
+#[error("must hold at least {BYTES_MIN} bytes; `head -c 32 /dev/urandom | base64` makes a good one")]
+pub struct KeyTooShort;
+
+impl ClusterKey {
+    /// Parses the contents of a key file, ignoring surrounding whitespace.
+    ///
+    /// # Errors
+    /// The key has fewer than 16 bytes.
+    pub fn parse(contents: &[u8]) -> Result<ClusterKey, KeyTooShort> {
+        let key = contents.trim_ascii();
+        if key.len() < BYTES_MIN { Err(KeyTooShort) } else { Ok(ClusterKey(key.to_vec())) }
+    }
+
+    /// A key that no other process knows.
+    pub(crate) fn random() -> std::io::Result<ClusterKey> {
+        let mut key = vec![0; 32];
+        getrandom::fill(&mut key).map_err(|error| std::io::Error::other(error.to_string()))?;
+        Ok(ClusterKey(key))
+    }
+
+    /// A public constant, for connections that mutual TLS has already authenticated.
+    pub(crate) fn for_mutual_tls(_proof: &Certificates) -> ClusterKey {
+        ClusterKey(b"authenticated by mutual TLS".to_vec())
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl std::fmt::Debug for ClusterKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterKey(..)")
+    }
+}

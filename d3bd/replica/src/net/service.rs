@@ -1,0 +1,74 @@
+//! Answers HTTP requests of other replicas: for blobs, for transactions that this replica holds, for copies of databases, for
+//! the state and the log of the backup, and for measurements.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::api::open_transactions::{self, Transactions};
+use crate::backup::{BackupState, LOG_PATH, STATUS_PATH};
+use crate::storage::blobs::{self, BlobStore, OnServed};
+use crate::tasks::blocking::blocking;
+use crate::tasks::history::{HISTORY_PATH, SampleRing};
+use crate::tasks::repair::{self, Copier};
+
+/// How long a peer may take to send the head of a request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub(crate) struct PeerService {
+    pub blobs: BlobStore,
+    pub on_served: OnServed,
+    pub transactions: Arc<Transactions>,
+    /// `None` in tests without an engine.
+    pub copier: Option<Copier>,
+    pub backup: Option<Arc<BackupState>>,
+    pub history: Arc<SampleRing>,
+}
+
+impl PeerService {
+    /// Answers requests on a stream until the peer closes it.
+    pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        let service = hyper::service::service_fn(move |request| {
+            let service = self.clone();
+            async move { Ok::<_, Infallible>(service.answer(request).await) }
+        });
+        let connection = hyper::server::conn::http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .serve_connection(TokioIo::new(stream), service);
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "a peer's stream for requests ended");
+        }
+    }
+
+    async fn answer(self, request: Request<Incoming>) -> Response<blobs::BlobBody> {
+        if let Some(copy) = request.uri().path().strip_prefix(repair::PATH) {
+            return self.copier.map_or_else(|| blobs::status(StatusCode::NOT_FOUND), |copier| copier.answer(copy));
+        }
+        let body = match request.uri().path() {
+            open_transactions::PATH => open_transactions::answer(request, &self.transactions).await,
+            STATUS_PATH => Ok(serde_json::json!(self.backup.and_then(|it| it.status())).to_string().into()),
+            path if path.starts_with(LOG_PATH) => {
+                let slot = path[LOG_PATH.len()..].parse().ok();
+                let lent = blocking(move || self.backup?.lend(d3b::Slot(slot?))).await;
+                lent.ok().flatten().map(Into::into).ok_or(StatusCode::NOT_FOUND)
+            }
+            path if path.starts_with(HISTORY_PATH) => {
+                let history = path[HISTORY_PATH.len()..].parse().ok().map(|time_ms| self.history.since(time_ms));
+                history.and_then(|it| serde_json::to_vec(&it).ok()).map(Into::into).ok_or(StatusCode::NOT_FOUND)
+            }
+            _ => return blobs::answer(request, self.blobs, self.on_served).await,
+        };
+        match body {
+            Ok(body) => Response::new(Full::new(body).map_err(|never| match never {}).boxed_unsync()),
+            Err(status) => blobs::status(status),
+        }
+    }
+}

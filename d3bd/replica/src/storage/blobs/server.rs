@@ -1,0 +1,99 @@
+//! Serves blobs to peers: `GET /blobs/SHA256`, with `Range: bytes=FROM-` or `bytes=FROM-LAST`. Takes in the uploads that
+//! they forward: `POST /uploads/NUMBER`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use d3b::{BlobReference, Digest};
+use futures_util::TryStreamExt as _;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Empty, StreamBody};
+use hyper::body::Frame;
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
+use hyper::{Method, Request, Response, StatusCode};
+
+use super::{BlobStore, blob_stream, forward};
+use crate::tasks::blocking::blocking;
+use crate::tasks::throttle::Rate;
+
+pub type BlobBody = UnsyncBoxBody<Bytes, std::io::Error>;
+
+/// Called for each blob that a peer requests, and for each piece of it that is sent. Returns the rate that bounds the
+/// transfer, if there is one.
+pub type OnServed = Arc<dyn Fn(&Digest) -> Option<Arc<Rate>> + Send + Sync>;
+
+pub fn status(status: StatusCode) -> Response<BlobBody> {
+    let body = Empty::new().map_err(|never| match never {}).boxed_unsync();
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response
+}
+
+/// Answers a request for a blob, or one that forwards an upload.
+pub async fn answer(
+    request: Request<hyper::body::Incoming>,
+    store: BlobStore,
+    on_served: OnServed,
+) -> Response<BlobBody> {
+    let number = request.uri().path().strip_prefix(forward::PATH).and_then(|number| number.parse().ok());
+    if let (&Method::POST, Some(number)) = (request.method(), number) {
+        return status(forward::receive(number, request.into_body(), store).await);
+    }
+    if request.method() != Method::GET {
+        return status(StatusCode::METHOD_NOT_ALLOWED);
+    }
+    let digest = request.uri().path().strip_prefix("/blobs/").and_then(|name| name.parse::<Digest>().ok());
+    let Some(digest) = digest else { return status(StatusCode::NOT_FOUND) };
+    on_served(&digest);
+    let opening = store.clone();
+    let opened = blocking(move || {
+        let file = opening.open_file(&digest)?;
+        let size = file.metadata()?.len();
+        Ok::<_, std::io::Error>((file, size))
+    });
+    let (file, size) = match opened.await {
+        Ok(Ok(opened)) => opened,
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => return status(StatusCode::NOT_FOUND),
+        Ok(Err(_)) | Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
+    };
+    let Some((from, length)) = range(&request, size) else { return status(StatusCode::RANGE_NOT_SATISFIABLE) };
+    let stream = match blob_stream(&store, file, BlobReference { digest, size }, from, length).await {
+        Ok(stream) => stream,
+        // It was set aside just now.
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => return status(StatusCode::NOT_FOUND),
+        Err(_) => return status(StatusCode::INTERNAL_SERVER_ERROR),
+    };
+    let paced = stream.and_then(move |piece| {
+        let wait = on_served(&digest).map_or(Duration::ZERO, |rate| rate.wait(piece.len() as u64, Instant::now()));
+        async move {
+            if !wait.is_zero() {
+                tokio::time::sleep(wait).await;
+            }
+            Ok(Frame::data(piece))
+        }
+    });
+    let body = StreamBody::new(paced).boxed_unsync();
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    if let Some(number) = store.travelling().number(&digest) {
+        response.headers_mut().insert(forward::NUMBER, number.into());
+    }
+    if length < size {
+        let last = (from + length).saturating_sub(1);
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        let value = format!("bytes {from}-{last}/{size}");
+        response.headers_mut().insert(CONTENT_RANGE, value.try_into().expect("digits are a header's value"));
+    }
+    response
+}
+
+/// Offset and length of the requested range: `bytes=FROM-` or `bytes=FROM-LAST`, or all bytes if the request names
+/// none. `None` if the range cannot be satisfied.
+fn range(request: &Request<hyper::body::Incoming>, size: u64) -> Option<(u64, u64)> {
+    let Some(value) = request.headers().get(RANGE) else { return Some((0, size)) };
+    let (from, last) = value.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+    let from: u64 = from.parse().ok()?;
+    let end = if last.is_empty() { size } else { last.parse::<u64>().ok()?.checked_add(1)?.min(size) };
+    (from <= end).then(|| (from, end - from))
+}

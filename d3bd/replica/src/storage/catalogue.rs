@@ -1,0 +1,82 @@
+//! Opens the engine, and recovers from a corrupt catalogue, without which a replica can serve nothing.
+//!
+//! A running replica that finds a checksum mismatch in its catalogue restarts, so this is the only recovery path.
+
+use std::io;
+use std::path::Path;
+
+use d3b::Slot;
+use d3b_driver::ReleaseMark;
+use d3b_driver::entries::Needed;
+use d3b_engine::{Engine, Options};
+
+use crate::error::ReplicaError;
+use crate::storage::blobs::BlobStore;
+use crate::storage::disk::{if_exists, sync_directory};
+use crate::storage::entry_blobs::blobs_of;
+use crate::storage::log::OpenLog;
+
+/// The directory of the engine that stands in until a snapshot is installed.
+const PLACEHOLDER: &str = "databases.empty";
+/// Where a single replica keeps its old databases when it replays the log.
+const REPLACED: &str = "databases.corrupt";
+/// How many bytes of records are read at once.
+const READ_BYTES: usize = 4 << 20;
+
+/// Returns the engine, and the reason if the replica must be rebuilt from a peer. Then the engine is empty and refuses all reads.
+///
+/// # Errors
+/// The engine cannot be opened, or the catalogue is corrupt and neither a peer nor the log can replace it.
+pub(crate) fn open_engine(
+    data_dir: &Path,
+    options: Options,
+    log: &OpenLog,
+    blobs: &BlobStore,
+    release_mark: ReleaseMark,
+) -> Result<(Engine, Option<String>), ReplicaError> {
+    let failed = |source| ReplicaError::Directory { path: data_dir.to_owned(), source };
+    let databases = data_dir.join("databases");
+    remove_directory(&data_dir.join(PLACEHOLDER)).map_err(failed)?;
+    let Some(problem) = d3b_engine::find_catalogue_corruption(&databases) else {
+        return Ok((Engine::open(&databases, options)?, None));
+    };
+    if log.configuration.as_ref().is_some_and(|configuration| configuration.members.len() > 1) {
+        let reason = format!("its catalogue is corrupt: {problem}");
+        let engine = Engine::open(&data_dir.join(PLACEHOLDER), options)?;
+        // An empty catalogue has no accounts, which would let every client in.
+        engine.readers().refuse_catalogue(&reason);
+        return Ok((engine, Some(reason)));
+    }
+    // Another SQLite release could compute other values than the clients have seen.
+    let is_same_release = release_mark.exact == Slot::ZERO && !release_mark.doubts;
+    if !is_same_release || !is_replayable(log, blobs)? {
+        return Err(ReplicaError::CorruptCatalogue { problem });
+    }
+    tracing::error!(problem, "the catalogue is corrupt; moving the databases to {REPLACED} and replaying the log");
+    remove_directory(&data_dir.join(REPLACED))
+        .and_then(|()| std::fs::rename(&databases, data_dir.join(REPLACED)))
+        .and_then(|()| sync_directory(data_dir))
+        .map_err(failed)?;
+    Ok((Engine::open(&databases, options)?, None))
+}
+
+/// Whether every entry since slot 1 is here, with the blobs that it needs.
+fn is_replayable(log: &OpenLog, blobs: &BlobStore) -> Result<bool, ReplicaError> {
+    let mut next = Slot(1);
+    if log.base > next {
+        return Ok(false);
+    }
+    while next <= log.last {
+        let records = log.reader.records(next, log.last, READ_BYTES)?;
+        let mut needed = records.iter().flat_map(|record| blobs_of(record, blobs));
+        if needed.any(|(when, blob)| when == Needed::ToApply && blob.size > 0 && !blobs.contains(&blob.digest)) {
+            return Ok(false);
+        }
+        next = records.last().map_or(log.last, |record| record.slot).next();
+    }
+    Ok(true)
+}
+
+fn remove_directory(path: &Path) -> io::Result<()> {
+    if_exists(std::fs::remove_dir_all(path)).map(drop)
+}

@@ -1,0 +1,48 @@
+//! `DATA/removed` exists once a peer has reported that this replica was removed from the cluster.
+//!
+//! A removed replica receives no more log entries, so it would accept revoked credentials forever. The marker keeps it from
+//! serving clients, also after a restart without reachable peers. It does not affect consensus: members that have not yet
+//! learned the new configuration may still need this replica's vote.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::storage::disk::{remove_file, sync_directory};
+
+const FILE: &str = "removed";
+
+pub(crate) struct Removal {
+    data_dir: PathBuf,
+    is_removed: AtomicBool,
+}
+
+impl Removal {
+    pub(crate) fn open(data_dir: &Path) -> io::Result<Removal> {
+        let is_removed = AtomicBool::new(std::fs::exists(data_dir.join(FILE))?);
+        Ok(Removal { data_dir: data_dir.to_owned(), is_removed })
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Relaxed)
+    }
+
+    /// Stops serving clients. The first call blocks to write the marker.
+    pub(crate) fn record(&self) {
+        if self.is_removed() {
+            return;
+        }
+        let created = File::create(self.data_dir.join(FILE));
+        self.is_removed.store(true, Ordering::Relaxed);
+        tracing::error!("this replica was removed from the cluster, and no longer serves clients");
+        if let Err(error) = created.and_then(|_| sync_directory(&self.data_dir)) {
+            tracing::error!(%error, "cannot write the removal marker; do not restart this replica");
+        }
+    }
+}
+
+/// Deletes the marker, durably, when the replica becomes a new cluster.
+pub(crate) fn clear(data_dir: &Path) -> io::Result<()> {
+    remove_file(&data_dir.join(FILE))
+}

@@ -1,0 +1,201 @@
+//! Delivers the driver's answers to the tasks that wait for them.
+
+use std::sync::{Mutex, MutexGuard};
+
+use d3b::{Outcome, Serial, Slot, Ticket};
+use foldhash::HashMap;
+use tokio::sync::oneshot;
+
+use crate::api::fair_share::Share;
+use crate::storage::blobs::Kept;
+use d3b_driver::{MemberFailure, SerialCounter, Unavailable, WriteFailure};
+
+type WriteResult = Result<(Slot, Outcome), WriteFailure>;
+
+/// A write that the driver has not answered yet.
+#[derive(Debug)]
+struct ExpectedWrite {
+    sender: oneshot::Sender<WriteResult>,
+    _held: HeldForWrite,
+}
+
+/// What a write holds until the driver has answered, even if the client has gone away: its blob, which is not collected as
+/// garbage, and its share of the writes under way.
+type HeldForWrite = (Option<Kept>, Option<Share>);
+
+#[derive(Debug, Default)]
+struct PendingWrites {
+    closed: bool,
+    writes: HashMap<Ticket, ExpectedWrite>,
+    serials: SerialCounter,
+}
+
+/// The requests that wait for an answer of the driver, by ticket. The driver answers every request, at its deadline at
+/// the latest. When the driver has ended, [`Replies::close`] wakes the tasks that still wait.
+#[derive(Debug, Default)]
+pub(crate) struct Replies {
+    pending: Mutex<PendingWrites>,
+    pub(crate) reads: Waiters<Result<Slot, Unavailable>>,
+    pub(crate) member_requests: Waiters<Result<Slot, MemberFailure>>,
+    pub(crate) turns: Waiters<Option<Slot>>,
+}
+
+impl Replies {
+    fn pending(&self) -> MutexGuard<'_, PendingWrites> {
+        self.pending.lock().expect("no panic while held")
+    }
+
+    /// How many writes wait for their outcomes, and how many reads for a read index.
+    pub(crate) fn waiting(&self) -> (usize, usize) {
+        (self.pending().writes.len(), self.reads.senders().as_ref().map_or(0, HashMap::len))
+    }
+
+    /// Registers a write before it is sent to the driver. It stays registered until the driver answers, even if the
+    /// client goes away, because the driver may still propose the write.
+    pub(crate) fn expect_write(&self, ticket: Ticket, held: HeldForWrite) -> oneshot::Receiver<WriteResult> {
+        let (sender, receiver) = oneshot::channel();
+        let mut pending = self.pending();
+        if !pending.closed {
+            pending.writes.insert(ticket, ExpectedWrite { sender, _held: held });
+        }
+        receiver
+    }
+
+    /// Numbers a write that has no idempotency key. [`UnsentWrite`] or the driver's answer ends it.
+    pub(crate) fn number_write(&self, ticket: Ticket) -> Serial {
+        self.pending().serials.begin(ticket)
+    }
+
+    fn end_write(&self, ticket: Ticket) -> Option<ExpectedWrite> {
+        let mut pending = self.pending();
+        pending.serials.end(ticket);
+        pending.writes.remove(&ticket)
+    }
+
+    /// Wakes the task that waits for a write.
+    pub(crate) fn write_done(&self, ticket: Ticket, result: WriteResult) {
+        let expected = self.end_write(ticket);
+        if let Some(ExpectedWrite { sender, _held }) = expected {
+            // The client may have gone away. If the write has a key, the client can still ask for the outcome.
+            let _ = sender.send(result);
+        }
+    }
+
+    /// Wakes all waiting tasks without an answer, because the driver has ended.
+    pub(crate) fn close(&self) {
+        let ended = std::mem::replace(&mut *self.pending(), PendingWrites { closed: true, ..PendingWrites::default() });
+        drop(ended);
+        *self.reads.senders() = None;
+        *self.member_requests.senders() = None;
+        *self.turns.senders() = None;
+    }
+}
+
+/// Ends a write when it is dropped: the write was refused, or its client went away, before the driver got it.
+pub(crate) struct UnsentWrite<'r> {
+    pub(crate) replies: &'r Replies,
+    pub(crate) ticket: Ticket,
+}
+
+impl UnsentWrite<'_> {
+    /// From now on the driver's answer ends the write.
+    pub(crate) fn sent(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for UnsentWrite<'_> {
+    fn drop(&mut self) {
+        self.replies.end_write(self.ticket);
+    }
+}
+
+/// The tasks that wait for one kind of answer. `None` when the driver has ended.
+#[derive(Debug)]
+pub(crate) struct Waiters<T>(Mutex<Option<HashMap<Ticket, oneshot::Sender<T>>>>);
+
+impl<T> Default for Waiters<T> {
+    fn default() -> Waiters<T> {
+        Waiters(Mutex::new(Some(HashMap::default())))
+    }
+}
+
+impl<T> Waiters<T> {
+    fn senders(&self) -> MutexGuard<'_, Option<HashMap<Ticket, oneshot::Sender<T>>>> {
+        self.0.lock().expect("no panic while held")
+    }
+
+    /// Registers a request before it is sent to the driver, until the future is dropped. The future gives `None` if the
+    /// driver has ended.
+    pub(crate) fn expect(&self, ticket: Ticket) -> impl Future<Output = Option<T>> {
+        let (sender, receiver) = oneshot::channel();
+        if let Some(senders) = &mut *self.senders() {
+            senders.insert(ticket, sender);
+        }
+        let registration = Registration { waiters: self, ticket };
+        async move {
+            let _registration = registration;
+            receiver.await.ok()
+        }
+    }
+
+    pub(crate) fn done(&self, ticket: Ticket, answer: T) {
+        if let Some(sender) = self.remove(ticket) {
+            let _ = sender.send(answer);
+        }
+    }
+
+    fn remove(&self, ticket: Ticket) -> Option<oneshot::Sender<T>> {
+        self.senders().as_mut()?.remove(&ticket)
+    }
+}
+
+struct Registration<'w, T> {
+    waiters: &'w Waiters<T>,
+    ticket: Ticket,
+}
+
+impl<T> Drop for Registration<'_, T> {
+    fn drop(&mut self) {
+        self.waiters.remove(self.ticket);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_is_removed_when_its_future_is_dropped() {
+        let replies = Replies::default();
+        drop(replies.reads.expect(Ticket(1)));
+        assert_eq!(replies.waiting(), (0, 0));
+        let read = replies.reads.expect(Ticket(2));
+        replies.reads.done(Ticket(2), Ok(Slot(7)));
+        assert_eq!(read.await, Some(Ok(Slot(7))));
+    }
+
+    #[test]
+    fn a_write_that_was_never_sent_does_not_stay_the_oldest() {
+        let replies = Replies::default();
+        let [refused, sent] = [1, 2].map(Ticket).map(|ticket| {
+            replies.number_write(ticket);
+            UnsentWrite { replies: &replies, ticket }
+        });
+        drop(refused);
+        sent.sent();
+        assert_eq!(replies.number_write(Ticket(3)), Serial { number: 3, oldest: 2 });
+    }
+
+    #[tokio::test]
+    async fn no_task_waits_for_a_driver_that_has_ended() {
+        let replies = Replies::default();
+        let write = replies.expect_write(Ticket(1), (None, None));
+        let read = replies.reads.expect(Ticket(2));
+        replies.close();
+        assert!(write.await.is_err());
+        assert_eq!(read.await, None);
+        assert!(replies.expect_write(Ticket(3), (None, None)).await.is_err());
+        assert_eq!(replies.reads.expect(Ticket(4)).await, None);
+    }
+}
