@@ -1,5 +1,4 @@
-//! Types that the daemon, the command line and the tests of d3b share: ids, operations and their outcomes, the bodies of
-//! the HTTP API, and error codes.
+//! Types shared by the d3b daemon, CLI and tests: IDs, operations and their outcomes, HTTP API bodies, and error codes.
 //!
 //! Only [`client`] and [`tls`] do I/O. Both require the `client` feature.
 

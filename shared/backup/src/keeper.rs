@@ -1,11 +1,11 @@
-//! The rounds of the leader beside its [shipper](crate::shipper). Each has three steps:
+//! The retention task, which the leader runs alongside the [shipper](crate::shipper). Each round has three steps:
 //!
-//! 1. **Mend.** Many stores acknowledge an object before it is on their disk. So replicas keep their log for ten more minutes, and
-//!    the keeper uploads again what is missing.
-//! 2. **Snapshot**, if there is none that the log continues, or if the log since the last one would make a restore slow.
-//! 3. **Expire.** The keeper first announces which snapshots are too old, and deletes them after a grace period, unless a restore has said
-//!    that it reads them. A new snapshot only uses the files of the newest one, and later ones. So what was unused once stays unused,
-//!    and a deposed keeper deletes nothing that its successor needs.
+//! 1. **Repair.** Many stores acknowledge an object before it is durable. Replicas therefore retain their log for ten
+//!    more minutes, and this task re-uploads anything that has gone missing.
+//! 2. **Snapshot**, if no snapshot connects to the log, or if the log since the last one would make a restore slow.
+//! 3. **Expire.** Old snapshots are first announced as expired, then deleted after a grace period unless a restore
+//!    holds a lease on them. A new snapshot reuses only files from the newest snapshot or later. An unused file
+//!    therefore stays unused, and a deposed leader never deletes anything its successor needs.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io::Read;
@@ -17,43 +17,50 @@ use crate::planted::BackupBug;
 use crate::repository::{BackupFile, FileIndex, Repository, SegmentName, SnapshotList, SnapshotName, gaps, run_folder};
 use crate::shipper::{LogSource, check_history, last_unavailable, mark_at, put_files, put_segment};
 
-/// For how long a store may lose an object that it has acknowledged, in milliseconds.
+/// How long a store may still lose an object after acknowledging it, in milliseconds.
 pub const SETTLE_MS: u64 = 600_000;
 const DAY_MS: u64 = 86_400_000;
-/// For how long a restore that did not end keeps its objects, in milliseconds.
+/// How long the lease of an unfinished restore protects its objects, in milliseconds.
 pub const READER_MS: u64 = 2 * DAY_MS;
-/// When a snapshot with a damaged database is taken again, in milliseconds. A repair is no entry of the log.
+/// Interval for retaking a snapshot that contains a corrupt database, in milliseconds. Repairs do not appear in the
+/// log.
 const RETAKE_MS: u64 = 3_600_000;
 
-/// What the log costs a restore, in bytes of a snapshot that take as long: for each entry, and for each segment.
+/// Restore cost per log entry and per segment, expressed as the snapshot bytes that take equally long to restore.
 const ENTRY_COST: u64 = 1 << 10;
 const SEGMENT_COST: u64 = 256 << 10;
-/// A snapshot is due when the log costs as much as the last snapshot, and at least this: a million entries, or an hour of segments.
+/// A snapshot is due once the log's restore cost reaches both the last snapshot's size and this minimum, which is about
+/// a million entries or an hour of segments.
 const LOG_COST_MIN: u64 = 1 << 30;
 
-/// The databases of a replica.
+/// Access to a replica's databases.
 pub trait DatabaseSource: LogSource {
-    /// Log time, in milliseconds since 1970.
+    /// Log time, in milliseconds since the Unix epoch.
     fn now_ms(&self) -> u64;
-    /// Whether corruption was found or repaired since the last snapshot, which may therefore contain it.
+    /// Returns true if corruption was found or repaired since the last snapshot, which may therefore contain it.
     fn distrusts_snapshot(&self) -> bool {
         false
     }
-    /// Copies all databases into `upload`. Returns the header of the snapshot.
+    /// Copies all databases into `upload` and returns the snapshot header.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the databases cannot be copied or uploaded.
     fn snapshot(&self, upload: &mut SnapshotUpload<'_>) -> Result<Header, ApiError>;
 }
 
-/// A whole snapshot that the log continues. `from` and `slot` are those of [`SnapshotName`].
+/// A complete snapshot that connects to the log. See [`SnapshotName`] for `from` and `slot`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BaseSnapshot {
     pub from: u64,
     pub slot: u64,
-    /// Nothing is missing up to this slot. The keeper may have found a file that the shipper had to skip.
+    /// Verified complete up to this slot. A repair may have uploaded a file that the shipper had to skip.
     checked: u64,
 }
 
 impl BaseSnapshot {
-    /// Whether the last slot of a [shipper](crate::shipper::Shipper) can be restored.
+    /// Returns true if the last slot uploaded by a [shipper](crate::shipper::Shipper) can be restored from this
+    /// snapshot.
     pub fn restores(self, shipped: u64, skipped: u64) -> bool {
         skipped <= self.from.max(self.checked) && self.slot <= shipped
     }
@@ -61,27 +68,41 @@ impl BaseSnapshot {
 
 #[derive(Debug)]
 pub struct Keeper {
-    /// How far back a restore must reach, in milliseconds.
+    /// Retention period, in milliseconds.
     keep_ms: u64,
-    /// The backup needs no entry up to this slot from the replicas any more.
+    /// The backup no longer needs the replicas to retain entries up to this slot.
     pub settled: u64,
-    /// The newest snapshot, if the last round has found that the log continues it.
+    /// The newest snapshot, if the last round found that it connects to the log.
     pub base: Option<BaseSnapshot>,
-    /// The databases of which this snapshot has no sound copy.
+    /// Databases with no intact copy in the base snapshot.
     pub corrupt: Vec<String>,
-    /// When the last rounds began, and what was shipped then.
+    /// Time and shipped slot of each recent round.
     rounds: VecDeque<(u64, u64)>,
-    /// The slots that the log of the base had in the last round, and the [`FileIndex::checksum`] of their files.
+    /// The base snapshot's log range in the last round, and the [`FileIndex::checksum`] of its files.
     listed: ((u64, u64), u64),
 }
 
+/// The store's contents at the start of a round.
+struct Listing {
+    snapshots: Vec<SnapshotName>,
+    /// Only segments with entries after slot `after`.
+    segments: Vec<SegmentName>,
+    files: FileIndex,
+    after: u64,
+}
+
 impl Keeper {
-    /// `settled` is that of the last keeper, or 0.
+    /// `settled` is the previous leader's value, or 0.
     pub fn new(keep_ms: u64, settled: u64) -> Keeper {
         Keeper { keep_ms, settled, base: None, corrupt: Vec::new(), rounds: VecDeque::new(), listed: ((0, 0), 0) }
     }
 
-    /// Makes one round. The shipper has come up to `shipped`.
+    /// Runs one round. `shipped` is the last slot the shipper has uploaded.
+    ///
+    /// # Errors
+    ///
+    /// Returns `precondition` if the history has forked, `not-ready` if a new snapshot is needed and not yet available,
+    /// or an error from the store or `source`.
     pub fn round(
         &mut self,
         repository: &Repository,
@@ -95,41 +116,43 @@ impl Keeper {
         let after = from.min(self.settled.max(oldest).max(last_unavailable(source)));
         let segments = repository.segments(after, u64::MAX)?;
         let files = repository.files()?;
-        let done = self.complete(repository, source, (&snapshots, &segments, &files), (after, shipped), now_ms);
-        // After a fork, the objects may be those of the other cluster.
-        if done.as_ref().is_err_and(|problem| problem.code == Code::Precondition) {
+        let listing = Listing { snapshots, segments, files, after };
+let done = self.repair_and_snapshot(repository, source, &listing, shipped, now_ms);
+        // After a fork, the objects may belong to the other cluster.
+        if done.as_ref().is_err_and(|error| error.code == Code::Precondition) {
             return done;
         }
-        // Only deletions make room in a full store, so no failed upload may prevent them.
-        let announced = self.announce(repository, source, (&snapshots, &files), now_ms);
+        // Only deletion frees space in a full store, so a failed upload must not prevent it.
+        let announced = self.announce_expiry(repository, source, &listing.snapshots, &listing.files, now_ms);
         done.and(announced).and(self.delete(repository, now_ms))
     }
 
-    /// The first two steps. The segments are those after the slot `after`.
-    fn complete(
+    /// Runs the repair and snapshot steps.
+    fn repair_and_snapshot(
         &mut self,
         repository: &Repository,
         source: &dyn DatabaseSource,
-        (snapshots, segments, files): (&[SnapshotName], &[SegmentName], &FileIndex),
-        (after, shipped): (u64, u64),
+        listing: &Listing, shipped: u64,
         now_ms: u64,
     ) -> Result<(), ApiError> {
-        let from = snapshots.last().map_or(shipped, |newest| newest.from);
-        let had_base = self.base.is_some();
-        // The store may have lost the base, or a file of a settled entry. Without a base, all segments are read again.
-        let (slots, checksum) = std::mem::replace(&mut self.listed, ((from, shipped), files.checksum((from, shipped))));
-        self.base = self.base.filter(|base| base.from <= from && files.checksum(slots) == checksum);
+        let Listing { ref snapshots, ref segments, ref files, after } = *listing;
+let from = snapshots.last().map_or(shipped, |newest| newest.from);
+let had_base = self.base.is_some();
+        // The store may have lost the base snapshot or a settled entry's file. Clearing the base forces all segments to
+        // be re-read.
+        let ((listed_after, listed_upto), checksum) = std::mem::replace(&mut self.listed, ((from, shipped), files.checksum(from, shipped)));
+        self.base = self.base.filter(|base| base.from <= from && files.checksum(listed_after, listed_upto) == checksum);
         if let Some(newest) = snapshots.last() {
             check_history(source, newest.slot, newest.mark).inspect_err(|_| self.base = None)?;
         }
-        let broken = self.mend(repository, source, (segments, files), (after, shipped))?;
+        let broken = self.repair(repository, source, segments, files, after, shipped)?;
         let newest =
             snapshots.last().map(|newest| unless_corrupt(repository.read_snapshot(newest))).transpose()?.flatten();
-        let usable = newest.as_ref().filter(|list| broken <= from && is_whole(repository, files, list));
+        let usable = newest.as_ref().filter(|list| broken <= from && is_complete(repository, files, list));
         self.set_base(usable.map(|list| &list.header), shipped);
         if had_base && usable.is_none() {
-            // A snapshot may take hours, and the status must tell the truth meanwhile.
-            return Err(ApiError::new(Code::NotReady, "the backup lacks objects, and needs a new snapshot"));
+            // Report this first: a snapshot may take hours, and the status must be accurate until it finishes.
+            return Err(ApiError::new(Code::NotReady, "backup is missing objects and needs a new snapshot"));
         }
         let taken_ms = snapshots.last().map_or(0, |newest| newest.taken_ms);
         let may_be_repaired = !self.corrupt.is_empty() && taken_ms.saturating_add(RETAKE_MS) <= now_ms;
@@ -142,12 +165,12 @@ impl Keeper {
             if header.from < least {
                 return Err(ApiError::new(
                     Code::NotReady,
-                    format!("no snapshot after slot {least} could be taken yet"),
+                    format!("could not yet take a snapshot after slot {least}"),
                 ));
             }
-            // The databases may be at an older slot than the one with which the first shipper began.
+            // The databases may be at an earlier slot than the one where the first shipper started.
             let segments = repository.segments(header.from, after)?;
-            let broken = self.mend(repository, source, (&segments, files), (header.from, after))?;
+            let broken = self.repair(repository, source, &segments, files, header.from, after)?;
             self.set_base((broken <= header.from).then_some(&header), shipped);
         }
         while let Some(&(then_ms, slot)) = self.rounds.front()
@@ -165,21 +188,20 @@ impl Keeper {
         self.corrupt = header.into_iter().flat_map(Header::corrupt).map(str::to_owned).collect();
     }
 
-    /// Called before a missing object is uploaded. The upload may fail, and the new object must settle, too.
+    /// Call before re-uploading a missing object: the upload may fail, and the new object must also settle.
     fn note_loss(&mut self) {
         self.base = None;
         self.rounds.clear();
     }
 
-    /// Uploads what is missing after a slot and up to another one. Returns the last slot that cannot be mended; 0 if none.
-    fn mend(
+    /// Re-uploads anything missing for slots `after + 1..=upto`. Returns the last slot that cannot be repaired, or 0.
+    fn repair(
         &mut self,
         repository: &Repository,
         log: &dyn LogSource,
-        (segments, files): (&[SegmentName], &FileIndex),
-        (after, upto): (u64, u64),
+        segments: &[SegmentName], files: &FileIndex, after: u64, upto: u64,
     ) -> Result<u64, ApiError> {
-        // Settled entries may lack files that the base does not need. Another snapshot may need them.
+        // Settled entries may be missing files that the base snapshot does not need, but a different snapshot might.
         let checked = self.base.map_or(0, |_| self.settled);
         let mut broken = 0;
         for segment in segments.iter().filter(|segment| segment.last > checked) {
@@ -207,12 +229,12 @@ impl Keeper {
                 broken = broken.max(last.min(next - 1));
             }
             while next <= last {
-                tracing::warn!(from = next, to = last, "the backup lacks these slots, so they are uploaded now");
+                tracing::warn!(from = next, to = last, "re-uploading slots missing from the backup");
                 self.note_loss();
                 let runs = repository.runs()?;
                 let run = runs.iter().copied().rfind(|run| *run <= next).unwrap_or(next);
                 let last = runs.iter().find(|run| **run > next).map_or(last, |later| last.min(later - 1));
-                let (end, lost) = put_segment(repository, log, run, (next, last))?;
+                let (end, lost) = put_segment(repository, log, run, next, last)?;
                 next = end + 1;
                 broken = broken.max(lost);
             }
@@ -223,44 +245,45 @@ impl Keeper {
     fn is_due(&self, newest: &SnapshotList, segments: &[SegmentName], now_ms: u64) -> bool {
         let later = segments.iter().filter(|segment| segment.last > newest.header.slot);
         let cost: u64 = later.map(|it| SEGMENT_COST + it.size + (it.last + 1 - it.first) * ENTRY_COST).sum();
-        // Deleted rows leave the store only when a snapshot without them is as old as `keep_ms`.
+        // Deleted rows remain in the store until a snapshot without them is `keep_ms` old.
         let is_old = newest.header.time_ms + DAY_MS.min(self.keep_ms / 2) <= now_ms;
-        // The copies may lack any entry after `from`.
+        // Any entry after `from` may be missing from the copies.
         let has_changed = segments.iter().any(|segment| segment.last > newest.header.from);
         cost >= LOG_COST_MIN.max(newest.header.bytes()) || has_changed && is_old
     }
 
-    /// Announces the end of all snapshots before the one that restores the oldest moment to keep.
-    fn announce(
+    /// Marks as expired all snapshots older than the one needed for the start of the retention period.
+    fn announce_expiry(
         &self,
         repository: &Repository,
         source: &dyn DatabaseSource,
-        (snapshots, files): (&[SnapshotName], &FileIndex),
+        snapshots: &[SnapshotName], files: &FileIndex,
         now_ms: u64,
     ) -> Result<(), ApiError> {
         let mut durable =
             snapshots.iter().filter(|it| it.taken_ms.saturating_add(SETTLE_MS.min(self.keep_ms)) <= now_ms);
-        let kept = durable.rfind(|snapshot| snapshot.time_ms.saturating_add(self.keep_ms) <= now_ms);
-        let Some(kept) = kept.filter(|kept| snapshots[0].from < kept.from) else {
+        let retained = durable.rfind(|snapshot| snapshot.time_ms.saturating_add(self.keep_ms) <= now_ms);
+        let Some(retained) = retained.filter(|retained| snapshots[0].from < retained.from) else {
             return Ok(());
         };
-        if unless_corrupt(repository.read_snapshot(kept))?.is_some_and(|list| is_whole(repository, files, &list))
-            && gaps(&repository.segments(kept.from, kept.slot)?, kept.from, kept.slot).is_empty()
+        if unless_corrupt(repository.read_snapshot(retained))?.is_some_and(|list| is_complete(repository, files, &list))
+            && gaps(&repository.segments(retained.from, retained.slot)?, retained.from, retained.slot).is_empty()
         {
-            // The grace period begins now. The round may have begun hours ago.
-            repository.put("expired", &[kept.from, source.now_ms().max(now_ms)], &[])?;
+            // Start the grace period now, since the round may have started hours ago.
+            repository.put("expired", &[retained.from, source.now_ms().max(now_ms)], &[])?;
         }
         Ok(())
     }
 
-    /// Deletes what has expired at least a grace period ago, and what no restore reads.
+    /// Deletes objects whose grace period has passed, unless a restore is reading them.
     fn delete(&self, repository: &Repository, now_ms: u64) -> Result<(), ApiError> {
         let announced = repository.list::<2>("expired")?;
         let grace_ms = DAY_MS.min(self.keep_ms);
         let Some(due) = announced.iter().rfind(|it| it.numbers[1].saturating_add(grace_ms) <= now_ms) else {
             return Ok(());
         };
-        // A restore writes its object and then looks for announcements, and this goes the other way. So one sees the other.
+        // A restore writes its lease and then reads the announcements. We do the reverse, so at least one side sees the
+        // other.
         let (readers, ended): (Vec<_>, Vec<_>) =
             repository.list_all::<2>("readers")?.into_iter().map(|(it, _)| it).partition(|it| {
                 it.numbers[1].saturating_add(READER_MS) > now_ms && !BackupBug::ReaderIgnored.is_planted()
@@ -271,12 +294,12 @@ impl Keeper {
         if old.is_empty() {
             return Ok(());
         }
-        let kept = repository.snapshots_from(limit)?;
+        let retained = repository.snapshots_from(limit)?;
         let mut used = HashSet::new();
-        if kept.is_empty() {
+        if retained.is_empty() {
             return Ok(());
         }
-        for snapshot in &kept {
+        for snapshot in &retained {
             let files = unless_corrupt(repository.read_snapshot(snapshot))?.into_iter().flat_map(|list| list.files);
             used.extend(files.filter(|file| file.tag <= limit).map(|file| (file.tag, repository.id(&file.blob))));
         }
@@ -288,11 +311,11 @@ impl Keeper {
             keys.extend((tag <= limit && !used.contains(&(tag, [high, low]))).then_some(part.key));
         }
         for run in repository.runs()?.into_iter().take_while(|run| *run <= limit) {
-            // The segment with `limit` stays: it may be the last one, after which the next shipper goes on.
+            // Keep the segment containing `limit`: it may be the last one, which the next shipper resumes from.
             let segments = repository.list_all::<6>(&run_folder(run))?.into_iter();
             keys.extend(segments.filter(|(it, _)| it.numbers[1] < limit).map(|(it, _)| it.key));
         }
-        // The snapshots go last, so that the next round finishes an interrupted one.
+        // Delete snapshots last, so that the next round can finish an interrupted deletion.
         for keys in [&keys, &old] {
             repository.each(keys, |key| repository.store.delete(key))?;
         }
@@ -301,12 +324,12 @@ impl Keeper {
     }
 }
 
-fn is_whole(repository: &Repository, files: &FileIndex, list: &SnapshotList) -> bool {
+fn is_complete(repository: &Repository, files: &FileIndex, list: &SnapshotList) -> bool {
     list.files.iter().all(|file| repository.parts(files, file).is_ok())
 }
 
 pub(crate) fn unless_corrupt<T>(read: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
-    read.map(Some).or_else(|problem| if problem.code == Code::DigestMismatch { Ok(None) } else { Err(problem) })
+    read.map(Some).or_else(|error| if error.code == Code::DigestMismatch { Ok(None) } else { Err(error) })
 }
 
 fn take_snapshot(
@@ -316,37 +339,37 @@ fn take_snapshot(
     index: &FileIndex,
     newest: Option<&SnapshotName>,
 ) -> Result<Header, ApiError> {
-    let whole = previous.iter().flat_map(|list| &list.files).filter(|file| repository.parts(index, file).is_ok());
-    let tags = whole.map(|file| (file.blob.digest, file.tag)).collect();
+    let stored = previous.iter().flat_map(|list| &list.files).filter(|file| repository.parts(index, file).is_ok());
+    let tags = stored.map(|file| (file.blob.digest, file.tag)).collect();
     let after = newest.map_or(0, |newest| newest.from);
     let tag = source.range().1 + 1;
     let mut upload = SnapshotUpload { previous, repository, log: source, index, after, tag, tags, files: Vec::new() };
     let list = SnapshotList { header: source.snapshot(&mut upload)?, files: upload.files };
     let Header { from, slot, time_ms, .. } = list.header;
     let name = [from, slot, time_ms, mark_at(source, slot)?, source.now_ms()];
-    repository.put("snapshots", &name, &serde_json::to_vec(&list).expect("plain data is JSON"))?;
+    repository.put("snapshots", &name, &serde_json::to_vec(&list).expect("snapshot list serializes to JSON"))?;
     tracing::info!(slot, bytes = list.header.bytes(), "uploaded a snapshot");
     Ok(list.header)
 }
 
-/// A snapshot that is being uploaded. It uploads no file that the store has and will keep.
+/// A snapshot upload in progress. Files that the store already has, and will retain, are not uploaded again.
 pub struct SnapshotUpload<'a> {
     /// The newest snapshot in the store.
     pub previous: Option<&'a SnapshotList>,
     repository: &'a Repository,
     log: &'a dyn LogSource,
     index: &'a FileIndex,
-    /// Files with a greater tag stay at least as long as the newest snapshot.
+    /// Files with a higher tag are retained at least as long as the newest snapshot.
     after: u64,
-    /// The tag of new files.
+    /// Tag for newly uploaded files.
     tag: u64,
-    /// The tags of the files of the newest snapshot, and of this one.
+    /// Tags of the files in the previous snapshot and in this one.
     tags: HashMap<Digest, u64>,
     files: Vec<BackupFile>,
 }
 
 impl SnapshotUpload<'_> {
-    /// The tag under which the store has a file.
+    /// Returns the tag under which the file is already stored, if any.
     pub fn find(&self, blob: BlobReference) -> Option<u64> {
         self.tags.get(&blob.digest).copied().or_else(|| {
             let parts = self.index.0.get(&self.repository.id(&blob))?.keys();
@@ -356,26 +379,32 @@ impl SnapshotUpload<'_> {
         })
     }
 
-    /// Adds a database with its media files. `db` is `None` for the catalogue. `content` is only read if the store lacks the file.
+    /// Adds a database and its media files. `db` is `None` for the catalogue. `content` is read only if the file is not
+    /// already stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns `media-not-found` if no replica has one of the media files. Also fails if a file cannot be read or
+    /// uploaded.
     pub fn add(
         &mut self,
         db: Option<&str>,
-        (blob, content): (BlobReference, &mut dyn Read),
+        blob: BlobReference, content: &mut dyn Read,
         media: &[BlobReference],
     ) -> Result<(), ApiError> {
-        if let Some(new) = self.note(db, blob, false) {
+        if let Some(new) = self.register(db, blob, false) {
             self.repository.put_file(&new, content)?;
         }
-        let new: Vec<BackupFile> = media.iter().filter_map(|blob| self.note(db, *blob, true)).collect();
+        let new: Vec<BackupFile> = media.iter().filter_map(|blob| self.register(db, *blob, true)).collect();
         if put_files(self.repository, self.log, &new.iter().collect::<Vec<_>>())? > 0 {
-            let detail = format!("no replica has a media file of the database {}", db.unwrap_or_default());
+            let detail = format!("a media file of database {} is missing on all replicas", db.unwrap_or_default());
             return Err(ApiError::new(Code::MediaNotFound, detail).with_hint("upload the file again, or delete it"));
         }
         Ok(())
     }
 
-    /// Lists a file, and returns it if it must be uploaded.
-    fn note(&mut self, db: Option<&str>, blob: BlobReference, is_media: bool) -> Option<BackupFile> {
+    /// Adds a file to the snapshot list, and returns it if it still has to be uploaded.
+    fn register(&mut self, db: Option<&str>, blob: BlobReference, is_media: bool) -> Option<BackupFile> {
         let found = self.find(blob);
         let file = BackupFile { blob, tag: found.unwrap_or(self.tag), db: db.map(str::to_owned), is_media };
         self.tags.insert(blob.digest, file.tag);

@@ -1,12 +1,14 @@
-//! Continuous backups in an S3 bucket or a directory.
+//! Backups: the single-file archive format, and continuous backup to an S3 bucket or a directory.
 //!
-//! * [`store`] reaches the bucket, and [`cipher`] encrypts what goes there.
-//! * [`repository`] names the objects of one cluster, and says why two uploaders do no harm.
-//! * [`shipper`] uploads the log. [`keeper`] mends what the store has lost, takes snapshots, and deletes what is too old.
-//! * [`restore`] finds and reads what a moment needs.
-//! * [`media`] names the objects of media files that live in a bucket.
+//! * [`archive`] reads and writes single-file backups.
+//! * [`store`] provides object storage, and [`cipher`] encrypts the objects.
+//! * [`repository`] defines the object layout and explains why concurrent uploaders are safe.
+//! * [`shipper`] uploads the log. [`retention`] repairs lost objects, takes snapshots and deletes expired data.
+//! * [`restore`] plans and reads a point-in-time recovery.
+//! * [`media`] defines the object layout for media files stored in a bucket.
 //!
-//! All calls block. Apart from [`store`], nothing here has a clock, a file or a socket, so the simulator runs the same code.
+//! All calls are blocking. Only [`store`] uses clocks, files or sockets for backup data, so the simulator can run the
+//! same code.
 
 pub mod archive;
 pub mod cipher;

@@ -1,4 +1,5 @@
-//! Finds and reads what the restore of a moment needs. It refuses gaps and forks, and never restores another moment instead.
+//! Point-in-time recovery: finds and reads the objects needed for a restore point. Gaps and forks are errors; a
+//! different point is never substituted.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::OnceLock;
@@ -14,10 +15,10 @@ use crate::repository::{
     BackupFile, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
 };
 
-/// How many of the last segments are asked for the voided slots, if some are damaged.
+/// How many of the newest segments to try for the list of voided slots, in case some are corrupt.
 const SEGMENTS_TRIED: usize = 3;
 
-/// The names of all snapshots and segments.
+/// A listing of all snapshots and segments.
 pub struct Inventory {
     repository: Repository,
     snapshots: Vec<SnapshotName>,
@@ -27,6 +28,11 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// Lists the repository.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn read(repository: &Repository) -> Result<Inventory, ApiError> {
         let snapshots = repository.snapshots()?;
         let segments = snapshots.first().map(|oldest| repository.segments(oldest.from, u64::MAX)).transpose()?;
@@ -38,8 +44,8 @@ impl Inventory {
         })
     }
 
-    /// Reads a snapshot. A copy is marked as corrupt if the newest snapshot has other rows at the same slot: then it was taken before a
-    /// repair.
+    /// Reads a snapshot. A copy is marked corrupt if the newest snapshot has different rows at the same slot, which
+    /// means the copy predates a repair.
     fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, ApiError> {
         let mut list = self.repository.read_snapshot(name)?;
         for copy in list.header.databases.iter_mut().filter(|copy| copy.contents.is_some() && copy.damage.is_none()) {
@@ -62,13 +68,14 @@ impl Inventory {
         Ok(self.newest_contents.get_or_init(|| contents))
     }
 
-    /// The last slot of the log. A snapshot may reach further, while the entries that it needs are on their way.
+    /// Returns the last slot in the log. A snapshot may be ahead of it while the entries it needs are still being
+    /// uploaded.
     fn end(&self) -> u64 {
         let ends = self.segments.iter().map(|it| it.last).chain(self.snapshots.iter().map(|it| it.from));
         ends.max().unwrap_or(0)
     }
 
-    /// From when to when the names promise a restore, the oldest first.
+    /// Returns the restorable time ranges, oldest first, judging by object names alone.
     pub fn spans(&self) -> Vec<BackupSpan> {
         let gaps = gaps(&self.segments, 0, u64::MAX);
         let mut spans = Vec::<BackupSpan>::new();
@@ -95,22 +102,24 @@ impl Inventory {
         spans
     }
 
-    /// Whether the log ends before a moment. The cluster may have been idle since, or its backup is late.
+    /// Returns true if the log ends before `time_ms`, because the cluster has been idle or the backup is lagging.
     pub fn ends_before(&self, time_ms: u64) -> bool {
         self.segments.iter().all(|segment| segment.time_ms < time_ms)
     }
 
-    /// The last slot whose log time is not after a moment.
+    /// Returns the last slot whose log time is at or before `time_ms`.
     fn slot_at(&self, time_ms: u64) -> Result<u64, ApiError> {
         let Some(later) = self.segments.iter().find(|segment| segment.time_ms > time_ms) else { return Ok(self.end()) };
         let entries = self.repository.read_segment(later)?.entries;
         Ok(later.first - 1 + entries.iter().take_while(|entry| entry.time_ms <= time_ms).count() as u64)
     }
 
-    /// Plans the restore of all databases or of one, and asks the cluster to keep the objects.
+    /// Plans a restore of one database or all of them, and takes a lease on the objects.
     ///
     /// # Errors
-    /// The backup does not reach that moment, or has a gap before it.
+    ///
+    /// Returns `not-found` if the backup does not cover the restore point, `digest-mismatch` if a required object is
+    /// missing or corrupt, or an error from the store.
     pub fn plan(&self, point: RestorePoint, db: Option<&str>, now_ms: u64) -> Result<RestorePlan, ApiError> {
         let (slot, time_ms) = match point {
             RestorePoint::End => (self.end(), u64::MAX),
@@ -119,21 +128,21 @@ impl Inventory {
         };
         let is_reached = slot <= self.end() && (time_ms == u64::MAX || time_ms <= now_ms);
         let before = self.snapshots.iter().rev().filter(|it| is_reached && it.slot <= slot && it.time_ms <= time_ms);
-        // An older snapshot and the log since then bring back what was damaged on the leader's disk.
-        let is_sound = |name: &&SnapshotName| {
+        // Prefer intact snapshots: an older snapshot plus the log recovers data that was corrupt on the leader's disk.
+        let is_intact = |name: &&SnapshotName| {
             let list = self.read_snapshot(name);
             !list.is_ok_and(|list| list.header.corrupt().any(|corrupt| db.is_none_or(|db| db == corrupt)))
         };
-        let mut first_problem = None;
-        for snapshot in before.clone().filter(is_sound).chain(before.filter(|name| !is_sound(name))) {
+        let mut first_error = None;
+        for snapshot in before.clone().filter(is_intact).chain(before.filter(|name| !is_intact(name))) {
             match self.plan_from(snapshot, slot, db, now_ms) {
-                Err(problem) if problem.code == Code::DigestMismatch => _ = first_problem.get_or_insert(problem),
+                Err(error) if error.code == Code::DigestMismatch => _ = first_error.get_or_insert(error),
                 planned => return planned,
             }
         }
-        Err(first_problem.unwrap_or_else(|| {
-            ApiError::new(Code::NotFound, "the backup does not reach that moment")
-                .with_hint("d3bctl backup list shows from when to when it can restore; times without an offset are UTC")
+        Err(first_error.unwrap_or_else(|| {
+            ApiError::new(Code::NotFound, "backup does not cover the requested restore point")
+                .with_hint("d3bctl backup list shows the restorable time ranges; times without an offset are UTC")
         }))
     }
 
@@ -148,11 +157,11 @@ impl Inventory {
         if !BackupBug::GapIgnored.is_planted() {
             check_gaps(&self.segments, name.from, slot)?;
         }
-        // With credentials that only read, the grace period must suffice.
+        // With read-only credentials there is no lease, and only the grace period protects the objects.
         let reader = repository.put("readers", &[name.from, now_ms], &[]).ok();
         let reader = ReaderLease { repository: repository.clone(), key: reader };
         if repository.horizon()? > name.from {
-            return Err(ApiError::new(Code::NotFound, "that moment has expired just now"));
+            return Err(ApiError::new(Code::NotFound, "the requested restore point has just expired"));
         }
         let mut snapshot = self.read_snapshot(name)?;
         let index = repository.files()?;
@@ -168,13 +177,14 @@ impl Inventory {
             voided: self.voided(slot)?,
             index,
             db: db.map(str::to_owned),
-            mark: name.mark,
+            hash: name.hash,
             segments: self.segments.iter().filter(|it| it.last > name.from && it.first <= slot).cloned().collect(),
             reader,
         })
     }
 
-    /// The voided slots, for the restore of a slot. The cluster voids an entry later than it chooses it, so the last segment knows best.
+    /// Returns the voided slots for a restore to `slot`. An entry is voided after it is chosen, so the newest segment
+    /// has the most complete list.
     fn voided(&self, slot: u64) -> Result<Vec<u64>, ApiError> {
         let mut later: Vec<_> = self.segments.iter().filter(|it| it.last >= slot).collect();
         later.sort_by_key(|it| it.last);
@@ -186,7 +196,13 @@ impl Inventory {
         Ok(Vec::new())
     }
 
-    /// Reads and checks every object that the newest moment needs, or with `all` that any moment needs. `progress` gets the bytes.
+    /// Reads and verifies every object needed for the latest restore point, or with `all` for any restore point.
+    /// Reports the bytes read to `progress`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Inventory::plan`] and [`RestorePlan::read_log`], and with `digest-mismatch` if a database was
+    /// already corrupt when it was copied.
     pub fn verify(&self, all: bool, now_ms: u64, progress: &(dyn Fn(u64) + Sync)) -> Result<BackupVerified, ApiError> {
         let repository = &self.repository;
         let newest = self.plan(RestorePoint::End, None, now_ms)?;
@@ -215,7 +231,7 @@ impl Inventory {
         }
         if let Some((db, damage)) = corrupt {
             let detail =
-                format!("all objects are right, but the database {db} was damaged when it was copied: {damage}");
+                format!("all objects are intact, but database {db} was corrupt when it was copied: {damage}");
             return Err(
                 ApiError::new(Code::DigestMismatch, detail).with_hint("see A DATABASE IS DAMAGED in d3b-recovery(7)")
             );
@@ -233,15 +249,15 @@ impl Inventory {
 
 fn check_gaps(segments: &[SegmentName], after: u64, upto: u64) -> Result<(), ApiError> {
     let Some(&(first, last)) = gaps(segments, after, upto).first() else { return Ok(()) };
-    Err(ApiError::new(Code::DigestMismatch, format!("the backup has a gap: the slots {first} to {last} are missing"))
-        .with_hint(format!("--to-slot {} restores the state before it", first - 1)))
+    Err(ApiError::new(Code::DigestMismatch, format!("backup has a gap: slots {first} to {last} are missing"))
+        .with_hint(format!("use --to-slot {} to restore the state before the gap", first - 1)))
 }
 
 fn is_needed(file: &BackupFile, db: Option<&str>) -> bool {
     db.is_none() || file.db.is_none() || file.db.as_deref() == db
 }
 
-/// Tells the keeper that a restore reads a snapshot, until it is dropped.
+/// Protects a snapshot from deletion until dropped.
 struct ReaderLease {
     repository: Repository,
     key: Option<String>,
@@ -249,54 +265,59 @@ struct ReaderLease {
 
 impl Drop for ReaderLease {
     fn drop(&mut self) {
-        // Otherwise it ends by itself.
+        // If this fails, the lease expires eventually.
         let _ = self.key.as_ref().map(|key| self.repository.store.delete(key));
     }
 }
 
-/// A snapshot, and the log from there to the wanted slot.
+/// A snapshot plus the log from there to the target slot.
 pub struct RestorePlan {
-    /// With the wanted databases only.
+    /// Filtered to the requested databases.
     pub snapshot: SnapshotList,
     pub slot: u64,
-    /// The slots whose entries must not be executed.
+    /// Voided slots, which must be skipped during replay.
     pub voided: Vec<u64>,
     index: FileIndex,
     db: Option<String>,
-    /// The mark of the snapshot.
-    mark: u64,
+    /// Hash of the entry at the snapshot's slot.
+    hash: u64,
     segments: Vec<SegmentName>,
     reader: ReaderLease,
 }
 
 impl RestorePlan {
-    /// Passes each entry with its slot to `visit`, in order. They are only right if this succeeds. Returns the files that the snapshot
-    /// and the entries need, each once.
+    /// Passes each entry and its slot to `visit`, in order, and returns the deduplicated files that the snapshot and
+    /// the entries need. The entries are verified only if this returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `precondition` for a fork, `digest-mismatch` if an object is missing or corrupt, or an error from the
+    /// store or `visit`.
     pub fn read_log<E: From<ApiError>>(
         &self,
         mut visit: impl FnMut(u64, &LoggedEntry) -> Result<(), E>,
     ) -> Result<Vec<BackupFile>, E> {
         let repository = &self.reader.repository;
         let from = self.snapshot.header.from;
-        // All segments must agree wherever one begins or ends, and at the wanted slot.
-        let mut marks = BTreeMap::from([(self.slot, None), (self.snapshot.header.slot, Some(self.mark))]);
-        let agree = |known: &mut Option<u64>, slot, mark| {
-            if *known.get_or_insert(mark) == mark || BackupBug::ForkIgnored.is_planted() {
+        // All segments must agree at every segment boundary and at the target slot.
+        let mut hashes = BTreeMap::from([(self.slot, None), (self.snapshot.header.slot, Some(self.hash))]);
+        let agree = |known: &mut Option<u64>, slot, hash| {
+            if *known.get_or_insert(hash) == hash || BackupBug::ForkIgnored.is_planted() {
                 Ok(())
             } else {
                 Err(fork(slot))
             }
         };
-        let ends = self.segments.iter().flat_map(|it| [(it.first - 1, it.before), (it.last, it.mark)]);
-        for (slot, mark) in ends.filter(|(slot, _)| *slot <= self.slot) {
-            agree(marks.entry(slot).or_default(), slot, mark)?;
+        let ends = self.segments.iter().flat_map(|it| [(it.first - 1, it.before), (it.last, it.hash)]);
+        for (slot, hash) in ends.filter(|(slot, _)| *slot <= self.slot) {
+            agree(hashes.entry(slot).or_default(), slot, hash)?;
         }
         let mut next = from + 1;
         let mut files = self.snapshot.files.clone();
         for names in self.segments.chunks(2 * repository.threads) {
             for (name, segment) in names.iter().zip(repository.each(names, |name| repository.read_segment(name))?) {
                 for (slot, entry) in (name.first..=self.slot).zip(segment.entries) {
-                    marks.get_mut(&slot).map_or(Ok(()), |known| agree(known, slot, entry.mark()))?;
+                    hashes.get_mut(&slot).map_or(Ok(()), |known| agree(known, slot, entry.hash()))?;
                     if slot >= next || slot > from && BackupBug::OneUploaderAssumed.is_planted() {
                         visit(slot, &entry)?;
                         files.extend(entry.files.into_iter().filter(|file| is_needed(file, self.db.as_deref())));
@@ -311,15 +332,19 @@ impl RestorePlan {
         Ok(files)
     }
 
-    /// Reads a file in parts. They are only right if this succeeds.
+    /// Reads a file part by part. The data is verified only if this returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `digest-mismatch` if a part is missing or corrupt, or an error from the store or `write`.
     pub fn read_file<E: From<ApiError>>(
         &self,
         file: &BackupFile,
         write: impl FnMut(Vec<u8>) -> Result<(), E>,
     ) -> Result<(), E> {
         let repository = &self.reader.repository;
-        // Several files are read at once.
-        let few = Repository { threads: repository.threads.min(3), ..repository.clone() };
-        few.read_file(file, &repository.parts(&self.index, file)?, write)
+        // Limit the threads per file, since several files are read concurrently.
+        let limited = Repository { threads: repository.threads.min(3), ..repository.clone() };
+        limited.read_file(file, &repository.parts(&self.index, file)?, write)
     }
 }

@@ -1,11 +1,11 @@
-//! Interactive transactions: runs a statement for its client, and runs all of them again at the commit.
+//! Interactive transactions: runs individual statements for the client, and replays all of them at commit.
 //!
-//! The client has run the statements on a [branch](crate::reader::overlay). Each replica runs them again at the slot of the
-//! commit, with the same times and seeds. If everything that the client saw is still so, the transaction takes effect as if
-//! it had run alone at this slot. Otherwise nothing happens, and the client is told to run it again.
+//! The client ran the statements on an [overlay](crate::reader::overlay). Each replica replays them at the commit slot,
+//! with the same timestamps and seeds. If every result that the client observed is unchanged, the transaction takes
+//! effect as if it had run alone at that slot. Otherwise it has no effect, and the client must retry it.
 //!
-//! The client saw the rows, counts and rowids that were sent to it, and every error with its text: the text may name the
-//! constraint, or hold values of rows. It did not see what the replica kept for itself ([`Shown`]).
+//! The client observed the rows, counts and rowids that were sent to it, and every error including its message, which
+//! may name a constraint or contain row values. Results that were never sent are not compared ([`Shown`]).
 
 use d3b::{AnswerDigest, Code, Digest, Rejection, Shown, StatementResult, Transaction, TransactionStep};
 use d3b_sqlite::error::{OperationError, take_undone};

@@ -1,15 +1,14 @@
-//! Snapshots: page copies of all databases, for a replica that is behind the log, and for backups.
+//! Snapshots: page-level copies of all databases, for lagging replicas and for backups.
 //!
-//! A snapshot is fuzzy, like the files after a crash. Its slot is the durable mark at its beginning. Writes go on while
-//! it is taken, so each database is copied at a slot of its own, at or above the snapshot's slot. A replica that
-//! installs the snapshot applies the log from the slot after the snapshot's, and each database skips the entries that
-//! it has.
+//! A snapshot is fuzzy, like the files after a crash. Its slot is the durable mark at its start. Writes continue while
+//! it is taken, so each database is copied at its own slot, at or above the snapshot's. A replica that installs the
+//! snapshot applies the log from the next slot, and each database skips the entries it already has.
 //!
-//! This is correct for two reasons. The catalogue is copied first, and databases that are created later or have no file
-//! yet are created from the log. And while a [`SnapshotSource`] lives, the engine
-//! removes no file of a dropped database, because the copied catalogue may still list it.
+//! Two things make this correct. The catalogue is copied first, and databases that are created later or have no file
+//! yet are rebuilt from the log. And while a [`SnapshotSource`] exists, the engine does not delete the files of dropped
+//! databases, which the copied catalogue may still list.
 //!
-//! A replica on which one database is damaged gets a copy of that database alone.
+//! A replica with a single corrupt database receives a copy of just that database.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -33,62 +32,62 @@ use crate::error::DatabaseError;
 use crate::planted::{self, Planted};
 use crate::reader::{Readers, scrub};
 
-/// How many bytes are copied between two calls of the pace. The databases of tests are small.
+/// Bytes copied between calls to the [`Pace`] callback. Smaller in tests, whose databases are small.
 const STEP_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 1 << 20 };
 
-/// After how many bytes the copy is synced. One long sync at the end would delay the syncs of the log.
+/// Copies are synced every this many bytes. One large sync at the end would delay log syncs.
 const SYNC_BYTES: u64 = 8 * STEP_BYTES;
 
 const DISPUTED: &str = "its contents differ between replicas, and no majority confirms this copy";
 
-/// Called between steps with the number of bytes that were copied since the last call. It may block, so that the copy
-/// does not fill the disk's queue. An error abandons the copy.
+/// Rate limiter, called between steps with the number of bytes copied since the last call. It may block, to keep the
+/// copy from saturating the disk. Returning an error abandons the copy.
 pub type Pace<'a> = &'a mut dyn FnMut(u64) -> io::Result<()>;
 
-/// Why a database was not copied.
+/// Why a database could not be copied.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The file of the database is damaged on this replica. The snapshot must come from another one.
-    #[error("the database {name} is not whole on this replica: {problem}")]
+    /// The database file is corrupt on this replica. The snapshot must come from another replica.
+    #[error("database {name} is corrupt on this replica: {problem}")]
     Corrupt { database: DatabaseId, name: DatabaseName, problem: String },
-    /// SQLite failed on this replica.
-    #[error("SQLite failed while database {database} was copied")]
+    /// A local SQLite failure.
+    #[error("SQLite failed while copying database {database}")]
     Sqlite {
         database: DatabaseId,
         #[source]
         source: rusqlite::Error,
     },
-    #[error("the copy {} cannot be written", path.display())]
+    #[error("cannot write the copy {}", path.display())]
     Io {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// The database does not exist, or this replica has not applied enough entries to it yet.
-    #[error("the database {0} cannot be copied now")]
+    #[error("database {0} is not available for copying")]
     NotReady(DatabaseId),
-    /// The pace returned an error.
+    /// The [`Pace`] callback returned an error.
     #[error("the copy was abandoned")]
     Abandoned(#[source] io::Error),
 }
 
-/// Copies the databases of one snapshot, on any thread, while the engine goes on. While it lives, the engine removes no
-/// files.
+/// Copies the databases of one snapshot, on any thread, concurrently with the engine. The engine deletes no database
+/// files while it exists.
 #[derive(Debug)]
 pub struct SnapshotSource {
     directory: PathBuf,
     slot: Slot,
-    /// Encoded. They tell all repetitions after the slot.
+    /// The encoded serials, which identify all duplicates after the slot.
     serials: Vec<u8>,
     readers: Readers,
     accepts_corrupt: bool,
     disputed: BTreeSet<DatabaseId>,
     computes_digests: bool,
-    /// The engine counts the clones of this value.
+    /// The engine checks this value's reference count.
     _pin: Arc<()>,
 }
 
-/// A database of a snapshot: one that the copied catalogue lists.
+/// A database that the snapshot's catalogue lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
     id: DatabaseId,
@@ -131,15 +130,15 @@ impl Listed {
 pub struct Copied {
     pub id: DatabaseId,
     pub name: DatabaseName,
-    /// The last slot that the copy has applied.
+    /// The copy's last applied slot.
     pub slot: Slot,
     /// The fingerprint after that slot.
     pub fingerprint: Fingerprint,
     /// Whether a copy was written; `false` if the caller already has one at this slot.
     pub written: bool,
-    /// Why the copy cannot be trusted: its structure is broken, or other replicas dispute its contents.
+    /// Why the copy cannot be trusted: its structure is corrupt, or other replicas dispute its contents.
     pub damage: Option<String>,
-    /// The digest of its rows, see [`SnapshotSource::compute_digests`]; `None` if they cannot all be read.
+    /// The digest of its rows, see [`SnapshotSource::compute_digests`]; `None` if some are unreadable.
     pub digest: Option<[u8; 16]>,
 }
 
@@ -163,19 +162,19 @@ impl SnapshotSource {
         }
     }
 
-    /// Copies a database as it is if the structure of its file is broken. Without this, [`SnapshotSource::copy`] fails, so that
-    /// the caller can ask a replica that has it whole. It also fails if the database cannot be copied at all.
+    /// Copies structurally corrupt databases as they are. By default [`SnapshotSource::copy`] fails for them, so that
+    /// the caller can try a replica with an intact copy. It still fails if a database cannot be copied at all.
     pub fn accept_corrupt(&mut self) {
         self.accepts_corrupt = true;
     }
 
-    /// Treats these databases as damaged: they differ from a peer's, and no majority confirms this replica's version.
+    /// Treats these databases as corrupt: they differ from a peer's, and no majority confirms this replica's version.
     pub fn set_disputed(&mut self, databases: BTreeSet<DatabaseId>) {
         self.disputed = databases;
     }
 
-    /// Also computes [`Copied::digest`], even if no copy is written. Slot and fingerprint only identify the history of a database,
-    /// so they do not distinguish a copy from before a repair from one after it.
+    /// Also computes [`Copied::digest`], even if no copy is written. Slot and fingerprint only identify a database's
+    /// history, so they cannot distinguish copies from before and after a repair.
     pub fn compute_digests(&mut self) {
         self.computes_digests = true;
     }
@@ -191,11 +190,12 @@ impl SnapshotSource {
         self.slot
     }
 
-    /// Copies the catalogue to a new file, and returns the databases that the copy lists. In the copy the durable mark
-    /// is the snapshot's slot, and no database is fenced, because the damage is on this replica only.
+    /// Copies the catalogue to a new file and returns the databases that it lists. In the copy, the durable mark is the
+    /// snapshot's slot and no database is fenced, because fences are local to this replica.
     ///
     /// # Errors
-    /// See [`SnapshotError`]. An incomplete file stays.
+    ///
+    /// See [`SnapshotError`]. An incomplete file is left behind.
     pub fn copy_catalogue(&self, to: &Path, pace: Pace<'_>) -> Result<(Copied, Vec<Listed>), SnapshotError> {
         let id = DatabaseId::catalogue();
         let mut listed: Vec<Listed> = Vec::new();
@@ -216,16 +216,17 @@ impl SnapshotSource {
         let name = DatabaseName::catalogue();
         let copied = self.copy_file(&Listed { id, name }, to, pace, |_| false, finish)?;
         if !self.accepts_corrupt {
-            // A damaged database is reported before the others are copied, which may take long.
+            // Report a corrupt database before the slow work of copying the others.
             listed.iter().try_for_each(|one| self.check_served(one))?;
         }
         Ok((copied, listed))
     }
 
-    /// Copies a database to a new file, unless `known` says that the caller already has it at its current slot.
+    /// Copies a database to a new file, unless `known` reports that the caller already has it at its current slot.
     ///
     /// # Errors
-    /// See [`SnapshotError`]. An incomplete file stays.
+    ///
+    /// See [`SnapshotError`]. An incomplete file is left behind.
     pub fn copy(
         &self,
         listed: &Listed,
@@ -233,10 +234,10 @@ impl SnapshotSource {
         known: impl FnOnce(Slot) -> bool,
         pace: Pace<'_>,
     ) -> Result<Copied, SnapshotError> {
-        // The file of a database that is not served lacks the last entries.
+        // A fenced database's file is missing the latest entries.
         self.check_served(listed)?;
         let copied = self.copy_file(listed, to, pace, known, |_| Ok(()))?;
-        // The engine may have found damage while the copy was made.
+        // The engine may have detected corruption during the copy.
         self.check_served(listed)?;
         Ok(copied)
     }
@@ -261,7 +262,7 @@ impl SnapshotSource {
         }
         let (source, guard) = connection::open_reader(&from).map_err(|error| failed(error.into()))?;
         guard.set(Mode::Internal);
-        // In a transaction the source does not change, so SQLite never has to restart the copy.
+        // Inside a transaction the source cannot change, so SQLite never restarts the backup.
         source.execute_batch("BEGIN").map_err(|error| failed(error.into()))?;
         let state = self.readers.watermarks.check(id, &source).map_err(failed)?;
         let State { slot, fingerprint, .. } = state;
@@ -281,10 +282,11 @@ impl SnapshotSource {
 }
 
 impl Readers {
-    /// Copies one database to a new file, for a replica on which it is damaged. The copy contains every entry up to `after`.
+    /// Copies one database to a new file, to repair another replica. The copy contains every entry up to `after`.
     ///
     /// # Errors
-    /// See [`SnapshotError`]. An incomplete file stays.
+    ///
+    /// See [`SnapshotError`]. An incomplete file is left behind.
     pub fn copy_database(&self, id: DatabaseId, after: Slot, to: &Path, pace: Pace<'_>) -> Result<(), SnapshotError> {
         let name = self.wait_committed(id, after).ok_or(SnapshotError::NotReady(id))?;
         let source = SnapshotSource::new(self.directory(), after, Vec::new(), self.clone(), Arc::default());
@@ -292,7 +294,7 @@ impl Readers {
     }
 }
 
-/// The scrubber's digest of all rows; `None` if they cannot be read, which the copy then reports.
+/// Computes the scrubber's digest of all rows. Returns `None` if they are unreadable, which the copy then reports.
 fn content_digest(source: &Connection, pace: Pace<'_>) -> Result<Option<[u8; 16]>, SnapshotError> {
     let mut unpaced = 0;
     let mut paced = Ok(());
@@ -339,9 +341,8 @@ impl From<io::Error> for CopyError {
     }
 }
 
-/// Copies one file.
 struct FileCopy<'a> {
-    /// Has an open transaction.
+    /// Must have an open transaction.
     source: &'a Connection,
     to: &'a Path,
     pace: Pace<'a>,
@@ -349,11 +350,10 @@ struct FileCopy<'a> {
 }
 
 impl FileCopy<'_> {
-    /// Writes the copy durably, with a header for WAL mode and no other file beside it. Returns what is wrong with the
-    /// structure of the file.
+    /// Durably writes the copy as a standalone file in WAL mode. Returns a description of any structural corruption.
     fn write(mut self, finish: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<Option<String>, CopyError> {
         vfs::register();
-        // The file stays open to the end, because closing it would release SQLite's locks on it.
+        // Keep the file open until the end: closing it would release SQLite's POSIX locks on it.
         let file = File::options().read(true).write(true).create_new(true).open(self.to)?;
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut target = Connection::open_with_flags_and_vfs(self.to, flags, vfs::VFS)?;
@@ -362,7 +362,7 @@ impl FileCopy<'_> {
         self.copy_pages(&mut target, &file)?;
         target.execute_batch("PRAGMA journal_mode=DELETE; PRAGMA journal_mode=MEMORY")?;
         if !planted::breaks(Planted::SchemaVersionOfCopyChanged) {
-            // SQLite changes the schema version of a copy, and SQL can read it.
+            // The backup API changes the schema version, which is visible to SQL.
             let version: i64 = self.source.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
             target.execute_batch(&format!("PRAGMA schema_version={version}"))?;
         }
@@ -373,11 +373,11 @@ impl FileCopy<'_> {
         }
         finish(&target)?;
         target.close().map_err(|(_, error)| error)?;
-        // Otherwise its first writer would have to wait for all readers, to convert it.
+        // Otherwise the first writer would have to wait for all readers in order to convert it.
         connection::set_wal_mode(self.to)?;
         file.sync_all()?;
         if log_path(self.to).exists() {
-            return Err(io::Error::other("the copy has a write-ahead log beside it").into());
+            return Err(io::Error::other("the copy has a leftover WAL file").into());
         }
         Ok(damage)
     }
@@ -400,8 +400,8 @@ impl FileCopy<'_> {
     }
 }
 
-/// Checks the structure of a copy, so that damage which this replica has not noticed yet does not spread. What users can have
-/// caused is ignored: it is the same on every replica.
+/// Checks a copy's structure, so that undetected corruption does not spread. Inconsistencies that users can cause are
+/// ignored, because they are the same on every replica.
 fn find_corruption(copy: &Connection) -> Result<Option<String>, CopyError> {
     match complaint::find(copy, "PRAGMA quick_check(1)", &[]) {
         Ok(Some((Cause::Structure, problem))) => Ok(Some(problem.replace('\n', " "))),
@@ -414,7 +414,8 @@ fn find_corruption(copy: &Connection) -> Result<Option<String>, CopyError> {
 /// Removes databases from a copy of the catalogue, as if they had never existed.
 ///
 /// # Errors
-/// The copy cannot be written.
+///
+/// Fails if the copy cannot be written.
 pub fn leave_out(catalogue: &Path, databases: &[DatabaseId]) -> rusqlite::Result<()> {
     let (copy, guard) = connection::open_unfinished(catalogue)?;
     guard.set(Mode::Internal);

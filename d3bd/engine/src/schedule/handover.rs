@@ -27,7 +27,7 @@ pub(crate) struct Handover {
     predecessor: Option<DatabaseId>,
     is_drop: bool,
     is_started: bool,
-    /// The log time of the change, in milliseconds.
+    /// Log time of the change, in milliseconds.
     time_ms: u64,
 }
 
@@ -38,7 +38,8 @@ pub(crate) struct NewTask {
 }
 
 impl Handovers {
-    /// The task that follows from a committed catalogue change; `None` if the change created and dropped nothing.
+    /// Plans the task for a committed catalogue change. Returns `None` if the change neither created nor dropped a
+    /// database.
     pub fn plan(
         &self,
         catalogue: &Database,
@@ -69,7 +70,8 @@ impl Handovers {
                 "installing the file crashed every replica, so the cluster voided it",
             )
             .with_hint(
-                "the database keeps its previous contents, or is empty if it is new; do not send the file again",
+                "the database keeps its previous contents, or is empty if it is new; do not upload this file \
+                 again",
             );
             let outcome = result.outcome.insert(Err(rejection));
             catalogue.write_locally(|| requests::overwrite(catalogue, entry.entry(), outcome))?;
@@ -96,10 +98,11 @@ impl Handovers {
         });
     }
 
-    /// Starts the tasks whose predecessors are drained, stores exported keys, and forgets finished tasks.
+    /// Starts the tasks whose predecessors are drained, stores exported keys, and removes finished tasks.
     ///
     /// # Errors
-    /// The catalogue cannot be written.
+    ///
+    /// Fails if the catalogue cannot be written.
     pub fn advance(&mut self, catalogue: &Database, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
         // In reverse order, because finishing a task may discard an earlier one.
         let finished: Vec<Slot> = self.0.iter().rev().filter_map(|(slot, it)| it.finish(*slot, scheduler)).collect();
@@ -124,7 +127,7 @@ impl Handovers {
         Ok(())
     }
 
-    /// Whether a task is unfinished that concerns a name.
+    /// Whether an unfinished task affects `name`.
     pub fn concern(&self, name: &DatabaseName) -> bool {
         self.0.values().any(|handover| handover.name == *name)
     }
@@ -134,7 +137,7 @@ impl Handovers {
         self.0.values().any(|handover| handover.queue == id)
     }
 
-    /// The databases whose media an unfinished task may still pass on.
+    /// The databases whose media an unfinished task may still copy to a successor.
     pub fn predecessors(&self) -> impl Iterator<Item = DatabaseId> {
         self.0.values().filter(|handover| !handover.is_drop).filter_map(|handover| handover.predecessor)
     }
@@ -192,7 +195,8 @@ impl Handover {
         true
     }
 
-    /// What a predecessor leaves behind if its queue is abandoned; `None` if that is only known once the queue has been applied.
+    /// Computes the inheritance from a predecessor whose queue is abandoned. Returns `None` if it cannot be known
+    /// without applying the queue.
     fn inherit_unapplied(
         &self,
         id: DatabaseId,
@@ -234,7 +238,7 @@ impl Handover {
                 |error| if is_full(&error) { catalogue.checkpoint().and_then(|()| store()) } else { Err(error) };
             match store().or_else(retry) {
                 Err(error) if is_full(&error) && !export.is_finished() => {
-                    tracing::warn!(name = %self.name, "no free space to keep idempotency keys of a dropped database");
+                    tracing::warn!(name = %self.name, "not enough free space to save the idempotency keys of a dropped database");
                     export.give_up();
                     Ok(())
                 }

@@ -1,4 +1,5 @@
-//! A job applies the waiting entries of one database, on any thread. The entries share a transaction, and do not affect each other.
+//! A job applies the queued entries of one database, on any thread. The entries share a transaction but are isolated
+//! from each other.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -23,14 +24,14 @@ use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
 use crate::planted::{self, Planted};
 use crate::reader::Readers;
 
-/// The most results of one job. Then other databases have their turn.
+/// Maximum number of results per job, after which it yields to other databases.
 const RESULTS_MAX: usize = 1024;
 
-/// No more entries are applied while answers of about this many bytes wait. Each job may exceed it by one answer.
+/// Applying pauses while unpublished results total about this many bytes. Each job may overshoot by one result.
 pub(crate) const ANSWER_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
-/// Work on one database. [`Engine::next_job`](crate::Engine::next_job) gives it out.
-#[must_use = "its database waits until the engine has the job back"]
+/// A unit of work on one database, returned by [`Engine::next_job`](crate::Engine::next_job).
+#[must_use = "the database is blocked until the job is passed to Engine::end_job"]
 pub struct Job {
     pub(crate) id: DatabaseId,
     directory: Arc<Path>,
@@ -39,21 +40,21 @@ pub struct Job {
     ending: Ending,
     is_slow: Arc<AtomicBool>,
     slice: Arc<TimeSlice>,
-    /// Only a job of the catalogue has it. Such a job applies one entry.
+    /// Set only for catalogue jobs, which apply a single entry.
     pub(crate) catalogue: Option<Box<CatalogueWork>>,
-    /// In the order of slots.
+    /// In slot order.
     pub(super) results: Vec<Applied>,
-    /// About how much memory the answers take, in bytes.
+    /// Approximate size of the results, in bytes.
     pub(crate) answer_bytes: usize,
-    /// How much memory the entries took that the job has committed, in bytes.
+    /// Queue memory released by the entries that the job committed, in bytes.
     pub(super) committed_bytes: usize,
-    /// Whether the next checkpoint must look at the database.
+    /// Whether the next checkpoint must sync the database.
     pub(crate) is_dirty: bool,
-    /// The script of the next entry, if this replica does not have it.
+    /// The next entry's script, if this replica does not have it.
     pub(super) missing_file: Option<BlobReference>,
     /// Whether the file task has keys for the engine to store.
     pub(super) has_keys: bool,
-    /// How many jobs of the database have failed in a row. After a failure, a job commits every entry on its own.
+    /// Number of consecutive failed jobs on this database. After a failure, a job commits each entry separately.
     pub(super) failures: u32,
     /// Whether the job must recover from a failed fsync, see [`Database::flush`].
     pub(super) must_flush: bool,
@@ -74,15 +75,15 @@ pub(super) struct JobFailure {
     pub entry: Option<Slot>,
 }
 
-/// What a job does after its last entry.
+/// What a job does with its transaction after the last entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// It leaves the transaction open, if that has only plain writes, and not too many.
+    /// Leave the transaction open if it contains only plain writes, at most `entries_max` of them.
     StayOpen {
         entries_max: usize,
     },
     Commit,
-    /// It commits, and closes the database.
+    /// Commit and close the database.
     Close,
 }
 
@@ -135,15 +136,15 @@ impl Job {
         database::path(&self.directory, self.id)
     }
 
-    /// Does the work. It may take minutes, and needs a stack of [`STACK_BYTES`](crate::STACK_BYTES).
+    /// Runs the job. It may take minutes, and needs a stack of [`STACK_BYTES`](crate::STACK_BYTES).
     ///
     /// Errors and panics are recorded in the job, and only affect its database.
     pub fn run(&mut self, blobs: &dyn Blobs) {
-        // The flag is thread-local. If it is set now, it is about another database, which this thread has closed.
+        // The flag is thread-local. If it is set now, it refers to another database that this thread closed.
         let _ = vfs::take_sync_failed();
-        let done = contain(|| self.try_run(blobs));
+        let done = catch_failures(|| self.try_run(blobs));
         let kind = done.as_ref().err().map(ApplyError::kind);
-        // A module of SQLite may report an interrupt as any error.
+        // A virtual table module may report an interrupt as any error.
         self.is_preempted = self.slice.has_preempted();
         if self.is_preempted {
             self.roll_back();
@@ -158,17 +159,18 @@ impl Job {
     }
 
     fn try_run(&mut self, blobs: &dyn Blobs) -> Result<(), ApplyError> {
-        // Entries that were answered and then rolled back are committed by themselves, so that readers see them soon.
+        // Entries that were acknowledged and then rolled back are committed on their own, so that readers see them
+        // promptly.
         let only_repeats = self.backlog.next().is_some_and(|entry| entry.effect.is_some());
         let mut done = self.advance(blobs, only_repeats);
-        if let (Err(ApplyError::Database(DatabaseError::Corrupt(problem))), None) = (&done, &self.catalogue)
+        if let (Err(ApplyError::Database(DatabaseError::Corrupt(reason))), None) = (&done, &self.catalogue)
             && !self.slice.has_preempted()
         {
-            // An index may not match its table, for example because another release of SQLite computes other values.
+            // An index may not match its table, for example because another SQLite version computes different values.
             self.roll_back();
             match self.open().and_then(|database| Ok(database.run_own("/*d3b*/REINDEX")?)) {
                 Ok(()) => {
-                    tracing::warn!(database = %self.id, problem, "the indexes of a database were made anew");
+                    tracing::warn!(database = %self.id, reason, "rebuilt the database's indexes after a corruption error");
                     done = self.advance(blobs, only_repeats);
                 }
                 Err(error) if !matches!(error.kind(), FailureKind::Corruption | FailureKind::Unexpected) => {
@@ -187,7 +189,7 @@ impl Job {
                 || self.is_slow.load(Ordering::Relaxed)
                 || self.results.len() >= RESULTS_MAX
                 || self.answer_bytes >= ANSWER_BYTES_MAX;
-            // The job goes on if it only repeats what SQLite has rolled back.
+            // The job never stops while it is re-executing entries that SQLite rolled back.
             let is_new = entry.effect.is_none() && entry.rollback.is_none();
             is_plain &= entry.is_plain;
             if is_new && (only_repeats || has_enough && !self.results.is_empty())
@@ -211,7 +213,7 @@ impl Job {
         }
         if let Some(database) = self.backlog.database.take_if(|_| self.ending == Ending::Close) {
             database.close_quickly();
-            // Its write-ahead log may be worth folding now.
+            // Its WAL may now be large enough to checkpoint.
             self.is_dirty = true;
         }
         Ok(())
@@ -244,11 +246,11 @@ impl Job {
             self.commit()?;
         }
         let Backlog { database, entries, executed } = &mut self.backlog;
-        let database = database.as_mut().expect("it was opened just now");
+        let database = database.as_mut().expect("the database was opened above");
         let queued = &mut entries[*executed];
         let entry = queued.entry();
         if entry.slot <= database.state.slot {
-            // An earlier process has applied the entry, and may have died before a sync.
+            // An earlier process applied the entry, and may have crashed before syncing it.
             self.is_dirty |= !planted::breaks(Planted::EarlierProcessTakenForSynced);
             let (executed_at, outcome) = requests::recall(database, entry)?.unzip();
             let result = Applied { outcome, executed_at: executed_at.unwrap_or(entry.slot), ..queued.result() };
@@ -292,7 +294,7 @@ impl Job {
                 return Ok(false);
             }
             Execution::Ended(rejection) => {
-                // The earlier entries of the transaction are executed again, and then this one is rejected.
+                // Re-execute the transaction's earlier entries, then reject this one.
                 queued.rollback = Some(Box::new(rejection));
                 database.forget_transaction()?;
                 if planted::breaks(Planted::EndedTransactionNotDoneAgain) {
@@ -313,11 +315,11 @@ impl Job {
             Some(before) if before == conclusion.fingerprint => {}
             Some(before) => {
                 queued.effect = Some(before);
-                return Err(DatabaseError::Corrupt("an entry that was repeated had another effect".to_owned()).into());
+                return Err(DatabaseError::Corrupt("re-executing an entry produced a different fingerprint".to_owned()).into());
             }
         }
         *executed += 1;
-        // The commit after a rollback ensures that no entry is repeated twice.
+        // Committing after a rollback ensures that no entry is re-executed twice.
         if database.end_virtual_use()? || queued.rollback.is_some() || is_vacuum {
             self.commit()?;
         }
@@ -328,7 +330,7 @@ impl Job {
     fn compare(&mut self) -> Result<(), ApplyError> {
         self.commit()?;
         let entry = &self.backlog.entries[0];
-        // The catalogue also gets the entries for unknown databases.
+        // The catalogue also receives the entries for unknown databases.
         if entry.database == Some(self.id) {
             self.readers.comparisons.pin(&self.readers.watermarks, self.id);
         }
@@ -341,9 +343,9 @@ impl Job {
     /// Advances the file task at the front of the queue. Returns false if it must wait.
     fn step_task(&mut self, blobs: &dyn Blobs) -> Result<bool, ApplyError> {
         let queued = &mut self.backlog.entries[0];
-        let mut task = queued.task.take().expect("the caller has checked this");
+        let mut task = queued.task.take().expect("checked by the caller");
         let watermarks = &self.readers.watermarks;
-        let progress = contain(|| {
+        let progress = catch_failures(|| {
             task.run(&self.directory, watermarks, self.id, queued.entry(), blobs).map_err(ApplyError::Install)
         });
         let incomplete = KeyExport::empty(ExportStatus::Incomplete, queued.entry());
@@ -369,7 +371,7 @@ impl Job {
             }
             Err(error) => {
                 if let ApplyError::Install(InstallError::Rejected(rejection)) = &error {
-                    // The upload passed its check, so this replica cannot know how it ends on the others.
+                    // The upload passed validation, so this replica cannot know its outcome on the others.
                     task.result.outcome = Some(Err(fenced_rejection(&rejection.detail)));
                 }
                 return Err(error);
@@ -393,7 +395,7 @@ impl Job {
         self.committed_bytes += executed.map(|entry| entry.bytes).sum::<usize>();
     }
 
-    /// Closes the database, and takes back the results of this job that are not committed. Their entries wait again.
+    /// Closes the database and retracts this job's uncommitted results. Their entries are queued again.
     fn roll_back(&mut self) {
         self.backlog.database.take().into_iter().for_each(|database| database.close_quickly());
         self.backlog.executed = 0;
@@ -406,16 +408,17 @@ impl Job {
     }
 }
 
-/// Runs part of a job, and turns a panic into an error. The caller must discard the connections that `work` has used.
+/// Runs part of a job, converting a panic into an error. After an error, the caller must discard the connections that
+/// `work` used.
 ///
-/// Failures of this machine can look like something else: rusqlite panics if SQLite runs out of memory while it converts a
-/// value, and SQLite reports `EIO` from a read as corruption. They are restored here, because a retry may succeed.
-fn contain<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
+/// Local failures can be disguised: rusqlite panics if SQLite runs out of memory while converting a value, and SQLite
+/// reports `EIO` from a read as corruption. They are reclassified here, because a retry may succeed.
+fn catch_failures<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
     let local = |code, text: &str| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text.to_owned())).into();
     let _ = vfs::take_read_failed();
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Err(error)) if error.kind() == FailureKind::Corruption && vfs::take_read_failed() => {
-            Err(local(ffi::SQLITE_IOERR_READ, "the disk failed to read a page"))
+            Err(local(ffi::SQLITE_IOERR_READ, "I/O error while reading a page"))
         }
         Ok(result) => result,
         Err(_) if limits::take_failure() == Some(limits::Failure::System) => {
@@ -429,7 +432,7 @@ fn contain<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyEr
     }
 }
 
-/// About how much memory an answer takes.
+/// Approximate memory size of a result.
 fn answer_bytes(applied: &Applied) -> usize {
     let Some(Ok(Answer::Results(results))) = &applied.outcome else { return 0 };
     let names = results.iter().flat_map(|result| result.columns.iter().chain(&result.types)).map(String::len);

@@ -1,15 +1,18 @@
-//! The scheduler decides which database is worked on next. It starts no thread, and touches no database.
+//! The scheduler decides which database to work on next. It spawns no threads and does no database I/O.
 //!
-//! Each database in use has one [`DatabaseRecord`]: its queue, its connection, its state, and how far it is committed. A [`Job`]
-//! takes the queue and the connection out of the record, runs on any thread, and brings back what is left. Jobs of different
-//! databases do not affect each other, so they can run in any order, and for any time.
+//! Each active database has one [`DatabaseRecord`]: its queue, connection, state and commit progress. A [`Job`] borrows
+//! the queue and the connection from the record, runs on any thread, and returns what is left. Jobs on different
+//! databases are independent, so they can run in any order and for any length of time.
 //!
-//! The log is durable, so work can be put off in two ways:
+//! Because the log is durable, work can be postponed in two ways:
 //!
-//! * An entry is *deferred* if no client of this replica waits for it. It stays in the queue, and the database may stay closed.
-//! * A transaction *stays open* after its entries are answered, and the next entries join it. A commit costs more than a small write.
+//! * An entry is *deferred* if no client of this replica is waiting for it. It stays queued, and the database may stay
+//!   closed.
+//! * A transaction *stays open* after its entries are acknowledged, and later entries join it. A commit costs more than
+//!   a small write.
 //!
-//! A read ends both for its database ([`Scheduler::hurry`]), and a checkpoint for all ([`Scheduler::ask_for_all`]).
+//! A read flushes both for its database ([`Scheduler::hurry`]), and a checkpoint for all databases
+//! ([`Scheduler::ask_for_all`]).
 
 pub(crate) mod failure;
 mod handover;
@@ -38,49 +41,51 @@ use failure::{Failures, Promise};
 use job::{Ending, Job, JobFailure};
 use record::{DatabaseRecord, QueuedEntry, RecordState};
 
-/// About how much memory the entries of all records may take, in bytes. Then the engine takes no more entries.
+/// Approximate memory limit for all queued entries, in bytes. At the limit, the engine accepts no more entries.
 const QUEUED_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 
-/// From this many bytes on, clients hold back writes to slow databases. The queues have room for the writes that are under way.
+/// Queue size at which writes to slow databases get backpressure. The remaining capacity absorbs in-flight writes.
 const CROWDED_BYTES: usize = QUEUED_BYTES_MAX / 4;
 
-/// From this many bytes on, no entry is deferred.
+/// Queue size at which entries are no longer deferred.
 const DEFERRED_BYTES_MAX: usize = QUEUED_BYTES_MAX / 8;
 
-/// From this many bytes on, no transaction stays open. That saves less for each byte.
+/// Queue size at which transactions no longer stay open. This is lower because it saves less per byte than deferring.
 const OPEN_BYTES_MAX: usize = QUEUED_BYTES_MAX / 24;
 
-/// The most deferred entries of one database. The next read or write of the database waits for them.
+/// Maximum number of deferred entries per database. Its next read or write has to wait for them.
 const DEFERRED_MAX: usize = 16;
 
-/// An entry with a smaller budget is not deferred, in bytes. The leader has counted on the room that the disks have now.
+/// Entries with a smaller write budget, in bytes, are not deferred: the leader based that budget on the current free
+/// space.
 const DEFERRED_BUDGET_MIN: u64 = 256 << 20;
 
-/// When no more databases may be open, most jobs close the one that they have opened (bimodal insertion). That is much cheaper than to
-/// close one whose memory has left the processor's caches. One job in this many keeps it open, so a busy database soon stays.
+/// At the open database limit, most jobs close the database they opened (bimodal insertion). That is much cheaper than
+/// closing one whose memory has left the CPU caches. One job in this many keeps its database open, so a busy database
+/// is soon admitted.
 const ADMITTED_ONE_IN: u64 = 16;
 
-/// For how long no work on a database is put off after a read has waited for it, in milliseconds of log time.
+/// How long a database is applied eagerly after a read had to wait for it, in milliseconds of log time.
 const EAGER_AFTER_READ_MS: u64 = 1_000;
 
-/// The same after a slow job. More slow jobs are likely to follow, and no read should wait for several of them.
+/// The same after a slow job. More slow jobs are likely to follow, and a read should not wait for several of them.
 const EAGER_AFTER_SLOW_MS: u64 = 10_000;
 
-/// The records of all databases in use, and indexes over them.
+/// The records of all active databases, with indexes over them.
 pub(crate) struct Scheduler {
     options: Options,
     directory: Arc<Path>,
     readers: Readers,
     /// The databases that are open, have entries, or are under repair.
     records: HashMap<DatabaseId, DatabaseRecord>,
-    /// The databases that this replica does not serve, with the damage of their files.
+    /// The databases that this replica has fenced as corrupt, each with the reason.
     pub fenced: BTreeMap<DatabaseId, String>,
     pub failures: Failures,
     /// The records that are [`RecordState::WithoutFile`], each with the entry that needs the file.
     pub without_file: BTreeMap<DatabaseId, (Slot, BlobReference)>,
-    /// The records that are [`RecordState::Ready`], the oldest first.
+    /// The records that are [`RecordState::Ready`], oldest first.
     ready: VecDeque<DatabaseId>,
-    /// The jobs that are out, each with the client and the slot of the first entry that it executes.
+    /// The running jobs, each with the client and slot of the first entry it executes.
     running: Vec<(DatabaseId, Option<(Client, Slot)>)>,
     /// The records with entries, by [`DatabaseRecord::first`].
     uncommitted: BTreeMap<Slot, DatabaseId>,
@@ -88,17 +93,17 @@ pub(crate) struct Scheduler {
     open: BTreeMap<u64, DatabaseId>,
     /// The records that have changed since the last [`Scheduler::publish`].
     changed: Vec<DatabaseId>,
-    /// The entries without a result that were not deferred.
+    /// The non-deferred entries that have no result yet.
     awaited: BTreeSet<Slot>,
     /// The results since the last [`Scheduler::publish`].
     pub results: Vec<Applied>,
-    /// About how much memory the entries of all records take, in bytes.
+    /// Approximate memory used by all queued entries, in bytes.
     bytes: usize,
-    /// Every database is to commit its entries up to this slot.
+    /// Every database has been requested to commit its entries up to this slot.
     asked: Slot,
     /// The log time of the newest entry, in milliseconds.
     now_ms: u64,
-    /// How many jobs have ended.
+    /// Number of finished jobs.
     jobs: u64,
     /// The values of `jobs` at the last two calls of [`Scheduler::close_unused`].
     unused: std::ops::Range<u64>,
@@ -133,7 +138,7 @@ impl Scheduler {
         self.records.get(&id)
     }
 
-    /// Changes a record, and brings the indexes up to date. Every change of a record goes through here.
+    /// Modifies a record and updates the indexes. Every record mutation goes through here.
     pub fn change<T>(&mut self, id: DatabaseId, change: impl FnOnce(&mut DatabaseRecord) -> T) -> T {
         let record = self.records.entry(id).or_default();
         let first = record.first();
@@ -145,9 +150,9 @@ impl Scheduler {
             self.ready.iter().position(|ready| *ready == id).and_then(|at| self.ready.remove(at));
         }
         if record.state == RecordState::Idle
-            && let Some(problem) = self.fenced.get(&id)
+            && let Some(reason) = self.fenced.get(&id)
         {
-            for applied in record.reject_all(&fenced_rejection(problem)) {
+            for applied in record.reject_all(&fenced_rejection(reason)) {
                 self.awaited.remove(&applied.slot);
                 self.results.push(applied);
             }
@@ -179,16 +184,16 @@ impl Scheduler {
         result
     }
 
-    /// Appends an entry to the queue of a database.
+    /// Appends an entry to a database's queue.
     pub fn push(&mut self, id: DatabaseId, entry: Box<QueuedEntry>) {
         self.now_ms = self.now_ms.max(entry.time_ms);
         let slot = entry.slot;
         let now_ms = self.now_ms;
         let is_catalogue = id == DatabaseId::catalogue();
-        let is_of_other = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
-        let has_room = entry.budget.is_none_or(|budget| budget.bytes >= DEFERRED_BUDGET_MIN);
-        let may_wait = is_of_other && !is_catalogue && entry.is_plain && has_room;
-        let may_wait = may_wait && self.bytes < DEFERRED_BYTES_MAX && !self.awaited.contains(&slot);
+        let is_from_other_replica = self.options.defers_on.is_some_and(|here| entry.command.origin.replica != here);
+        let has_free_space = entry.budget.is_none_or(|budget| budget.bytes >= DEFERRED_BUDGET_MIN);
+        let may_defer = is_from_other_replica && !is_catalogue && entry.is_plain && has_free_space;
+        let may_defer = may_defer && self.bytes < DEFERRED_BYTES_MAX && !self.awaited.contains(&slot);
         let is_due = self.change(id, |record| {
             let name = || match &entry.task {
                 Some(task) => task.name.clone(),
@@ -196,24 +201,24 @@ impl Scheduler {
                 None => entry.operation().database(),
             };
             record.name.get_or_insert_with(name);
-            let is_due = !may_wait || record.is_eager(now_ms) || record.backlog.waiting() >= DEFERRED_MAX;
-            // The engine decides when the catalogue can go on.
+            let is_due = !may_defer || record.is_eager(now_ms) || record.backlog.waiting() >= DEFERRED_MAX;
+            // The router schedules catalogue jobs.
             record.is_due |= is_due && !is_catalogue;
             record.push(entry);
             is_due
         });
-        // The entry has a result already if its database is not served.
+        // If the database is fenced, the entry already has a result.
         if is_due && self.results.last().is_none_or(|last| last.slot != slot) {
             self.awaited.insert(slot);
         }
     }
 
-    /// Schedules a job that commits the entries of a database. No work on it is put off for [`EAGER_AFTER_READ_MS`].
+    /// Schedules a job that commits a database's entries, and applies it eagerly for [`EAGER_AFTER_READ_MS`].
     pub fn hurry(&mut self, id: DatabaseId) {
         let until_ms = self.now_ms + EAGER_AFTER_READ_MS;
         self.change(id, |record| {
             record.eager_until_ms = record.eager_until_ms.max(until_ms);
-            (record.is_due, record.must_commit) = (id != DatabaseId::catalogue(), record.first().is_some());
+            record.is_due = id != DatabaseId::catalogue(); record.must_commit = record.first().is_some();
         });
     }
 
@@ -229,9 +234,9 @@ impl Scheduler {
 
     /// The next job on a database other than the catalogue.
     pub fn next_job(&mut self) -> Option<Job> {
-        let idlest = || self.open.iter().find(|(_, id)| self.may_start(**id));
+        let least_recently_used = || self.open.iter().find(|(_, id)| self.may_start(**id));
         if self.open.len() > self.options.connections_max
-            && let Some((_, id)) = idlest()
+            && let Some((_, id)) = least_recently_used()
         {
             return Some(self.start(*id, Ending::Close));
         }
@@ -239,12 +244,12 @@ impl Scheduler {
             let id = self.ready.iter().find(|id| self.may_start(**id))?;
             Some((*id, Ending::StayOpen { entries_max: self.options.open_entries_max }))
         };
-        let upkeep = || match self.uncommitted.range(..=self.asked).find(|(_, id)| self.may_start(**id)) {
+        let maintenance = || match self.uncommitted.range(..=self.asked).find(|(_, id)| self.may_start(**id)) {
             Some((_, id)) => Some((*id, Ending::Commit)),
-            None => idlest().filter(|(used, _)| **used <= self.unused.start).map(|(_, id)| (*id, Ending::Close)),
+            None => least_recently_used().filter(|(used, _)| **used <= self.unused.start).map(|(_, id)| (*id, Ending::Close)),
         };
-        // The two kinds take turns, so that neither starves.
-        let (id, ending) = if self.jobs.is_multiple_of(2) { ready().or_else(upkeep) } else { upkeep().or_else(ready) }?;
+        // Alternate between the two kinds, so that neither starves.
+        let (id, ending) = if self.jobs.is_multiple_of(2) { ready().or_else(maintenance) } else { maintenance().or_else(ready) }?;
         Some(self.start(id, ending))
     }
 
@@ -252,10 +257,10 @@ impl Scheduler {
         self.record(id).is_some_and(|record| record.state == state)
     }
 
-    /// Whether a record can have a job now. Clients share the jobs, see [`d3b::shares`].
+    /// Whether a record may start a job now, subject to the per-client fair-share limit.
     fn may_start(&self, id: DatabaseId) -> bool {
         let record = &self.records[&id];
-        let has_share = |entry: &QueuedEntry| {
+        let is_within_fair_share = |entry: &QueuedEntry| {
             let client = entry.client();
             let held = self.running.iter().filter(|(_, job)| job.as_ref().is_some_and(|job| job.0 == client)).count();
             may_take(held as u64, 1, self.options.jobs_max.saturating_sub(self.running.len()) as u64)
@@ -263,10 +268,10 @@ impl Scheduler {
         matches!(record.state, RecordState::Idle | RecordState::Ready)
             && id != DatabaseId::catalogue()
             && self.running.len() < self.options.jobs_max
-            && (self.running.is_empty() || record.backlog.next().is_none_or(has_share))
+            && (self.running.is_empty() || record.backlog.next().is_none_or(is_within_fair_share))
     }
 
-    /// Makes a job of a record.
+    /// Starts a job for a record.
     pub fn start(&mut self, id: DatabaseId, mut ending: Ending) -> Job {
         let record = &self.records[&id];
         let must_commit = record.is_eager(self.now_ms) || record.first() <= Some(self.asked);
@@ -289,15 +294,16 @@ impl Scheduler {
         job
     }
 
-    /// Makes the jobs that are out end soon and roll back.
+    /// Interrupts and rolls back the running jobs.
     pub fn interrupt(&self) {
         self.running.iter().for_each(|(id, _)| self.records[id].slice.end());
     }
 
-    /// Takes back what a job has done.
+    /// Collects a finished job.
     ///
     /// # Errors
-    /// The catalogue has failed.
+    ///
+    /// Fails if the catalogue has failed.
     pub fn end(&mut self, mut job: Job) -> Result<(), Fatal> {
         let id = job.id;
         if job.committed_bytes > 0 {
@@ -331,11 +337,12 @@ impl Scheduler {
         self.jobs += 1;
         let used = self.jobs;
         let now_ms = self.now_ms;
-        let answered = job.results.last().map(|last| last.slot);
+        let last_result = job.results.last().map(|last| last.slot);
         for mut applied in job.results {
-            // The corruption may have been found while the job ran. The result of a file task is that of the catalogue.
-            if let Some(problem) = self.fenced.get(&id).filter(|_| applied.database == Some(id)) {
-                applied.outcome = Some(Err(fenced_rejection(problem)));
+            // Corruption may have been detected while the job ran. A file task's result belongs to the catalogue and is
+            // unaffected.
+            if let Some(reason) = self.fenced.get(&id).filter(|_| applied.database == Some(id)) {
+                applied.outcome = Some(Err(fenced_rejection(reason)));
                 applied.fingerprint = None;
             }
             self.awaited.remove(&applied.slot);
@@ -343,7 +350,7 @@ impl Scheduler {
         }
         self.change(id, |record| {
             record.is_due |= needs_job && !is_catalogue;
-            // A database stays slow until a job has come to the end of its queue.
+            // A database stays slow until a job drains its queue.
             if record.is_slow.fetch_and(job.backlog.waiting() > 0, Ordering::Relaxed) {
                 record.eager_until_ms = now_ms + EAGER_AFTER_SLOW_MS;
             }
@@ -351,7 +358,7 @@ impl Scheduler {
             record.bytes -= job.committed_bytes;
             record.state = state;
             record.used = used;
-            record.applied = answered.unwrap_or(record.applied);
+            record.applied = last_result.unwrap_or(record.applied);
         });
         Ok(())
     }
@@ -376,12 +383,12 @@ impl Scheduler {
             return Ok(RecordState::Idle);
         }
         let history = self.failures.record(id, &failure, job.path());
-        let problem = match history.culprit() {
-            Some(slot) => format!("slot {slot} cannot be applied: {}", history.problem),
-            None => history.problem.clone(),
+        let reason = match history.culprit() {
+            Some(slot) => format!("slot {slot} cannot be applied: {}", history.message),
+            None => history.message.clone(),
         };
         if !history.is_persistent() {
-            tracing::warn!(database = %id, problem, "applying entries failed; retrying");
+            tracing::warn!(database = %id, reason, "failed to apply entries; retrying");
             return Ok(RecordState::Idle);
         }
         let poison = history.culprit().filter(|_| kind == FailureKind::Unexpected);
@@ -395,18 +402,18 @@ impl Scheduler {
         }
         match (was_out_of_service, self.failures.is_out_of_service(id)) {
             (false, true) => {
-                tracing::error!(database = %id, problem, "database taken out of service on this replica; see d3b-recovery(7)");
-                self.readers.fence(id, &problem);
+                tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
+                self.readers.fence(id, &reason);
                 // The file is intact, only behind.
                 self.readers.serve_remains(id);
             }
             (true, false) => self.readers.forget(id),
-            (false, false) | (true, true) => tracing::debug!(database = %id, problem, "retry failed"),
+            (false, false) | (true, true) => tracing::debug!(database = %id, reason, "retry failed"),
         }
         Ok(RecordState::Suspended)
     }
 
-    /// Forgets the failures of a database, and returns it to service unless it is fenced.
+    /// Clears a database's failure history, and returns it to service unless it is fenced.
     pub fn clear_failures(&mut self, id: DatabaseId) {
         if self.failures.is_out_of_service(id) && !self.fenced.contains_key(&id) {
             tracing::info!(database = %id, "database is back in service");
@@ -423,7 +430,7 @@ impl Scheduler {
         }
     }
 
-    /// Retries the suspended databases whose backoff has ended, or all of them.
+    /// Retries the suspended databases whose backoff has expired, or all of them.
     pub fn retry_suspended(&mut self, all: bool) {
         let is_suspended = |id: &DatabaseId| self.has_state(*id, RecordState::Suspended);
         let due =
@@ -451,11 +458,11 @@ impl Scheduler {
         self.results.extend(results);
     }
 
-    /// Stops serving a damaged database. Its entries are rejected until a repair begins.
-    pub fn fence(&mut self, id: DatabaseId, problem: String) {
-        tracing::error!(database = %id, problem, "a database is damaged and is not served by this replica any more");
-        self.readers.fence(id, &problem);
-        self.fenced.entry(id).or_insert(problem);
+    /// Stops serving a corrupt database. Its entries are rejected until a repair starts.
+    pub fn fence(&mut self, id: DatabaseId, reason: String) {
+        tracing::error!(database = %id, reason, "database is corrupt; taking it out of service on this replica");
+        self.readers.fence(id, &reason);
+        self.fenced.entry(id).or_insert(reason);
         self.failures.unsynced.remove(&id);
         self.clear_failures(id);
         self.change(id, |record| {
@@ -465,7 +472,7 @@ impl Scheduler {
         });
     }
 
-    /// Ends the repair of a database, if there is one. If the database is still fenced, the entries that have waited are rejected.
+    /// Ends a database's repair, if any. If it is still fenced, the held-back entries are rejected.
     pub fn end_repair(&mut self, id: DatabaseId) {
         self.change(id, |record| {
             if let RecordState::Repairing { .. } = record.state {
@@ -475,8 +482,8 @@ impl Scheduler {
         });
     }
 
-    /// Whether the queues have room for another entry. They only grow long for a slow database, for which the others must not
-    /// wait. If they are full, repairs are given up.
+    /// Whether the queues can accept another entry. They may only grow long because of a slow database, which must not
+    /// block the others. When they are full, repairs are abandoned.
     pub fn has_room(&mut self) -> bool {
         if self.bytes >= QUEUED_BYTES_MAX {
             // Writes only pile up for a database that other replicas still serve, so a repair can replace them.
@@ -494,18 +501,18 @@ impl Scheduler {
             || self.bytes < QUEUED_BYTES_MAX && busy.copied().chain([DatabaseId::catalogue()]).any(is_slow)
     }
 
-    /// The slot up to which the records that count have committed their entries; `last` at most.
+    /// The slot up to which the records selected by `counts` are committed, capped at `last`.
     pub fn committed(&self, last: Slot, counts: impl Fn(DatabaseId, &DatabaseRecord) -> bool) -> Slot {
         let first = self.uncommitted.range(..=last).find(|(_, id)| counts(**id, &self.records[id]));
         first.map_or(last, |(first, _)| first.previous())
     }
 
-    /// The same for all records that can commit soon.
+    /// Like [`Scheduler::committed`], for the records that can commit soon.
     pub fn committed_soon(&self, last: Slot) -> Slot {
         self.committed(last, |id, record| !record.takes_long() && (record.is_running() || self.may_start(id)))
     }
 
-    /// The slot up to which every entry has a result or was deferred; `last` at most.
+    /// The slot up to which every entry has a result or was deferred, capped at `last`.
     pub fn applied(&self, last: Slot) -> Slot {
         self.awaited.first().map_or(last, |first| first.previous())
     }
@@ -525,8 +532,8 @@ impl Scheduler {
         }
     }
 
-    /// Tells readers how far the databases are, and returns the new results in the order of slots. The records know of every
-    /// entry up to `reported` that concerns them.
+    /// Publishes commit progress to readers and returns the new results in slot order. Every entry up to `reported`
+    /// must have been routed to its record.
     pub fn publish(&mut self, reported: Slot) -> Vec<Applied> {
         let mut results = std::mem::take(&mut self.results);
         results.sort_unstable_by_key(|applied| applied.slot);
@@ -554,32 +561,32 @@ impl Scheduler {
                 }
             }
         });
-        debug_assert!(self.bytes == 0 || !self.uncommitted.is_empty(), "only entries take memory");
-        debug_assert!(overview.committed <= self.applied(reported), "a committed entry has a result");
+        debug_assert!(self.bytes == 0 || !self.uncommitted.is_empty(), "queue memory is nonzero although no entries are queued");
+        debug_assert!(overview.committed <= self.applied(reported), "a committed entry must have a result");
         results
     }
 }
 
-/// What an engine is busy with.
+/// A summary of an engine's current workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EngineLoad {
-    /// How many results wait for [`Engine::publish`](crate::Engine::publish).
+    /// Number of results awaiting [`Engine::publish`](crate::Engine::publish).
     pub results: usize,
-    /// Whether that call has other news for readers.
+    /// Whether there is other progress to publish.
     pub has_changes: bool,
-    /// How many databases wait for a thread.
+    /// Number of databases waiting for a thread.
     pub ready: usize,
-    /// How many jobs are out.
+    /// Number of running jobs.
     pub running: usize,
-    /// The first entry that one of them executes.
+    /// The lowest starting slot among the running jobs.
     pub first_running: Option<Slot>,
-    /// How many databases are open for writing.
+    /// Number of databases open for writing.
     pub open: usize,
-    /// How many databases wait for room on the disk.
+    /// Number of databases waiting for free disk space.
     pub without_room: usize,
-    /// How many databases wait for a retry, for that or any other reason.
+    /// Number of databases waiting for a retry, for any reason including a full disk.
     pub suspended: usize,
-    /// Whether a job writes to the catalogue.
+    /// Whether a catalogue job is running.
     pub is_changing_catalogue: bool,
 }
 
@@ -588,6 +595,6 @@ fn move_key<K: Ord>(index: &mut BTreeMap<K, DatabaseId>, keys: std::ops::Range<O
     if keys.start != keys.end {
         keys.start.and_then(|key| index.remove(&key));
         let other = keys.end.and_then(|key| index.insert(key, id));
-        debug_assert_eq!(other, None, "a key belongs to one database");
+        debug_assert_eq!(other, None, "each index key maps to one database");
     }
 }

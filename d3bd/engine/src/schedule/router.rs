@@ -1,9 +1,10 @@
-//! The router finds the database of each entry, and decides when the catalogue can go on.
+//! The router resolves each entry's database and schedules catalogue jobs.
 //!
-//! The catalogue has a record like any database. Its queue also holds the entries for names that a waiting change concerns: it is
-//! not known yet which database they mean. They move to that database when they reach the front. An entry that may concern any
-//! database, such as an account change, holds up all later ones until the catalogue has applied it. That is brief, because the
-//! catalogue never waits for a database: see [`super::handover`].
+//! The catalogue has a record like any other database. Its queue also holds entries for names with a pending catalogue
+//! change, because those names cannot be resolved yet; they move to their database's queue when they reach the front.
+//! An entry that may affect any database, such as an account change, is a barrier: it blocks all later entries until
+//! the catalogue has applied it. That is brief, because the catalogue never waits for a database, see
+//! [`super::handover`].
 
 use d3b::entry::{Applied, ChosenEntry};
 use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot, command};
@@ -20,22 +21,23 @@ use crate::catalogue::{self, Lifetime};
 use crate::database::{self, Database};
 use crate::planted::{self, Planted};
 
-/// How many resolved names are cached. When there are more, all are dropped.
+/// Capacity of the name cache. It is cleared when full.
 const NAMES_MAX: usize = 16 * 1024;
 
 pub(crate) struct Router {
-    /// A connection beside that of the catalogue's record. It only writes what belongs to this replica, while that has no job.
+    /// A second connection to the catalogue. It writes only replica-local state, and only while no catalogue job is
+    /// running.
     pub catalogue: Database,
     pub serials: Serials,
     pub revoked: Revoked,
-    /// Resolved names, for the slots in their lifetimes.
+    /// Cached name resolutions, each valid for the slots in its lifetime.
     names: HashMap<DatabaseName, (DatabaseId, Lifetime)>,
-    /// An entry for the catalogue that may concern any database. No later entry can be routed yet.
+    /// A catalogue entry that may affect any database. No later entry can be routed until it is applied.
     pub barrier: Option<Slot>,
     pub handovers: Handovers,
     /// A copy of the entry that the catalogue's job executes, if it may need a file task.
     executing: Option<Box<QueuedEntry>>,
-    /// Whether the catalogue has had a job since the other databases had their turn.
+    /// Whether the catalogue has run a job since the other databases were last offered one.
     pub was_last: bool,
 }
 
@@ -55,7 +57,7 @@ impl Router {
         })
     }
 
-    /// Puts the next entry of the log into a queue, or gives it a result if there is nothing to do.
+    /// Queues the next log entry, or completes it immediately if there is nothing to do.
     pub fn route(&mut self, chosen: &ChosenEntry<'_>, scheduler: &mut Scheduler) -> rusqlite::Result<()> {
         let slot = chosen.slot;
         let command = match chosen.command.map(command::decode) {
@@ -77,7 +79,7 @@ impl Router {
         if !is_changing || planted::breaks(Planted::WaitingChangePassed) {
             entry.database = self.resolve(&name, slot)?;
         }
-        // The catalogue also answers for a database that does not exist.
+        // The catalogue also handles entries for nonexistent databases.
         let id = entry.database.unwrap_or_else(DatabaseId::catalogue);
         if id == DatabaseId::catalogue() {
             progress.set_in_catalogue(entry.operation().subject(), slot);
@@ -87,7 +89,7 @@ impl Router {
         Ok(())
     }
 
-    /// The next job of the catalogue, if it can go on.
+    /// Returns the next catalogue job, if one can run.
     pub fn next_job(&mut self, scheduler: &mut Scheduler) -> rusqlite::Result<Option<Job>> {
         let id = DatabaseId::catalogue();
         loop {
@@ -118,16 +120,16 @@ impl Router {
         }
     }
 
-    /// If a job of the catalogue has created, replaced or dropped a database, moves its result into a new file task.
+    /// If a catalogue job created, replaced or dropped a database, moves its result into a new file task.
     pub fn take_task(&mut self, job: &mut Job) -> rusqlite::Result<Option<NewTask>> {
         let (Some(entry), Some(result)) = (self.executing.take(), job.results.last()) else { return Ok(None) };
-        assert_eq!(entry.slot, result.slot, "a job of the catalogue applies one entry");
+        assert_eq!(entry.slot, result.slot, "a catalogue job applies exactly one entry");
         let task = self.handovers.plan(&self.catalogue, entry, result)?;
         job.results.pop_if(|_| task.is_some());
         Ok(task)
     }
 
-    /// Takes over what a job of the catalogue has found. The scheduler has the job back.
+    /// Absorbs the state from a finished catalogue job, after the scheduler has collected it.
     pub fn end_job(&mut self, work: CatalogueWork, task: Option<NewTask>, scheduler: &mut Scheduler) {
         let first = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
         self.was_last = true;
@@ -143,7 +145,7 @@ impl Router {
         self.handovers.advance(&self.catalogue, scheduler)
     }
 
-    /// The databases that were replaced or dropped after a slot, and whose files still exist although no task needs them.
+    /// Returns the databases replaced or dropped after `slot` whose files still exist but are not needed by any task.
     pub fn retired_after(&self, slot: Slot, queued: Slot, scheduler: &Scheduler) -> rusqlite::Result<Vec<DatabaseId>> {
         let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
         let ended = catalogue::ended_between(&self.catalogue, slot, first_change.map_or(queued, Slot::previous))?;
@@ -151,7 +153,7 @@ impl Router {
         Ok(retired.filter(|id| database::path(&scheduler.directory, *id).exists()).collect())
     }
 
-    /// The database that had a name at a slot.
+    /// Resolves a name to the database that had it at slot `at`.
     pub fn resolve(&mut self, name: &DatabaseName, at: Slot) -> rusqlite::Result<Option<DatabaseId>> {
         if name.is_catalogue() {
             return Ok(Some(DatabaseId::catalogue()));

@@ -1,10 +1,12 @@
-//! Reads shapes: first a copy of the rows at one slot, in parts, and then their changes.
+//! Reads shapes: first a paginated copy of the rows as of one slot, then their changes.
 //!
-//! Nothing is kept between two reads, so any replica can give the next part. A later part reads the table as it is now, and
-//! takes back what the [change feed](crate::database::changes) has since the slot of the copy.
+//! Reads are stateless, so any replica can serve the next page. A later page reads the current table and undoes the
+//! changes that the [change feed](crate::database::changes) has recorded since the copy's slot.
 //!
-//! * `plan` checks a shape against the schema, and makes its SQL. `expression` confines what clients have written.
-//! * `scratch` is an empty twin of the table. A changed row is put there, so that SQLite itself evaluates the filter.
+//! * `plan` validates a shape against the schema and generates its SQL. `expression` sanitizes client-supplied
+//!   expressions.
+//! * `scratch` is an empty in-memory copy of the table. Changed rows are inserted there so that SQLite itself evaluates
+//!   the filter.
 
 mod expression;
 mod plan;
@@ -21,30 +23,31 @@ use d3b_sqlite::reservation::Reservation;
 use super::connection::ReadConnection;
 use super::{CancelToken, Readers, changes};
 use crate::planted::{self, Planted};
-use plan::{SelectedRow, StoredRow, TableIdentity};
+use plan::{CursorRange, SelectedRow, StoredRow, TableIdentity};
 use scratch::Scratch;
 
 pub use plan::{ShapeColumn, ShapePlan, ShapeRow};
 
-/// A part of a copy only ends at a row whose key has at most this many bytes, because the key goes into a URL.
+/// A page of the copy may only end at a row whose key is at most this many bytes, because the key goes into a URL.
 const CURSOR_BYTES_MAX: usize = 1 << 10;
-/// The most memory for the rows of a page that cannot end earlier, in bytes. The largest entry of the change feed fits, unless
-/// long column names or generated columns inflate it.
+/// Memory limit for a page that cannot be split, in bytes. The largest change feed entry fits, unless long column names
+/// or generated columns inflate it.
 const PAGE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
-/// A part of a copy, or some changes.
+/// A page of the initial copy, or of later changes.
 #[derive(Debug)]
 pub struct ShapePage {
     pub changes: Vec<ShapeChange>,
-    /// Where the client goes on.
+    /// The offset from which the client resumes.
     pub next: ShapeOffset,
-    /// The last slot that the database has applied.
+    /// The database's last applied slot.
     pub newest: Slot,
-    /// The memory of `changes`.
+    /// Memory reservation for `changes`.
     pub memory: Reservation,
 }
 
-/// A row of a copy, which has only `new`, or the change of a row. If there are `old` and `new`, they differ and have the same key.
+/// A row of the initial copy (only `new`), or a row change. If both `old` and `new` are set, they differ and have the
+/// same key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ShapeChange {
     pub slot: Slot,
@@ -61,25 +64,28 @@ pub struct ShapeReader<'r> {
 }
 
 impl ShapeReader<'_> {
-    /// Checks a shape against the schema as it is now.
+    /// Validates a shape against the current schema.
     ///
     /// # Errors
-    /// `db-not-found`; `not-found` for the table; `bad-request`, `sql-error` or `forbidden` for columns and filters.
+    ///
+    /// Returns `db-not-found`; `not-found` if the table does not exist; or `bad-request`, `sql-error` or `forbidden`
+    /// for invalid columns and filters.
     pub fn plan(self, shape: &Shape) -> Result<ShapePlan, Rejection> {
         self.in_snapshot(|connection| ShapePlan::new(connection, shape, self.token.reservation()))
     }
 
-    /// Reads what follows an offset. The caller has waited for the slot of the offset. A page ends after about `bytes_max` bytes,
-    /// but never within the changes of one entry.
+    /// Reads the page after `offset`. The caller must have waited for the offset's slot. A page ends after about
+    /// `bytes_max` bytes, but never splits the changes of one entry.
     ///
     /// # Errors
-    /// `slot-compacted` if the client must begin anew; `precondition` if the database does not keep its changes; `sql-error` if
-    /// the filter fails for a row; `overloaded` if the client's reads hold too much memory.
+    ///
+    /// Returns `slot-compacted` if the client must refetch the shape; `precondition` if the change feed is disabled;
+    /// `sql-error` if the filter fails for a row; or `overloaded` if the client's reads hold too much memory.
     pub fn read(self, plan: &ShapePlan, offset: &ShapeOffset, bytes_max: usize) -> Result<ShapePage, Rejection> {
         let ShapeReader { db, token, .. } = self;
         self.in_snapshot(|connection| {
             if TableIdentity::read(connection, &plan.table)?.as_ref() != Some(&plan.identity) {
-                return Err(begin_anew("the table was changed or replaced"));
+                return Err(must_refetch("the table was changed or replaced"));
             }
             let newest = connection.state()?.0;
             let since = match offset {
@@ -87,7 +93,7 @@ impl ShapeReader<'_> {
                 ShapeOffset::Copying { slot, .. } | ShapeOffset::Following(slot) => *slot,
             };
             if since > newest {
-                return Err(begin_anew("the database has not reached this offset"));
+                return Err(must_refetch("the database has not reached this offset"));
             }
             changes::check(connection, db, since.next(), newest)?;
             let mut reading = ShapeReading { connection, plan, since, newest, bytes_max, token };
@@ -98,7 +104,7 @@ impl ShapeReader<'_> {
                     Ok(ShapePage { changes: Vec::new(), next, newest, memory: token.reservation() })
                 }
                 ShapeOffset::Copying { after, .. } if plan.is_cursor(after) => reading.copy(after),
-                ShapeOffset::Copying { .. } => Err(begin_anew("the offset does not fit the table")),
+                ShapeOffset::Copying { .. } => Err(must_refetch("the offset is not valid for this table")),
                 ShapeOffset::Following(_) => reading.follow(),
             }
         })
@@ -122,14 +128,14 @@ fn redact(rejection: Rejection) -> Rejection {
         return rejection;
     }
     Rejection::new(rejection.code, "a filter or a generated column failed for a row")
-        .with_hint("a shape token gets no details; run the filter in a query to see the error")
+        .with_hint("details are hidden from shape tokens; run the filter in a query to see the error")
 }
 
-fn begin_anew(cause: &str) -> OperationError {
-    Rejection::new(Code::SlotCompacted, cause).with_hint("read the shape from its beginning").into()
+fn must_refetch(cause: &str) -> OperationError {
+    Rejection::new(Code::SlotCompacted, cause).with_hint("refetch the shape from the start").into()
 }
 
-/// One read, within a snapshot of the database.
+/// A single read within a database snapshot.
 struct ShapeReading<'r> {
     connection: &'r mut ReadConnection,
     plan: &'r ShapePlan,
@@ -142,10 +148,11 @@ struct ShapeReading<'r> {
 }
 
 impl ShapeReading<'_> {
-    /// The part of the copy that begins after a cursor, or at the first row if that is empty.
+    /// Returns the page of the copy that starts after the cursor `after`, or at the first row if it is empty.
     fn copy(&mut self, after: &[Value]) -> Result<ShapePage, OperationError> {
         let plan = self.plan;
-        // The twin gets the rows that were changed since, as they were before. Their present forms are left out.
+        // Rows that changed after the copy's slot are restored to their old versions in the scratch table. Their
+        // current versions are skipped.
         let mut changed = HashSet::new();
         let mut scratch = None;
         let mut changed_memory = self.token.reservation();
@@ -161,7 +168,7 @@ impl ShapeReading<'_> {
                     changed_memory
                         .grow(size_of::<String>() + cursor.len() + if is_old { size(row.values) } else { 0 })?;
                     if changed_memory.bytes() > PAGE_BYTES_MAX {
-                        return Err(begin_anew("too many rows have changed since the copy started"));
+                        return Err(must_refetch("too many rows have changed since the copy started"));
                     }
                     changed.insert(cursor);
                     if is_old {
@@ -177,20 +184,20 @@ impl ShapeReading<'_> {
         let mut last = None;
         let (connection, guard, ..) = self.connection.parts();
         guard.set(Mode::Read);
-        plan.select(connection, guard, (after, &[]), &mut memory, |SelectedRow { cursor, row }, bytes| {
+        plan.select(connection, guard, CursorRange { after, last: &[] }, &mut memory, |SelectedRow { cursor, row }, bytes| {
             if changed.is_empty() || !changed.contains(&plan::literals(&cursor)) {
                 rows.push(row);
             }
             if bytes > PAGE_BYTES_MAX {
                 let detail = format!("the rows need more than {} MiB of memory", PAGE_BYTES_MAX >> 20);
-                return Err(Rejection::new(Code::TooLarge, detail).with_hint("ask for fewer rows or columns").into());
+                return Err(Rejection::new(Code::TooLarge, detail).with_hint("select fewer rows or columns").into());
             }
             let may_end = bytes >= self.bytes_max && !plan.is_subset() && size(&cursor) <= CURSOR_BYTES_MAX;
             last = may_end.then_some(cursor);
             Ok(!may_end)
         })?;
         if let Some(scratch) = scratch {
-            rows.extend(scratch.select(plan, (after, last.as_deref().unwrap_or_default()), &mut memory)?);
+            let range = CursorRange { after, last: last.as_deref().unwrap_or_default() }; rows.extend(scratch.select(plan, range, &mut memory)?);
             scratch.give_back(self.connection)?;
         }
 
@@ -200,7 +207,8 @@ impl ShapeReading<'_> {
         Ok(ShapePage { changes, next, newest: self.newest, memory })
     }
 
-    /// The next changes. A row that enters or leaves the filter, or gets another key, is inserted or deleted.
+    /// Returns the next changes. A row that enters or leaves the filter, or whose key changes, appears as an insert or
+    /// a delete.
     fn follow(&mut self) -> Result<ShapePage, OperationError> {
         let plan = self.plan;
         let mut changes = Vec::new();
@@ -209,7 +217,7 @@ impl ShapeReading<'_> {
         let last = self.changed_rows(self.since, &mut scratch, |scratch, slot, old, new| {
             let [old, new] = [old, new].map(|row| row.map_or(Ok(None), |row| scratch.evaluate(plan, row, &mut memory)));
             if memory.bytes() > PAGE_BYTES_MAX {
-                return Err(begin_anew("the changed rows are too large for one response"));
+                return Err(must_refetch("the changed rows are too large for one response"));
             }
             match (old?, new?) {
                 (old, new) if old == new => {}
@@ -225,7 +233,8 @@ impl ShapeReading<'_> {
         Ok(ShapePage { changes, next: ShapeOffset::Following(last), newest: self.newest, memory })
     }
 
-    /// Passes on the table's rows in a page of the change feed that begins after a slot. Returns the last slot of the page.
+    /// Reads one page of the change feed after slot `after`, and calls `take` for each changed row of the table.
+    /// Returns the page's last slot.
     fn changed_rows(
         &mut self,
         after: Slot,
@@ -234,14 +243,14 @@ impl ShapeReading<'_> {
     ) -> Result<Slot, OperationError> {
         let page = changes::read(self.connection, after.next(), self.newest, self.bytes_max, self.token.reservation())?;
         if page.entries.iter().any(|entry| entry.changes.schema) {
-            return Err(begin_anew("the schema has changed"));
+            return Err(must_refetch("the schema has changed"));
         }
         for changes::ChangedEntry { slot, changes, .. } in &page.entries {
             if changes.left_out {
-                return Err(begin_anew("one write has changed more rows than the change feed keeps"));
+                return Err(must_refetch("a single write changed more rows than the change feed can capture"));
             }
             for row in changes.rows.iter().filter(|row| changes.tables[row.table].name == self.plan.table) {
-                let [old, new] = row.rowids.ok_or_else(|| begin_anew("an older release has kept these changes"))?;
+                let [old, new] = row.rowids.ok_or_else(|| must_refetch("these changes were captured by an older d3b version"))?;
                 let scratch = match scratch {
                     Some(scratch) => scratch,
                     None => scratch.insert(Scratch::take(self.connection, self.plan, self.token)?),
