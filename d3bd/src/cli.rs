@@ -1,4 +1,4 @@
-//! The command line of `d3bd`. Help and manual page are generated from it.
+//! The `d3bd` command line. `--help` and the man page are generated from these definitions.
 
 use std::ffi::OsString;
 
@@ -8,14 +8,14 @@ use crate::demo::DemoArguments;
 
 /// A replica of d3b, a RESTful distributed database server.
 ///
-/// Without arguments it is a cluster of one on this machine, with a data directory of its own. Several replicas, each
-/// with its own --id, --data-dir, --listen and --peer-listen, and all with the same --replicas, agree by Multi-Paxos
-/// on one log of SQL operations and apply them to many SQLite databases. The options of a command may stand before it
-/// or after it.
+/// With no arguments, d3bd runs a single-node cluster on this machine in a default data directory. To run several
+/// replicas, give each its own --id, --data-dir, --listen and --peer-listen, and all of them the same --replicas. They
+/// use Multi-Paxos to agree on one log of SQL operations and apply it to many SQLite databases. Options may come before
+/// or after the command.
 #[derive(Debug, clap::Parser)]
 #[command(name = "d3bd", version, max_term_width = 100, args_conflicts_with_subcommands = true)]
 pub struct DaemonCli {
-    /// The command; `run` if none is given
+    /// The command to execute; defaults to `run`
     #[command(subcommand)]
     pub command: Option<DaemonCommand>,
     /// Settings.
@@ -23,23 +23,23 @@ pub struct DaemonCli {
     pub flags: Flags,
 }
 
-/// The commands of `d3bd`.
+/// Subcommands of `d3bd`.
 #[derive(Debug, clap::Subcommand)]
 pub enum DaemonCommand {
     /// Run a replica (the default)
     Run(Flags),
-    /// Start a throw-away cluster on loopback with a sample database, and say what to try
+    /// Start a temporary local cluster with a sample database, and print commands to try
     Demo(DemoArguments),
-    /// Make certificates for TLS: a CA for the cluster, and what it signs
+    /// Generate a cluster CA and TLS certificates
     #[command(subcommand)]
     Cert(CertCommand),
     /// Check the configuration and exit
     CheckConfig(Flags),
-    /// Print the merged configuration, and where each value came from
+    /// Print the effective configuration and the source of each value
     PrintConfig(Flags),
-    /// Read the log of a data directory, also while its replica is stopped
+    /// Print the replicated log in a data directory; works whether or not the replica is running
     Log(LogArguments),
-    /// Make a new cluster of one surviving replica, when a majority of its cluster is gone for good
+    /// Form a new cluster from one surviving replica after a majority is permanently lost
     Recover(RecoverArguments),
 }
 
@@ -49,7 +49,7 @@ pub struct RecoverArguments {
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
-    /// Settings: --data-dir, or what it is made from.
+    /// Settings that locate the data directory.
     #[command(flatten)]
     pub flags: Flags,
 }
@@ -57,38 +57,38 @@ pub struct RecoverArguments {
 /// The arguments of `d3bd log`.
 #[derive(Debug, clap::Args)]
 pub struct LogArguments {
-    /// The first slot
+    /// First slot to print
     #[arg(long, value_name = "SLOT", default_value_t = 1)]
     pub from: u64,
-    /// How many entries at most
+    /// Maximum number of entries to print
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub limit: u64,
-    /// Settings: --data-dir, or what it is made from.
+    /// Settings that locate the data directory.
     #[command(flatten)]
     pub flags: Flags,
 }
 
-/// The definition of the command line, for manual pages and completions.
+/// Returns the command definition, for man pages and shell completions.
 pub fn command() -> clap::Command {
     <DaemonCli as clap::CommandFactory>::command()
 }
 
-/// Moves the words that name the command before all options, where clap expects them. `words` begins with the program.
+/// Moves subcommand names in front of all options, where clap expects them. `words` starts with the program name.
 pub fn command_first(mut words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let root = command();
-    let mut named = &root;
+    let mut current = &root;
     let mut names = Vec::from_iter(words.next());
     let mut options = Vec::new();
     while let Some(word) = words.next() {
-        if let Some(inner) = named.find_subcommand(&word) {
-            named = inner;
+        if let Some(inner) = current.find_subcommand(&word) {
+            current = inner;
             names.push(word);
             continue;
         }
         let text = word.to_string_lossy().into_owned();
         options.push(word);
         match text.strip_prefix("--") {
-            // A value may look like a command: --data-dir log.
+            // An option value can look like a subcommand, as in `--data-dir log`.
             Some(long) if takes_value(&root, long) => options.extend(words.next()),
             _ if text.starts_with('-') => {}
             _ => break,
@@ -97,7 +97,7 @@ pub fn command_first(mut words: impl Iterator<Item = OsString>) -> Vec<OsString>
     names.into_iter().chain(options).chain(words).collect()
 }
 
-/// Whether a command, or one below it, has this option with a value.
+/// Whether `--long` takes a value in this command or any of its subcommands.
 fn takes_value(command: &clap::Command, long: &str) -> bool {
     command.get_arguments().any(|it| it.get_long() == Some(long) && it.get_action().takes_values())
         || command.get_subcommands().any(|inner| takes_value(inner, long))
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_may_stand_on_either_side_of_the_command() {
+    fn accepts_options_before_and_after_command() {
         let check = |given: &str, expected: &str| {
             let words = command_first(given.split(' ').map(OsString::from));
             assert_eq!(words, expected.split(' ').collect::<Vec<_>>());

@@ -1,4 +1,5 @@
-//! Settings: flag, then environment, then file, then default; each value remembers where it came from.
+//! Configuration. Flags override environment variables, which override the file, which overrides defaults. Each value
+//! records its source.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,10 +26,10 @@ use parse::{
     parse_origins, parse_rate, parse_replicas, parse_size, parse_snapshot_rate, read_key, read_token,
 };
 
-/// What the names of our environment variables begin with.
+/// Prefix of d3bd's environment variables.
 pub(crate) const VARIABLE: &str = "D3BD_";
 
-/// Where a value came from.
+/// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum SettingSource {
     #[display("flag --{_0}")]
@@ -41,53 +42,52 @@ pub enum SettingSource {
     Default,
 }
 
-/// Why settings cannot be used.
+/// An invalid or unreadable configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration file {}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
-    /// The file is not what it should be; the source names line and column.
-    #[error("the configuration file {} is in error", path.display())]
+    /// The file is not valid TOML. The source error has the line and column.
+    #[error("invalid configuration file {}", path.display())]
     Parse { path: PathBuf, source: Box<toml::de::Error> },
-    /// Something in the file is not a setting.
-    #[error("{}, line {line}, column {column}: {problem}", path.display())]
-    File { path: PathBuf, line: usize, column: usize, problem: String },
-    /// An environment variable that no setting has.
-    #[error("the environment variable {name} names no setting{suggestion}")]
+    /// The file contains an unknown setting or a value of the wrong type.
+    #[error("{}, line {line}, column {column}: {reason}", path.display())]
+    File { path: PathBuf, line: usize, column: usize, reason: String },
+    /// A `D3BD_` environment variable does not correspond to any setting.
+    #[error("unknown environment variable {name}{suggestion}")]
     UnknownVariable { name: String, suggestion: String },
-    /// An environment variable of ours whose value is not text.
-    #[error("the environment variable {name} is not UTF-8")]
+    /// The value of a `D3BD_` environment variable is not valid UTF-8.
+    #[error("environment variable {name} is not valid UTF-8")]
     NotText { name: String },
-    /// A value that makes no sense.
-    #[error("{key} = {value:?} ({source_of_value}): {problem}")]
-    Value { key: &'static str, value: String, source_of_value: SettingSource, problem: String },
-    /// Values that do not fit together.
-    #[error("{problem} (hint: {hint})")]
-    Conflict { problem: String, hint: String },
+    /// A setting has an invalid value.
+    #[error("{key} = {value:?} ({source_of_value}): {reason}")]
+    Value { key: &'static str, value: String, source_of_value: SettingSource, reason: String },
+    /// Settings conflict with each other.
+    #[error("{reason} (hint: {hint})")]
+    Conflict { reason: String, hint: String },
 }
 
-/// One setting. Files, variables, flags, `--help` and the manual are derived from it.
+/// The definition of a setting. The file key, environment variable, flag, `--help` and man page all derive from it.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
     /// `section.key`, as in d3b.toml.
     pub key: &'static str,
-    /// The flag, without its dashes.
+    /// The flag name, without leading dashes.
     pub flag: &'static str,
-    /// The form of its value; a flag without one switches the setting on.
+    /// The value placeholder shown in `--help`. Empty for boolean switches.
     value: &'static str,
-    /// In the form of a flag's value; "" where the default depends on other settings.
+    /// The default, in flag syntax. Empty if there is none or it depends on other settings.
     pub default: &'static str,
-    /// A sentence that says what it means.
+    /// One-sentence description.
     pub help: &'static str,
 }
 
 impl Setting {
-    /// The environment variable: `D3BD_SECTION_KEY`.
+    /// Returns the environment variable name, `D3BD_SECTION_KEY`.
     pub fn variable(&self) -> String {
         format!("{VARIABLE}{}", self.key.replace('.', "_").to_uppercase())
     }
 
-    /// The flag on the command line.
     fn argument(&self) -> Arg {
         let argument = Arg::new(self.key).long(self.flag).help(self.help.trim_end_matches('.'));
         if self.value.is_empty() { argument.action(ArgAction::SetTrue) } else { argument.value_name(self.value) }
@@ -96,99 +96,106 @@ impl Setting {
 
 macro_rules! settings {
     ($($key:literal, $flag:literal, $value:literal, $default:literal, $help:literal;)*) => {
-        /// Every setting there is.
+        /// All settings.
         pub const SETTINGS: &[Setting] =
             &[$(Setting { key: $key, flag: $flag, value: $value, default: $default, help: $help }),*];
     };
 }
 
 settings! {
-    "replica.id", "id", "ID", "1", "This replica's id: a number from 1 up, its own within the cluster.";
-    "replica.data_dir", "data-dir", "DIR", "", "Where this replica keeps its log, databases and blobs.";
+    "replica.id", "id", "ID", "1", "Replica ID: a positive integer that is unique within the cluster.";
+    "replica.data_dir", "data-dir", "DIR", "", "Directory for the log, databases and blobs.";
     "replica.reader", "reader", "", "false",
-        "Join as a read replica, which follows the log and never votes; the data directory keeps this role.";
-    "http.listen", "listen", "ADDR:PORT", "127.0.0.1:8055", "Address for HTTP.";
-    "http.listen_unix", "listen-unix", "PATH", "", "Path of a unix socket on which HTTP is served as well.";
+        "Join as a read replica, which applies the log but never votes; the role is stored in the data directory.";
+    "http.listen", "listen", "ADDR:PORT", "127.0.0.1:8055", "Address to listen on for HTTP.";
+    "http.listen_unix", "listen-unix", "PATH", "", "Also serve HTTP on this Unix socket.";
     "http.hosts", "hosts", "NAME,...", "",
-        "Names by which HTTP clients may address this server, besides addresses and localhost; any with TLS.";
+        "Host names that HTTP clients may use, in addition to IP addresses and localhost; with TLS, any name is \
+         allowed.";
     "http.domain", "domain", "NAME", "",
-        "With db.example, clients of libsql reach the database shop at the host shop.db.example, without a path.";
-    "http.default_database", "default-database", "DB", "", "The database for clients of libsql whose URL names none.";
+        "Domain for host-based routing of libsql clients: with db.example, the host shop.db.example selects \
+         database shop.";
+    "http.default_database", "default-database", "DB", "", "Database for libsql clients whose URL does not name one.";
     "http.origins", "origins", "URL,...", "",
-        "Origins whose web pages may use the HTTP API, such as https://app.example, besides this server's own.";
+        "Additional web origins allowed to use the HTTP API (CORS), such as https://app.example.";
     "http.trusted_proxies", "trusted-proxies", "ADDR,...", "",
-        "Proxies whose Forwarded and X-Forwarded-For count: addresses, networks, or unix for clients of the Unix socket.";
-    "http.keep_alive", "keep-alive", "DURATION", "75s", "How long a connection waits for the next request.";
+        "Proxies whose Forwarded and X-Forwarded-For headers are trusted: addresses, networks, or unix for the \
+         Unix socket.";
+    "http.keep_alive", "keep-alive", "DURATION", "75s", "Idle timeout for HTTP keep-alive connections.";
     "http.connections_max", "connections-max", "N", "32768",
-        "The most connections of clients, if the process may open enough files; one address gets half of them.";
-    "tls.cert", "tls-cert", "FILE", "", "Certificate with which HTTPS is served; without it, HTTP is not encrypted.";
-    "tls.key", "tls-key", "FILE", "", "Its private key, if that is in another file.";
-    "tls.ca", "tls-ca", "FILE", "", "Certificates of CAs: HTTP clients must then have a certificate of one of them.";
-    "peer.listen", "peer-listen", "ADDR:PORT", "127.0.0.1:8124", "Address for the other replicas.";
+        "Maximum number of client connections, subject to the open file limit; one address may use half of them.";
+    "tls.cert", "tls-cert", "FILE", "", "Certificate for HTTPS; without it, HTTP is not encrypted.";
+    "tls.key", "tls-key", "FILE", "", "Private key for the certificate, if it is in a separate file.";
+    "tls.ca", "tls-ca", "FILE", "", "CA certificates for mutual TLS; HTTP clients must present a certificate signed by one of them.";
+    "peer.listen", "peer-listen", "ADDR:PORT", "127.0.0.1:8124", "Address to listen on for other replicas.";
     "peer.replicas", "replicas", "ID=ADDR:PORT,...", "",
-        "Every replica of the cluster with its peer address, this one included; after a move, the new addresses.";
-    "peer.join", "join", "URL", "", "URL of any replica of a running cluster that this one is to join.";
+        "ID and peer address of every replica, including this one; after moving replicas, their new addresses.";
+    "peer.join", "join", "URL", "", "URL of any replica in the running cluster to join.";
     "peer.join_token_file", "join-token-file", "FILE", "",
-        "File with a token of an admin, to join a cluster that has accounts.";
+        "File containing an admin token, required to join a cluster that has accounts.";
     "peer.key_file", "cluster-key-file", "FILE", "",
-        "File with the secret that the cluster's replicas share; without it and without peer TLS, a per-user key is generated.";
-    "peer.tls.cert", "peer-tls-cert", "FILE", "", "Certificate of this replica for the others, which encrypts their connections.";
-    "peer.tls.key", "peer-tls-key", "FILE", "", "Its private key, if that is in another file.";
-    "peer.tls.ca", "peer-tls-ca", "FILE", "", "Certificate of the cluster's CA, which has signed those of all replicas.";
-    "paxos.heartbeat", "heartbeat", "DURATION", "50ms", "How often the leader sends a heartbeat.";
+        "File containing the secret shared by all replicas; if neither this nor peer TLS is set, a per-user key \
+         is generated.";
+    "peer.tls.cert", "peer-tls-cert", "FILE", "", "Certificate for encrypting and authenticating connections between replicas.";
+    "peer.tls.key", "peer-tls-key", "FILE", "", "Private key for the certificate, if it is in a separate file.";
+    "peer.tls.ca", "peer-tls-ca", "FILE", "", "Certificate of the cluster CA that signed all replica certificates.";
+    "paxos.heartbeat", "heartbeat", "DURATION", "50ms", "Interval between leader heartbeats.";
     "paxos.election_timeout", "election-timeout", "DURATION", "300ms",
-        "How long a replica waits for a leader before it campaigns; drawn between this and twice this.";
-    "limits.upload_max", "upload-max", "SIZE", "64GiB", "Largest database or media file that may be uploaded.";
+        "Time without a leader before a replica starts an election; randomized between this value and twice \
+         this value.";
+    "limits.upload_max", "upload-max", "SIZE", "64GiB", "Maximum size of an uploaded database or media file.";
     "limits.database_memory", "database-memory", "SIZE", "200MiB",
-        "How much memory open databases take together, roughly; it also bounds how many are open at once.";
-    "blobs.grace", "blob-grace", "DURATION", "15min", "How long a file that nothing refers to is kept.";
+        "Approximate total memory for open databases; also limits how many are open at once.";
+    "blobs.grace", "blob-grace", "DURATION", "15min", "How long unreferenced files are kept before deletion.";
     "repair.auto", "repair-auto", "true|false", "false",
-        "Whether this replica is rebuilt from a peer by itself when its catalogue differs from the majority's.";
+        "Automatically rebuild this replica from a peer if its catalogue diverges from the majority.";
     "repair.scrub_bytes_per_second", "scrub-bytes-per-second", "SIZE", "8MiB",
-        "How much is read each second to look for damage on the disk; 0 looks for none.";
-    "log.level", "log-level", "FILTER", "info", "What to log: error, warn, info, debug, or a filter such as d3bd=debug.";
-    "log.format", "log-format", "text|json", "text", "Whether a line of the log is text or a JSON object.";
-    "log.slow", "log-slow", "DURATION", "1s", "Statements that take at least this long are logged; 0 logs none.";
+        "Read rate of the background scrub that detects disk corruption; 0 disables it.";
+    "log.level", "log-level", "FILTER", "info", "Log level: error, warn, info, debug, or a filter such as d3bd=debug.";
+    "log.format", "log-format", "text|json", "text", "Log output format: plain text or one JSON object per line.";
+    "log.slow", "log-slow", "DURATION", "1s", "Log statements that take at least this long; 0 disables the slow query log.";
     "log.retain_bytes", "log-retain-bytes", "SIZE", "256MiB",
-        "How much of the replicated log is kept at most; a replica that needs more of it gets a snapshot.";
-    "log.retain_age", "log-retain-age", "DURATION", "168h", "How long the replicated log is kept at most.";
+        "Maximum size of the retained replicated log; a replica that falls further behind receives a snapshot.";
+    "log.retain_age", "log-retain-age", "DURATION", "168h", "Maximum age of retained log entries.";
     "snapshot.bytes_per_second", "snapshot-bytes-per-second", "SIZE", "64MiB",
-        "How much is read and sent each second at most for replicas that need a snapshot; 0 sets no bound.";
-    "backup.url", "backup-url", "URL", "", "Where every write is backed up: s3://BUCKET/PREFIX, or file:///DIRECTORY.";
-    "backup.endpoint", "backup-endpoint", "URL", "", "The S3 server, if it is not that of AWS; the default is AWS_ENDPOINT_URL.";
-    "backup.region", "backup-region", "NAME", "", "The region of the bucket; the default is AWS_REGION.";
+        "Rate limit for reading and sending snapshots to other replicas; 0 means unlimited.";
+    "backup.url", "backup-url", "URL", "", "Destination for continuous backups: s3://BUCKET/PREFIX or file:///DIRECTORY.";
+    "backup.endpoint", "backup-endpoint", "URL", "", "S3 endpoint, for providers other than AWS; defaults to AWS_ENDPOINT_URL.";
+    "backup.region", "backup-region", "NAME", "", "Bucket region; defaults to AWS_REGION.";
     "backup.credentials_file", "backup-credentials-file", "FILE", "",
-        "File in the form of ~/.aws/credentials; the default is the AWS_* variables, that file, or the role of the machine.";
-    "backup.key_file", "backup-key-file", "FILE", "", "File with the key that encrypts backups; openssl rand -hex 32 makes one.";
-    "backup.keep", "backup-keep", "DURATION", "30d", "How far back every moment can be restored.";
+        "Credentials file in ~/.aws/credentials format; defaults to the AWS_* variables, that file, or the \
+         instance role.";
+    "backup.key_file", "backup-key-file", "FILE", "", "File containing the backup encryption key; generate one with openssl rand -hex 32.";
+    "backup.keep", "backup-keep", "DURATION", "30d", "Retention period for point-in-time recovery.";
     "backup.log_max", "backup-log-max", "SIZE", "4GiB",
-        "How much of the log is kept while the store lacks it, but a tenth of the disk at most.";
-    "media.url", "media-url", "URL", "", "Where large media files are stored: s3://BUCKET/PREFIX, or file:///DIRECTORY.";
-    "media.endpoint", "media-endpoint", "URL", "", "As backup.endpoint, for media.";
-    "media.region", "media-region", "NAME", "", "As backup.region, for media.";
-    "media.credentials_file", "media-credentials-file", "FILE", "", "As backup.credentials_file, for media.";
-    "media.key_file", "media-key-file", "FILE", "", "File with the key that encrypts media in the bucket; they are lost without it.";
-    "media.size_min", "media-size-min", "SIZE", "1MiB", "Smaller media files stay on the disks of all replicas.";
-    "media.cache_max", "media-cache-max", "SIZE", "10GiB", "How much this disk keeps of the files that are safe in the bucket.";
-    "media.keep", "media-keep", "DURATION", "24h", "How long a deleted media file stays in the bucket at least.";
+        "Maximum amount of log retained while it awaits backup, capped at one tenth of the disk.";
+    "media.url", "media-url", "URL", "", "Object storage for large media files: s3://BUCKET/PREFIX or file:///DIRECTORY.";
+    "media.endpoint", "media-endpoint", "URL", "", "Like backup.endpoint, for media.";
+    "media.region", "media-region", "NAME", "", "Like backup.region, for media.";
+    "media.credentials_file", "media-credentials-file", "FILE", "", "Like backup.credentials_file, for media.";
+    "media.key_file", "media-key-file", "FILE", "", "File containing the encryption key for media in the bucket; the files cannot be recovered without it.";
+    "media.size_min", "media-size-min", "SIZE", "1MiB", "Media files smaller than this stay on every replica's disk.";
+    "media.cache_max", "media-cache-max", "SIZE", "10GiB", "Size of the local cache for media files stored in the bucket.";
+    "media.keep", "media-keep", "DURATION", "24h", "Minimum time that a deleted media file stays in the bucket.";
     "media.signed_urls", "media-signed-urls", "DURATION", "0",
-        "How long the signed URL is valid to which a GET with redirect=true leads; 0 signs none.";
-    "security.insecure", "insecure", "", "false", "Allow listening beyond this machine without encryption.";
+        "Lifetime of the signed URLs returned for GET requests with redirect=true; 0 disables them.";
+    "security.insecure", "insecure", "", "false", "Allow listening on non-loopback addresses without encryption.";
 }
 
-/// The settings that the command line gives.
+/// Settings given on the command line.
 #[derive(Debug, Clone, Default)]
 pub struct Flags {
     config: Option<PathBuf>,
-    /// By key.
+    /// Values by setting key.
     values: BTreeMap<&'static str, String>,
 }
 
 impl clap::Args for Flags {
     fn augment_args(command: Command) -> Command {
-        let config = Arg::new("config").long("config").value_name("FILE").value_parser(clap::value_parser!(PathBuf)).help(
-            "Read settings from this file (default: d3b.toml in the working directory or /etc/d3b, if there is one)",
-        );
+        let config =
+            Arg::new("config").long("config").value_name("FILE").value_parser(clap::value_parser!(PathBuf)).help(
+                "Read settings from this file (default: d3b.toml in the working directory or /etc/d3b, if present)",
+            );
         command.arg(config).args(SETTINGS.iter().map(Setting::argument))
     }
 
@@ -213,16 +220,15 @@ impl clap::FromArgMatches for Flags {
     }
 }
 
-/// What a daemon runs with.
+/// The validated daemon configuration.
 #[derive(Debug, Clone)]
 pub struct DaemonSettings {
     pub replica: d3b_replica::ReplicaSettings,
-    /// Where HTTP is served.
+    /// The HTTP listen address.
     pub listen: SocketAddr,
-    /// The unix socket on which HTTP is served as well.
+    /// An additional Unix socket for HTTP.
     pub listen_unix: Option<PathBuf>,
     pub http: server::HttpOptions,
-    /// Which messages are logged.
     pub log_level: Targets,
     pub log_format: LogFormat,
 }
@@ -234,10 +240,11 @@ impl DaemonSettings {
     }
 }
 
-/// Finds the variables of d3bd. Those of other programs are ignored, and need not be text.
+/// Collects the `D3BD_` environment variables. Other variables are ignored and need not be UTF-8.
 ///
 /// # Errors
-/// One of ours is not text.
+///
+/// Returns [`ConfigError::NotText`] if the value of a `D3BD_` variable is not valid UTF-8.
 pub fn environment(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<BTreeMap<String, String>, ConfigError> {
@@ -252,17 +259,18 @@ pub fn environment(
 
 type StoreAndKey = (Arc<dyn Bucket>, Option<Arc<Cipher>>);
 
-/// The values that were found, by key.
+/// Unparsed values from all sources, by setting key.
 #[derive(Debug, Clone)]
 pub struct Merged {
     values: BTreeMap<&'static str, (String, SettingSource)>,
 }
 
 impl Merged {
-    /// Collects the values of all sources.
+    /// Merges defaults, the configuration file, environment variables and flags.
     ///
     /// # Errors
-    /// A file that cannot be read or parsed, or a `D3BD_` variable that names no setting.
+    ///
+    /// Fails if the file cannot be read or parsed, or if a `D3BD_` variable does not correspond to a setting.
     pub fn collect(flags: &Flags, environment: &BTreeMap<String, String>) -> Result<Merged, ConfigError> {
         let mut values: BTreeMap<&'static str, (String, SettingSource)> = SETTINGS
             .iter()
@@ -276,7 +284,7 @@ impl Merged {
         for (name, value) in environment.iter().filter(|(name, _)| name.starts_with(VARIABLE) && *name != "D3BD_CONFIG")
         {
             let Some(setting) = SETTINGS.iter().find(|setting| setting.variable() == *name) else {
-                if describes_a_service(name, value) {
+                if is_service_link_variable(name, value) {
                     continue;
                 }
                 let last_word = name.rsplit('_').next().unwrap_or(name);
@@ -308,22 +316,23 @@ impl Merged {
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<T, ConfigError> {
         let (value, source) = self.values.get(key).expect("every setting has a value");
-        parse(value).map_err(|problem| ConfigError::Value {
+        parse(value).map_err(|reason| ConfigError::Value {
             key,
-            // A URL may have a password, and errors go to the journal.
+            // Redact credentials in URLs, because errors are written to the journal.
             value: match (value.split_once("://"), value.rsplit_once('@')) {
-                (Some((scheme, _)), Some((_, place))) => format!("{scheme}://...@{place}"),
+                (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://...@{rest}"),
                 _ => value.clone(),
             },
             source_of_value: source.clone(),
-            problem: problem.to_string(),
+            reason: reason.to_string(),
         })
     }
 
-    /// Checks every value, and whether they fit together.
+    /// Parses and validates the merged values.
     ///
     /// # Errors
-    /// Names the setting, its value, where it came from, and what is wrong.
+    ///
+    /// Returns [`ConfigError::Value`] for an invalid value and [`ConfigError::Conflict`] for an invalid combination.
     pub fn settings(&self) -> Result<DaemonSettings, ConfigError> {
         let id: ReplicaId = self.parse("replica.id", str::parse)?;
         let peer_listen: SocketAddr = self.parse("peer.listen", parse_address)?;
@@ -412,31 +421,33 @@ impl Merged {
         let Some((store, cipher)) = self.store(keys)? else { return Ok(None) };
         let [url, backups] = ["media.url", "backup.url"].map(|key| Path::new(self.get(key)));
         if url == backups {
-            return conflict("media.url and backup.url are the same", "give each a prefix of its own");
+            return conflict("media.url and backup.url are the same", "use a separate prefix for each");
         }
         if signed_urls.is_some_and(|valid| cipher.is_some() || !url.starts_with("s3:") || valid.as_secs() > 604_800) {
-            return conflict("media.signed_urls cannot work", "it needs s3://, no media.key_file, and 168h at most");
+            return conflict(
+                "media.signed_urls is not supported with these settings",
+                "it requires an s3:// URL, no media.key_file, and a value of at most 168h",
+            );
         }
         Ok(Some(d3b_replica::MediaSettings { store, cipher, size_min, cache_bytes_max, keep, signed_urls }))
     }
 
-    /// Opens the store and the key of a section; `None` without a URL.
+    /// Opens the object store and encryption key for a section. Returns `None` if no URL is set.
     fn store(&self, keys: [&'static str; 5]) -> Result<Option<StoreAndKey>, ConfigError> {
         let [url, endpoint, region, credentials, key] =
             keys.map(|key| Some(self.get(key).to_owned()).filter(|it| !it.is_empty()));
         let Some(url) = url else {
             let given = keys.iter().find(|key| !self.get(key).is_empty());
-            return given
-                .map_or(Ok(None), |key| conflict(format!("{key} is given, but {} is not", keys[0]), "give both"));
+            return given.map_or(Ok(None), |key| conflict(format!("{key} is set, but {} is not", keys[0]), "set both"));
         };
         let settings = StoreSettings { url, endpoint, region, credentials_file: credentials.map(PathBuf::from) };
         let store =
             self.parse(keys[0], |_| d3b_backup::store::open(&settings).map_err(d3b_backup::store::in_one_line))?;
-        let read = |path: String| Cipher::read(path.as_ref()).map(Arc::new).map_err(|problem| problem.detail);
+        let read = |path: String| Cipher::read(path.as_ref()).map(Arc::new).map_err(|error| error.detail);
         Ok(Some((store, self.parse(keys[4], |_| key.map(read).transpose())?)))
     }
 
-    /// Reads the certificates for a purpose; `None` if none of their settings is given.
+    /// Loads the certificates for `purpose`. Returns `None` if none of its settings is set.
     fn certificates(&self, purpose: CertificateUse) -> Result<Option<Arc<Certificates>>, ConfigError> {
         let keys @ [certificate, key, ca] = match purpose {
             CertificateUse::Http => ["tls.cert", "tls.key", "tls.ca"],
@@ -444,9 +455,10 @@ impl Merged {
         };
         let path = |key| Some(self.get(key)).filter(|path| !path.is_empty()).map(PathBuf::from);
         let Some(given) = keys.into_iter().find(|key| path(key).is_some()) else { return Ok(None) };
-        let missing = |key| conflict(format!("{given} is given, but {key} is not"), "d3bd cert makes certificates");
+        let missing =
+            |key| conflict(format!("{given} is set, but {key} is not"), "generate certificates with `d3bd cert`");
         let Some(file) = path(certificate) else { return missing(certificate) };
-        // Replicas always check each other.
+        // Peer TLS is always mutual, so it requires a CA.
         if matches!(purpose, CertificateUse::Peers) && path(ca).is_none() {
             return missing(ca);
         }
@@ -461,11 +473,11 @@ impl Merged {
         }
         match directories::ProjectDirs::from("", "", "d3b") {
             Some(directories) => Ok(directories.data_dir().join(format!("replica-{id}"))),
-            None => conflict("there is no home directory to keep data in", "name a directory with --data-dir"),
+            None => conflict("cannot determine the default data directory: no home directory", "pass --data-dir"),
         }
     }
 
-    /// Every setting with its value and where it came from, one a line.
+    /// Lists every setting with its value and source, one per line.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for setting in SETTINGS {
@@ -476,9 +488,9 @@ impl Merged {
     }
 }
 
-/// Whether Kubernetes or `docker --link` has set a variable, for a service with a name such as `d3bd` or `d3bd-peers`.
-/// `D3BD_PORT=8055` is not one of them: a person has set it, and must learn that it has no effect.
-fn describes_a_service(name: &str, value: &str) -> bool {
+/// Whether Kubernetes or `docker --link` injected this variable for a service named like `d3bd` or `d3bd-peers`.
+/// `D3BD_PORT=8055` does not match: a user set it and should be told that it has no effect.
+fn is_service_link_variable(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     (1..words.len()).any(|at| match words[at..] {
         ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] | ["PORT", _, "TCP" | "UDP" | "SCTP", ..] | ["ENV", _, ..] => {
@@ -498,22 +510,22 @@ fn file_to_read(flags: &Flags, environment: &BTreeMap<String, String>) -> Option
         .or_else(|| ["d3b.toml", "/etc/d3b/d3b.toml"].iter().map(PathBuf::from).find(|path| path.exists()))
 }
 
-/// The settings in d3b.toml, by key.
+/// Reads d3b.toml as key-value pairs.
 fn read_file(path: &Path) -> Result<Vec<(&'static str, String)>, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     let parsed = DeTable::parse(&text);
     let file = parsed.map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })?;
-    let wrong = |at: usize, problem: String| {
-        let (line, column) = place(&text, at);
-        ConfigError::File { path: path.to_owned(), line, column, problem }
+    let error_at = |at: usize, reason: String| {
+        let (line, column) = line_and_column(&text, at);
+        ConfigError::File { path: path.to_owned(), line, column, reason }
     };
     let mut found = Vec::new();
     for (section, keys) in file.get_ref() {
         let start = section.span().start;
         let Some(keys) = keys.get_ref().as_table() else {
-            return Err(wrong(start, format!("{} must be a section, such as [http]", section.get_ref())));
+            return Err(error_at(start, format!("{} must be a section, such as [http]", section.get_ref())));
         };
-        // A section may hold another one, such as [peer.tls].
+        // Sections can nest one level, as in [peer.tls].
         let keys = keys.iter().flat_map(|(key, value)| match value.get_ref().as_table() {
             Some(inner) => {
                 let name = |inner: &str| format!("{}.{}.{inner}", section.get_ref(), key.get_ref());
@@ -523,10 +535,10 @@ fn read_file(path: &Path) -> Result<Vec<(&'static str, String)>, ConfigError> {
         });
         for (name, key, value) in keys {
             let Some(setting) = SETTINGS.iter().find(|setting| setting.key == name) else {
-                return Err(wrong(key.span().start, format!("there is no setting {name}")));
+                return Err(error_at(key.span().start, format!("unknown setting {name}")));
             };
             let Some(value) = value_text(value.get_ref()) else {
-                return Err(wrong(value.span().start, format!("{name} has no value of this type")));
+                return Err(error_at(value.span().start, format!("unsupported value type for {name}")));
             };
             found.push((setting.key, value));
         }
@@ -534,7 +546,7 @@ fn read_file(path: &Path) -> Result<Vec<(&'static str, String)>, ConfigError> {
     Ok(found)
 }
 
-/// A value as a flag would have it; `None` for types that no setting has.
+/// Converts a TOML value to flag syntax. Returns `None` for types that no setting uses.
 fn value_text(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
@@ -548,8 +560,8 @@ fn value_text(value: &DeValue<'_>) -> Option<String> {
     }
 }
 
-/// Line and column of a byte, from 1 up.
-fn place(text: &str, at: usize) -> (usize, usize) {
+/// Returns the 1-based line and column of a byte offset.
+fn line_and_column(text: &str, at: usize) -> (usize, usize) {
     let before = &text[..at];
     let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
     (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
@@ -558,31 +570,30 @@ fn place(text: &str, at: usize) -> (usize, usize) {
 fn check(settings: &DaemonSettings) -> Result<(), ConfigError> {
     let replica @ d3b_replica::ReplicaSettings { id, heartbeat, election_timeout, .. } = &settings.replica;
     if !replica.replicas.contains_key(id) && replica.join.is_none() {
-        let problem = format!("this is replica {id}, and --replicas does not name it");
-        return conflict(problem, "--replicas names every replica of the cluster, this one included");
+        let reason = format!("--replicas does not include this replica (ID {id})");
+        return conflict(reason, "list every replica in the cluster, including this one");
     }
     if *election_timeout < *heartbeat * 3 {
-        let problem = format!("the election timeout {election_timeout:?} is too close to the heartbeat {heartbeat:?}");
-        return conflict(problem, "let it be at least three heartbeats, six are better");
+        let reason = format!("election timeout {election_timeout:?} is too short for heartbeat interval {heartbeat:?}");
+        return conflict(reason, "use at least three heartbeat intervals; six are recommended");
     }
     if settings.http.insecure { Ok(()) } else { check_exposure(settings) }
 }
 
-fn conflict<T>(problem: impl Into<String>, hint: &str) -> Result<T, ConfigError> {
-    Err(ConfigError::Conflict { problem: problem.into(), hint: hint.to_owned() })
+fn conflict<T>(reason: impl Into<String>, hint: &str) -> Result<T, ConfigError> {
+    Err(ConfigError::Conflict { reason: reason.into(), hint: hint.to_owned() })
 }
 
-/// Decides whether d3bd may listen on its addresses: beyond this machine it needs encryption. `--insecure` switches this
-/// rule off.
+/// Rejects unencrypted listeners on non-loopback addresses. `--insecure` skips this check.
 fn check_exposure(settings: &DaemonSettings) -> Result<(), ConfigError> {
-    let doors = [
+    let listeners = [
         ("HTTP", settings.listen, settings.http.tls.is_some(), "--tls-cert"),
         ("peers", settings.replica.peer_listen, settings.replica.peer_tls.is_some(), "--peer-tls-cert"),
     ];
-    let open = doors.into_iter().find(|(_, address, encrypted, _)| !address.ip().is_loopback() && !encrypted);
+    let open = listeners.into_iter().find(|(_, address, encrypted, _)| !address.ip().is_loopback() && !encrypted);
     let Some((what, address, _, flag)) = open else { return Ok(()) };
-    let hint = format!("use a certificate with {flag} (d3bd cert makes one), listen on 127.0.0.1, or say --insecure");
-    conflict(format!("{what} on {address} would be open to the network without encryption"), &hint)
+    let hint = format!("pass a certificate with {flag} (see `d3bd cert`), listen on 127.0.0.1, or pass --insecure");
+    conflict(format!("{what} on {address} would be exposed to the network without encryption"), &hint)
 }
 
 #[cfg(test)]

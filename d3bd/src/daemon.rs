@@ -1,4 +1,4 @@
-//! Runs a replica with HTTP in front of it, until a signal comes or the replica must end.
+//! Runs a replica and its HTTP server until a signal arrives or the replica must exit.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileTypeExt as _;
@@ -16,21 +16,21 @@ use crate::config::DaemonSettings;
 use crate::systemd::{self, Notification};
 use crate::{default_key, server, webhooks};
 
-/// How long a stopping daemon waits for requests under way.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
-/// How often the daemon checks whether the replica must end, and updates the status that systemd shows.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long shutdown waits for in-flight requests.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to check whether the replica must exit and to update the systemd status.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often a replica tries to start whose disk is full.
-const ROOM_INTERVAL: Duration = Duration::from_secs(1);
+/// Retry interval for starting with a full disk.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the daemon checks whether a certificate expires soon.
+/// How often to check for certificates that are about to expire.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Maximum number of connections to webhooks, if the open file limit allows it.
 const WEBHOOK_CONNECTIONS_MAX: u64 = 2_048;
 
-/// Why the daemon could not start, or had to stop.
+/// An error that prevents the daemon from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     #[error(transparent)]
@@ -39,16 +39,20 @@ pub enum DaemonError {
     Listen { address: String, source: std::io::Error },
     #[error("cannot create a cluster key to authenticate peers; give all replicas the same --cluster-key-file")]
     ClusterKey(#[source] std::io::Error),
-    /// The system provided no threads, sockets or signals.
-    #[error("the system refused {what}")]
+    /// An operating system resource could not be created.
+    #[error("cannot set up {what}")]
     System { what: &'static str, source: std::io::Error },
 }
 
-fn refused(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonError {
+fn system_error(what: &'static str) -> impl FnOnce(std::io::Error) -> DaemonError {
     move |source| DaemonError::System { what, source }
 }
 
-/// Runs a replica until a signal comes or the replica must end.
+/// Runs a replica until a signal arrives or the replica must exit, restarting it in-process when it asks to.
+///
+/// # Errors
+///
+/// Fails if the replica cannot start, a listener cannot be bound, or the replica stops with a fatal error.
 pub fn run(settings: &DaemonSettings) -> Result<(), DaemonError> {
     let mut settings = settings.clone();
     let mut signals = None;
@@ -73,16 +77,16 @@ fn use_default_key(replica: &mut ReplicaSettings) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// `signals` is `None` at first. Later runs continue with it, so that a signal between two runs is not lost.
+/// `signals` is `None` on the first run. Later runs reuse it, so that a signal between two runs is not lost.
 fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Result<ReplicaEnd, DaemonError> {
-    let mut waits = false;
+    let mut logged = false;
     let opened = loop {
         match OpenReplica::open(&mut settings.replica) {
             Err(error) if d3b_replica::lacks_room(&settings.replica.data_dir) => {
-                if !std::mem::replace(&mut waits, true) {
-                    tracing::error!(%error, "the disk is full: this replica starts when there is room");
+                if !std::mem::replace(&mut logged, true) {
+                    tracing::error!(%error, "the disk is full; waiting for free space before starting");
                 }
-                if is_asked_to_stop(signals, ROOM_INTERVAL)? {
+                if wait_for_stop_signal(signals, DISK_FULL_RETRY_INTERVAL)? {
                     return Ok(ReplicaEnd::Stopped);
                 }
             }
@@ -90,13 +94,13 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
         }
     };
     let listener = listen(settings.listen)?;
-    // If the system chose the port, it stays the same when the replica starts again.
+    // Keep an OS-assigned port across in-process restarts.
     settings.listen = listener.local_addr().unwrap_or(settings.listen);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("d3bd-io")
         .build()
-        .map_err(refused("threads"))?;
+        .map_err(system_error("threads"))?;
     let alive = || {
         systemd::notify(Notification::Alive);
     };
@@ -110,10 +114,11 @@ fn run_once(settings: &mut DaemonSettings, signals: &mut Option<Signals>) -> Res
     Ok(if cause == StopCause::Signal { ReplicaEnd::Stopped } else { ended })
 }
 
-/// Waits between two attempts to start. Returns whether a signal asks the process to stop. Before its first start, a signal ends
-/// it at once.
-fn is_asked_to_stop(signals: &mut Option<Signals>, pause: Duration) -> Result<bool, DaemonError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(refused("threads"))?;
+/// Sleeps between start attempts and returns whether a stop signal arrived. Before the first start no handlers are
+/// installed, so a signal kills the process immediately.
+fn wait_for_stop_signal(signals: &mut Option<Signals>, pause: Duration) -> Result<bool, DaemonError> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system_error("threads"))?;
     Ok(runtime.block_on(async {
         let Some(Signals { terminate, interrupt, .. }) = signals else {
             tokio::time::sleep(pause).await;
@@ -127,12 +132,12 @@ fn is_asked_to_stop(signals: &mut Option<Signals>, pause: Duration) -> Result<bo
     }))
 }
 
-/// Why HTTP is no longer served.
+/// The reason for shutting down the HTTP server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StopCause {
-    /// A signal asks the process to stop.
+    /// SIGTERM or SIGINT was received.
     Signal,
-    /// The replica must end, perhaps to start again.
+    /// The replica must exit or restart.
     Replica,
 }
 
@@ -143,14 +148,14 @@ fn listen(address: SocketAddr) -> Result<TcpListener, DaemonError> {
     Ok(listener)
 }
 
-/// Serves HTTP until a signal comes or the replica must end.
+/// Serves HTTP until a signal arrives or the replica must exit.
 async fn serve(
     settings: &DaemonSettings,
     replica: &RunningReplica,
     listener: TcpListener,
     signals: &mut Option<Signals>,
 ) -> Result<StopCause, DaemonError> {
-    let listener = tokio::net::TcpListener::from_std(listener).map_err(refused("a socket"))?;
+    let listener = tokio::net::TcpListener::from_std(listener).map_err(system_error("a socket"))?;
     let unix = settings.listen_unix.as_deref().map(listen_unix).transpose()?;
     let (draining, drain) = watch::channel(false);
     let handle = replica.handle();
@@ -167,17 +172,18 @@ async fn serve(
         "d3bd {} is listening",
         env!("CARGO_PKG_VERSION"),
     );
-    // Signals are handled before systemd learns that the daemon is ready, because from then on it may send one.
+    // Install signal handlers before reporting readiness, because systemd may send a signal right away.
     let signals = match signals {
         Some(signals) => signals,
-        None => signals.insert(Signals::catch().map_err(refused("signals"))?),
+        None => signals.insert(Signals::catch().map_err(system_error("signal handlers"))?),
     };
     systemd::notify(Notification::Ready);
     let cause = signals.wait(replica, settings).await;
-    // Systemd kills a process that goes on after it has said that it stops.
+    // systemd kills a process that keeps running after it has reported that it is stopping.
     if cause == StopCause::Signal || !replica.starts_again() {
         systemd::notify(Notification::Stopping);
-        // The disks may be discarded after this, as those of a container are. If all replicas stop, no successor may upload.
+        // Finish the backup upload first: the disk may be ephemeral, and if all replicas are stopping, no new leader
+        // will upload it.
         if cause == StopCause::Signal {
             replica.handle().backups().wait_for_upload().await;
         }
@@ -185,14 +191,14 @@ async fn serve(
     }
     let _ = draining.send(true);
     let drained = async { while tasks.join_next().await.is_some() {} };
-    if tokio::time::timeout(DRAIN_MAX, drained).await.is_err() {
-        tracing::warn!("requests were still under way after {DRAIN_MAX:?}; their connections are closed");
+    if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+        tracing::warn!("requests still in flight after {DRAIN_TIMEOUT:?}; closing their connections");
         tasks.abort_all();
     }
     if let Some(path) = &settings.listen_unix {
         let _ = std::fs::remove_file(path);
     }
-    // Without a successor, this replica must also upload what clients have written since.
+    // If leadership was not transferred, also upload the writes that arrived in the meantime.
     if cause == StopCause::Signal && replica.handle().cluster().leader == Some(replica.handle().replica().0) {
         replica.handle().backups().wait_for_upload().await;
     }
@@ -201,18 +207,17 @@ async fn serve(
 
 fn listen_unix(path: &Path) -> Result<UnixListener, DaemonError> {
     let failed = |source| DaemonError::Listen { address: path.display().to_string(), source };
-    // Removes the socket of an earlier run. Any other file at that path stays, and binding fails. The refused
-    // connection alone does not show that it is a socket: connecting to any other file is refused too.
-    let is_abandoned = std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
+    // Remove a stale socket from an earlier run, but never another kind of file. Check the file type too, because
+    // connecting to a non-socket also fails with ECONNREFUSED.
+    let is_stale = std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
         && std::os::unix::net::UnixStream::connect(path)
             .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused);
-    if is_abandoned {
+    if is_stale {
         let _ = std::fs::remove_file(path);
     }
     UnixListener::bind(path).map_err(failed)
 }
 
-/// The signals that the daemon handles.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -220,7 +225,7 @@ struct Signals {
 }
 
 impl Signals {
-    /// From now on these signals do not end the process by themselves.
+    /// Installs handlers, so that these signals no longer kill the process.
     fn catch() -> std::io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
@@ -229,11 +234,11 @@ impl Signals {
         })
     }
 
-    /// Waits for a signal to stop, or until the replica must end.
+    /// Waits until a stop signal arrives or the replica must exit.
     async fn wait(&mut self, replica: &RunningReplica, settings: &DaemonSettings) -> StopCause {
-        let mut look = tokio::time::interval(LOOK_INTERVAL);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
-        let mut shown = String::new();
+        let mut reported = String::new();
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return StopCause::Signal,
@@ -243,13 +248,13 @@ impl Signals {
                     systemd::notify(Notification::Reloaded);
                 }
                 _ = expiry.tick() => settings.certificates().for_each(Certificates::warn_of_expiry),
-                _ = look.tick() => {
+                _ = poll.tick() => {
                     if replica.must_end() {
                         return StopCause::Replica;
                     }
                     let summary = replica.handle().admin().summary();
-                    if summary != shown && systemd::notify(Notification::Status(summary.clone())) {
-                        shown = summary;
+                    if summary != reported && systemd::notify(Notification::Status(summary.clone())) {
+                        reported = summary;
                     }
                 }
             }
@@ -257,20 +262,20 @@ impl Signals {
     }
 }
 
-/// Reads the certificates again. No other setting can change while the daemon runs.
+/// Reloads the certificates. They are the only configuration that can change at run time.
 fn reload_certificates(settings: &DaemonSettings) {
     for certificates in settings.certificates() {
         let file = certificates.files.certificate.display();
         match certificates.reload() {
             Ok(()) => {
-                tracing::info!(%file, "SIGHUP: new connections use the certificate that is in the file now");
+                tracing::info!(%file, "SIGHUP: reloaded the certificate for new connections");
                 certificates.warn_of_expiry();
             }
-            Err(error) => tracing::warn!(%file, %error, "SIGHUP: the certificate cannot be used, so the old one stays"),
+            Err(error) => tracing::warn!(%file, %error, "SIGHUP: cannot load the certificate; keeping the old one"),
         }
     }
     if settings.certificates().next().is_none() {
-        tracing::info!("SIGHUP: there are no certificates to reload; restart to change other settings");
+        tracing::info!("SIGHUP: no certificates to reload; restart to change other settings");
     }
 }
 
@@ -279,7 +284,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_an_abandoned_socket_is_removed() {
+    async fn removes_only_stale_sockets() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("precious");
         std::fs::write(&file, b"precious").unwrap();
@@ -288,7 +293,7 @@ mod tests {
         let socket = directory.path().join("socket");
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
         let listening = listen_unix(&socket).unwrap();
-        assert!(listen_unix(&socket).is_err(), "another process listens there");
+        assert!(listen_unix(&socket).is_err(), "the socket is in use");
         drop(listening);
     }
 }

@@ -1,4 +1,5 @@
-//! The default cluster key: a random per-user file, so that replicas that one user starts on one machine need no setting.
+//! The default cluster key: a random per-user file that lets one user run several replicas on one machine without
+//! configuration.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind, Write as _};
@@ -7,26 +8,27 @@ use std::path::{Path, PathBuf};
 
 use d3b_replica::ClusterKey;
 
-/// Loads the first usable key file, and creates it if it is missing.
+/// Loads the first usable key file, creating it if it is missing.
 ///
 /// # Errors
-/// No location is usable. The message lists each one with its problem.
+///
+/// Fails if no location is usable. The message lists each location and its error.
 pub(crate) fn load(data_dir: &Path) -> io::Result<(PathBuf, ClusterKey)> {
     let in_home = directories::ProjectDirs::from("", "", "d3b").map(|it| it.data_local_dir().join("cluster.key"));
     let in_temp = std::env::temp_dir().join(format!("d3b-{}-cluster.key", user()));
     // A service user's home is often the data directory, which must be empty at the first start.
     let data_dir = std::path::absolute(data_dir)?;
-    let mut problems = Vec::new();
+    let mut failures = Vec::new();
     for path in in_home.into_iter().chain([in_temp]).filter(|path| !path.starts_with(&data_dir)) {
         match read_or_create(&path) {
             Ok(key) => {
-                problems.iter().for_each(|problem| tracing::warn!("skipped the cluster key file {problem}"));
+                failures.iter().for_each(|failure| tracing::warn!("skipped cluster key file {failure}"));
                 return Ok((path, key));
             }
-            Err(error) => problems.push(format!("{}: {error}", path.display())),
+            Err(error) => failures.push(format!("{}: {error}", path.display())),
         }
     }
-    Err(io::Error::other(problems.join("; ")))
+    Err(io::Error::other(failures.join("; ")))
 }
 
 fn user() -> u32 {

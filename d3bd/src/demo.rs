@@ -1,4 +1,4 @@
-//! `d3bd demo`: a temporary cluster on loopback with a sample database. Each replica is a process of its own.
+//! `d3bd demo`: a temporary local cluster with a sample database. Each replica runs as a separate process.
 
 mod sightings;
 
@@ -19,35 +19,34 @@ use serde_json::json;
 use sightings::Sightings;
 
 /// How long the replicas may take to become ready.
-const READY_MAX: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a replica may take to stop after SIGTERM.
-const STOP_MAX: Duration = Duration::from_secs(10);
-/// The pause between two checks while waiting.
-const LOOK: Duration = Duration::from_millis(50);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The arguments of `d3bd demo`.
 #[derive(Debug, clap::Args)]
 pub struct DemoArguments {
-    /// How many replicas to start, 1 to 9
+    /// Number of replicas to start, 1 to 9
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9))]
     pub replicas: u32,
-    /// Stop as soon as everything was shown, instead of waiting for Ctrl-C
+    /// Exit after printing the instructions instead of waiting for Ctrl-C
     #[arg(long)]
     pub once: bool,
 }
 
-/// Why the demonstration failed.
+/// An error from `d3bd demo`.
 #[derive(Debug, thiserror::Error)]
 pub enum DemoError {
-    /// The system provided no directory, port, process or signal.
+    /// An operating system call failed.
     #[error("cannot {what}")]
     System { what: &'static str, source: std::io::Error },
-    /// A replica's process ended by itself.
-    #[error("replica {id} has stopped ({status}); the end of its log:\n{log}")]
-    Died { id: u32, status: std::process::ExitStatus, log: String },
-    #[error("the cluster was not ready after {READY_MAX:?}; the end of replica 1's log:\n{0}")]
+    /// A replica process exited unexpectedly.
+    #[error("replica {id} exited ({status}); last lines of its log:\n{log}")]
+    Exited { id: u32, status: std::process::ExitStatus, log: String },
+    #[error("the cluster was not ready after {READY_TIMEOUT:?}; last lines of replica 1's log:\n{0}")]
     NotReady(String),
-    #[error("the demonstration's own request failed")]
+    #[error("a request to the demo cluster failed")]
     Request(#[from] ClientError),
 }
 
@@ -55,7 +54,7 @@ fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> DemoError {
     move |source| DemoError::System { what, source }
 }
 
-/// The process of one replica. It is killed when this value is dropped.
+/// A replica process, killed on drop.
 struct ReplicaProcess {
     id: u32,
     http: u16,
@@ -64,40 +63,44 @@ struct ReplicaProcess {
 
 impl Drop for ReplicaProcess {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may have already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Runs the demonstration until Ctrl-C. In any case all its processes are stopped and its files are removed.
+/// Runs the demo until Ctrl-C. Always stops the replicas and removes their files before returning.
+///
+/// # Errors
+///
+/// Fails if the cluster cannot be started or the sample data cannot be written.
 pub fn run(arguments: &DemoArguments) -> Result<(), DemoError> {
     let interrupted = catch_interrupts()?;
-    let directory = tempfile::Builder::new().prefix("d3b-demo-").tempdir().map_err(system("make a directory"))?;
-    say(&format!("starting {} replicas on loopback in {}", arguments.replicas, directory.path().display()));
+    let directory =
+        tempfile::Builder::new().prefix("d3b-demo-").tempdir().map_err(system("create a temporary directory"))?;
+    report(&format!("starting {} replicas on loopback in {}", arguments.replicas, directory.path().display()));
     let mut processes = start(arguments.replicas, directory.path())?;
-    let result = play(arguments, directory.path(), &mut processes, &interrupted);
-    say("\nstopping");
+    let result = drive(arguments, directory.path(), &mut processes, &interrupted);
+    report("\nstopping");
     stop(processes);
-    result.and(directory.close().map_err(system("remove the directory")))
+    result.and(directory.close().map_err(system("remove the temporary directory")))
 }
 
-/// Prints progress. A closed terminal or pipe is not an error: the demonstration must still stop its cluster and remove its
-/// files.
-fn say(text: &str) {
+/// Prints progress. Write errors are ignored so that cleanup still runs when the terminal or pipe is closed.
+fn report(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Sets a flag on Ctrl-C, on SIGTERM, and when the terminal is closed, so that the demonstration always cleans up.
+/// Sets a flag on SIGINT, SIGTERM and SIGHUP, so that the demo can clean up.
 fn catch_interrupts() -> Result<Arc<AtomicBool>, DemoError> {
     let interrupted = Arc::default();
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        signal_hook::flag::register(signal, Arc::clone(&interrupted)).map_err(system("watch for Ctrl-C"))?;
+        signal_hook::flag::register(signal, Arc::clone(&interrupted)).map_err(system("install signal handlers"))?;
     }
     Ok(interrupted)
 }
 
-/// Finds free ports. All of them stay bound until the last one is found, so that no two are the same.
+/// Finds free ports. All stay bound until the last is found, so they are distinct.
 fn free_ports(count: usize) -> Result<Vec<u16>, DemoError> {
     let listeners: Result<Vec<TcpListener>, _> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
     let ports = listeners.and_then(|listeners| {
@@ -111,13 +114,13 @@ fn start(count: u32, directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError>
     let (http, peer) = ports.split_at(count as usize);
     let replicas: Vec<String> = peer.iter().zip(1..).map(|(port, id)| format!("{id}=127.0.0.1:{port}")).collect();
     let replicas = replicas.join(",");
-    let program = std::env::current_exe().map_err(system("find this program"))?;
-    // An empty settings file. The replicas must not use the settings of this machine.
+    let program = std::env::current_exe().map_err(system("locate the d3bd executable"))?;
+    // Use an empty configuration file so that the replicas ignore this machine's configuration.
     let settings = directory.join("d3b.toml");
-    File::create(&settings).map_err(system("write a file"))?;
+    File::create(&settings).map_err(system("create the configuration file"))?;
     let mut processes = Vec::new();
     for (id, (http, peer)) in (1..).zip(http.iter().zip(peer)) {
-        let log = File::create(log_path(directory, id)).map_err(system("write a log"))?;
+        let log = File::create(log_path(directory, id)).map_err(system("create a log file"))?;
         let mut command = Command::new(&program);
         command
             .arg("--config")
@@ -135,22 +138,22 @@ fn start(count: u32, directory: &Path) -> Result<Vec<ReplicaProcess>, DemoError>
                 command.env_remove(name);
             }
         }
-        separate(&mut command);
+        isolate(&mut command);
         let child = command.spawn().map_err(system("start a replica"))?;
         processes.push(ReplicaProcess { id, http: *http, child });
     }
     Ok(processes)
 }
 
-/// Puts a replica into a process group of its own, so that Ctrl-C reaches only this process, which then stops the
-/// replicas in order. On Linux, the replicas also end if this process dies.
-fn separate(command: &mut Command) {
+/// Puts a replica in its own process group, so that Ctrl-C reaches only the demo, which then shuts the replicas down
+/// cleanly. On Linux, replicas also exit if the demo process dies.
+fn isolate(command: &mut Command) {
     use std::os::unix::process::CommandExt as _;
     command.process_group(0);
     #[cfg(target_os = "linux")]
     {
         let demo = std::process::id().cast_signed();
-        // SAFETY: prctl and getppid are async-signal-safe and touch nothing of the parent.
+        // SAFETY: prctl and getppid are async-signal-safe and do not access the parent's state.
         unsafe {
             command.pre_exec(move || {
                 process::set_parent_process_death_signal(Some(Signal::TERM))?;
@@ -165,13 +168,13 @@ fn log_path(directory: &Path, id: u32) -> std::path::PathBuf {
     directory.join(format!("replica-{id}.log"))
 }
 
-fn end_of_log(directory: &Path, id: u32) -> String {
+fn log_tail(directory: &Path, id: u32) -> String {
     let text = std::fs::read_to_string(log_path(directory, id)).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
 
-fn play(
+fn drive(
     arguments: &DemoArguments,
     directory: &Path,
     processes: &mut [ReplicaProcess],
@@ -179,37 +182,38 @@ fn play(
 ) -> Result<(), DemoError> {
     let Some(leader) = wait_until_ready(directory, processes, interrupted)? else { return Ok(()) };
     let cluster = client(processes);
-    fill(&cluster)?;
+    create_sample(&cluster)?;
     let mut sightings = Sightings::create(cluster, BIRDS.iter().map(|(name, ..)| *name).collect())?;
     let mut out = std::io::stdout();
-    match writeln!(out, "{}", explain(directory, processes, leader)).and_then(|()| out.flush()) {
-        // The reader of the output has closed the pipe.
+    match writeln!(out, "{}", instructions(directory, processes, leader)).and_then(|()| out.flush()) {
+        // The output pipe was closed.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
-        result => result.map_err(system("write"))?,
+        result => result.map_err(system("write to stdout"))?,
     }
-    let mut ended = Vec::new();
+    let mut exited = Vec::new();
     while !arguments.once && !interrupted.load(Ordering::Acquire) {
         for process in processes.iter_mut() {
-            if !ended.contains(&process.id)
+            if !exited.contains(&process.id)
                 && let Ok(Some(status)) = process.child.try_wait()
             {
-                ended.push(process.id);
-                say(&format!("\nReplica {} has ended ({status}).", process.id));
-                let left = arguments.replicas as usize - ended.len();
-                if left > ended.len() {
+                exited.push(process.id);
+                report(&format!("\nReplica {} exited ({status}).", process.id));
+                let left = arguments.replicas as usize - exited.len();
+                if left > exited.len() {
                     sightings.report_next_write();
                 } else {
-                    say(&format!(
-                        "{left} of {} replicas are no majority, so the cluster takes no more writes. Ctrl-C ends the demo.",
+                    report(&format!(
+                        "{left} of {} replicas remain, so there is no majority and writes are unavailable. \
+                         Press Ctrl-C to exit.",
                         arguments.replicas
                     ));
                 }
             }
         }
-        if 2 * ended.len() < processes.len() {
-            sightings.write_if_due().into_iter().for_each(|news| say(&news));
+        if 2 * exited.len() < processes.len() {
+            sightings.write_if_due().into_iter().for_each(|message| report(&message));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -218,25 +222,25 @@ fn endpoint(process: &ReplicaProcess) -> String {
     format!("http://127.0.0.1:{}", process.http)
 }
 
-/// Waits until every replica can answer a linearizable read, and returns the leader. `None` if Ctrl-C came first.
+/// Waits until every replica can serve a linearizable read, and returns the leader's ID. Returns `None` if interrupted.
 fn wait_until_ready(
     directory: &Path,
     processes: &mut [ReplicaProcess],
     interrupted: &AtomicBool,
 ) -> Result<Option<u32>, DemoError> {
-    let deadline = Instant::now() + READY_MAX;
+    let deadline = Instant::now() + READY_TIMEOUT;
     for process in processes.iter_mut() {
         while client(std::slice::from_ref(process)).send(&Request::get(&["readyz"]).once()).is_err() {
             if interrupted.load(Ordering::Acquire) {
                 return Ok(None);
             }
             if let Ok(Some(status)) = process.child.try_wait() {
-                return Err(DemoError::Died { id: process.id, status, log: end_of_log(directory, process.id) });
+                return Err(DemoError::Exited { id: process.id, status, log: log_tail(directory, process.id) });
             }
             if Instant::now() > deadline {
-                return Err(DemoError::NotReady(end_of_log(directory, 1)));
+                return Err(DemoError::NotReady(log_tail(directory, 1)));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     let cluster: d3b::api::ClusterInfo = client(processes).send(&Request::get(&["v1", "cluster"]))?.json()?;
@@ -245,18 +249,18 @@ fn wait_until_ready(
 
 fn client(processes: &[ReplicaProcess]) -> HttpClient {
     let endpoints =
-        processes.iter().map(|process| endpoint(process).parse().expect("a port on loopback is an endpoint"));
+        processes.iter().map(|process| endpoint(process).parse().expect("a loopback URL is a valid endpoint"));
     HttpClient::new(endpoints.collect(), &ClientTls::default(), "d3bd demo")
 }
 
-/// Creates the sample: a database of birds, and a picture of each.
-fn fill(client: &HttpClient) -> Result<(), DemoError> {
+/// Creates the sample database: a table of birds and a picture of each.
+fn create_sample(client: &HttpClient) -> Result<(), DemoError> {
     const CREATE: &str = "CREATE TABLE birds(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, wingspan_cm REAL, \
         picture TEXT, seen_at TEXT DEFAULT CURRENT_TIMESTAMP)";
     const INSERT: &str = "INSERT INTO birds(name, wingspan_cm, picture) VALUES(?, ?, ?)";
-    // These writes have no keys, so they must not be sent to a second replica.
+    // These writes have no idempotency keys, so they must not be retried on another replica.
     let client = client.only(&client.endpoints()[0]);
-    let send = |request: Request| client.send(&request.waiting(READY_MAX, false).once());
+    let send = |request: Request| client.send(&request.waiting(READY_TIMEOUT, false).once());
     send(Request::new(Method::PUT, &["v1", "db", "birds", "file"]))?;
     let mut statements = vec![json!({ "sql": CREATE })];
     for (name, wingspan, colour) in BIRDS {
@@ -289,12 +293,12 @@ fn picture(wingspan: f64, colour: &str) -> String {
     )
 }
 
-fn explain(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> String {
-    // The link and the commands still work when the leader is killed.
+fn instructions(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> String {
+    // Use followers, so that the link and commands keep working after the leader is killed.
     let mut followers = processes.iter().filter(|process| process.id != leader).map(endpoint);
     let first = followers.next().unwrap_or_else(|| endpoint(&processes[0]));
     let last = followers.next_back().unwrap_or_else(|| first.clone());
-    let mut text = format!("\nThe cluster is up: {} replicas, replica {leader} leads.\n\n", processes.len());
+    let mut text = format!("\nThe cluster is up: {} replicas, replica {leader} is the leader.\n\n", processes.len());
     for process in processes {
         text.push_str(&format!("  replica {}  {}  pid {}\n", process.id, endpoint(process), process.child.id()));
     }
@@ -302,16 +306,16 @@ fn explain(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> Strin
     let victim = processes.iter().find(|process| process.id == leader).map_or(0, |process| process.child.id());
     let kill = if processes.len() >= 3 {
         format!(
-            "Then kill the leader from another terminal. The rows keep coming, and the demo tells what happened:\n\n     kill -9 {victim}"
+            "Then kill the leader from another terminal. Writes continue, and the demo reports the failover:\n\n     kill -9 {victim}"
         )
     } else {
-        "With three replicas or more, you could kill the leader now, and the rows would keep coming.".to_owned()
+        "With three or more replicas, you could kill the leader now and writes would continue.".to_owned()
     };
     text.push_str(&format!(
         "\n1. Open the web console. The demo adds a row to this table every second:\n\n\
          \x20    {first}/#/db/birds/tables/sightings?sort=id&desc=1\n\n\
          2. {kill}\n\n\
-         3. Ask any replica, with curl or with d3bctl (which is beside d3bd):\n\n\
+         3. Query any replica with curl or d3bctl (in the same directory as d3bd):\n\n\
          \x20    curl -s {first}/v1/db/birds/query -d '{{\"sql\":\"SELECT * FROM sightings ORDER BY id DESC LIMIT 3\"}}'\n\
          \x20    curl -s {last}/v1/db/birds/query -d '{{\"sql\":\"INSERT INTO birds(name) VALUES(?)\",\"args\":[\"wren\"]}}'\n\
          \x20    curl -s {last}/v1/db/birds/media/heron.svg\n\
@@ -325,17 +329,17 @@ fn explain(directory: &Path, processes: &[ReplicaProcess], leader: u32) -> Strin
     text
 }
 
-/// Asks every replica to stop, and waits for a bounded time. Dropping the processes kills those that are left.
+/// Sends SIGTERM to every replica and waits up to [`STOP_TIMEOUT`]. Any that remain are killed on drop.
 fn stop(mut processes: Vec<ReplicaProcess>) {
-    // The id of a child that has ended may belong to another process by now.
+    // The PID of a reaped child may have been reused.
     processes.retain_mut(|process| matches!(process.child.try_wait(), Ok(None)));
     for process in &processes {
         let _ = process::kill_process(Pid::from_child(&process.child), Signal::TERM);
     }
-    let deadline = Instant::now() + STOP_MAX;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     for process in &mut processes {
         while matches!(process.child.try_wait(), Ok(None)) && Instant::now() < deadline {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Who may do what. Every request passes [`Authenticator::admit`] before its handler runs: it finds out who sends the request, and
-//! whether the operation lets them in. Where the database is named in the body, the handler asks the [`Caller`].
+//! Request authentication and authorization.
+//!
+//! [`Authenticator::admit`] runs before every handler: it identifies the caller and checks the route's required
+//! permission. If the database is named in the request body, the handler checks access through [`Caller`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,55 +25,56 @@ use crate::api::parameters::{self, Parameters};
 use crate::server::error::bad_request;
 use crate::server::proxies::{self, Proxies};
 
-/// The cookie of a browser that is logged in.
+/// Name of the browser session cookie.
 pub(crate) const COOKIE_NAME: &str = "d3b_session";
 
-/// The only authenticated routes of a replica that is no longer a member. Operators need them to see its state.
+/// The only authenticated routes that a removed replica still serves. Operators need them to inspect its state.
 const DIAGNOSTIC_PATHS: [&str; 2] = ["/v1/cluster", "/metrics"];
 
-/// What the account of a caller needs for an operation.
+/// The permission that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Permission {
     #[display("nothing")]
     Nothing,
-    /// Any account. The handler shows and does only what the account may.
+    /// Any account. The handler restricts the request to what the account is allowed to access.
     #[display("an account")]
     Account,
-    /// A role for the database in the path.
+    /// The given role on the database in the path.
     #[display("{_0} of the database")]
     Database(Role),
-    /// The role reader for the database in the path, or a token for shapes. The handler shows only what such a token grants.
-    #[display("reader of the database, or a token for the shape")]
+    /// The reader role on the database in the path, or a shape token. The handler returns only what the token grants.
+    #[display("reader of the database, or a shape token")]
     Shape,
-    /// To own the database in the path, or the role admin for it. That is checked when the change is applied, and the role
-    /// writer before.
+    /// Ownership of, or the admin role on, the database in the path. Only the writer role is checked up front; the rest
+    /// is checked when the change is applied.
     #[display("owner or admin of the database")]
     Owner,
-    /// The role admin for all databases.
+    /// The admin role on all databases.
     #[display("admin of all databases")]
     Admin,
 }
 
-/// Where a request comes from.
+/// The network origin of a request.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Sender {
-    /// The address of the client. `None` for the Unix socket.
+    /// The client address. `None` for the Unix socket.
     pub(crate) address: Option<IpAddr>,
-    /// The address to which the client has connected. `None` for the Unix socket, and if a proxy is between them.
+    /// The local address that the client connected to. `None` for the Unix socket and for proxied requests.
     server: Option<IpAddr>,
     /// Whether the client runs on this machine.
     is_local: bool,
-    /// Whether root or the user of this process sends it, through the Unix socket.
+    /// Whether the client is root or this process's user, connected over the Unix socket.
     is_operator: bool,
-    /// Whether it comes through TLS.
+    /// Whether the connection uses TLS.
     pub(crate) is_encrypted: bool,
 }
 
 impl Sender {
-    /// The client of a connection.
+    /// Describes the client of a TCP connection.
     ///
     /// # Errors
-    /// The connection is closed.
+    ///
+    /// Fails if the connection is already closed.
     pub(crate) fn of_tcp(stream: &TcpStream, is_encrypted: bool) -> std::io::Result<Sender> {
         let address = stream.peer_addr()?.ip().to_canonical();
         let server = stream.local_addr()?.ip().to_canonical();
@@ -80,15 +83,15 @@ impl Sender {
     }
 
     pub(crate) fn of_unix_socket(stream: &UnixStream) -> Sender {
-        // Root and the user of this process could change its files and memory anyway.
-        let may_do_everything = |user: u32| user == 0 || user == rustix::process::geteuid().as_raw();
-        let is_operator = stream.peer_cred().is_ok_and(|peer| may_do_everything(peer.uid()));
+        // Root and this process's user can already modify its files and memory.
+        let is_privileged = |user: u32| user == 0 || user == rustix::process::geteuid().as_raw();
+        let is_operator = stream.peer_cred().is_ok_and(|peer| is_privileged(peer.uid()));
         Sender { address: None, server: None, is_local: true, is_operator, is_encrypted: false }
     }
 
-    /// The sender of one request of this connection. If a proxy has forwarded it, the client is somewhere else.
+    /// Returns the sender of one request on this connection. A proxied request is never treated as local.
     pub(crate) fn behind(self, proxies: &Proxies, version: Version, headers: &HeaderMap) -> Sender {
-        // With TLS, a client has compared the name in `Host` with the certificate.
+        // With TLS, the client has already checked the `Host` name against the certificate.
         let server = self.server.filter(|_| !self.is_encrypted);
         if !proxies::is_forwarded(server, version, headers) {
             return self;
@@ -97,24 +100,24 @@ impl Sender {
         Sender { address, server: None, is_local: false, is_operator: false, ..self }
     }
 
-    /// Whether the client itself has connected to the Unix socket.
+    /// Whether the client connected to the Unix socket directly, without a proxy.
     pub(crate) fn is_on_socket(&self) -> bool {
         self.address.is_none() && self.is_local
     }
 }
 
-/// Who sends a request, and what they may do.
+/// An authenticated caller and its permissions.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
     author: Author,
     rights: Rights,
     sender: Sender,
-    /// What a token for shapes grants; `None` for other callers.
+    /// Set only for shape tokens.
     grants: Option<ShapeAccess>,
 }
 
 impl Caller {
-    /// The account that sends the request, if it is one.
+    /// The caller's account, if any.
     pub(crate) fn account(&self) -> Option<&AccountName> {
         match &self.author.identity {
             Identity::Account(name) => Some(name),
@@ -122,17 +125,18 @@ impl Caller {
         }
     }
 
-    /// Who has a share of what is limited. The visitors of a page all have tokens of one account, so they count by their addresses.
+    /// The key for fair-share limits. All users of a web app hold shape tokens from one account, so they are keyed by
+    /// address.
     pub(crate) fn client(&self) -> Client {
         Client::of(if self.grants.is_some() { &Identity::Anyone } else { &self.author.identity }, self.sender.address)
     }
 
-    /// Whether the caller sees and cancels the requests of an identity: its own, and as an admin all.
+    /// Whether the caller may list and cancel requests made by `identity`. Admins may do so for everyone.
     pub(crate) fn may_see_requests_of(&self, identity: &Identity) -> bool {
         self.is_admin() || self.author.identity == *identity
     }
 
-    /// Whether these accounts have admitted the caller, and its token has not expired since.
+    /// Whether the caller was authenticated against this version of the accounts and its token is still unexpired.
     pub(crate) fn is_checked_by(&self, accounts: &Accounts) -> bool {
         self.author.checked_at == accounts.changed && !self.author.proof.has_expired(now_ms())
     }
@@ -149,12 +153,12 @@ impl Caller {
         self.rights.include_everywhere(Role::Admin)
     }
 
-    /// Checks that the caller has a role for a database.
+    /// Checks that the caller has `role` on `db`.
     pub(crate) fn check(&self, role: Role, db: &DatabaseName) -> Result<(), ApiError> {
         if self.rights.include(role, db) {
             return Ok(());
         }
-        Err(self.lacks(&format!("the role {role} for the database {db}")).with_db(db.as_str()))
+        Err(self.missing_role(&format!("the {role} role on database {db}")).with_db(db.as_str()))
     }
 
     /// What the caller's shape token may read; `None` for other callers.
@@ -162,27 +166,30 @@ impl Caller {
         self.grants.as_ref()
     }
 
-    /// What the caller may see of a table of a database that it may read; `None` for everything.
+    /// Returns the caller's row and column restrictions for a table, or `None` if it is unrestricted. Assumes that read
+    /// access to the database has been checked.
     pub(crate) fn grant(&self, db: &DatabaseName, table: &str) -> Result<Option<ShapeGrant>, ApiError> {
         let Some(ShapeAccess { grants, .. }) = &self.grants else { return Ok(None) };
         let found = grants.iter().find(|grant| grant.db == *db && grant.table.eq_ignore_ascii_case(table));
-        let refusal = || ApiError::new(Code::Forbidden, format!("the token is not for the table {table} of {db}"));
-        found.cloned().map(Some).ok_or_else(|| refusal().with_hint("d3bctl token create --shape makes one"))
+        let forbidden = || {
+            ApiError::new(Code::Forbidden, format!("the token does not grant access to table {table} in database {db}"))
+        };
+        found.cloned().map(Some).ok_or_else(|| forbidden().with_hint("create one with `d3bctl token create --shape`"))
     }
 
-    /// The author of a write to a database, or why the caller may not write to it.
+    /// Returns the author to record for a write to `db`, or an error if the caller lacks write access.
     pub(crate) fn author_for(&self, db: &DatabaseName) -> Result<Author, Box<ApiError>> {
         self.check(Role::Writer, db).map_err(Box::new)?;
         Ok(self.author.clone())
     }
 
-    /// The author of a change to the accounts. Whether it is allowed is checked when it is applied.
+    /// Returns the author to record for an account change. Authorization happens when the change is applied.
     pub(crate) fn author(&self) -> Author {
         self.author.clone()
     }
 
-    /// Whether the caller may see an entry of the log. Those who have a role for some databases do not see what happened to
-    /// earlier ones with the same names.
+    /// Whether the caller may see a log entry. Accounts limited to specific databases cannot see entries for deleted
+    /// databases that had the same name.
     pub(crate) fn may_see(&self, entry: &LogEntryInfo) -> bool {
         match entry.db.as_deref() {
             None => true,
@@ -192,24 +199,24 @@ impl Caller {
         }
     }
 
-    /// Checks that the caller may name this account as the owner of a database.
+    /// Checks that the caller may make `owner` the owner of a database.
     pub(crate) fn check_owner(&self, owner: &str) -> Result<(), ApiError> {
         let is_own = self.account().is_some_and(|name| name.as_str() == owner);
         if owner.is_empty() || is_own || self.is_admin() {
             return Ok(());
         }
-        Err(ApiError::new(Code::Forbidden, "only an admin of all databases may name another owner")
-            .with_hint("without an owner, the database belongs to the account that creates it"))
+        Err(ApiError::new(Code::Forbidden, "only an admin of all databases can assign another owner")
+            .with_hint("omit the owner to make your own account the owner"))
     }
 
-    /// Removes from a log entry what belongs to a database that the caller may not read.
+    /// Removes the details of a log entry that the caller is not allowed to see.
     pub(crate) fn redact(&self, entry: &mut LogEntryInfo) {
         if self.may_see(entry) {
             return;
         }
         entry.sql.clear();
         entry.args.clear();
-        // It would confirm a guess of what was written.
+        // The fingerprint could be used to confirm a guess about the written data.
         entry.fingerprint = None;
         entry.shortened = false;
         entry.counts = Vec::new();
@@ -221,18 +228,21 @@ impl Caller {
         entry.address = None;
     }
 
-    fn lacks(&self, role: &str) -> ApiError {
+    fn missing_role(&self, role: &str) -> ApiError {
         let who = self.account().map_or_else(|| "this caller".to_owned(), ToString::to_string);
-        ApiError::new(Code::Forbidden, format!("this needs {role}, and {who} is {}", self.rights))
-            .with_hint("an admin can change that: d3bctl account rights")
+        ApiError::new(
+            Code::Forbidden,
+            format!("permission denied: this request requires {role}, but {who} is {}", self.rights),
+        )
+        .with_hint("an admin can grant access with `d3bctl account rights`")
     }
 }
 
-/// Decides about every request.
+/// Authenticates and authorizes every request.
 pub(crate) struct Authenticator {
     handle: Handle,
     pub(crate) passwords: Passwords,
-    /// Whether a cluster without accounts serves clients on other machines.
+    /// Whether a cluster with no accounts accepts remote clients.
     insecure: bool,
 }
 
@@ -241,13 +251,13 @@ impl Authenticator {
         Authenticator { handle, passwords: Passwords::default(), insecure }
     }
 
-    /// The accounts, unless this replica no longer receives changes to them.
+    /// Returns the current accounts. Fails if this replica is no longer a member, because its copy may be stale.
     pub(crate) async fn accounts(&self) -> Result<Arc<Accounts>, ApiError> {
         self.handle.members().check_member()?;
         self.handle.accounts().await
     }
 
-    /// Finds out who sends a request, and refuses it if its operation needs more.
+    /// Authenticates a request and checks that the caller has the `need` permission.
     pub(crate) async fn admit(
         &self,
         sender: Sender,
@@ -258,22 +268,22 @@ impl Authenticator {
         let address = sender.address;
         if need == Permission::Nothing {
             let author = Author::anyone(address);
-            // A role for no database that can exist.
+            // The catalogue's name is reserved, so this grants access to no user database.
             let rights = Rights { role: Role::Reader, databases: vec![DatabaseName::catalogue()] };
             return Ok(Caller { author, rights, sender, grants: None });
         }
         let is_diagnostic = DIAGNOSTIC_PATHS.contains(&uri.path());
         let accounts = if is_diagnostic { self.handle.accounts().await? } else { self.accounts().await? };
-        let in_url = if need == Permission::Shape { token_in(uri)? } else { None };
-        let caller = self.identify(sender, (headers, in_url), &accounts).await?;
+        let url_token = if need == Permission::Shape { token_from_query(uri)? } else { None };
+        let caller = self.identify(sender, headers, url_token, &accounts).await?;
         if caller.grants.is_some() && need != Permission::Shape {
-            return Err(ApiError::new(Code::Forbidden, "this token is only for shapes")
-                .with_hint("GET /v1/db/DB/shape takes it"));
+            return Err(ApiError::new(Code::Forbidden, "a shape token cannot be used for this request")
+                .with_hint("shape tokens are only valid for GET /v1/db/DB/shape"));
         }
         let role = match need {
             Permission::Nothing | Permission::Account => return Ok(caller),
             Permission::Admin if caller.is_admin() => return Ok(caller),
-            Permission::Admin => return Err(caller.lacks("the role admin for all databases")),
+            Permission::Admin => return Err(caller.missing_role("the admin role on all databases")),
             Permission::Database(role) => role,
             Permission::Shape => Role::Reader,
             Permission::Owner => Role::Writer,
@@ -288,7 +298,8 @@ impl Authenticator {
     async fn identify(
         &self,
         sender: Sender,
-        (headers, in_url): (&HeaderMap, Option<String>),
+        headers: &HeaderMap,
+        url_token: Option<String>,
         accounts: &Arc<Accounts>,
     ) -> Result<Caller, ApiError> {
         let caller = |identity, proof, rights, grants| {
@@ -299,79 +310,79 @@ impl Authenticator {
             if sender.is_local || self.insecure {
                 return Ok(caller(Identity::Anyone, Proof::None, Rights::ADMIN, None));
             }
-            let detail = "this cluster has no accounts yet, so it serves only clients on its own machines, \
-                          which use its address or localhost, and no proxy";
+            let detail = "this cluster has no accounts yet, so it only accepts local clients that connect by IP address \
+                 or localhost, without a proxy";
             return Err(ApiError::new(Code::Forbidden, detail)
-                .with_hint("create the first account on one of them: d3bctl account create NAME"));
+                .with_hint("create the first account on a replica's machine: d3bctl account create NAME"));
         }
-        let sent =
-            in_url.map_or_else(|| SentCredentials::read(headers), |token| Ok(Some(SentCredentials::Token(token))));
+        let sent = url_token.map_or_else(|| Credentials::read(headers), |token| Ok(Some(Credentials::Token(token))));
         let (name, proof, grants) = match sent? {
-            Some(SentCredentials::Password(name, password)) => {
+            Some(Credentials::Password(name, password)) => {
                 let proof = self.passwords.check(accounts, &name, &password, sender.address).await?;
                 (name, proof, None)
             }
-            Some(SentCredentials::Token(token)) if shape_token::is_one(&token) => {
+            Some(Credentials::Token(token)) if shape_token::is_one(&token) => {
                 let (key, proof, grants) = shape_token::verify(&token, accounts, now_ms())?;
                 (key.account.clone(), proof, Some(grants))
             }
-            Some(SentCredentials::Token(secret)) => {
+            Some(Credentials::Token(secret)) => {
                 let token = accounts.token(&secret, now_ms());
-                let token = token
-                    .ok_or_else(|| ApiError::new(Code::Unauthorized, "there is no such token, or it has expired"))?;
+                let token = token.ok_or_else(|| ApiError::new(Code::Unauthorized, "invalid or expired token"))?;
                 (token.account.clone(), token.proof(), None)
             }
             None if sender.is_operator => return Ok(caller(Identity::Operator, Proof::None, Rights::ADMIN, None)),
             None => {
-                return Err(ApiError::new(Code::Unauthorized, "this cluster has accounts, and the request names none")
-                    .with_hint("d3bctl takes a token from D3B_TOKEN; other clients send it as Authorization: Bearer"));
+                return Err(ApiError::new(Code::Unauthorized, "authentication required")
+                    .with_hint("set D3B_TOKEN for d3bctl; other clients send the token as Authorization: Bearer"));
             }
         };
         let Some(account) = accounts.by_name.get(&name) else {
-            return Err(ApiError::new(Code::Unauthorized, format!("there is no account {name} any more")));
+            return Err(ApiError::new(Code::Unauthorized, format!("account {name} no longer exists")));
         };
         let role = if grants.is_some() { Role::Reader } else { account.rights.role };
         Ok(caller(Identity::Account(name), proof, Rights { role, ..account.rights.clone() }, grants))
     }
 }
 
-/// The parameter `token`. URLs end up in logs, so it takes only tokens for shapes.
-fn token_in(uri: &Uri) -> Result<Option<String>, ApiError> {
+/// Reads the `token` query parameter. URLs end up in logs, so only shape tokens are accepted.
+fn token_from_query(uri: &Uri) -> Result<Option<String>, ApiError> {
     match Parameters::parse(uri.query().unwrap_or_default())?.text("token") {
-        Some(token) if !shape_token::is_one(&token) => Err(bad_request("the parameter token takes a token for shapes")
-            .with_hint("send any other token as Authorization: Bearer")),
+        Some(token) if !shape_token::is_one(&token) => {
+            Err(bad_request("the token parameter only accepts shape tokens")
+                .with_hint("send other tokens as Authorization: Bearer"))
+        }
         token => Ok(token),
     }
 }
 
-/// The value of `WWW-Authenticate`. A browser that loads a page asks its user for a password then. It must not do that for
-/// requests of the console, which has its own form and sends `X-Requested-With`. Other pages are known by `Sec-Fetch-Mode`,
-/// which browsers send only to HTTPS and to their own machine.
+/// Returns the `WWW-Authenticate` value. `Basic` makes a browser prompt for a password, which is only wanted for page
+/// navigation. The console has its own login form and sends `X-Requested-With`. Other scripts are detected by
+/// `Sec-Fetch-Mode`, which browsers send only over HTTPS or to localhost.
 pub(crate) fn challenge(headers: &HeaderMap) -> HeaderValue {
     let is_script = headers.get("sec-fetch-mode").is_some_and(|mode| mode != "navigate")
         || headers.contains_key("x-requested-with");
     HeaderValue::from_static(if is_script { "Bearer realm=\"d3b\"" } else { "Basic realm=\"d3b\", charset=\"UTF-8\"" })
 }
 
-enum SentCredentials {
+enum Credentials {
     Password(AccountName, String),
     Token(String),
 }
 
-impl SentCredentials {
-    /// Reads `Authorization`, or else the cookie of a browser.
-    fn read(headers: &HeaderMap) -> Result<Option<SentCredentials>, ApiError> {
+impl Credentials {
+    /// Reads the `Authorization` header, falling back to the session cookie.
+    fn read(headers: &HeaderMap) -> Result<Option<Credentials>, ApiError> {
         let Some(value) = headers.get(AUTHORIZATION) else {
-            return Ok(session_of(headers).map(|secret| SentCredentials::Token(secret.to_owned())));
+            return Ok(session_of(headers).map(|secret| Credentials::Token(secret.to_owned())));
         };
         let malformed = || {
-            bad_request("the header Authorization is malformed")
-                .with_hint("it is Bearer TOKEN, or Basic with account:password in base64")
+            bad_request("malformed Authorization header")
+                .with_hint("use Bearer TOKEN, or Basic with base64-encoded account:password")
         };
         let (scheme, value) = value.to_str().map_err(|_| malformed())?.trim().split_once(' ').unwrap_or_default();
         let value = value.trim();
         if scheme.eq_ignore_ascii_case("bearer") {
-            return Ok((!value.is_empty()).then(|| SentCredentials::Token(value.to_owned())));
+            return Ok((!value.is_empty()).then(|| Credentials::Token(value.to_owned())));
         }
         if !scheme.eq_ignore_ascii_case("basic") {
             // Some clients send the header without a value.
@@ -379,11 +390,11 @@ impl SentCredentials {
         }
         let text = STANDARD.decode(value).ok().and_then(|bytes| String::from_utf8(bytes).ok()).ok_or_else(malformed)?;
         let (name, password) = text.split_once(':').ok_or_else(malformed)?;
-        Ok(Some(SentCredentials::Password(AccountName::new(name)?, password.to_owned())))
+        Ok(Some(Credentials::Password(AccountName::new(name)?, password.to_owned())))
     }
 }
 
-/// The secret in the cookie of a browser.
+/// Returns the secret from the session cookie.
 pub(crate) fn session_of(headers: &HeaderMap) -> Option<&str> {
     let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
     let mut pairs = cookies.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
@@ -395,15 +406,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_read() {
+    fn parses_credentials() {
         let read = |name: hyper::header::HeaderName, value: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static(value));
-            match SentCredentials::read(&headers) {
+            match Credentials::read(&headers) {
                 Ok(None) => "none".to_owned(),
-                Ok(Some(SentCredentials::Token(token))) => format!("token {token}"),
-                Ok(Some(SentCredentials::Password(name, password))) => format!("{name} {password}"),
-                Err(problem) => problem.code.to_string(),
+                Ok(Some(Credentials::Token(token))) => format!("token {token}"),
+                Ok(Some(Credentials::Password(name, password))) => format!("{name} {password}"),
+                Err(error) => error.code.to_string(),
             }
         };
         assert_eq!(read(AUTHORIZATION, "Bearer abc"), "token abc");
@@ -419,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_other_databases_are_redacted() {
+    fn redacts_entries_of_other_databases() {
         let entry = |db: &str| -> LogEntryInfo {
             serde_json::from_value(serde_json::json!({
                 "slot": 7, "ballot": "1.1", "state": "applied", "kind": "sql", "time": "", "db": db,

@@ -1,4 +1,5 @@
-//! Hashes and checks passwords, and slows down clients that guess them.
+//! Password hashing and verification with [Argon2id](https://www.rfc-editor.org/rfc/rfc9106), and rate limiting of
+//! failed attempts.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,50 +9,51 @@ use std::time::{Duration, Instant};
 use argon2::password_hash::{self, PasswordHasher as _, PasswordVerifier as _, SaltString};
 use argon2::{Argon2, Params};
 use d3b::access::{Accounts, PasswordHash, Proof};
-use d3b::shares::network;
+use d3b::fair_share::network;
 use d3b::{AccountName, ApiError, Client, Code, Digest, Identity};
 use d3b_replica::{Shares, blocking};
 
-/// The fewest characters of a new password.
+/// Minimum password length, in characters.
 const LENGTH_MIN: usize = 8;
-/// The most bytes of a password.
+/// Maximum password length, in bytes.
 const LENGTH_MAX: usize = 1_024;
-/// How many passwords are checked at a time. Each check takes a processor for some 20 ms, and 19 MiB of memory.
+/// Maximum number of concurrent hash computations. Each takes about 20 ms of CPU time and 19 MiB of memory.
 const CHECKS_MAX: u64 = 2;
-/// How long a request waits until its password is checked.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How many right passwords are remembered. When there are more, all are forgotten.
-const KNOWN_MAX: usize = 4_096;
-/// How many wrong passwords an address may send at once.
+/// How long a request may wait for a hashing permit.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Capacity of the verified password cache. The cache is cleared when it is full.
+const CACHE_MAX: usize = 4_096;
+/// Burst limit for failed attempts from one address.
 const ATTEMPTS_MAX: u32 = 10;
-/// The time in which one wrong password is forgotten, so that the address may send another one.
-const ATTEMPT: Duration = Duration::from_secs(60);
-/// How many addresses are remembered.
+/// An address regains one attempt per interval.
+const REFILL_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of addresses tracked by the rate limiter.
 const ADDRESSES_MAX: usize = 10_000;
 
 pub(crate) struct Passwords {
-    /// Digests of passwords that were right, with their hashes. Clients send their password with every request.
-    known: Mutex<HashSet<Digest>>,
-    places: Shares,
-    /// When all wrong passwords of an address are forgotten.
+    /// Digests of verified (hash, password) pairs. Cached because clients send their password with every request.
+    verified: Mutex<HashSet<Digest>>,
+    permits: Shares,
+    /// For each address, the time at which its failed attempts will have expired.
     attempts: Mutex<HashMap<IpAddr, Instant>>,
 }
 
 impl Default for Passwords {
     fn default() -> Passwords {
         Passwords {
-            known: Mutex::default(),
-            places: Shares::new("places for checks of passwords", CHECKS_MAX),
+            verified: Mutex::default(),
+            permits: Shares::new("password check permits", CHECKS_MAX),
             attempts: Mutex::default(),
         }
     }
 }
 
 impl Passwords {
-    /// Checks the password of an account.
+    /// Verifies an account's password.
     ///
     /// # Errors
-    /// `unauthorized` if the account or its password is wrong, `overloaded` for clients that guess.
+    ///
+    /// Returns `unauthorized` for a wrong account name or password, and `overloaded` if the client is rate limited.
     pub(crate) async fn check(
         &self,
         accounts: &Accounts,
@@ -62,41 +64,43 @@ impl Passwords {
         let hash = accounts.by_name.get(name).map(|account| account.password.clone());
         let proven = Proof::Password(hash.as_ref().map_or(0, PasswordHash::id));
         let proof = hash.as_ref().map(|hash| Digest::of(format!("{}\0{password}", hash.0).as_bytes()));
-        if proof.is_some_and(|proof| lock(&self.known).contains(&proof)) {
+        if proof.is_some_and(|proof| lock(&self.verified).contains(&proof)) {
             return Ok(proven);
         }
         let network = address.map_or(Ipv4Addr::UNSPECIFIED.into(), network);
         let client = Client::of(&Identity::Anyone, address);
-        let _place = self.places.wait(&client, 1, Instant::now() + PATIENCE).await?;
-        // It counts as wrong until it is checked, so that a client cannot guess faster with many requests at once.
-        count_wrong(&mut lock(&self.attempts), network, Instant::now())?;
+        let _permit = self.permits.wait(&client, 1, Instant::now() + PERMIT_TIMEOUT).await?;
+        // Count the attempt as failed up front, so that concurrent requests cannot bypass the limit.
+        record_failure(&mut lock(&self.attempts), network, Instant::now())?;
         let password = password.to_owned();
-        let is_right = blocking(move || is_right(hash.as_ref(), &password)).await?;
-        let Some(proof) = proof.filter(|_| is_right) else {
-            return Err(ApiError::new(Code::Unauthorized, "the account or its password is wrong"));
+        let is_correct = blocking(move || is_correct(hash.as_ref(), &password)).await?;
+        let Some(proof) = proof.filter(|_| is_correct) else {
+            return Err(ApiError::new(Code::Unauthorized, "wrong account name or password"));
         };
-        // The wrong ones still count: they may have been guesses for another account.
-        if let Some(forgotten) = lock(&self.attempts).get_mut(&network) {
-            *forgotten -= ATTEMPT;
+        // Refund only this attempt. Earlier failures may have been guesses for another account.
+        if let Some(expiry) = lock(&self.attempts).get_mut(&network) {
+            *expiry -= REFILL_INTERVAL;
         }
-        let mut known = lock(&self.known);
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        let mut verified = lock(&self.verified);
+        if verified.len() >= CACHE_MAX {
+            verified.clear();
         }
-        known.insert(proof);
+        verified.insert(proof);
         Ok(proven)
     }
 
-    /// Hashes a new password for a client.
+    /// Hashes a new password.
     ///
     /// # Errors
-    /// It is too short or too long, or the system has no random bytes.
+    ///
+    /// Fails if the password is too short or too long, or if no random salt can be generated.
     pub(crate) async fn hash(&self, client: &Client, password: String) -> Result<PasswordHash, ApiError> {
         if password.chars().count() < LENGTH_MIN || password.len() > LENGTH_MAX {
-            let detail = format!("a password has at least {LENGTH_MIN} characters, and at most {LENGTH_MAX} bytes");
+            let detail =
+                format!("password must be at least {LENGTH_MIN} characters and at most {LENGTH_MAX} bytes long");
             return Err(ApiError::new(Code::BadRequest, detail));
         }
-        let _place = self.places.wait(client, 1, Instant::now() + PATIENCE).await?;
+        let _permit = self.permits.wait(client, 1, Instant::now() + PERMIT_TIMEOUT).await?;
         let internal = |error: String| ApiError::new(Code::Internal, error);
         let mut salt = [0; 16];
         getrandom::fill(&mut salt).map_err(|error| internal(error.to_string()))?;
@@ -109,8 +113,8 @@ fn hash(password: &str, salt: &[u8]) -> password_hash::Result<PasswordHash> {
     Ok(PasswordHash(Argon2::default().hash_password(password.as_bytes(), &salt)?.to_string()))
 }
 
-/// Whether a password is right. The check takes as long if there is no such account, so that a client cannot learn the names.
-fn is_right(hash: Option<&PasswordHash>, password: &str) -> bool {
+/// Verifies a password. Takes the same time for an unknown account, so that timing does not reveal account names.
+fn is_correct(hash: Option<&PasswordHash>, password: &str) -> bool {
     let Some(hash) = hash else {
         let _ =
             Argon2::default().hash_password_into(password.as_bytes(), &[0; 16], &mut [0; Params::DEFAULT_OUTPUT_LEN]);
@@ -120,23 +124,23 @@ fn is_right(hash: Option<&PasswordHash>, password: &str) -> bool {
     hash.is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
-/// Counts a wrong password, or refuses to check it because there were too many.
-fn count_wrong(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<(), ApiError> {
+/// Records a failed attempt, or returns `overloaded` if the address has exceeded its limit.
+fn record_failure(attempts: &mut HashMap<IpAddr, Instant>, network: IpAddr, now: Instant) -> Result<(), ApiError> {
     if attempts.len() >= ADDRESSES_MAX && !attempts.contains_key(&network) {
-        attempts.retain(|_, forgotten| *forgotten > now);
+        attempts.retain(|_, expiry| *expiry > now);
         if attempts.len() >= ADDRESSES_MAX {
             attempts.clear();
         }
     }
-    let forgotten = attempts.entry(network).or_insert(now);
-    let next = (*forgotten).max(now) + ATTEMPT;
-    let early = next.duration_since(now).saturating_sub(ATTEMPT * ATTEMPTS_MAX);
+    let expiry = attempts.entry(network).or_insert(now);
+    let next = (*expiry).max(now) + REFILL_INTERVAL;
+    let early = next.duration_since(now).saturating_sub(REFILL_INTERVAL * ATTEMPTS_MAX);
     if !early.is_zero() {
-        let mut problem = ApiError::new(Code::Overloaded, "too many wrong passwords came from this address");
-        problem.retry_after = Some(u32::try_from(early.as_secs()).unwrap_or(u32::MAX).saturating_add(1));
-        return Err(problem.with_hint("wait, or use a token"));
+        let mut error = ApiError::new(Code::Overloaded, "too many failed login attempts from this address");
+        error.retry_after = Some(u32::try_from(early.as_secs()).unwrap_or(u32::MAX).saturating_add(1));
+        return Err(error.with_hint("retry later, or use a token"));
     }
-    *forgotten = next;
+    *expiry = next;
     Ok(())
 }
 
@@ -149,26 +153,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_fits_its_hash_only() {
+    fn verifies_only_the_correct_password() {
         let hash = hash("correct horse", &[7; 16]).unwrap();
-        assert!(hash.0.starts_with("$argon2id$") && is_right(Some(&hash), "correct horse"));
-        assert!(!is_right(Some(&hash), "correct horsf") && !is_right(None, "correct horse"));
+        assert!(hash.0.starts_with("$argon2id$") && is_correct(Some(&hash), "correct horse"));
+        assert!(!is_correct(Some(&hash), "correct horsf") && !is_correct(None, "correct horse"));
     }
 
     #[test]
-    fn guessing_is_slow() {
+    fn rate_limits_failed_attempts() {
         let mut attempts = HashMap::new();
         let start = Instant::now();
         let address: IpAddr = [10, 0, 0, 1].into();
         let mut guess = |address: IpAddr, seconds: u64| {
-            let counted = count_wrong(&mut attempts, address, start + Duration::from_secs(seconds));
-            counted.map_err(|problem| problem.retry_after)
+            let counted = record_failure(&mut attempts, address, start + Duration::from_secs(seconds));
+            counted.map_err(|error| error.retry_after)
         };
         for _ in 0..ATTEMPTS_MAX {
             assert_eq!(guess(address, 0), Ok(()));
         }
         assert_eq!(guess(address, 0), Err(Some(61)));
-        assert_eq!(guess([10, 0, 0, 2].into(), 0), Ok(()), "others are not slowed down");
+        assert_eq!(guess([10, 0, 0, 2].into(), 0), Ok(()), "other addresses are not limited");
         assert_eq!(guess(address, 59), Err(Some(2)));
         assert_eq!(guess(address, 60), Ok(()));
         assert_eq!(guess(address, 60), Err(Some(61)));
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_right_password_does_not_hide_wrong_ones() {
+    async fn success_does_not_reset_failed_attempts() {
         let passwords = Passwords::default();
         let mut accounts = Accounts::default();
         let name = |name: &str| AccountName::new(name).unwrap();
@@ -190,15 +194,15 @@ mod tests {
             accounts.by_name.insert(name(account), account_of);
         }
         let address = Some([10, 0, 0, 1].into());
-        let mut refused = 0;
+        let mut limited = 0;
         for guess in 0..ATTEMPTS_MAX + 1 {
-            let answer = passwords.check(&accounts, &name("ann"), &format!("guess {guess}"), address).await;
-            refused += u32::from(answer.unwrap_err().code == Code::Overloaded);
-            // She has changed her own password, so it must be checked again.
-            lock(&passwords.known).clear();
+            let result = passwords.check(&accounts, &name("ann"), &format!("guess {guess}"), address).await;
+            limited += u32::from(result.unwrap_err().code == Code::Overloaded);
+            // Simulate a password change, which forces a new check.
+            lock(&passwords.verified).clear();
             let own = passwords.check(&accounts, &name("eve"), "correct horse", address).await;
             assert_eq!(own.is_ok(), guess + 1 < ATTEMPTS_MAX);
         }
-        assert_eq!(refused, 1);
+        assert_eq!(limited, 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the settings.
+//! Configuration tests.
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ fn given(values: &[(&'static str, &str)]) -> Flags {
 #[track_caller]
 fn check_error(result: Result<DaemonSettings, ConfigError>, expected: &str) {
     use std::error::Error as _;
-    let error = result.expect_err("these settings are wrong");
+    let error = result.expect_err("settings should be rejected");
     let text = format!("{error}: {}", error.source().map(ToString::to_string).unwrap_or_default());
-    assert!(text.contains(expected), "{text:?} should tell {expected:?}");
+    assert!(text.contains(expected), "{text:?} should contain {expected:?}");
 }
 
 #[test]
-fn without_anything_said_it_is_a_cluster_of_one_on_loopback() {
+fn defaults_to_single_node_on_loopback() {
     let settings = merge(Flags::default(), &[]).unwrap();
     assert_eq!(settings.replica.replicas, BTreeMap::from([(ReplicaId(1), "127.0.0.1:8124".to_owned())]));
     assert!(settings.listen.ip().is_loopback());
@@ -38,7 +38,7 @@ fn without_anything_said_it_is_a_cluster_of_one_on_loopback() {
 }
 
 #[test]
-fn a_flag_beats_the_environment_which_beats_the_file() {
+fn flags_override_environment_and_file() {
     let (_directory, mut flags) =
         file("[replica]\nid = 3\n[http]\nlisten = '127.0.0.1:1'\n[paxos]\nheartbeat = '20ms'");
     flags.values.insert("http.listen", "127.0.0.1:3".to_owned());
@@ -49,14 +49,14 @@ fn a_flag_beats_the_environment_which_beats_the_file() {
 }
 
 #[test]
-fn unknown_keys_are_refused_with_their_place() {
+fn reports_position_of_unknown_keys() {
     let (_directory, flags) = file("[http]\nlistn = '127.0.0.1:1'");
     check_error(merge(flags, &[]), "line 2, column 1");
     check_error(merge(Flags::default(), &[("D3BD_LISTEN", "127.0.0.1:2")]), "did you mean D3BD_HTTP_LISTEN?");
 }
 
 #[test]
-fn variables_that_describe_a_service_are_ignored() {
+fn ignores_service_link_variables() {
     for service in ["D3BD", "D3BD_PEERS", "D3BD_HTTP", "D3BD_0"] {
         for (name, value) in [
             ("SERVICE_HOST", "10.96.0.7"),
@@ -71,18 +71,19 @@ fn variables_that_describe_a_service_are_ignored() {
             merge(Flags::default(), &[(&format!("{service}_{name}"), value)]).unwrap();
         }
     }
-    check_error(merge(Flags::default(), &[("D3BD_PORT", "8055")]), "names no setting");
+    check_error(merge(Flags::default(), &[("D3BD_PORT", "8055")]), "unknown environment variable D3BD_PORT");
 }
 
 #[test]
-fn values_that_make_no_sense_are_named() {
+fn rejects_invalid_values() {
     let flags = |id: &str, replicas: &str| given(&[("replica.id", id), ("peer.replicas", replicas)]);
     check_error(merge(flags("0", ""), &[]), "must be a number from 1 up");
-    check_error(merge(flags("2", "1=127.0.0.1:1"), &[]), "does not name it");
+    check_error(merge(flags("2", "1=127.0.0.1:1"), &[]), "does not include this replica");
     check_error(merge(flags("1", "1=127.0.0.1:1,1=127.0.0.1:2"), &[]), "named twice");
     check_error(merge(flags("1", "1=127.0.0.1:1,2=127.0.0.1:1"), &[]), "two replicas have the address");
     check_error(merge(flags("1", "1=127.0.0.1"), &[]), "must be HOST:PORT");
     check_error(merge(Flags::default(), &[("D3BD_PAXOS_HEARTBEAT", "fast")]), "must be a duration");
+    check_error(merge(Flags::default(), &[("D3BD_PAXOS_HEARTBEAT", "50")]), "must be a duration");
     check_error(merge(Flags::default(), &[("D3BD_LIMITS_UPLOAD_MAX", "many")]), "must be a number of bytes");
     let slow = [("D3BD_SNAPSHOT_BYTES_PER_SECOND", "64KiB")];
     check_error(merge(Flags::default(), &slow), "at least 1MiB");
@@ -92,14 +93,14 @@ fn values_that_make_no_sense_are_named() {
 }
 
 #[test]
-fn slow_statements_are_logged_unless_the_bound_is_zero() {
+fn zero_disables_slow_query_log() {
     let slow = |value| merge(given(&[("log.slow", value)]), &[]).unwrap().replica.slow;
     assert_eq!((slow("0"), slow("0s"), slow("20ms")), (None, None, Some(Duration::from_millis(20))));
     check_error(merge(given(&[("log.slow", "often")]), &[]), "must be a duration");
 }
 
 #[test]
-fn durations_that_would_overflow_are_refused() {
+fn rejects_out_of_range_durations() {
     for key in ["D3BD_PAXOS_HEARTBEAT", "D3BD_PAXOS_ELECTION_TIMEOUT", "D3BD_BLOBS_GRACE"] {
         check_error(merge(Flags::default(), &[(key, "2500000000000000h")]), "up to 366 days");
     }
@@ -107,18 +108,18 @@ fn durations_that_would_overflow_are_refused() {
 }
 
 #[test]
-fn the_environment_may_hold_anything_under_the_names_of_others() {
+fn ignores_non_utf8_foreign_variables() {
     use std::os::unix::ffi::OsStringExt as _;
     let junk = || OsString::from_vec(vec![0xff]);
     let variables = |name: &str| [(junk(), junk()), ("D3BD_REPLICA_ID".into(), "2".into()), (name.into(), junk())];
     let found = environment(variables("LANG").into_iter()).unwrap();
     assert_eq!(found, BTreeMap::from([("D3BD_REPLICA_ID".to_owned(), "2".to_owned())]));
     let error = environment(variables("D3BD_LOG_LEVEL").into_iter()).unwrap_err();
-    assert_eq!(error.to_string(), "the environment variable D3BD_LOG_LEVEL is not UTF-8");
+    assert_eq!(error.to_string(), "environment variable D3BD_LOG_LEVEL is not valid UTF-8");
 }
 
 #[test]
-fn the_network_is_closed_unless_told_otherwise() {
+fn requires_tls_or_insecure_for_public_listeners() {
     let open = given(&[("http.listen", "0.0.0.0:8055")]);
     check_error(merge(open, &[]), "--insecure");
     assert!(merge(given(&[("http.listen", "0.0.0.0:8055"), ("security.insecure", "true")]), &[]).is_ok());
@@ -127,7 +128,7 @@ fn the_network_is_closed_unless_told_otherwise() {
 }
 
 #[test]
-fn values_of_a_file_have_types() {
+fn parses_typed_toml_values() {
     let (_directory, flags) = file("[peer]\nreplicas = ['1=127.0.0.1:1', '2=127.0.0.1:2']\n[repair]\nauto = true");
     let settings = merge(flags, &[]).unwrap();
     assert_eq!((settings.replica.replicas.len(), settings.replica.repair_auto), (2, true));

@@ -1,22 +1,23 @@
-//! The encodings of the protocol Hrana.
+//! Hrana encodings.
 
 use hyper::HeaderMap;
 use hyper::header::USER_AGENT;
 
-/// The clients of libsql for Go and Rust send this header, and so do those that are built on them, such as Python's.
+/// Sent by the Go and Rust libsql clients, and by clients built on them, such as Python's.
 pub(crate) const CLIENT_VERSION: &str = "x-libsql-client-version";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// JSON has no infinity, but most readers make one of `1e999`.
+    /// JSON has no infinity, but most parsers read `1e999` as one.
     Json,
-    /// The readers of Go and Rust refuse a whole answer with `1e999`. They get the greatest finite number.
+    /// The Go and Rust parsers reject a response containing `1e999`, so infinity is clamped to the largest finite
+    /// number.
     FiniteJson,
     Protobuf,
 }
 
 impl Dialect {
-    /// The JSON that the client of a request can read.
+    /// Selects the JSON variant that the requesting client can parse.
     pub(crate) fn json_for(headers: &HeaderMap) -> Dialect {
         let is_go = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Go-http-client"));
         if is_go || headers.contains_key(CLIENT_VERSION) { Dialect::FiniteJson } else { Dialect::Json }

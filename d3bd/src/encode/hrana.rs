@@ -1,4 +1,4 @@
-//! The parts of a result as the protocol Hrana has them: every value says its type.
+//! Hrana JSON encoding of results. Every value is tagged with its type.
 
 use d3b::ValueRef;
 use d3b::json::{self, Integers, Style, write_base64, write_integer, write_list, write_string};
@@ -51,7 +51,7 @@ fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>, dialect: Dialect) {
     out.push(b'}');
 }
 
-/// Writes a value as libsql did before Hrana.
+/// Writes a value in libsql's pre-Hrana format.
 pub(super) fn write_plain_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
     let ValueRef::Blob(bytes) = value else { return json::write_value(out, value, Style::LEGACY) };
     out.push(b'{');
@@ -62,14 +62,14 @@ pub(super) fn write_plain_value(out: &mut Vec<u8>, value: &ValueRef<'_>) {
 fn write_blob(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\"base64\":\"");
     write_base64(out, bytes);
-    // Some clients refuse the padding, and none needs it.
+    // Some clients reject base64 padding, and none require it.
     while out.ends_with(b"=") {
         out.pop();
     }
     out.push(b'"');
 }
 
-/// Writes the counts, without braces.
+/// Writes the row count fields, without enclosing braces.
 pub(super) fn write_end(out: &mut Vec<u8>, end: RowCounts) {
     out.extend_from_slice(b"\"affected_row_count\":");
     json::write(out, &end.rows_affected);

@@ -1,4 +1,4 @@
-//! Errors as Hrana has them. Codes and the beginnings of messages are those of libsql-server 0.24, because programs compare them.
+//! Hrana error encoding. Codes and message prefixes match libsql-server 0.24, because clients match on them.
 
 use d3b::{ApiError, Code};
 use serde::Serialize;
@@ -11,32 +11,32 @@ use super::protobuf::{write_bytes, write_number};
 pub(crate) struct Error {
     pub(crate) message: String,
     pub(crate) code: String,
-    /// Which kind of constraint has failed. libsql-server does not tell that.
+    /// The kind of constraint that was violated. libsql-server does not report this.
     #[serde(skip_serializing_if = "Option::is_none")]
     extended_code: Option<String>,
 }
 
 impl From<&ApiError> for Error {
-    fn from(problem: &ApiError) -> Error {
-        let code = code(problem);
-        let detail = &problem.detail;
-        let message = match (code.as_str(), problem.offset) {
+    fn from(source: &ApiError) -> Error {
+        let code = code(source);
+        let detail = &source.detail;
+        let message = match (code.as_str(), source.offset) {
             ("SQL_PARSE_ERROR", _) => format!("SQL string could not be parsed: {detail}"),
             ("SQL_INPUT_ERROR", Some(offset)) => format!("SQL input error: {detail} (at offset {offset})"),
-            _ if problem.sqlite_code.is_some() => format!("SQLite error: {detail}"),
+            _ if source.sqlite_code.is_some() => format!("SQLite error: {detail}"),
             _ => detail.clone(),
         };
-        let message = match &problem.hint {
+        let message = match &source.hint {
             Some(hint) => format!("{message} ({hint})"),
             None => message,
         };
-        Error { message, code, extended_code: problem.sqlite_code.and_then(constraint_name) }
+        Error { message, code, extended_code: source.sqlite_code.and_then(constraint_name) }
     }
 }
 
-pub(crate) fn encode_error(problem: &ApiError, dialect: Dialect) -> Vec<u8> {
+pub(crate) fn encode_error(source: &ApiError, dialect: Dialect) -> Vec<u8> {
     let mut out = Vec::new();
-    let error = Error::from(problem);
+    let error = Error::from(source);
     if dialect.is_protobuf() {
         write_bytes(&mut out, 1, error.message);
         write_bytes(&mut out, 2, error.code);
@@ -46,9 +46,9 @@ pub(crate) fn encode_error(problem: &ApiError, dialect: Dialect) -> Vec<u8> {
     out
 }
 
-/// The entry of a cursor that says that a step has failed.
-pub(crate) fn step_error(step: usize, problem: &ApiError, dialect: Dialect) -> Vec<u8> {
-    let error = encode_error(problem, dialect);
+/// Encodes the cursor entry for a failed step.
+pub(crate) fn step_error(step: usize, source: &ApiError, dialect: Dialect) -> Vec<u8> {
+    let error = encode_error(source, dialect);
     if !dialect.is_protobuf() {
         return [format!("{{\"type\":\"step_error\",\"step\":{step},\"error\":").as_bytes(), &error, b"}\n"].concat();
     }
@@ -60,9 +60,9 @@ pub(crate) fn step_error(step: usize, problem: &ApiError, dialect: Dialect) -> V
     out
 }
 
-/// Errors that libsql-server tells apart, and that have one code in SQLite or in the log of d3b: that code, a part of the text, and
-/// the code of libsql-server.
-const BY_TEXT: &[(Code, &str, &str)] = &[
+/// Errors that libsql-server distinguishes but that share a code in SQLite or d3b's log. Each row has the d3b code, a
+/// substring of the message, and the libsql-server code.
+const CODES_BY_MESSAGE: &[(Code, &str, &str)] = &[
     (Code::SqlError, "\": syntax error", "SQL_PARSE_ERROR"),
     (Code::SqlError, "unrecognized token: ", "SQL_PARSE_ERROR"),
     (Code::SqlError, "incomplete input", "SQL_PARSE_ERROR"),
@@ -74,22 +74,22 @@ const BY_TEXT: &[(Code, &str, &str)] = &[
     (Code::TooLarge, "the result", "RESPONSE_TOO_LARGE"),
 ];
 
-fn code(problem: &ApiError) -> String {
-    /// The primary codes of SQLite, from 2. The first one, SQLITE_ERROR, says nothing.
+fn code(source: &ApiError) -> String {
+    /// SQLite's primary result codes, starting at 2. Code 1, SQLITE_ERROR, is too generic to be useful.
     const PRIMARY: &str = "INTERNAL PERM ABORT BUSY LOCKED NOMEM READONLY INTERRUPT IOERR CORRUPT NOTFOUND FULL \
         CANTOPEN PROTOCOL EMPTY SCHEMA TOOBIG CONSTRAINT MISMATCH MISUSE NOLFS AUTH FORMAT RANGE NOTADB";
     if let Some((.., name)) =
-        BY_TEXT.iter().find(|(code, text, _)| *code == problem.code && problem.detail.contains(text))
+        CODES_BY_MESSAGE.iter().find(|(code, text, _)| *code == source.code && source.detail.contains(text))
     {
         return (*name).to_owned();
     }
-    if let Some(name) = problem.sqlite_code.and_then(|code| word(PRIMARY, (code & 0xff) - 2)) {
+    if let Some(name) = source.sqlite_code.and_then(|code| word(PRIMARY, (code & 0xff) - 2)) {
         return format!("SQLITE_{name}");
     }
-    match problem.code {
-        // Programs that know SQLite try again after this one.
+    match source.code {
+        // SQLite clients retry on this code.
         Code::Conflict | Code::Overloaded => "SQLITE_BUSY",
-        Code::SqlError if problem.offset.is_some() => "SQL_INPUT_ERROR",
+        Code::SqlError if source.offset.is_some() => "SQL_INPUT_ERROR",
         Code::SqlError => "SQLITE_UNKNOWN",
         Code::Constraint => "SQLITE_CONSTRAINT",
         Code::StatementDenied => "SQLITE_AUTH",
@@ -102,10 +102,10 @@ fn code(problem: &ApiError) -> String {
     .to_owned()
 }
 
-/// The name of an extended result code, if it is one of a constraint.
+/// Returns the name of an extended constraint result code.
 fn constraint_name(code: i32) -> Option<String> {
     const SQLITE_CONSTRAINT: i32 = 19;
-    /// From 1.
+    /// Extended codes, starting at 1.
     const KINDS: &str =
         "CHECK COMMITHOOK FOREIGNKEY FUNCTION NOTNULL PRIMARYKEY TRIGGER UNIQUE VTAB ROWID PINNED DATATYPE";
     let kind = word(KINDS, (code >> 8) - 1).filter(|_| code & 0xff == SQLITE_CONSTRAINT)?;

@@ -1,4 +1,4 @@
-//! The parts of a result as the protocol Hrana has them in protobuf. The numbers are the tags of its specification.
+//! Hrana protobuf encoding of results. The numeric literals are field numbers from the Hrana specification.
 
 use d3b::ValueRef;
 use prost::encoding::{double, sint64};
@@ -34,7 +34,7 @@ pub(super) fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>]) {
     }
 }
 
-/// Writes the counts, with this tag and the next one.
+/// Writes the row counts as fields `tag` and `tag + 1`.
 pub(super) fn write_end(out: &mut Vec<u8>, tag: u32, end: RowCounts) {
     write_number(out, tag, end.rows_affected);
     if end.last_insert_rowid != 0 {

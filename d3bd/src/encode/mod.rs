@@ -14,7 +14,7 @@ use d3b::json::{
     self, Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_list, write_strings,
 };
 use d3b::operation::StatementResult;
-use d3b::{Answer, ApiError, Shown, Slot, Value, ValueRef};
+use d3b::{ApiError, OperationResult, Shown, Slot, Value, ValueRef};
 
 use self::dialect::Dialect;
 use self::hrana_protobuf::write_entry;
@@ -289,18 +289,18 @@ pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Fo
 }
 
 /// The results of the statements of a write. A change of the catalogue has none.
-pub(crate) fn results(answer: &Answer) -> &[StatementResult] {
-    if let Answer::Results(results) = answer { results } else { &[] }
+pub(crate) fn results(answer: &OperationResult) -> &[StatementResult] {
+    if let OperationResult::Results(results) = answer { results } else { &[] }
 }
 
 /// Writes the member `results` of an object.
-pub(crate) fn write_results(out: &mut Vec<u8>, answer: &Answer, form: Form) {
+pub(crate) fn write_results(out: &mut Vec<u8>, answer: &OperationResult, form: Form) {
     out.extend_from_slice(b"\"results\":");
     write_list(out, results(answer), |out, result| write_result(out, result, form, None));
 }
 
 /// The answer to a batch, as a line.
-pub(crate) fn batch(answer: &Answer, form: Form, slot: Slot) -> Vec<u8> {
+pub(crate) fn batch(answer: &OperationResult, form: Form, slot: Slot) -> Vec<u8> {
     let mut out = vec![b'{'];
     write_results(&mut out, answer, form);
     out.extend_from_slice(format!(",\"slot\":{slot}}}\n").as_bytes());
@@ -308,8 +308,8 @@ pub(crate) fn batch(answer: &Answer, form: Form, slot: Slot) -> Vec<u8> {
 }
 
 /// The answer to a batch or to a change of the catalogue.
-pub(crate) fn answer(answer: &Answer, slot: Slot) -> Vec<u8> {
-    let Answer::Catalogue { id, name, replaced } = answer else {
+pub(crate) fn answer(answer: &OperationResult, slot: Slot) -> Vec<u8> {
+    let OperationResult::Catalogue { id, name, replaced } = answer else {
         return batch(answer, Form::Json(Rows::Arrays, Integers::Numbers), slot);
     };
     let name = serde_json::json!(name);
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn batches_and_catalogue_answers_are_json() {
-        let out = answer(&Answer::Results(vec![result(), StatementResult::default()]), Slot(7));
+        let out = answer(&OperationResult::Results(vec![result(), StatementResult::default()]), Slot(7));
         let batch: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(batch["slot"], 7);
         assert_eq!(batch["results"][0]["last_insert_rowid"], 8);
@@ -422,7 +422,7 @@ mod tests {
 
         let name = d3b::DatabaseName::new("shop").unwrap();
         let id = d3b::DatabaseId::derive(&name, "k");
-        let out = answer(&Answer::Catalogue { id, name, replaced: true }, Slot(7));
+        let out = answer(&OperationResult::Catalogue { id, name, replaced: true }, Slot(7));
         let change: d3b::api::DatabaseChange = serde_json::from_slice(&out).unwrap();
         assert_eq!(
             change,
