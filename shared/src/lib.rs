@@ -20,7 +20,7 @@ pub mod pragma;
 pub mod restore;
 pub mod script;
 pub mod shape;
-pub mod shares;
+pub mod fair_share;
 pub mod sink;
 pub mod sql;
 pub mod time;
@@ -38,13 +38,13 @@ pub use command::{Command, Origin, Serial, Ticket};
 pub use digest::{Digest, Hasher};
 pub use error::{ApiError, ApiErrorBody, Code, InvalidId, Retry};
 pub use ids::{
-    AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, Release, ReplicaId, Slot,
+    AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, SqliteVersion, ReplicaId, Slot,
 };
 pub use operation::{
-    Answer, AnswerDigest, Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation,
-    MediaChange, Operation, Outcome, Rejection, Shown, Statement, StatementResult, Transaction, TransactionStep,
+    OperationResult, ResultDigest, Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation,
+    MediaChange, Operation, Outcome, Rejection, ResultParts, Statement, StatementResult, Transaction, TransactionStep,
 };
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};
-pub use shares::Client;
+pub use fair_share::Client;
 pub use splitmix::splitmix64;
-pub use text::{beginning, parse_duration, percent_encoded, shortened};
+pub use text::{truncate_bytes, parse_duration, percent_encoded, shortened};

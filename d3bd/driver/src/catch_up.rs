@@ -2,7 +2,7 @@
 //! snapshot, fetches it, and restarts with it. The peer takes a snapshot if it has none to offer.
 
 use d3b::api::CatchingUp;
-use d3b::{BlobReference, Digest, Release, ReplicaId, Slot};
+use d3b::{BlobReference, Digest, SqliteVersion, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
@@ -36,7 +36,7 @@ pub struct CatchUp {
     /// replica has applied.
     rebuild: bool,
     /// See [`PeerMessage::SnapshotReady`].
-    vouched: Option<Release>,
+    vouched: Option<SqliteVersion>,
 }
 
 impl CatchUp {
@@ -135,7 +135,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         from: ReplicaId,
         slot: Slot,
         manifest: BlobReference,
-        vouched: Option<Release>,
+        vouched: Option<SqliteVersion>,
     ) {
         let now = self.local.now.ticks;
         let applied = self.local.applied;

@@ -40,7 +40,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 
-use d3b::{BlobReference, Release, ReplicaId, Slot};
+use d3b::{BlobReference, SqliteVersion, ReplicaId, Slot};
 use d3b_paxos::formation::Formation;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::Starts;
@@ -101,7 +101,7 @@ pub struct Start {
     /// The newest execution version that this build can apply.
     pub execution: u32,
     /// The release of SQLite in this build.
-    pub sqlite: Release,
+    pub sqlite: SqliteVersion,
     pub release_mark: ReleaseMark,
     /// Whether this replica joins a cluster that exists already.
     pub joins: bool,

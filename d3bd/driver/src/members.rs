@@ -394,7 +394,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
 
 #[cfg(test)]
 mod tests {
-    use d3b::Release;
+    use d3b::SqliteVersion;
 
     use super::*;
     use crate::quarantine::tests::{Empty, Written, now, start};
@@ -424,7 +424,7 @@ mod tests {
     #[test]
     fn an_update_of_all_voters_waits_only_for_a_reader_that_keeps_up() {
         let configuration = with_reader().configuration.unwrap();
-        let new = Release(Release::FIRST.0 + 1);
+        let new = SqliteVersion(SqliteVersion::FIRST.0 + 1);
         let switches_at = |reader_has: Option<Slot>| {
             let mut releases = Releases::new(ReplicaId(1), new, ReleaseMark::FIRST, Slot(7));
             releases.review::<Written>(&configuration, Some(ReplicaId(1)), Ticks(0), &mut Vec::new());
@@ -438,7 +438,7 @@ mod tests {
             if let Some(applied) = reader_has {
                 releases.hear(
                     READER,
-                    Releases::new(READER, Release::FIRST, ReleaseMark::FIRST, applied).standing(),
+                    Releases::new(READER, SqliteVersion::FIRST, ReleaseMark::FIRST, applied).standing(),
                     Ticks(0),
                 );
             }

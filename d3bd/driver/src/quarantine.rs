@@ -409,7 +409,7 @@ pub(super) mod tests {
         Start {
             settings,
             execution: 1,
-            sqlite: d3b::Release::FIRST,
+            sqlite: d3b::SqliteVersion::FIRST,
             release_mark: crate::ReleaseMark::FIRST,
             joins: false,
             replicas: BTreeMap::new(),

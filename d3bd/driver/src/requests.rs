@@ -1,7 +1,7 @@
 //! Takes clients' requests from their arrival to their answer: writes, the files that they name, and reads.
 
 use bytes::Bytes;
-use d3b::{Answer, BlobReference, Digest, ReplicaId, Slot, Ticket};
+use d3b::{OperationResult, BlobReference, Digest, ReplicaId, Slot, Ticket};
 use d3b_paxos::types::{ProposalId, Ticks};
 use d3b_paxos::{Input, Proposal, Storage, StorageError};
 
@@ -280,7 +280,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
     fn blob_held_by_majority(&mut self, held: &BlobReference) {
         let Stage::Active(active) = &mut self.local.stage else { return };
         for ticket in active.writes.blob_held_by_majority(held, self.local.now.ticks) {
-            let result = Ok((self.local.applied, Ok(Answer::Results(Vec::new()))));
+            let result = Ok((self.local.applied, Ok(OperationResult::Results(Vec::new()))));
             self.local.effects.push(Effect::WriteDone { ticket, result });
         }
     }

@@ -12,7 +12,7 @@
 
 pub mod archive;
 pub mod cipher;
-pub mod keeper;
+pub mod retention;
 pub mod media;
 pub mod planted;
 pub mod repository;

@@ -9,7 +9,7 @@ use d3b::restore::RestorePoint;
 use d3b::time::rfc3339;
 use d3b::{ApiError, Code};
 
-use crate::keeper::unless_corrupt;
+use crate::retention::unless_corrupt;
 use crate::planted::BackupBug;
 use crate::repository::{
     BackupFile, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,

@@ -2,7 +2,7 @@
 //! held when it answered a client must be the same wherever and whenever a client is answered later.
 
 use d3b::entry::ChosenEntry;
-use d3b::{Release, ReplicaId};
+use d3b::{SqliteVersion, ReplicaId};
 use d3b_driver::{ApplyReport, Event, Standing};
 
 use super::machine::Machine;
@@ -10,11 +10,11 @@ use super::node::Node;
 use super::oracle::{Violation, demand};
 use super::world::{Happening, World};
 
-const RELEASES: [Release; 2] = [Release::FIRST, Release(Release::FIRST.0 + 1)];
+const RELEASES: [SqliteVersion; 2] = [SqliteVersion::FIRST, SqliteVersion(SqliteVersion::FIRST.0 + 1)];
 
 /// The entry as a release executes it. The second one differs in one of `interval` entries.
-pub(super) fn executed_by(release: Release, interval: Option<u64>, entry: ChosenEntry<'_>) -> ChosenEntry<'_> {
-    let differs = release != Release::FIRST && interval.is_some_and(|interval| entry.seed.is_multiple_of(interval));
+pub(super) fn executed_by(release: SqliteVersion, interval: Option<u64>, entry: ChosenEntry<'_>) -> ChosenEntry<'_> {
+    let differs = release != SqliteVersion::FIRST && interval.is_some_and(|interval| entry.seed.is_multiple_of(interval));
     ChosenEntry { seed: entry.seed ^ u64::from(differs), ..entry }
 }
 
@@ -43,7 +43,7 @@ impl<M: Machine> World<'_, M> {
 
     /// Gives a replica the other release, and sometimes all others with it.
     pub(super) fn update_some(&mut self, victim: ReplicaId) -> Result<bool, Violation> {
-        let release = RELEASES[usize::from(self.nodes[&victim].release == Release::FIRST)];
+        let release = RELEASES[usize::from(self.nodes[&victim].release == SqliteVersion::FIRST)];
         let mut victims = if self.random.percent(15) { self.ids() } else { vec![victim] };
         victims.retain(|id| self.may_update(*id));
         victims.iter().try_for_each(|id| self.update(*id, release))?;
@@ -56,7 +56,7 @@ impl<M: Machine> World<'_, M> {
         node.is_awake() && node.process.as_ref().is_some_and(|it| it.machine.settled() >= self.oracle.told())
     }
 
-    fn update(&mut self, id: ReplicaId, release: Release) -> Result<(), Violation> {
+    fn update(&mut self, id: ReplicaId, release: SqliteVersion) -> Result<(), Violation> {
         if let Some(process) = &mut self.node(id).process {
             // This has all deferred entries applied.
             process.machine.chains(Some(Vec::new()));

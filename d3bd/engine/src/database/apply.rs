@@ -9,7 +9,7 @@
 
 use d3b::script::ScriptText;
 use d3b::{
-    Answer, BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
+    OperationResult, BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
     StatementResult, Transaction,
 };
 use d3b_sqlite::error::{OperationError, sqlite_error};
@@ -162,7 +162,7 @@ fn conclude_sql(
     change: &str,
 ) -> rusqlite::Result<Execution> {
     match results {
-        Ok(results) => conclude(database, entry, Ok(Answer::Results(results)), change).map(Execution::Done),
+        Ok(results) => conclude(database, entry, Ok(OperationResult::Results(results)), change).map(Execution::Done),
         Err(OperationError::Rejected(rejection)) if database.has_ended() => Ok(Execution::Ended(rejection)),
         Err(OperationError::Rejected(rejection)) => conclude(database, entry, Err(rejection), "").map(Execution::Done),
         Err(OperationError::Failed(error)) => Err(error),

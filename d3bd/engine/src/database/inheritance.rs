@@ -8,7 +8,7 @@
 //!
 //! Each drop ends with a marker row that says whether this replica has all keys, see [`ExportStatus`].
 
-use d3b::command::REPLICAS_KEY;
+use d3b::command::GENERATED_KEY_PREFIX;
 use d3b::{Code, DatabaseName, MediaChange, Operation, Slot};
 use rusqlite::{Connection, Row, params};
 
@@ -320,7 +320,7 @@ impl KeyExport {
         let recent = self.marker.slot.saturating_sub_unsigned(REPLICAS_KEY_SLOTS).max(0);
         let expired_before_ms = self.marker.time_ms.saturating_sub(KEPT_MS);
         keys.retain(|row| {
-            row.time_ms >= expired_before_ms && (row.slot > recent || !row.key.starts_with(REPLICAS_KEY))
+            row.time_ms >= expired_before_ms && (row.slot > recent || !row.key.starts_with(GENERATED_KEY_PREFIX))
         });
         self.batch = Some(keys);
         Ok(())

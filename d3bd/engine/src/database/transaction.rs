@@ -5,9 +5,9 @@
 //! effect as if it had run alone at that slot. Otherwise it has no effect, and the client must retry it.
 //!
 //! The client observed the rows, counts and rowids that were sent to it, and every error including its message, which
-//! may name a constraint or contain row values. Results that were never sent are not compared ([`Shown`]).
+//! may name a constraint or contain row values. Results that were never sent are not compared ([`ResultParts`]).
 
-use d3b::{AnswerDigest, Code, Digest, Rejection, Shown, StatementResult, Transaction, TransactionStep};
+use d3b::{ResultDigest, Code, Digest, Rejection, ResultParts, StatementResult, Transaction, TransactionStep};
 use d3b_sqlite::error::{OperationError, take_undone};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
@@ -166,7 +166,7 @@ fn run_savepoint(database: &mut Database, sql: &str) -> rusqlite::Result<StepOut
 }
 
 /// Hashes the part of an outcome that the client sees.
-pub(crate) fn digest(outcome: &StepOutcome, shown: Shown) -> AnswerDigest {
+pub(crate) fn digest(outcome: &StepOutcome, shown: ResultParts) -> ResultDigest {
     let seen = outcome.as_ref().map(|result| {
         let StatementResult { columns, types, rows, rows_affected, counters } = result;
         let names = (shown.rows || shown.summary).then_some(columns);
@@ -175,5 +175,5 @@ pub(crate) fn digest(outcome: &StepOutcome, shown: Shown) -> AnswerDigest {
     let bytes = postcard::to_allocvec(&seen).expect("serializing to a Vec cannot fail");
     let mut digest = [0; 16];
     digest.copy_from_slice(&Digest::of(&bytes).0[..16]);
-    AnswerDigest(digest)
+    ResultDigest(digest)
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::Applied;
-use d3b::{Answer, BlobReference, DatabaseId, Operation, Slot};
+use d3b::{OperationResult, BlobReference, DatabaseId, Operation, Slot};
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{limits, vfs};
 use rusqlite::ffi;
@@ -334,7 +334,7 @@ impl Job {
         if entry.database == Some(self.id) {
             self.readers.comparisons.pin(&self.readers.watermarks, self.id);
         }
-        self.results.push(Applied { outcome: Some(Ok(Answer::Results(Vec::new()))), ..entry.result() });
+        self.results.push(Applied { outcome: Some(Ok(OperationResult::Results(Vec::new()))), ..entry.result() });
         self.backlog.executed = 1;
         self.forget_executed();
         Ok(())
@@ -434,7 +434,7 @@ fn catch_failures<T>(work: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, 
 
 /// Approximate memory size of a result.
 fn answer_bytes(applied: &Applied) -> usize {
-    let Some(Ok(Answer::Results(results))) = &applied.outcome else { return 0 };
+    let Some(Ok(OperationResult::Results(results))) = &applied.outcome else { return 0 };
     let names = results.iter().flat_map(|result| result.columns.iter().chain(&result.types)).map(String::len);
     let values = results.iter().flat_map(|result| &result.rows).flatten().map(|value| value.as_ref().size());
     names.chain(values).map(|bytes| 32 + bytes).sum()

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use d3b::entry::Applied;
-use d3b::shares::may_take;
+use d3b::fair_share::may_take;
 use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot};
 use foldhash::HashMap;
 
