@@ -166,13 +166,13 @@ fn the_engine_knows_nothing_of_consensus_and_sockets() {
     check_never_says("d3bd/engine/src", &words, &[]);
 }
 
-/// Planted bugs are there for tests: no manifest may bring them into what ships, by a dependency or by default.
+/// Mutants must never be compiled into a release, either through a dependency or as a default feature.
 #[test]
-fn planted_bugs_are_for_tests_only() {
-    let feature = toml::Value::from("planted-bugs");
+fn only_dev_dependencies_enable_mutants() {
+    let feature = toml::Value::from("mutants");
     let has = |list: Option<&toml::Value>| {
         list.and_then(toml::Value::as_array).is_some_and(|list| {
-            list.iter().any(|it| *it == feature || it.as_str().is_some_and(|it| it.ends_with("/planted-bugs")))
+            list.iter().any(|it| *it == feature || it.as_str().is_some_and(|it| it.ends_with("/mutants")))
         })
     };
     let mut complaints = Vec::new();
@@ -183,11 +183,11 @@ fn planted_bugs_are_for_tests_only() {
         let tables = tables.chain([workspace.and_then(|workspace| workspace.get("dependencies"))]).flatten();
         for (name, dependency) in tables.filter_map(toml::Value::as_table).flatten() {
             if has(dependency.get("features")) {
-                complaints.push(format!("{}: {name} comes with planted bugs", source.path));
+                complaints.push(format!("{}: {name} enables the mutants feature", source.path));
             }
         }
         if has(manifest.get("features").and_then(|features| features.get("default"))) {
-            complaints.push(format!("{}: planted bugs by default", source.path));
+            complaints.push(format!("{}: the mutants feature is enabled by default", source.path));
         }
     }
     check(complaints);

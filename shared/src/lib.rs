@@ -6,6 +6,8 @@
 
 #[cfg(feature = "client")]
 pub mod client;
+#[cfg(feature = "mutants")]
+pub mod mutants;
 #[cfg(feature = "client")]
 pub mod tls;
 
@@ -14,13 +16,13 @@ pub mod api;
 pub mod command;
 pub mod csv;
 pub mod entry;
+pub mod fair_share;
 pub mod json;
 pub mod operation;
 pub mod pragma;
 pub mod restore;
 pub mod script;
 pub mod shape;
-pub mod fair_share;
 pub mod sink;
 pub mod sql;
 pub mod time;
@@ -37,14 +39,38 @@ pub use access::{AccessChange, Author, Identity, Rights, Role};
 pub use command::{Command, Origin, Serial, Ticket};
 pub use digest::{Digest, Hasher};
 pub use error::{ApiError, ApiErrorBody, Code, InvalidId, Retry};
+pub use fair_share::Client;
 pub use ids::{
-    AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, SqliteVersion, ReplicaId, Slot,
+    AccountName, ClusterId, DatabaseId, DatabaseName, DiskId, FileId, IdempotencyKey, ReplicaId, Slot, SqliteVersion,
 };
 pub use operation::{
-    OperationResult, ResultDigest, Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation,
-    MediaChange, Operation, Outcome, Rejection, ResultParts, Statement, StatementResult, Transaction, TransactionStep,
+    Arguments, BlobReference, CatalogueChange, Counters, Expectation, InsertMode, KeyedOperation, MediaChange,
+    Operation, OperationResult, Outcome, Rejection, ResultDigest, ResultParts, Statement, StatementResult, Transaction,
+    TransactionStep,
 };
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};
-pub use fair_share::Client;
 pub use splitmix::splitmix64;
-pub use text::{truncate_bytes, parse_duration, percent_encoded, shortened};
+pub use text::{parse_duration, percent_encoded, shortened, truncate_bytes};
+
+/// Marks a mutation point: evaluates to `true` if a test has enabled the named [`mutants::Mutant`].
+///
+/// `mutant!(any GROUP)` checks for any mutant in a group, such as `PAXOS`.
+#[cfg(feature = "mutants")]
+#[macro_export]
+macro_rules! mutant {
+    (any $group:ident) => {
+        $crate::mutants::enabled().is_some_and(|mutant| $crate::mutants::Mutant::$group.contains(&mutant))
+    };
+    ($name:ident) => {
+        matches!($crate::mutants::enabled(), Some($crate::mutants::Mutant::$name))
+    };
+}
+
+/// Marks a mutation point, where tests can inject a bug. Always `false` without the `mutants` feature.
+#[cfg(not(feature = "mutants"))]
+#[macro_export]
+macro_rules! mutant {
+    ($($name:ident)+) => {
+        false
+    };
+}

@@ -5,10 +5,9 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::Instant;
 
-use d3b_backup::planted::{BackupBug, PLANTED};
-use d3b_paxos::CoreBug;
+use d3b::mutants::{self, Mutant};
 use d3b_tests::sim::scenario::Scale;
-use d3b_tests::sim::{self, MachineKind, RunFailure, RunOptions, RunReport, run, run_planted};
+use d3b_tests::sim::{self, MachineKind, RunFailure, RunOptions, RunReport, run};
 
 /// How many seeds a planted bug may need to be found.
 const SEEDS_MAX: u64 = 3_000;
@@ -87,14 +86,14 @@ fn fixed_seeds_with_backups() {
 #[test]
 fn planted_bugs_of_backups_are_found() {
     for (bug, sign) in [
-        (BackupBug::OneUploaderAssumed, "never agreed"),
-        (BackupBug::GapIgnored, "never agreed"),
-        (BackupBug::ForkIgnored, "never agreed"),
-        (BackupBug::SettledAtOnce, "cannot be restored"),
-        (BackupBug::ReaderIgnored, "while a restore reads it"),
+        (Mutant::OneUploaderAssumed, "never agreed"),
+        (Mutant::GapIgnored, "never agreed"),
+        (Mutant::ForkIgnored, "never agreed"),
+        (Mutant::SettledAtOnce, "cannot be restored"),
+        (Mutant::ReaderIgnored, "while a restore reads it"),
     ] {
-        let run = |seed, planted| {
-            PLANTED.set(planted);
+        let run = |seed, mutant: Option<Mutant>| {
+            let _mutant = mutant.map(Mutant::enable);
             sim::backups::run(seed, false)
         };
         let mut failures = (0..SEEDS_MAX).filter_map(|seed| run(seed, Some(bug)).err());
@@ -190,8 +189,8 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("CarelessQuarantine", 35),
     ("NoPromiseCheck", 113),
     ("ProposalsAfterConfiguration", 227),
-    ("QuarantinedGives", 71),
-    ("QuestionConfirmsAlone", 1_121),
+    ("QuarantinedServesSnapshots", 71),
+    ("ReadIndexWithoutQuorum", 1_121),
     ("ReadWithoutRound", 46),
 ];
 
@@ -213,28 +212,28 @@ fn check_planted(name: &str, scale: Scale, attempt: impl Fn(u64, RunOptions) -> 
 
 #[test]
 fn planted_bugs_of_the_driver_are_found() {
-    for planted in d3b_driver::Planted::ALL {
+    for &planted in Mutant::DRIVER {
         let scale = match planted {
             // Files are dropped after a few seconds, and most short runs end before that.
-            d3b_driver::Planted::FileDroppedBeforeAll => Scale::Files,
-            d3b_driver::Planted::ExecutionWaitsForReaders => Scale::Readers,
-            d3b_driver::Planted::VoidByMajority => Scale::Poison,
-            d3b_driver::Planted::ReleaseWithoutComparison | d3b_driver::Planted::OtherReleaseOutvotes => {
-                Scale::Releases
-            }
+            Mutant::UploadDeletedEarly => Scale::Files,
+            Mutant::ExecutionWaitsForReaders => Scale::Readers,
+            Mutant::VoidByMajority => Scale::Poison,
+            Mutant::SqliteUpgradeUnverified | Mutant::InactiveVersionOutvotes => Scale::Releases,
             _ => Scale::Short,
         };
         check_planted(&format!("{planted:?}"), scale, |seed, options| {
-            run_planted(seed, options, |driver| driver.mislead(planted))
+            let _mutant = planted.enable();
+            run(seed, options)
         });
     }
 }
 
 #[test]
 fn planted_bugs_are_found() {
-    for planted in CoreBug::ALL {
+    for &planted in Mutant::PAXOS {
         check_planted(&format!("{planted:?}"), Scale::Short, |seed, options| {
-            run_planted(seed, options, |driver| driver.plant(planted))
+            let _mutant = planted.enable();
+            run(seed, options)
         });
     }
 }
@@ -253,18 +252,17 @@ fn planted_bugs_of_the_simulated_replicas_are_found() {
 /// The engine breaks a rule in a whole process, so this test runs another one in a process of its own.
 #[test]
 fn planted_bugs_of_the_engine_are_found() {
-    use d3b_engine::planted::{Planted, VARIABLE};
     let all = [
-        Planted::AnswersNotCompared,
-        Planted::ReadsNotReplayed,
-        Planted::SerialsIgnored,
-        Planted::MarkPassesPutOff,
-        Planted::DeferredNotAwaited,
-        Planted::OpenTransactionNotAwaited,
+        Mutant::ResultsNotCompared,
+        Mutant::ReadsNotReplayed,
+        Mutant::SerialsIgnored,
+        Mutant::WatermarkPassesDeferred,
+        Mutant::DeferredNotAwaited,
+        Mutant::OpenTransactionNotAwaited,
     ];
     for planted in all {
         let mut process = Command::new(std::env::current_exe().expect("the path of this program"));
-        process.args(["--exact", "fixed_seeds_with_the_engine"]).env(VARIABLE, format!("{planted:?}"));
+        process.args(["--exact", "fixed_seeds_with_the_engine"]).env(mutants::ENV_VAR, format!("{planted:?}"));
         let output = process.env("RUST_BACKTRACE", "0").output().expect("this program starts");
         let said = String::from_utf8_lossy(&output.stdout);
         let found = said.lines().find(|line| line.starts_with("seed "));

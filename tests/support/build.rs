@@ -36,9 +36,8 @@ fn build() -> Programs {
     command.args(["build", "--quiet", "-p", "d3bd", "-p", "d3bctl", "--bins", "--profile", profile, "--target-dir"]);
     command.arg(target).current_dir(workspace());
     if profile == "dev" {
-        // With the features of the tests, most of it is built already. A planted bug does nothing until a test plants it.
-        command.args(["-p", "d3b-backup", "-p", "d3b-driver", "-p", "d3b-engine", "-p", "d3b-paxos"]);
-        command.args(["--features", "planted-bugs"]);
+        // Match the features of the tests to reuse their build artifacts. Mutants are inert until a test enables one.
+        command.args(["-p", "d3b", "-p", "d3b-sqlite", "--features", "d3b/mutants,d3b-sqlite/testing"]);
     }
     // Cargo describes the package of the running test in the environment. Some build scripts depend on these variables, so
     // everything above them would be built again, here and by the next call of cargo.

@@ -2,7 +2,7 @@
 //! snapshot, fetches it, and restarts with it. The peer takes a snapshot if it has none to offer.
 
 use d3b::api::CatchingUp;
-use d3b::{BlobReference, Digest, SqliteVersion, ReplicaId, Slot};
+use d3b::{BlobReference, Digest, ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
@@ -91,9 +91,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     pub(super) fn handle_snapshot_request(&mut self, from: ReplicaId) {
-        #[cfg(feature = "planted-bugs")]
         if let Stage::Quarantined(quarantine) = &self.local.stage
-            && self.local.breaks(super::Planted::QuarantinedGives)
+            && mutant!(QuarantinedServesSnapshots)
         {
             let configuration = quarantine.configuration.clone();
             return self.local.effects.push(Effect::TakeSnapshot { to: from, configuration, above: Slot::ZERO });

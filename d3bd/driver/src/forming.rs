@@ -1,6 +1,6 @@
 //! Forming the cluster, or joining it, with a fresh disk.
 
-use d3b::ReplicaId;
+use d3b::{ReplicaId, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::formation::{Formation, FormationState, Hello};
 
@@ -10,8 +10,7 @@ use crate::message::PeerMessage;
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     pub(super) fn handle_formation(&mut self, from: ReplicaId, hello: Hello) {
-        #[cfg(feature = "planted-bugs")]
-        if self.local.planted == Some(d3b_paxos::CoreBug::WipedDiskVotes)
+        if mutant!(WipedDiskVotes)
             && let (Stage::Forming(_), Some(formed)) = (&self.local.stage, &hello.formed)
         {
             self.local.effects.push(Effect::PersistConfiguration(formed.clone()));

@@ -22,8 +22,6 @@ mod members;
 mod message;
 mod offers;
 mod peers;
-#[cfg(feature = "planted-bugs")]
-mod planted;
 mod quarantine;
 mod reads;
 mod releases;
@@ -40,7 +38,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 
-use d3b::{BlobReference, SqliteVersion, ReplicaId, Slot};
+use d3b::{BlobReference, ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::formation::Formation;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::Starts;
@@ -57,8 +55,6 @@ pub use event::{
 pub use fingerprints::Divergence;
 pub use gathering::CLIENTS_STAY;
 pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Standing, Turn};
-#[cfg(feature = "planted-bugs")]
-pub use planted::Planted;
 pub use quarantine::Repair;
 pub use retention::Retention;
 pub use room::{DiskRoom, Need, Waits, need};
@@ -190,10 +186,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
                 releases: Releases::new(start.settings.id, start.sqlite, start.release_mark, start.applied),
                 applied: start.applied,
                 failed: Vec::new(),
-                #[cfg(feature = "planted-bugs")]
-                planted: None,
-                #[cfg(feature = "planted-bugs")]
-                misled: None,
                 start,
             },
         };
@@ -216,11 +208,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Decides which records and files this process keeps.
     #[must_use]
     pub fn retention(&self) -> Retention {
-        #[cfg_attr(not(feature = "planted-bugs"), expect(unused_mut, reason = "only a plant changes it here"))]
-        let mut retention = Retention::new(self.local.me(), self.local.start.base, self.local.start.applied);
-        #[cfg(feature = "planted-bugs")]
-        retention.mislead(self.local.misled);
-        retention
+        Retention::new(self.local.me(), self.local.start.base, self.local.start.applied)
     }
 
     /// Starts the core with the configuration on disk, unless that configuration knows this replica by another disk. A
@@ -235,9 +223,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
         let own_disk = configuration.members.get(&me).map(|member| member.disk);
         let quarantined = self.local.start.repair.quarantined.is_some();
-        let foreign = own_disk.map_or(quarantined, |disk| disk != self.local.start.settings.disk);
-        #[cfg(feature = "planted-bugs")]
-        let foreign = foreign && self.local.planted != Some(d3b_paxos::CoreBug::WipedDiskVotes);
+        let foreign =
+            own_disk.map_or(quarantined, |disk| disk != self.local.start.settings.disk) && !mutant!(WipedDiskVotes);
         if foreign {
             let reason = match own_disk {
                 Some(_) => format!("the cluster knows replica {me} with another disk than this one, so it never votes"),
@@ -262,13 +249,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             last: self.local.start.last,
             applied: self.local.applied,
         };
-        #[cfg_attr(not(feature = "planted-bugs"), expect(unused_mut, reason = "only a plant changes it here"))]
-        let mut replica =
-            Replica::new(self.local.start.settings.clone(), restored, self.storage.clone(), self.local.now);
-        #[cfg(feature = "planted-bugs")]
-        if let Some(planted) = self.local.planted {
-            replica.plant(planted);
-        }
+        let replica = Replica::new(self.local.start.settings.clone(), restored, self.storage.clone(), self.local.now);
         self.local.stage = Stage::Active(Box::new(Active::new(replica, self.local.applied)));
         if let Some(Stall { slot, .. }) = self.local.stalled() {
             tracing::error!(
@@ -278,15 +259,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             );
         }
         self.start_exchange().begin_start()
-    }
-
-    /// Breaks one rule of the protocol, for a mutation test.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, planted: d3b_paxos::CoreBug) {
-        self.local.planted = Some(planted);
-        if let Stage::Active(active) = &mut self.local.stage {
-            active.core.plant(planted);
-        }
     }
 
     /// Takes one event. [`Driver::decide`] decides what follows from it. The owner may pass several events before it

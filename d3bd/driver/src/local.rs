@@ -24,12 +24,6 @@ pub(crate) struct Local<S, D> {
     pub(crate) applied: Slot,
     /// The entries that the engine repeatedly fails to apply, in slot order.
     pub(crate) failed: Vec<FailedEntry>,
-    /// The rule of the core that a mutation test breaks.
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) planted: Option<d3b_paxos::CoreBug>,
-    /// The rule of the driver that a mutation test breaks.
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) misled: Option<crate::Planted>,
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{DiskId, ReplicaId, Slot, Ticket};
+use d3b::{DiskId, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
@@ -211,9 +211,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         if self.local.releases.strands_best(status.base) {
             return self.local.step(Input::Transfer(None));
         }
-        let last = status.last;
-        #[cfg(feature = "planted-bugs")]
-        let last = if self.local.breaks(super::Planted::ReleaseWithoutComparison) { Slot::ZERO } else { last };
+        let last = if mutant!(SqliteUpgradeUnverified) { Slot::ZERO } else { status.last };
         match self
             .next_change(replica)
             .or_else(|| self.local.releases.next_change(replica.configuration(), last, self.local.now.ticks))
@@ -255,8 +253,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
                 return Some(Change::Promote { id: *id });
             }
         }
-        #[cfg(feature = "planted-bugs")]
-        if self.local.breaks(super::Planted::ExecutionWaitsForReaders)
+        if mutant!(ExecutionWaitsForReaders)
             && configuration.members.iter().any(|(id, member)| member.is_reader() && !self.local.is_reachable(*id))
         {
             return None;
@@ -264,8 +261,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         // A reader without the new version stops at the first entry that needs it, until it is updated.
         let others = configuration.without_readers().filter(|id| *id != self.local.me());
         let mut executions = others.map(|id| self.local.peers.about(id).map(|about| about.execution));
-        #[cfg(feature = "planted-bugs")]
-        if self.local.breaks(super::Planted::ExecutionOfMajority) {
+        if mutant!(ExecutionUpgradeByMajority) {
             let newer = executions.clone().flatten().filter(|version| *version > configuration.execution).count();
             let risen =
                 self.local.start.execution > configuration.execution && 2 * (newer + 1) > configuration.members.len();

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{DatabaseId, ReplicaId, Slot};
+use d3b::{DatabaseId, ReplicaId, Slot, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Configuration;
 
@@ -146,9 +146,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         if !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed() {
             return;
         }
-        let tells = self.local.releases.is_witness();
-        #[cfg(feature = "planted-bugs")]
-        let tells = tells || self.local.breaks(crate::Planted::OtherReleaseOutvotes);
+        let tells = self.local.releases.is_witness() || mutant!(InactiveVersionOutvotes);
         if !tells {
             // A majority with a new release of SQLite must not outvote the replica that has answered the clients.
             let message = PeerMessage::Gossip { applied: self.local.applied, fingerprints: Vec::new() };

@@ -1,7 +1,7 @@
 //! Takes clients' requests from their arrival to their answer: writes, the files that they name, and reads.
 
 use bytes::Bytes;
-use d3b::{OperationResult, BlobReference, Digest, ReplicaId, Slot, Ticket};
+use d3b::{BlobReference, Digest, OperationResult, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::{ProposalId, Ticks};
 use d3b_paxos::{Input, Proposal, Storage, StorageError};
 
@@ -179,10 +179,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
     pub(crate) fn run_turns(&mut self) -> Result<(), StorageError> {
         let me = self.local.me();
         let now = self.local.now.ticks;
-        #[cfg(feature = "planted-bugs")]
-        let ends = !self.local.breaks(crate::Planted::TurnsWithoutEnd);
-        #[cfg(not(feature = "planted-bugs"))]
-        let ends = true;
+        let ends = !mutant!(WriteLockNeverExpires);
         let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
         if active.turns.is_empty() {
             return Ok(());
@@ -298,8 +295,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Requests<'_, S, D> {
     // Reads.
 
     pub(crate) fn begin_read(&mut self, request: &ReadRequest) {
-        #[cfg(feature = "planted-bugs")]
-        if self.local.breaks(crate::Planted::QuarantinedAnswers) && matches!(self.local.stage, Stage::Quarantined(_)) {
+        if mutant!(QuarantinedServesReads) && matches!(self.local.stage, Stage::Quarantined(_)) {
             self.local.effects.push(Effect::ReadDone { ticket: request.ticket, result: Ok(self.local.applied) });
             return;
         }

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use d3b::{BlobReference, Digest, ReplicaId, Slot};
+use d3b::{BlobReference, Digest, ReplicaId, Slot, mutant};
 use d3b_paxos::types::{Record, Ticks};
 use d3b_paxos::{Storage, StorageError};
 
@@ -43,8 +43,6 @@ pub struct Retention {
     media: BTreeMap<Slot, Vec<Digest>>,
     after: Slot,
     upto: Slot,
-    #[cfg(feature = "planted-bugs")]
-    misled: Option<crate::Planted>,
 }
 
 impl Retention {
@@ -57,20 +55,7 @@ impl Retention {
             media: BTreeMap::new(),
             after: Slot::ZERO,
             upto: Slot::ZERO,
-            #[cfg(feature = "planted-bugs")]
-            misled: None,
         }
-    }
-
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) fn mislead(&mut self, planted: Option<crate::Planted>) {
-        self.misled = planted;
-    }
-
-    /// Whether a rule is broken, in mutation tests.
-    #[cfg(feature = "planted-bugs")]
-    fn breaks(&self, planted: crate::Planted) -> bool {
-        self.misled == Some(planted)
     }
 
     /// Every entry up to this slot is durable in every database of this replica.
@@ -93,11 +78,7 @@ impl Retention {
     /// Returns where the log may begin if it is to begin at `wanted`, or `None` if it cannot be cut. `published` is the
     /// lowest slot of a snapshot that is being taken or is published.
     pub fn cut(&mut self, wanted: Slot, published: Option<Slot>) -> Option<Slot> {
-        #[cfg(feature = "planted-bugs")]
-        let durable =
-            if self.breaks(crate::Planted::CutAboveDurable) { Slot(self.durable.0 + 10) } else { self.durable };
-        #[cfg(not(feature = "planted-bugs"))]
-        let durable = self.durable;
+        let durable = if mutant!(TruncateAboveDurable) { Slot(self.durable.0 + 10) } else { self.durable };
         let base = wanted.min(durable).min(published.unwrap_or(durable));
         if base <= self.base {
             return None;
@@ -128,8 +109,7 @@ impl Retention {
         let base = if status.sqlite.is_witness { self.base } else { status.base };
         let after = applied.max(base.previous());
         let after = copied.map_or(after, |slot| after.min(slot.max(base).previous()));
-        #[cfg(feature = "planted-bugs")]
-        let after = if self.breaks(crate::Planted::FileDroppedBeforeAll) { self.durable } else { after };
+        let after = if mutant!(UploadDeletedEarly) { self.durable } else { after };
         if !self.look_through(log, files_of, after)? {
             return Ok(None);
         }

@@ -19,7 +19,7 @@
 //! only by a void, or by a snapshot from a member that was never stalled there.
 
 use d3b::entry::FailedEntry;
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::types::{Change, Configuration, Voided};
 use d3b_paxos::{Replica, Storage};
 
@@ -108,8 +108,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     fn is_unapplied_everywhere(&self, configuration: &Configuration, slot: Slot) -> bool {
         let never_applied = |id: &&ReplicaId| self.stall_at(**id, slot).is_some_and(|stall| stall.certain);
         let count = configuration.members.keys().filter(never_applied).count();
-        #[cfg(feature = "planted-bugs")]
-        if self.breaks(super::Planted::VoidByMajority) && count >= configuration.majority() {
+        if mutant!(VoidByMajority) && count >= configuration.majority() {
             return true;
         }
         // A member that was removed since may have applied the entry.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{DiskId, ReplicaId, Slot};
+use d3b::{DiskId, ReplicaId, Slot, mutant};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::starts::{Heard, OwnStarts, StartId, StartMessage, Starts, is_known};
 use d3b_paxos::types::{Configuration, Epoch, Ticks};
@@ -258,8 +258,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     /// This disk is an old copy: it has forgotten what the replica has promised and accepted since. The replica leaves
     /// for good.
     fn outdate(&mut self, what: &str) -> Result<(), StorageError> {
-        #[cfg(feature = "planted-bugs")]
-        if self.local.planted == Some(d3b_paxos::CoreBug::OldDiskVotes) {
+        if mutant!(OldDiskVotes) {
             return self.local.step(Input::Vote(true));
         }
         let reason = format!(

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use d3b::entry::{ChosenEntry, FailedEntry};
-use d3b::{BlobReference, DatabaseId, Slot, command};
+use d3b::{BlobReference, DatabaseId, Slot, command, mutant};
 use d3b_sqlite::error::is_full;
 use d3b_sqlite::{checksum, connection};
 use rusqlite::ffi;
@@ -27,7 +27,6 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, Database, media, watermarks};
 use crate::entry::ApplyResult;
 use crate::error::{DatabaseError, Fatal, database_failed, file_failed, install_failed, sqlite_failed};
-use crate::planted::{self, Planted};
 use crate::reader::Readers;
 use crate::reader::snapshot::SnapshotSource;
 use crate::schedule::failure::Promise;
@@ -357,7 +356,7 @@ impl Engine {
     /// engine continues. Checkpoints must not overlap.
     pub fn begin_checkpoint(&mut self) -> Checkpoint {
         let slot = self.scheduler.committed(self.queued, |_, record| {
-            !planted::breaks(if record.is_running() { Planted::MarkPassesJob } else { Planted::MarkPassesPutOff })
+            if record.is_running() { !mutant!(WatermarkPassesJob) } else { !mutant!(WatermarkPassesDeferred) }
         });
         let is_open = |record: &DatabaseRecord| record.is_running() || record.open_since().is_some();
         let served = self.dirty.keys().filter(|id| !self.scheduler.fenced.contains_key(id));
@@ -407,7 +406,11 @@ impl Engine {
     /// running.
     fn store_mark(&mut self, slot: Slot) -> Result<bool, Fatal> {
         // The log is truncated up to the mark.
-        assert!(self.durable <= slot && slot <= self.queued, "invalid durable mark change from {} to {slot}", self.durable);
+        assert!(
+            self.durable <= slot && slot <= self.queued,
+            "invalid durable mark change from {} to {slot}",
+            self.durable
+        );
         if self.load().is_changing_catalogue {
             self.has_pending_cleanup = true;
             return Ok(false);
@@ -444,7 +447,7 @@ impl Engine {
             catalogue::dropped(&self.router.catalogue, slot, REMOVED_PER_CHECKPOINT).map_err(failed(slot))?;
         let count = dropped.len();
         // A snapshot may still have to copy these files.
-        if Arc::strong_count(&self.pin) > 1 && !planted::breaks(Planted::DroppedFilesRemovedUnderSnapshot) {
+        if Arc::strong_count(&self.pin) > 1 && !mutant!(DroppedFilesRemovedUnderSnapshot) {
             self.has_pending_cleanup = count > 0;
             return Ok(());
         }
@@ -488,7 +491,9 @@ impl Engine {
             self.readers.forget(id);
         }
         let removed = install::remove(&database::path(&self.directory, id));
-        removed.inspect_err(|error| tracing::warn!(database = %id, %error, "failed to delete a dropped database")).is_ok()
+        removed
+            .inspect_err(|error| tracing::warn!(database = %id, %error, "failed to delete a dropped database"))
+            .is_ok()
     }
 
     /// Starts a snapshot at the durable mark. It can be taken on another thread while the engine continues. The files
@@ -646,8 +651,7 @@ impl Engine {
         after: Slot,
         copy: Option<&Path>,
     ) -> Result<Option<(Slot, Fingerprint)>, Fatal> {
-        if !self.scheduler.has_state(id, RecordState::Repairing { after }) && !planted::breaks(Planted::OldCopyAccepted)
-        {
+        if !self.scheduler.has_state(id, RecordState::Repairing { after }) && !mutant!(OldCopyAccepted) {
             return Ok(None);
         }
         let read = |copy| database::read_state(&connection::open_immutable(copy)?, id);
@@ -730,7 +734,8 @@ impl Engine {
         let opened = self.readers.watermarks.open_reader(id);
         match opened.and_then(|(connection, _guard, _)| Ok(media::visit(&connection, visit)?)) {
             Err(DatabaseError::Failed(error)) if path.exists() => return Err(sqlite_failed(error, self.queued, id)),
-            Err(error) => { self.media_unlisted.set(self.media_unlisted.get() + 1);
+            Err(error) => {
+                self.media_unlisted.set(self.media_unlisted.get() + 1);
                 tracing::warn!(database = %id, ?error, "failed to list the database's media files")
             }
             Ok(()) => {}

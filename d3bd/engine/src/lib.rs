@@ -17,7 +17,7 @@ mod database;
 mod engine;
 mod entry;
 mod error;
-pub mod planted;
+mod mutants;
 pub mod reader;
 mod schedule;
 #[cfg(test)]

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 
 use crate::interface::{PersistBatch, Restored, Storage, StorageError};
 use crate::message::Message;
-use crate::planted::{CoreBug, Mutation};
 use crate::types::{Ballot, Configuration, Entry, Epoch, Payload, PersistId, Record, Uncompared};
 
 /// The fields of [`Message::Accept`].
@@ -89,7 +88,6 @@ pub(crate) struct ReplyHeader {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Acceptor<S> {
     pub(crate) storage: S,
-    pub(crate) mutation: Mutation,
     /// The log base: the first slot that the log holds.
     base: Slot,
     /// Binding from the moment when a message raises it.
@@ -137,7 +135,6 @@ impl<S: Storage> Acceptor<S> {
         let commit = restored.applied.max(restored.commit_durable);
         Acceptor {
             storage,
-            mutation: Mutation::default(),
             base: restored.base.max(Slot(1)),
             promised: restored.promised,
             promised_durable: restored.promised,
@@ -219,7 +216,7 @@ impl<S: Storage> Acceptor<S> {
     /// The last slot that may be applied. Every slot up to it is chosen, and durable here at the ballot of the leader
     /// that said so.
     pub(crate) fn applicable(&self) -> Slot {
-        if self.mutation.breaks(CoreBug::ApplyBeyondDurableUpto) {
+        if mutant!(ApplyBeyondDurableUpto) {
             return self.commit.max(self.leader_commit.min(self.last_durable));
         }
         // A configuration counts as applied when it is adopted. After a crash before that, it is adopted then.
@@ -241,7 +238,7 @@ impl<S: Storage> Acceptor<S> {
     /// The configuration that is chosen and not adopted yet. Until it is adopted this replica must not campaign: it
     /// would ask the members of the old configuration about slots that the new one governs.
     pub(crate) fn adoptable(&self) -> Option<&Configuration> {
-        let unchosen = self.mutation.breaks(CoreBug::ConfigurationAdoptedUnchosen);
+        let unchosen = mutant!(ConfigurationAdoptedUnchosen);
         let first = self.proposed.first_key_value();
         first.filter(|(slot, _)| unchosen || **slot <= self.commit).map(|(_, configuration)| configuration)
     }
@@ -269,7 +266,7 @@ impl<S: Storage> Acceptor<S> {
 
     /// Whether Accepts of this ballot are refused for good.
     pub(crate) fn refuses(&self, ballot: Ballot) -> bool {
-        ballot < self.promised && !self.mutation.breaks(CoreBug::NoPromiseCheck)
+        ballot < self.promised && !mutant!(NoPromiseCheck)
     }
 
     /// Begins the run of a ballot at the commit, unless that run exists.
@@ -341,10 +338,10 @@ impl<S: Storage> Acceptor<S> {
     /// the run are known to be the chosen ones.
     pub(crate) fn learn_commit(&mut self, commit: Slot) {
         self.leader_commit = self.leader_commit.max(commit);
-        let held = if self.mutation.breaks(CoreBug::CommitBelievedAsHeard) { self.last } else { self.upto_durable };
+        let held = if mutant!(LeaderCommitUnchecked) { self.last } else { self.upto_durable };
         let governed = self.proposed.first_key_value().map_or(Slot(u64::MAX), |(slot, _)| *slot);
         self.commit = self.commit.max(self.leader_commit.min(held).min(governed));
-        if self.mutation.breaks(CoreBug::CommitBelievedAsHeard) {
+        if mutant!(LeaderCommitUnchecked) {
             self.upto = self.upto.max(self.commit);
             self.upto_durable = self.upto_durable.max(self.commit);
         }
@@ -353,7 +350,7 @@ impl<S: Storage> Acceptor<S> {
 
     /// Asserts the invariants. They hold whatever other replicas send, and whatever the disk had at the start.
     fn check(&self) {
-        if self.mutation.is_planted() {
+        if mutant!(any PAXOS) {
             return;
         }
         let Acceptor { promised, promised_durable, run_ballot, commit, upto_durable, upto, last, .. } = *self;
@@ -381,7 +378,7 @@ impl<S: Storage> Acceptor<S> {
         let records = std::mem::take(&mut self.unwritten);
         debug_assert_eq!(self.unwritten_bytes, records.values().map(|record| record.entry.size()).sum::<usize>());
         debug_assert!(
-            self.mutation.is_planted()
+            mutant!(any PAXOS)
                 || (records.values().filter(|record| self.commit < record.slot && record.slot <= self.upto))
                     .all(|record| record.ballot == self.run_ballot),
             "the records of a run have its ballot"
@@ -454,8 +451,7 @@ impl<S: Storage> Acceptor<S> {
             return;
         }
         let caught_up = self.upto == self.upto_durable;
-        let upto =
-            if self.mutation.breaks(CoreBug::LoseAcknowledgedEntryAtCrash) { self.upto } else { self.upto_durable };
+        let upto = if mutant!(AckBeforeDurable) { self.upto } else { self.upto_durable };
         match self.owed_accepted {
             OwedAccepted::Nothing => return,
             OwedAccepted::Entries if caught_up => answers.now.push((to, self.accepted(upto, header))),

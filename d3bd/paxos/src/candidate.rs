@@ -5,13 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 
 use crate::common::Common;
 use crate::interface::{Reply, Storage, StorageError};
 use crate::leader::Leader;
 use crate::message::{Envelope, Message};
-use crate::planted::CoreBug;
 use crate::replica::{Replica, RoleState};
 use crate::types::{Ballot, Record, Ticks, mix};
 
@@ -291,7 +290,7 @@ impl<S: Storage> Replica<S> {
         if expected != Some(start) || !whole {
             return Ok(());
         }
-        let lowest = self.common.acceptor.mutation.breaks(CoreBug::AnyValueInPhaseOne);
+        let lowest = mutant!(AnyValueInPhaseOne);
         merge(&mut candidate.merged, candidate.from, records, lowest);
         candidate.promises.insert(from, MemberPromise { next, commit, clock_ms, last: Slot(end) });
         candidate.deadline = candidate.deadline.max(deadline);
@@ -316,7 +315,7 @@ impl<S: Storage> Replica<S> {
             return Ok(());
         }
         let Candidate { ballot, from, promises, mut merged, .. } = candidate.clone();
-        let lowest = self.common.acceptor.mutation.breaks(CoreBug::AnyValueInPhaseOne);
+        let lowest = mutant!(AnyValueInPhaseOne);
         merge(&mut merged, from, own_records(&self.common, from)?, lowest);
         let promises = promises.into_iter().filter(|(_, promised)| promised.next.is_none()).collect();
         let leader = Leader::new(&mut self.common, PhaseOneResult { ballot, found: merged, promises })?;

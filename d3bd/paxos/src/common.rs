@@ -2,12 +2,11 @@
 
 use std::cmp::Ordering;
 
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 
 use crate::acceptor::{Acceptor, ReplyHeader};
 use crate::interface::{ConfirmedRead, CoreSettings, Ready, Reply, Storage};
 use crate::message::{Envelope, Message, MessageKind};
-use crate::planted::CoreBug;
 use crate::types::{Ballot, Configuration, Epoch, LogTime, Now, Ticks, Uncompared, mix};
 
 /// When this replica last heard a leader, or a candidate that may win. Until an election timeout later it refuses
@@ -204,13 +203,13 @@ impl<S: Storage> Common<S> {
     /// promises and must not vote.
     pub(crate) fn takes_part(&self) -> bool {
         let named = self.configuration.members.get(&self.settings.id).map(|member| member.disk);
-        named == Some(self.settings.disk) || self.acceptor.mutation.breaks(CoreBug::WipedDiskVotes)
+        named == Some(self.settings.disk) || mutant!(WipedDiskVotes)
     }
 
     /// Whether this replica counts in quorums.
     pub(crate) fn votes(&self) -> bool {
         let named = self.configuration.votes(self.settings.id);
-        self.takes_part() && (named || self.acceptor.mutation.breaks(CoreBug::WipedDiskVotes))
+        self.takes_part() && (named || mutant!(WipedDiskVotes))
     }
 
     /// Whether this replica may campaign. It must adopt a chosen configuration first: until then it would ask the
@@ -224,7 +223,7 @@ impl<S: Storage> Common<S> {
     pub(crate) fn next_round(&self) -> u64 {
         let promised = self.acceptor.promised();
         let fresh = self.acceptor.run_ballot() == Ballot::ZERO && promised.replica == self.id();
-        if fresh && self.acceptor.mutation.breaks(CoreBug::BallotReusedAfterRestart) {
+        if fresh && mutant!(BallotReusedAfterRestart) {
             return promised.round;
         }
         promised.round.max(self.round_seen) + 1

@@ -4,14 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use d3b::entry::WriteBudget;
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 
 use crate::acceptor::Acceptor;
 use crate::candidate::PhaseOneResult;
 use crate::common::Common;
 use crate::interface::{ConfirmedRead, PeerStatus, Proposal, Reply, Storage, StorageError};
 use crate::message::Message;
-use crate::planted::CoreBug;
 use crate::progress::{Flow, PeerProgress};
 use crate::quorum::reached;
 use crate::reads::{IndexRequest, LeaderReads};
@@ -110,7 +109,7 @@ impl Leader {
             before = record.ballot;
             leader.time_ms = leader.time_ms.max(time_ms);
             leader.append(common, record.entry);
-            if common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsAfterConfiguration) {
+            if common.acceptor.is_changing() && !mutant!(ProposalsAfterConfiguration) {
                 // The slots after a configuration are governed by that configuration. No quorum of this one has chosen
                 // anything there, and this leader must not propose there.
                 break;
@@ -129,7 +128,7 @@ impl Leader {
         // configuration was chosen before, its members may have acknowledged writes in the slots after it.
         leader.barrier =
             if changing { common.acceptor.upto().next() } else { leader.append_new(common, Payload::Noop, 0, None) };
-        if common.acceptor.mutation.breaks(CoreBug::CommitAcrossBallots) {
+        if mutant!(CommitAcrossBallots) {
             for (id, promise) in &promises {
                 leader.peers.get_mut(id).expect("only peers promise").upto = promise.last;
             }
@@ -187,8 +186,7 @@ impl Leader {
     /// Proposes a command, unless too many bytes are in flight.
     pub(crate) fn propose<S: Storage>(&mut self, common: &mut Common<S>, proposal: Proposal) {
         let Proposal { id, command, seed, budget, earliest_ms } = proposal;
-        let draining =
-            common.acceptor.is_changing() && !common.acceptor.mutation.breaks(CoreBug::ProposalsAfterConfiguration);
+        let draining = common.acceptor.is_changing() && !mutant!(ProposalsAfterConfiguration);
         if self.transfer.is_some() || draining {
             common.reply(Reply::NotLeader { id, leader: None });
             return;
@@ -327,17 +325,13 @@ impl Leader {
 
     /// Recounts what the answers of the followers have chosen and confirmed.
     pub(crate) fn advance<S: Storage>(&mut self, common: &mut Common<S>) {
-        let own = if common.acceptor.mutation.breaks(CoreBug::CommitAcrossBallots) {
-            common.acceptor.last()
-        } else {
-            common.acceptor.upto_durable()
-        };
+        let own = if mutant!(CommitAcrossBallots) { common.acceptor.last() } else { common.acceptor.upto_durable() };
         let ends = self.voters().map(|peer| peer.upto).chain([own]);
         if let Some(chosen) = reached(ends, common.majority()) {
             self.raise_chosen(common, chosen);
         }
         let rounds = self.voters().map(|peer| peer.round).chain([self.round]);
-        let needed = if common.acceptor.mutation.breaks(CoreBug::ReadWithoutRound) { 1 } else { common.majority() };
+        let needed = if mutant!(ReadWithoutRound) { 1 } else { common.majority() };
         if let Some(round) = reached(rounds, needed) {
             self.confirm_reads(common, round);
         }
@@ -367,7 +361,7 @@ impl Leader {
 
     /// Asserts how this state and that of the acceptor depend on each other.
     fn check<S: Storage>(&self, acceptor: &Acceptor<S>) {
-        if acceptor.mutation.is_planted() {
+        if mutant!(any PAXOS) {
             return;
         }
         let upto = acceptor.upto();
@@ -397,7 +391,7 @@ impl Leader {
     /// Whether a follower's read-index request confirms itself. The follower sent it after its reads began, and it
     /// acknowledges this leader's ballot. If two voters are a quorum, no higher ballot had chosen anything by then.
     fn is_confirmed_by<S: Storage>(&self, common: &Common<S>, from: ReplicaId, promised: Ballot) -> bool {
-        let two_suffice = common.majority() <= 2 || common.acceptor.mutation.breaks(CoreBug::QuestionConfirmsAlone);
+        let two_suffice = common.majority() <= 2 || mutant!(ReadIndexWithoutQuorum);
         two_suffice
             && promised == self.ballot
             && self.barrier_chosen()
@@ -468,7 +462,7 @@ impl Leader {
 
     /// Sends every peer what it may get now: entries, the commit, the heartbeat round.
     pub(crate) fn ready<S: Storage>(&mut self, common: &mut Common<S>) -> Result<(), StorageError> {
-        let readable = self.barrier_chosen() || common.acceptor.mutation.breaks(CoreBug::ReadBeforeBarrier);
+        let readable = self.barrier_chosen() || mutant!(ReadBeforeBarrier);
         let mut ask_few = false;
         if readable && self.reads.is_due() {
             self.round += 1;

@@ -279,7 +279,6 @@ pub mod formation;
 pub mod interface;
 mod leader;
 pub mod message;
-mod planted;
 mod progress;
 mod quorum;
 mod reads;
@@ -292,6 +291,4 @@ pub use interface::{
     ConfirmedRead, CoreSettings, Input, PeerStatus, PersistBatch, Proposal, Ready, Reply, Restored, Role, Status,
     Storage, StorageError,
 };
-#[cfg(feature = "planted-bugs")]
-pub use planted::CoreBug;
 pub use replica::Replica;

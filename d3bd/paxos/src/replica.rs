@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use d3b::{ReplicaId, Slot};
+use d3b::{ReplicaId, Slot, mutant};
 
 use crate::acceptor::{AcceptRequest, Acceptor, Persisted};
 use crate::candidate::{Candidate, PreCandidate};
@@ -11,7 +11,6 @@ use crate::follower::Follower;
 use crate::interface::{CoreSettings, Input, Ready, Reply, Restored, Role, Status, Storage, StorageError};
 use crate::leader::Leader;
 use crate::message::{Envelope, Message};
-use crate::planted::CoreBug;
 use crate::reads::IndexRequest;
 use crate::types::{Ballot, Configuration, LogTime, Now, PersistId, ReadId, Record, Ticks};
 
@@ -64,12 +63,6 @@ impl<S: Storage> Replica<S> {
         Replica { common, state: RoleState::Follower(follower), fault }
     }
 
-    /// Breaks a rule of the protocol from now on. A test then checks that it notices.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, planted: CoreBug) {
-        self.common.acceptor.mutation.plant(planted);
-    }
-
     /// Handles one event.
     ///
     /// # Errors
@@ -104,7 +97,7 @@ impl<S: Storage> Replica<S> {
                 None => self.common.reply(Reply::NotLeader { id, leader: self.leader() }),
             },
             Input::Vote(may) => {
-                self.common.silent = !may && !self.common.acceptor.mutation.breaks(CoreBug::OldDiskVotes);
+                self.common.silent = !may && !mutant!(OldDiskVotes);
             }
             Input::Cut(base) => self.common.acceptor.cut(base),
         }
@@ -209,7 +202,7 @@ impl<S: Storage> Replica<S> {
                 ready.send_after_persist.extend(candidate.requests(common));
             }
         }
-        if common.acceptor.mutation.breaks(CoreBug::SendBeforePersist) {
+        if mutant!(SendBeforePersist) {
             ready.send_now.append(&mut ready.send_after_persist);
         }
         Ok(())

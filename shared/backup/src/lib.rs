@@ -12,10 +12,9 @@
 
 pub mod archive;
 pub mod cipher;
-pub mod retention;
 pub mod media;
-pub mod planted;
 pub mod repository;
 pub mod restore;
+pub mod retention;
 pub mod shipper;
 pub mod store;

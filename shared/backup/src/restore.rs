@@ -7,13 +7,12 @@ use std::sync::OnceLock;
 use d3b::api::backup::{BackupSpan, BackupVerified};
 use d3b::restore::RestorePoint;
 use d3b::time::rfc3339;
-use d3b::{ApiError, Code};
+use d3b::{ApiError, Code, mutant};
 
-use crate::retention::unless_corrupt;
-use crate::planted::BackupBug;
 use crate::repository::{
     BackupFile, FileIndex, LoggedEntry, Repository, SegmentName, SnapshotList, SnapshotName, fork, gaps,
 };
+use crate::retention::unless_corrupt;
 
 /// How many of the newest segments to try for the list of voided slots, in case some are corrupt.
 const SEGMENTS_TRIED: usize = 3;
@@ -154,7 +153,7 @@ impl Inventory {
         now_ms: u64,
     ) -> Result<RestorePlan, ApiError> {
         let repository = &self.repository;
-        if !BackupBug::GapIgnored.is_planted() {
+        if !mutant!(GapIgnored) {
             check_gaps(&self.segments, name.from, slot)?;
         }
         // With read-only credentials there is no lease, and only the grace period protects the objects.
@@ -230,8 +229,7 @@ impl Inventory {
             check(&self.plan_from(&pair[0], pair[1].slot.min(self.end()), None, now_ms)?)?;
         }
         if let Some((db, damage)) = corrupt {
-            let detail =
-                format!("all objects are intact, but database {db} was corrupt when it was copied: {damage}");
+            let detail = format!("all objects are intact, but database {db} was corrupt when it was copied: {damage}");
             return Err(
                 ApiError::new(Code::DigestMismatch, detail).with_hint("see A DATABASE IS DAMAGED in d3b-recovery(7)")
             );
@@ -302,11 +300,7 @@ impl RestorePlan {
         // All segments must agree at every segment boundary and at the target slot.
         let mut hashes = BTreeMap::from([(self.slot, None), (self.snapshot.header.slot, Some(self.hash))]);
         let agree = |known: &mut Option<u64>, slot, hash| {
-            if *known.get_or_insert(hash) == hash || BackupBug::ForkIgnored.is_planted() {
-                Ok(())
-            } else {
-                Err(fork(slot))
-            }
+            if *known.get_or_insert(hash) == hash || mutant!(ForkIgnored) { Ok(()) } else { Err(fork(slot)) }
         };
         let ends = self.segments.iter().flat_map(|it| [(it.first - 1, it.before), (it.last, it.hash)]);
         for (slot, hash) in ends.filter(|(slot, _)| *slot <= self.slot) {
@@ -318,7 +312,7 @@ impl RestorePlan {
             for (name, segment) in names.iter().zip(repository.each(names, |name| repository.read_segment(name))?) {
                 for (slot, entry) in (name.first..=self.slot).zip(segment.entries) {
                     hashes.get_mut(&slot).map_or(Ok(()), |known| agree(known, slot, entry.hash()))?;
-                    if slot >= next || slot > from && BackupBug::OneUploaderAssumed.is_planted() {
+                    if slot >= next || slot > from && mutant!(OneUploaderAssumed) {
                         visit(slot, &entry)?;
                         files.extend(entry.files.into_iter().filter(|file| is_needed(file, self.db.as_deref())));
                         next = slot + 1;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use d3b::ReplicaId;
-use d3b_paxos::CoreBug;
+use d3b::mutants::Mutant;
 use d3b_paxos::types::Change;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -20,19 +20,23 @@ use state::{Action, ModelState};
 
 struct ClusterModel(Scene);
 
+// The checker calls these methods on its worker threads, so each call enables the mutant for itself.
 impl Model for ClusterModel {
     type State = ModelState;
     type Action = Action;
 
     fn init_states(&self) -> Vec<ModelState> {
+        let _mutant = self.0.planted.map(Mutant::enable);
         vec![ModelState::new(&self.0)]
     }
 
     fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
+        let _mutant = self.0.planted.map(Mutant::enable);
         state.actions(&self.0, actions);
     }
 
     fn next_state(&self, state: &ModelState, action: Action) -> Option<ModelState> {
+        let _mutant = self.0.planted.map(Mutant::enable);
         state.after(&self.0, action)
     }
 
@@ -105,7 +109,7 @@ fn check(name: &str, scene: Scene) {
 
 /// Explores a scene with a planted bug, breadth first, until a rule is broken.
 #[track_caller]
-fn check_planted(planted: CoreBug, scene: Scene) {
+fn check_planted(planted: Mutant, scene: Scene) {
     let began = Instant::now();
     let model = ClusterModel(Scene { planted: Some(planted), ..scene });
     let checker = model.checker().threads(2).finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
@@ -357,22 +361,23 @@ fn larger_scenes_of_changes() {
 /// Each planted bug but one is found, which shows that the rules can be broken.
 #[test]
 fn every_planted_bug_is_found() {
-    for planted in CoreBug::ALL {
+    for &planted in Mutant::PAXOS {
         let scene = match planted {
-            CoreBug::NoPromiseCheck => two_campaigns(),
-            CoreBug::LoseAcknowledgedEntryAtCrash => crash(),
-            CoreBug::AnyValueInPhaseOne
-            | CoreBug::CommitAcrossBallots
-            | CoreBug::ApplyBeyondDurableUpto
-            | CoreBug::CommitBelievedAsHeard => three_campaigns(),
-            CoreBug::ReadBeforeBarrier | CoreBug::ReadWithoutRound => reads(),
+            Mutant::NoPromiseCheck => two_campaigns(),
+            Mutant::AckBeforeDurable => crash(),
+            Mutant::AnyValueInPhaseOne
+            | Mutant::CommitAcrossBallots
+            | Mutant::ApplyBeyondDurableUpto
+            | Mutant::LeaderCommitUnchecked => three_campaigns(),
+            Mutant::ReadBeforeBarrier | Mutant::ReadWithoutRound => reads(),
             // This one needs five replicas, which are too many states. The simulator finds it.
-            CoreBug::QuestionConfirmsAlone => continue,
-            CoreBug::BallotReusedAfterRestart => crash_and_values(),
-            CoreBug::SendBeforePersist => slow_disks(),
-            CoreBug::WipedDiskVotes => wiped(),
-            CoreBug::OldDiskVotes => old_disk(),
-            CoreBug::ConfigurationAdoptedUnchosen | CoreBug::ProposalsAfterConfiguration => from_two_to_three(),
+            Mutant::ReadIndexWithoutQuorum => continue,
+            Mutant::BallotReusedAfterRestart => crash_and_values(),
+            Mutant::SendBeforePersist => slow_disks(),
+            Mutant::WipedDiskVotes => wiped(),
+            Mutant::OldDiskVotes => old_disk(),
+            Mutant::ConfigurationAdoptedUnchosen | Mutant::ProposalsAfterConfiguration => from_two_to_three(),
+            _ => panic!("no scene for {planted:?}"),
         };
         check_planted(planted, scene);
     }

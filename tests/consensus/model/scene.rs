@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use d3b::ReplicaId;
-use d3b_paxos::CoreBug;
+use d3b::mutants::Mutant;
 use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::types::Change;
 
@@ -47,7 +47,7 @@ pub struct Scene {
     pub fast_disks: bool,
     /// Whether messages may come again when they can no longer change anything.
     pub late: bool,
-    pub planted: Option<CoreBug>,
+    pub planted: Option<Mutant>,
 }
 
 impl Scene {

@@ -366,10 +366,7 @@ impl ModelState {
             clock_ahead_ms_max: 0,
             ..consensus::settings(id, self.cluster.node(id).disk, 0)
         };
-        let core = self.cluster.start(settings, applied)?;
-        if let Some(planted) = scene.planted {
-            core.plant(planted);
-        }
+        self.cluster.start(settings, applied)?;
         if scene.old_disks > 0 {
             let own = self.past.starts.get(&id).map(|starts| starts.own.clone()).unwrap_or_default();
             let votes = self.tell_start(scene, id, own);

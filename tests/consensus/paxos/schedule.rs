@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use d3b::{DiskId, ReplicaId, Slot};
 use d3b_paxos::message::Envelope;
 use d3b_paxos::types::{Change, Configuration, ProposalId, ReadId};
-use d3b_paxos::{CoreBug, CoreSettings, Input, Replica, Reply};
+use d3b_paxos::{CoreSettings, Input, Replica, Reply};
 use d3b_tests::consensus::{self, CLOCK_MS, CoreCluster, CoreNode, MemoryLog, founding};
 use d3b_tests::oracle::{Checked, demand};
 use d3b_tests::rng::Random;
@@ -46,7 +46,6 @@ pub struct RandomSchedule {
     proposed: BTreeMap<ProposalId, Reply>,
     /// Whether configurations change and logs are cut.
     pub changes: bool,
-    pub planted: Option<CoreBug>,
 }
 
 /// Small limits, so that the tests reach them.
@@ -85,7 +84,6 @@ impl RandomSchedule {
             next_id: 0,
             proposed: BTreeMap::new(),
             changes: seed % 2 == 1,
-            planted: None,
         }
     }
 
@@ -102,10 +100,7 @@ impl RandomSchedule {
         }
         self.notes(id).confirmed = 0;
         let applied = self.notes(id).applied_durable;
-        let core = self.cluster.start(settings, applied)?;
-        if let Some(planted) = self.planted {
-            core.plant(planted);
-        }
+        self.cluster.start(settings, applied)?;
         self.pump(id)
     }
 

@@ -13,7 +13,7 @@ use super::machine::Machine;
 use super::oracle::{Violation, demand};
 use super::world::{Happening, World};
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     pub(super) fn upkeep(&mut self, id: ReplicaId) -> Result<(), Violation> {
         let time = self.time;
         let careless = self.planted == Some(SimBug::CarelessSweep);

@@ -14,7 +14,7 @@ use super::scenario::Fault;
 use super::workload::Register;
 use super::world::{Happening, World, disk_id};
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     /// Makes a random fault strike, and schedules the next.
     pub(super) fn next_fault(&mut self) -> Result<(), Violation> {
         if !self.is_rough {

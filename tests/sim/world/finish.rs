@@ -20,7 +20,7 @@ const PROGRESS_US: u64 = 100_000_000;
 /// slowest clock.
 const FORGOTTEN_US: u64 = 25_000_000;
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     /// Runs the whole scenario.
     pub(super) fn live(&mut self) -> Result<(), Violation> {
         let scenario = self.scenario.clone();
@@ -136,7 +136,7 @@ impl<M: Machine> World<'_, M> {
 
     /// Runs until the step is done, and returns whether that was in time. The time begins anew with each entry that is
     /// voided, because the operator takes a while for that.
-    fn progress(&mut self, mut done: impl FnMut(&mut World<'_, M>) -> bool) -> Result<bool, Violation> {
+    fn progress(&mut self, mut done: impl FnMut(&mut World<M>) -> bool) -> Result<bool, Violation> {
         loop {
             let voided = self.oracle.core.last_configuration().voided.clone();
             if self.run_until(self.time + PROGRESS_US, &mut done)? {

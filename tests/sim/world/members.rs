@@ -70,7 +70,7 @@ impl Operator {
     }
 }
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     /// The replicas that the cluster cannot count on, for good or until they are rebuilt.
     pub(super) fn lost(&self) -> BTreeSet<ReplicaId> {
         let missing = |node: &&Node<M>| node.is_lost() || node.is_ill() || node.catches_rot() || node.stopped;

@@ -53,9 +53,8 @@ use std::collections::BTreeMap;
 use crate::rng::Random;
 use engine::Real;
 use machine::{Machine, StandIn};
-pub use node::SimDriver;
 use scenario::{Fault, Scale, Scenario};
-use world::{Prepare, World};
+use world::World;
 
 /// Which state machine the replicas of a run have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,28 +165,16 @@ pub struct RunFailure {
 /// # Errors
 /// An invariant was broken.
 pub fn run(seed: u64, options: RunOptions) -> Result<RunReport, RunFailure> {
-    run_with(seed, options, None)
-}
-
-/// Runs a seed. Before a driver takes its first event it is passed to `plant`, which can plant a bug in it.
-///
-/// # Errors
-/// An invariant was broken.
-pub fn run_planted(seed: u64, options: RunOptions, plant: impl Fn(&mut SimDriver)) -> Result<RunReport, RunFailure> {
-    run_with(seed, options, Some(&plant))
-}
-
-fn run_with(seed: u64, options: RunOptions, prepare: Option<&Prepare<'_>>) -> Result<RunReport, RunFailure> {
     match options.engine {
-        MachineKind::Real => run_on::<Real>(seed, options, prepare),
-        MachineKind::StandIn => run_on::<StandIn>(seed, options, prepare),
+        MachineKind::Real => run_on::<Real>(seed, options),
+        MachineKind::StandIn => run_on::<StandIn>(seed, options),
     }
 }
 
-fn run_on<M: Machine>(seed: u64, options: RunOptions, prepare: Option<&Prepare<'_>>) -> Result<RunReport, RunFailure> {
+fn run_on<M: Machine>(seed: u64, options: RunOptions) -> Result<RunReport, RunFailure> {
     let mut random = Random::new(seed);
     let scenario = Scenario::draw(&mut random, options.scale);
-    let mut world = World::<M>::new(scenario, random, prepare, options.tell);
+    let mut world = World::<M>::new(scenario, random, options.tell);
     world.planted = options.planted;
     let result = world.live();
     let story = world.take_story();

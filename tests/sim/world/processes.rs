@@ -13,7 +13,7 @@ use super::oracle::{Violation, demand};
 use super::stalls::PERSON_US;
 use super::world::{Happening, World};
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     /// Writes the founding configuration to every disk, as if the cluster had formed before the run.
     pub fn form(&mut self) {
         let founding = self.oracle.core.last_configuration().clone();
@@ -29,7 +29,6 @@ impl<M: Machine> World<'_, M> {
         let message_bytes_max = self.scenario.message_bytes_max;
         let inflight_bytes_max = self.scenario.inflight_bytes_max;
         let time = self.time;
-        let prepare = self.prepare;
         let planted = self.planted;
         let auto = self.scenario.auto_rebuild;
         let node = self.node(id);
@@ -96,9 +95,6 @@ impl<M: Machine> World<'_, M> {
         let phase = driver.status().phase;
         let kept_away = matches!(phase, Phase::Quarantined { .. } | Phase::Evicted { .. });
         demand!(node.quarantined.is_none() || kept_away, "{id} is quarantined, and starts as a {}", phase.name());
-        if let Some(prepare) = prepare {
-            prepare(&mut driver);
-        }
         let retention = driver.retention();
         node.process = Some(SimProcess {
             driver,

@@ -2,7 +2,7 @@
 //! held when it answered a client must be the same wherever and whenever a client is answered later.
 
 use d3b::entry::ChosenEntry;
-use d3b::{SqliteVersion, ReplicaId};
+use d3b::{ReplicaId, SqliteVersion};
 use d3b_driver::{ApplyReport, Event, Standing};
 
 use super::machine::Machine;
@@ -14,7 +14,8 @@ const RELEASES: [SqliteVersion; 2] = [SqliteVersion::FIRST, SqliteVersion(Sqlite
 
 /// The entry as a release executes it. The second one differs in one of `interval` entries.
 pub(super) fn executed_by(release: SqliteVersion, interval: Option<u64>, entry: ChosenEntry<'_>) -> ChosenEntry<'_> {
-    let differs = release != SqliteVersion::FIRST && interval.is_some_and(|interval| entry.seed.is_multiple_of(interval));
+    let differs =
+        release != SqliteVersion::FIRST && interval.is_some_and(|interval| entry.seed.is_multiple_of(interval));
     ChosenEntry { seed: entry.seed ^ u64::from(differs), ..entry }
 }
 
@@ -24,7 +25,7 @@ impl<M: Machine> Node<M> {
     }
 }
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     pub(super) fn has_updates(&self) -> bool {
         self.scenario.differing_interval.is_some()
     }
@@ -82,7 +83,7 @@ impl<M: Machine> World<'_, M> {
                 self.update(id, release)?;
             }
         }
-        let standings = |world: &World<'_, M>| world.nodes.values().map(Node::standing).collect::<Vec<_>>();
+        let standings = |world: &World<M>| world.nodes.values().map(Node::standing).collect::<Vec<_>>();
         let ended = self.run_until(self.time + timeout_us, |world| {
             standings(world).iter().all(|standing| standing.is_some_and(|standing| standing.takes_requests()))
         })?;

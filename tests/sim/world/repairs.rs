@@ -51,7 +51,7 @@ pub(super) fn stays_away(message: &PeerMessage) -> bool {
     }
 }
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     // What goes wrong.
 
     /// Corrupts a replica's databases. Returns false if too few correct replicas would be left, or if there is no data.
@@ -250,7 +250,7 @@ impl<M: Machine> World<'_, M> {
 
     /// Demands that every corrupted member is quarantined, and that those that are to be rebuilt are rebuilt.
     pub(super) fn demand_repairs(&mut self, timeout_us: u64) -> Result<(), Violation> {
-        let undetected = |world: &World<'_, M>| -> Vec<ReplicaId> {
+        let undetected = |world: &World<M>| -> Vec<ReplicaId> {
             world.ill().into_iter().filter(|id| !world.nodes[id].condemned).collect()
         };
         let end = self.time + timeout_us;
@@ -277,7 +277,7 @@ impl<M: Machine> World<'_, M> {
 
     /// Demands that every member with an old disk learns that it is old.
     pub(super) fn demand_old_disks_found(&mut self, timeout_us: u64) -> Result<(), Violation> {
-        let unaware = |world: &World<'_, M>| -> Vec<ReplicaId> {
+        let unaware = |world: &World<M>| -> Vec<ReplicaId> {
             let members = &world.oracle.core.last_configuration().members;
             let old =
                 world.nodes.values().filter(|node| node.outdated && !node.stopped && members.contains_key(&node.id));

@@ -65,7 +65,7 @@ pub fn configuration_of(record: &Record) -> Option<Configuration> {
     }
 }
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     // Giving.
 
     /// A peer needs a snapshot: gives it the one that is offered, or begins to take another.

@@ -55,7 +55,7 @@ impl<M: Machine> Node<M> {
     }
 }
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     /// A client sends an entry that kills every process that applies it, or those of one replica. Returns false if the
     /// run has had enough of them.
     pub(super) fn poison(&mut self, through: ReplicaId, victim: ReplicaId) -> Result<bool, Violation> {

@@ -93,7 +93,7 @@ impl BankTransfer {
 /// The sum of all amounts.
 const TOTAL_AMOUNT: u64 = ACCOUNTS * AMOUNT;
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     /// Runs the statements of a client's transfer on a branch of a replica's data. Returns false if there is no branch
     /// to be had, because the replica does not have the table yet or hangs.
     pub(super) fn begin_transfer(&mut self, id: ReplicaId, request: &mut SimRequest) -> Result<bool, Violation> {

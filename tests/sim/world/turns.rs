@@ -19,7 +19,7 @@ use super::world::{Happening, World};
 use crate::linearizability::{Observed, RegisterAction};
 use crate::serializability::ObservedTransaction;
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     /// Schedules a client's next step.
     pub(super) fn wake(&mut self, index: usize, delay: u64) {
         let client = &mut self.clients[index];

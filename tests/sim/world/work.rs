@@ -18,7 +18,7 @@ const FETCH_RETRY_US: u64 = 20_000;
 /// How often a replica looks whether its full disk has room again.
 const ROOM_RETRY_US: u64 = 20_000;
 
-impl<M: Machine> World<'_, M> {
+impl<M: Machine> World<M> {
     // The log.
 
     pub(super) fn written(&mut self, id: ReplicaId) -> Result<(), Violation> {

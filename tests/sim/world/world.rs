@@ -15,7 +15,7 @@ use super::disk::Written;
 use super::machine::Machine;
 use super::members::Operator;
 use super::network::SimNetwork;
-use super::node::{AMPLE_ROOM, Node, SimDriver};
+use super::node::{AMPLE_ROOM, Node};
 use super::oracle::{SimOracle, Violation, demand};
 use super::queue::Queue;
 use super::repairs::stays_away;
@@ -86,11 +86,8 @@ pub enum Happening {
     Mend { at: ReplicaId },
 }
 
-/// What a test does to every driver before its first event, for example to plant a bug.
-pub type Prepare<'p> = dyn Fn(&mut SimDriver) + 'p;
-
 /// A simulated cluster with everything around it.
-pub struct World<'p, M: Machine> {
+pub struct World<M: Machine> {
     pub(super) scenario: Scenario,
     pub(super) random: Random,
     pub(super) time: u64,
@@ -122,17 +119,16 @@ pub struct World<'p, M: Machine> {
     pub(super) answered_changes: u32,
     /// Whether the next leader dies at the moment when an entry of its ballot is chosen.
     pub(super) ambush: bool,
-    pub(super) prepare: Option<&'p Prepare<'p>>,
     pub(super) events: u64,
     digest: u64,
     /// The readable trace, if it is recorded.
     trace: Option<String>,
 }
 
-impl<'p, M: Machine> World<'p, M> {
+impl<M: Machine> World<M> {
     /// A cluster before its first event.
     #[must_use]
-    pub fn new(scenario: Scenario, mut random: Random, prepare: Option<&'p Prepare<'p>>, tell: bool) -> World<'p, M> {
+    pub fn new(scenario: Scenario, mut random: Random, tell: bool) -> World<M> {
         let greets: BTreeMap<_, _> = (1..=scenario.replicas).map(ReplicaId).map(|id| (id, address(id))).collect();
         let founder = |id: &ReplicaId| (*id, Node { greets: greets.clone(), ..Node::new(*id, disk_id(*id, 0)) });
         let reader =
@@ -167,7 +163,6 @@ impl<'p, M: Machine> World<'p, M> {
             installed: 0,
             answered_changes: 0,
             ambush: false,
-            prepare,
             events: 0,
             digest: 0,
             trace: tell.then(String::new),
@@ -196,7 +191,7 @@ impl<'p, M: Machine> World<'p, M> {
     }
 
     /// Adds an event to the digest, and a line to the trace if it is recorded.
-    pub(super) fn note(&mut self, fact: u64, line: impl FnOnce(&World<'p, M>) -> String) {
+    pub(super) fn note(&mut self, fact: u64, line: impl FnOnce(&World<M>) -> String) {
         let mut mixed = Random::new(self.digest ^ fact ^ self.time.rotate_left(32));
         self.digest = mixed.word();
         if self.trace.is_some() {
@@ -221,7 +216,7 @@ impl<'p, M: Machine> World<'p, M> {
     ///
     /// # Errors
     /// An invariant was broken.
-    pub fn run_until(&mut self, end: u64, mut done: impl FnMut(&mut World<'p, M>) -> bool) -> Result<bool, Violation> {
+    pub fn run_until(&mut self, end: u64, mut done: impl FnMut(&mut World<M>) -> bool) -> Result<bool, Violation> {
         while let Some((time, happening)) = self.queue.pop_until(end) {
             self.time = time;
             self.events += 1;

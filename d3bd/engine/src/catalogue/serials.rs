@@ -9,10 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::{Origin, ReplicaId, Serial, Slot};
+use d3b::{Origin, ReplicaId, Serial, Slot, mutant};
 use serde::{Deserialize, Serialize};
-
-use crate::planted::{self, Planted};
 
 /// Maximum number of tracked processes. Beyond that, the least recently active one is evicted.
 const PROCESSES_MAX: usize = 64;
@@ -64,10 +62,10 @@ impl Serials {
     /// Records an entry's serial. Returns true if the engine must skip the entry, either because an earlier entry
     /// executed the same write or because the sending replica has stopped waiting for its outcome.
     pub fn is_repetition(&mut self, slot: Slot, origin: Origin, serial: Serial) -> bool {
-        if planted::breaks(Planted::SerialsIgnored) {
+        if mutant!(SerialsIgnored) {
             return false;
         }
-        if slot <= self.last && !planted::breaks(Planted::SerialsJudgedAgain) {
+        if slot <= self.last && !mutant!(SerialsRecheckedOnReplay) {
             return self.repetitions.contains(&slot);
         }
         self.last = slot;
@@ -218,7 +216,10 @@ mod tests {
         let first = Serial { number: 1, oldest: 1 };
         assert!(!serials.is_repetition(Slot(1), origin(1), first) && serials.is_repetition(Slot(2), origin(1), first));
         serials.end_log_at(Slot(1));
-        assert!(!serials.is_repetition(Slot(2), origin(2), first), "the new cluster has a different write in this slot");
+        assert!(
+            !serials.is_repetition(Slot(2), origin(2), first),
+            "the new cluster has a different write in this slot"
+        );
         assert!(serials.is_repetition(Slot(3), origin(2), first));
     }
 }

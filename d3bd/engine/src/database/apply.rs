@@ -9,8 +9,8 @@
 
 use d3b::script::ScriptText;
 use d3b::{
-    OperationResult, BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, Outcome, Rejection, Slot, Statement,
-    StatementResult, Transaction,
+    BlobReference, Code, DatabaseId, DatabaseName, MediaChange, Operation, OperationResult, Outcome, Rejection, Slot,
+    Statement, StatementResult, Transaction, mutant,
 };
 use d3b_sqlite::error::{OperationError, sqlite_error};
 use d3b_sqlite::guard::Mode;
@@ -27,7 +27,7 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::requests::{self, Verdict};
 use crate::database::{changes, media, script, statement, transaction};
 use crate::entry::Entry;
-use crate::planted::{self, Planted};
+use crate::mutants;
 
 /// The state of an entry after an attempt to apply it.
 #[derive(Debug, Clone, PartialEq)]
@@ -93,7 +93,9 @@ fn execute_operation(
         Operation::Script { text, .. } => {
             let results = atomically(database, entry, false, |database| match text {
                 ScriptText::Inline(bytes) => script::run(database, &mut &bytes[..], text.size()),
-                ScriptText::Blob(_) => script::run(database, &mut file.expect("the job opened the script file"), text.size()),
+                ScriptText::Blob(_) => {
+                    script::run(database, &mut file.expect("the job opened the script file"), text.size())
+                }
             });
             database.set_foreign_keys(true)?;
             database.defer_foreign_keys(false)?;
@@ -335,8 +337,8 @@ pub(crate) fn atomically<T>(
         let limited = Limited::write(database.parts().0, slice.as_deref(), steps_max);
         let _limited = limited.within(entry.budget);
         let _clock =
-            crate::entry::set_clock(planted::time_ms(Planted::ReplicasClockInSql, entry.time_ms), entry.execution);
-        let _random = random::enter_entry(planted::time_ms(Planted::ReplicasDiceInSql, entry.seed));
+            crate::entry::set_clock(mutants::wall_clock_if(mutant!(WallClockInSql), entry.time_ms), entry.execution);
+        let _random = random::enter_entry(mutants::wall_clock_if(mutant!(WallClockSeedsRng), entry.seed));
         // Clear any disk-full flag left by an earlier write, such as a checkpoint.
         let _ = vfs::take_disk_full();
         let result = work(database).and_then(|value| flush_and_validate(database).map(|()| value));

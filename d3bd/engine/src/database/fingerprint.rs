@@ -14,7 +14,7 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fmt;
 use std::sync::Arc;
 
-use d3b::{Slot, Value};
+use d3b::{Slot, Value, mutant};
 use d3b_sqlite::limits::{self, RowChange};
 use d3b_sqlite::text;
 use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
@@ -22,7 +22,6 @@ use rusqlite::{Connection, ffi};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::database::changed_rows::Collector;
-use crate::planted::{self, Planted};
 
 /// The fingerprint of a database after an entry: xxh3-128, displayed as 32 hexadecimal digits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -208,7 +207,7 @@ impl Recorder {
     /// Whether the operation gave a row the maximum rowid, after which SQLite chooses rowids at random.
     #[must_use]
     pub fn saw_greatest_rowid(&self) -> bool {
-        self.effects.greatest_rowid.get() && !planted::breaks(Planted::GreatestRowidAllowed)
+        self.effects.greatest_rowid.get() && !mutant!(MaxRowidAllowed)
     }
 
     /// Whether a value could not be read because memory ran out, which would make the fingerprint wrong.

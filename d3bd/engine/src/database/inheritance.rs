@@ -9,14 +9,13 @@
 //! Each drop ends with a marker row that says whether this replica has all keys, see [`ExportStatus`].
 
 use d3b::command::GENERATED_KEY_PREFIX;
-use d3b::{Code, DatabaseName, MediaChange, Operation, Slot};
+use d3b::{Code, DatabaseName, MediaChange, Operation, Slot, mutant};
 use rusqlite::{Connection, Row, params};
 
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests::{self, KEPT_MS};
 use crate::database::{Database, changes, media};
 use crate::entry::Entry;
-use crate::planted::{self, Planted};
 
 /// Number of slots for which a replica-generated key stays relevant. A replica retries a write within seconds, if at
 /// all.
@@ -197,7 +196,7 @@ impl Cutoffs {
 
 /// Copies a database's keys into the replacement that `entry` creates.
 pub(crate) fn copy_keys(from: &Connection, to: &Connection, entry: Entry<'_>) -> rusqlite::Result<()> {
-    if planted::breaks(Planted::KeysLostOnReplace) {
+    if mutant!(KeysLostOnReplace) {
         return Ok(());
     }
     let cutoffs = Cutoffs::find(from, entry)?;

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use d3b::pragma::{PRAGMAS, PragmaRule};
-use d3b::{Counters, DatabaseId, Slot};
+use d3b::{Counters, DatabaseId, Slot, mutant};
 use d3b_sqlite::functions::changes as counters;
 use d3b_sqlite::guard::{Guard, Mode, Restriction};
 use d3b_sqlite::limits::{Limited, READ_VALUE_BYTES_MAX, steps_max, value_bytes_max};
@@ -39,7 +39,7 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension, ffi, params};
 use crate::database::fingerprint::{Fingerprint, Indexes, Recorder};
 use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
-use crate::planted::{self, Planted};
+use crate::mutants;
 
 /// Format version of the internal tables.
 const FORMAT: u32 = 1;
@@ -305,12 +305,12 @@ impl Database {
             return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None));
         }
         forget_foreign_syncs(self.id);
-        let keys_late = planted::breaks(Planted::KeysOutsideTransaction);
+        let keys_late = mutant!(KeysOutsideTransaction);
         if keys_late {
             self.guard.set(Mode::Internal);
-            planted::set_keys_aside(&self.connection, self.committed.slot)?;
+            mutants::stash_keys(&self.connection, self.committed.slot)?;
         }
-        let slot_late = planted::breaks(Planted::AppliedSlotOutsideTransaction);
+        let slot_late = mutant!(AppliedSlotOutsideTransaction);
         if slot_late {
             self.run_own("/*d3b*/COMMIT")?;
         }
@@ -321,7 +321,7 @@ impl Database {
         }
         check_syncs()?;
         if keys_late {
-            planted::bring_keys_back(&self.connection)?;
+            mutants::restore_keys(&self.connection)?;
         }
         self.in_transaction = false;
         self.committed = self.state;
@@ -368,7 +368,7 @@ impl Database {
     /// Sets `last_insert_rowid()`, `changes()` and `total_changes()` to the client's values, so they do not leak
     /// between clients.
     pub fn set_counters(&mut self, counters: Counters) -> rusqlite::Result<()> {
-        if planted::breaks(Planted::ConnectionStateKept) {
+        if mutant!(ConnectionStateKept) {
             return Ok(());
         }
         self.run_own("/*d3b*/DELETE FROM sqlite_d3b_state WHERE 0")?;
@@ -413,7 +413,7 @@ impl Database {
     /// Fails if COMMIT would fail for a reason local to this replica.
     pub fn has_deferred_violations(&self) -> rusqlite::Result<bool> {
         let violated = commit_check::violates_foreign_keys(|| self.run_own("/*d3b*/COMMIT"))?;
-        Ok(violated && !planted::breaks(Planted::DeferredKeysUnchecked))
+        Ok(violated && !mutant!(DeferredKeysUnchecked))
     }
 
     /// Splits the borrow into the parts needed to run a user statement.
@@ -438,7 +438,7 @@ impl Database {
     /// Both affect row order, and therefore the rowids of new rows.
     pub fn reload_schema(&mut self) -> rusqlite::Result<()> {
         self.schema_changed();
-        if planted::breaks(Planted::SchemaKeptInMemory) {
+        if mutant!(SchemaKeptInMemory) {
             return Ok(());
         }
         self.guard.set(Mode::Internal);
@@ -448,7 +448,7 @@ impl Database {
     /// Makes virtual tables flush their buffers. Otherwise they would flush at the next savepoint or COMMIT, whose
     /// position depends on how the log was batched.
     pub fn flush_virtual_tables(&mut self) -> rusqlite::Result<()> {
-        if self.has_virtual_tables()? && !planted::breaks(Planted::EffectsHeldBack) {
+        if self.has_virtual_tables()? && !mutant!(VirtualTablesFlushLate) {
             self.run_own("/*d3b*/SAVEPOINT sqlite_d3b_flush")?;
             self.run_own("/*d3b*/RELEASE sqlite_d3b_flush")?;
         }
@@ -462,7 +462,7 @@ impl Database {
     /// statements, and those statements count steps since they were prepared. FTS3 and FTS4 merge segments at COMMIT.
     /// Each operation must therefore start with fresh modules and commit on its own.
     pub fn end_virtual_use(&mut self) -> rusqlite::Result<bool> {
-        if !self.guard.take_used_virtual() || planted::breaks(Planted::ModulesKeptInMemory) {
+        if !self.guard.take_used_virtual() || mutant!(ModulesKeptInMemory) {
             return Ok(false);
         }
         // SQLite retains a module's state until the end of the transaction that used it.
@@ -522,7 +522,7 @@ impl Database {
 
     /// Adds every row of a table to the effects of the current operation.
     pub fn fold_rows(&self, table: &str) -> rusqlite::Result<()> {
-        if planted::breaks(Planted::CreatedRowsOutsideChain) {
+        if mutant!(CreatedRowsOutsideChain) {
             return Ok(());
         }
         self.guard.set(Mode::Internal);
@@ -551,7 +551,10 @@ impl Database {
         let is_busy: bool = self.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |row| row.get(0))?;
         let failure = |code, text: String| rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(text));
         if is_busy {
-            return Err(failure(ffi::SQLITE_BUSY, "a long-running read is blocking recovery from a failed fsync".to_owned()));
+            return Err(failure(
+                ffi::SQLITE_BUSY,
+                "a long-running read is blocking recovery from a failed fsync".to_owned(),
+            ));
         }
         check_syncs()?;
         let path = Path::new(self.connection.path().unwrap_or_default());

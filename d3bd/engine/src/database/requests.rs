@@ -12,7 +12,7 @@
 //!
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
-use d3b::{Code, DatabaseName, Digest, IdempotencyKey, Outcome, Rejection, Slot};
+use d3b::{Code, DatabaseName, Digest, IdempotencyKey, Outcome, Rejection, Slot, mutant};
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{OptionalExtension, params};
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::database::Database;
 use crate::database::fingerprint::Fingerprint;
 use crate::entry::Entry;
-use crate::planted::{self, Planted};
+use crate::mutants;
 
 /// Maximum age of a UUIDv7 key, in milliseconds of log time.
 pub(crate) const KEY_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
@@ -150,7 +150,7 @@ pub(crate) fn look_up(database: &Database, entry: Entry<'_>) -> rusqlite::Result
         return Ok(Verdict::Fresh);
     }
     let keyed = entry.keyed;
-    let time_ms = planted::time_ms(Planted::KeysExpireByWallClock, entry.time_ms);
+    let time_ms = mutants::wall_clock_if(mutant!(KeysExpireByWallClock), entry.time_ms);
     let found = find(database, &keyed.key)?;
     let has_expired = found.as_ref().is_some_and(|found| is_expired(found.time_ms, time_ms));
     if let Some(found) = found.filter(|_| !has_expired) {
@@ -246,8 +246,8 @@ pub(crate) fn store(
     fingerprint: Fingerprint,
 ) -> rusqlite::Result<()> {
     let Entry { slot, time_ms, keyed, .. } = entry;
-    expire(database, planted::time_ms(Planted::KeysExpireByWallClock, time_ms))?;
-    if entry.has_serial || outcome.is_err() && planted::breaks(Planted::RefusalsNotKept) {
+    expire(database, mutants::wall_clock_if(mutant!(KeysExpireByWallClock), time_ms))?;
+    if entry.has_serial || outcome.is_err() && mutant!(RejectionsNotStored) {
         return Ok(());
     }
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_requests(slot, key, request, time_ms, code, answer, fingerprint) \

@@ -1,6 +1,6 @@
 //! Runs one user statement within an operation: prepares it, binds its parameters and collects a size-limited result.
 
-use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value};
+use d3b::{Arguments, Code, Expectation, Rejection, Statement, StatementResult, Value, mutant};
 use d3b_sqlite::arguments;
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::functions::vector_index;
@@ -14,7 +14,6 @@ use rusqlite::types::ValueRef;
 
 use crate::database::Database;
 use crate::database::{alter_column, changes};
-use crate::planted::{self, Planted};
 
 /// SQLite disambiguates duplicate column names with a numeric suffix: 1, 2 and 3 at first, then random 32-bit numbers,
 /// which rarely have fewer digits than this.
@@ -111,7 +110,7 @@ fn step(
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
     // SQLite calls the progress handler at multiples of this counter, so it must start at 0 even for a cached
     // statement.
-    if !planted::breaks(Planted::StepsOfKeptStatements) {
+    if !mutant!(StepCounterNotReset) {
         prepared.reset_status(StatementStatus::VmStep);
     }
     let writes_rows = kind == Kind::Data && !prepared.readonly() && prepared.is_explain() == 0;
@@ -213,7 +212,9 @@ fn check_created(database: &Database, sql: &str) -> Result<(), OperationError> {
         };
         if let Some(column) = columns.iter().find(|column| is_generated_name(column, sql, 1)) {
             let detail = format!("{name} would have duplicate column names, one of them renamed to {column:?}");
-            return Err(Rejection::new(Code::StatementDenied, detail).with_hint("give every column a unique name with AS").into());
+            return Err(Rejection::new(Code::StatementDenied, detail)
+                .with_hint("give every column a unique name with AS")
+                .into());
         }
         match &created {
             Created::Table(name) => database.fold_rows(name)?,
@@ -248,8 +249,11 @@ fn check_deterministic_result(prepared: &Prepared<'_>, sql: &str) -> Result<(), 
         .with_hint("send EXPLAIN as a separate query, or use EXPLAIN QUERY PLAN"));
     }
     if prepared.columns().any(|column| is_generated_name(column.name(), sql, RANDOM_DIGITS_MIN)) {
-        return Err(Rejection::new(Code::StatementDenied, "too many duplicate column names: SQLite would rename them randomly")
-            .with_hint("give every column a unique name with AS"));
+        return Err(Rejection::new(
+            Code::StatementDenied,
+            "too many duplicate column names: SQLite would rename them randomly",
+        )
+        .with_hint("give every column a unique name with AS"));
     }
     Ok(())
 }

@@ -7,7 +7,7 @@
 //! The client observed the rows, counts and rowids that were sent to it, and every error including its message, which
 //! may name a constraint or contain row values. Results that were never sent are not compared ([`ResultParts`]).
 
-use d3b::{ResultDigest, Code, Digest, Rejection, ResultParts, StatementResult, Transaction, TransactionStep};
+use d3b::{Code, Digest, Rejection, ResultDigest, ResultParts, StatementResult, Transaction, TransactionStep, mutant};
 use d3b_sqlite::error::{OperationError, take_undone};
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::limits::result_bytes_max;
@@ -20,7 +20,6 @@ use crate::database::Database;
 use crate::database::changed_rows::Collector;
 use crate::database::statement;
 use crate::entry::Entry;
-use crate::planted::{self, Planted};
 
 /// The outcome of one statement in a transaction. A rejected statement leaves the transaction open, unless SQLite
 /// rolled it back.
@@ -45,14 +44,14 @@ pub(crate) fn replay(
     }
     // Reads run again even if the database is unchanged: the client may have read them from a corrupt replica.
     for (index, step) in transaction.steps.iter().enumerate() {
-        if step.reads && planted::breaks(Planted::ReadsNotReplayed) {
+        if step.reads && mutant!(ReadsNotReplayed) {
             continue;
         }
         // The entry's time is not earlier than the step's unless many clocks were wrong. A later time must never be
         // stored.
         let time_ms = step.time_ms.min(entry.time_ms);
         let outcome = run(database, step, time_ms, entry.execution)?;
-        let differs = digest(&outcome, step.shown) != step.answer && !planted::breaks(Planted::AnswersNotCompared);
+        let differs = digest(&outcome, step.shown) != step.answer && !mutant!(ResultsNotCompared);
         // An error with the same message may roll back the transaction here even though it did not for the client.
         if differs || database.has_ended() {
             let rejection = match outcome {

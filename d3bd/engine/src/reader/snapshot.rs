@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use d3b::{DatabaseId, DatabaseName, Slot};
+use d3b::{DatabaseId, DatabaseName, Slot, mutant};
 use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::wal_index::log_path;
@@ -29,7 +29,6 @@ use crate::database::complaint::{self, Cause};
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, State};
 use crate::error::DatabaseError;
-use crate::planted::{self, Planted};
 use crate::reader::{Readers, scrub};
 
 /// Bytes copied between calls to the [`Pace`] callback. Smaller in tests, whose databases are small.
@@ -201,10 +200,10 @@ impl SnapshotSource {
         let mut listed: Vec<Listed> = Vec::new();
         let finish = |copy: &Connection| {
             copy.execute_batch("BEGIN; DELETE FROM sqlite_d3b_fenced; DELETE FROM sqlite_d3b_poisoned")?;
-            if !planted::breaks(Planted::MarkOfSnapshotLeftAsItIs) {
+            if !mutant!(StaleWatermarkInSnapshot) {
                 copy.execute("UPDATE sqlite_d3b_mark SET slot = ?", [self.slot.0])?;
             }
-            if !planted::breaks(Planted::SerialsOfSnapshotLeftAsTheyAre) {
+            if !mutant!(StaleSerialsInSnapshot) {
                 copy.execute(catalogue::SET_SERIALS, [&self.serials])?;
             }
             // A fenced database stays listed, so that the snapshot reports it.
@@ -361,7 +360,7 @@ impl FileCopy<'_> {
         target.execute_batch("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-2048")?;
         self.copy_pages(&mut target, &file)?;
         target.execute_batch("PRAGMA journal_mode=DELETE; PRAGMA journal_mode=MEMORY")?;
-        if !planted::breaks(Planted::SchemaVersionOfCopyChanged) {
+        if !mutant!(CopyChangesSchemaVersion) {
             // The backup API changes the schema version, which is visible to SQL.
             let version: i64 = self.source.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
             target.execute_batch(&format!("PRAGMA schema_version={version}"))?;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use d3b::entry::Applied;
-use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot};
+use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot, mutant};
 use d3b_sqlite::error::is_full;
 
 use super::Scheduler;
@@ -12,7 +12,6 @@ use crate::catalogue;
 use crate::catalogue::file_task::{FileTask, Inheritance, InheritanceSource, TaskKind};
 use crate::database::inheritance::{self, UnappliedWrite};
 use crate::database::{Database, requests};
-use crate::planted::{self, Planted};
 
 /// The unfinished file tasks, by the slot of their catalogue change.
 #[derive(Default)]
@@ -65,14 +64,12 @@ impl Handovers {
         let source = ended.map_or(InheritanceSource::DroppedKeys, InheritanceSource::Database);
         let mut result = result.clone();
         if entry.voided && !handover.is_drop {
-            let rejection = Rejection::new(
-                Code::Voided,
-                "installing the file crashed every replica, so the cluster voided it",
-            )
-            .with_hint(
-                "the database keeps its previous contents, or is empty if it is new; do not upload this file \
+            let rejection =
+                Rejection::new(Code::Voided, "installing the file crashed every replica, so the cluster voided it")
+                    .with_hint(
+                        "the database keeps its previous contents, or is empty if it is new; do not upload this file \
                  again",
-            );
+                    );
             let outcome = result.outcome.insert(Err(rejection));
             catalogue.write_locally(|| requests::overwrite(catalogue, entry.entry(), outcome))?;
         }
@@ -161,7 +158,7 @@ impl Handover {
     /// Lets the task run once its predecessor has applied its entries, or cannot apply them. Returns whether it may run.
     fn start(&self, is_dropped_later: bool, scheduler: &mut Scheduler) -> bool {
         let mut inheritance = None;
-        if let Some(predecessor) = self.predecessor.filter(|_| !planted::breaks(Planted::ReplacedBeforeItsEntries)) {
+        if let Some(predecessor) = self.predecessor.filter(|_| !mutant!(ReplacedBeforeItsEntries)) {
             let state = scheduler.record(predecessor).map(|record| record.state);
             if let Some(RecordState::Repairing { .. }) = state {
                 scheduler.end_repair(predecessor);

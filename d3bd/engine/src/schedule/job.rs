@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use d3b::entry::Applied;
-use d3b::{OperationResult, BlobReference, DatabaseId, Operation, Slot};
+use d3b::{BlobReference, DatabaseId, Operation, OperationResult, Slot, mutant};
 use d3b_sqlite::time_slice::TimeSlice;
 use d3b_sqlite::{limits, vfs};
 use rusqlite::ffi;
@@ -21,7 +21,6 @@ use crate::database::files::fenced_rejection;
 use crate::database::inheritance::{ExportStatus, KeyExport};
 use crate::database::{self, Database, requests, script, vacuum};
 use crate::error::{ApplyError, DatabaseError, FailureKind, InstallError};
-use crate::planted::{self, Planted};
 use crate::reader::Readers;
 
 /// Maximum number of results per job, after which it yields to other databases.
@@ -251,7 +250,7 @@ impl Job {
         let entry = queued.entry();
         if entry.slot <= database.state.slot {
             // An earlier process applied the entry, and may have crashed before syncing it.
-            self.is_dirty |= !planted::breaks(Planted::EarlierProcessTakenForSynced);
+            self.is_dirty |= !mutant!(PreviousProcessAssumedSynced);
             let (executed_at, outcome) = requests::recall(database, entry)?.unzip();
             let result = Applied { outcome, executed_at: executed_at.unwrap_or(entry.slot), ..queued.result() };
             self.answer_bytes += answer_bytes(&result);
@@ -297,7 +296,7 @@ impl Job {
                 // Re-execute the transaction's earlier entries, then reject this one.
                 queued.rollback = Some(Box::new(rejection));
                 database.forget_transaction()?;
-                if planted::breaks(Planted::EndedTransactionNotDoneAgain) {
+                if mutant!(RolledBackBatchNotReplayed) {
                     self.forget_executed();
                 }
                 self.backlog.executed = 0;
@@ -315,7 +314,10 @@ impl Job {
             Some(before) if before == conclusion.fingerprint => {}
             Some(before) => {
                 queued.effect = Some(before);
-                return Err(DatabaseError::Corrupt("re-executing an entry produced a different fingerprint".to_owned()).into());
+                return Err(DatabaseError::Corrupt(
+                    "re-executing an entry produced a different fingerprint".to_owned(),
+                )
+                .into());
             }
         }
         *executed += 1;

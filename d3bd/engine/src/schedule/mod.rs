@@ -28,13 +28,12 @@ use std::sync::atomic::Ordering;
 
 use d3b::entry::Applied;
 use d3b::fair_share::may_take;
-use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot};
+use d3b::{BlobReference, Client, DatabaseId, DatabaseName, Slot, mutant};
 use foldhash::HashMap;
 
 use crate::Options;
 use crate::database::files::fenced_rejection;
 use crate::error::{ApplyError, DatabaseError, FailureKind, Fatal};
-use crate::planted::{self, Planted};
 use crate::reader::Readers;
 use crate::reader::progress::Overview;
 use failure::{Failures, Promise};
@@ -218,7 +217,8 @@ impl Scheduler {
         let until_ms = self.now_ms + EAGER_AFTER_READ_MS;
         self.change(id, |record| {
             record.eager_until_ms = record.eager_until_ms.max(until_ms);
-            record.is_due = id != DatabaseId::catalogue(); record.must_commit = record.first().is_some();
+            record.is_due = id != DatabaseId::catalogue();
+            record.must_commit = record.first().is_some();
         });
     }
 
@@ -246,10 +246,13 @@ impl Scheduler {
         };
         let maintenance = || match self.uncommitted.range(..=self.asked).find(|(_, id)| self.may_start(**id)) {
             Some((_, id)) => Some((*id, Ending::Commit)),
-            None => least_recently_used().filter(|(used, _)| **used <= self.unused.start).map(|(_, id)| (*id, Ending::Close)),
+            None => least_recently_used()
+                .filter(|(used, _)| **used <= self.unused.start)
+                .map(|(_, id)| (*id, Ending::Close)),
         };
         // Alternate between the two kinds, so that neither starves.
-        let (id, ending) = if self.jobs.is_multiple_of(2) { ready().or_else(maintenance) } else { maintenance().or_else(ready) }?;
+        let (id, ending) =
+            if self.jobs.is_multiple_of(2) { ready().or_else(maintenance) } else { maintenance().or_else(ready) }?;
         Some(self.start(id, ending))
     }
 
@@ -553,15 +556,18 @@ impl Scheduler {
             for id in self.changed.drain(..) {
                 let record = self.records.get_mut(&id).expect("only this loop removes records");
                 record.is_changed = false;
-                let is_hidden = planted::breaks(Planted::OpenTransactionNotAwaited) && record.backlog.waiting() == 0
-                    || planted::breaks(Planted::DeferredNotAwaited) && record.backlog.executed == 0;
+                let is_hidden = mutant!(OpenTransactionNotAwaited) && record.backlog.waiting() == 0
+                    || mutant!(DeferredNotAwaited) && record.backlog.executed == 0;
                 record.name.iter().for_each(|name| lags.set(name, id, record.lag().filter(|_| !is_hidden)));
                 if record.state == RecordState::Idle && record.first().is_none() && record.open_since().is_none() {
                     self.records.remove(&id);
                 }
             }
         });
-        debug_assert!(self.bytes == 0 || !self.uncommitted.is_empty(), "queue memory is nonzero although no entries are queued");
+        debug_assert!(
+            self.bytes == 0 || !self.uncommitted.is_empty(),
+            "queue memory is nonzero although no entries are queued"
+        );
         debug_assert!(overview.committed <= self.applied(reported), "a committed entry must have a result");
         results
     }

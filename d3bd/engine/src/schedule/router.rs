@@ -7,7 +7,7 @@
 //! [`super::handover`].
 
 use d3b::entry::{Applied, ChosenEntry};
-use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot, command};
+use d3b::{CatalogueChange, Code, DatabaseId, DatabaseName, Operation, Rejection, Slot, command, mutant};
 use foldhash::HashMap;
 
 use super::Scheduler;
@@ -19,7 +19,6 @@ use crate::catalogue::revoked::Revoked;
 use crate::catalogue::serials::Serials;
 use crate::catalogue::{self, Lifetime};
 use crate::database::{self, Database};
-use crate::planted::{self, Planted};
 
 /// Capacity of the name cache. It is cleared when full.
 const NAMES_MAX: usize = 16 * 1024;
@@ -76,7 +75,7 @@ impl Router {
         progress.note_entry(&name, slot);
         let first_change = scheduler.record(DatabaseId::catalogue()).and_then(DatabaseRecord::first);
         let is_changing = first_change.is_some() && progress.last_in_catalogue(&name) >= first_change;
-        if !is_changing || planted::breaks(Planted::WaitingChangePassed) {
+        if !is_changing || mutant!(PendingChangeOvertaken) {
             entry.database = self.resolve(&name, slot)?;
         }
         // The catalogue also handles entries for nonexistent databases.
@@ -158,7 +157,7 @@ impl Router {
         if name.is_catalogue() {
             return Ok(Some(DatabaseId::catalogue()));
         }
-        let at = if planted::breaks(Planted::NamesResolvedAsOfNow) { Slot(i64::MAX.unsigned_abs()) } else { at };
+        let at = if mutant!(NamesResolvedAsOfNow) { Slot(i64::MAX.unsigned_abs()) } else { at };
         if let Some((id, _)) = self.names.get(name).filter(|(_, lifetime)| lifetime.covers(at)) {
             return Ok(Some(*id));
         }

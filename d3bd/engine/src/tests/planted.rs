@@ -1,68 +1,65 @@
 //! Shows that the tests can fail: a test finds each planted bug.
 //!
 //! A planted bug is active in a whole process. So this test starts its own program again for each bug, with the test
-//! that must find it. With `D3B_PLANTED_ALL` it prints which other tests find the bug too, and how fast.
+//! that must find it. With `D3B_MUTANTS_ALL` it prints which other tests find the bug too, and how fast.
 
 use std::env;
 use std::process::Command as Process;
 use std::time::Instant;
 
-use crate::planted::{Planted, VARIABLE};
+use d3b::mutants::{ENV_VAR, Mutant};
 
 /// The fastest test that finds a bug.
-fn finder(planted: Planted) -> &'static str {
+fn finder(planted: Mutant) -> &'static str {
     match planted {
-        Planted::AppliedSlotOutsideTransaction | Planted::KeysOutsideTransaction => {
-            "tests::crash::a_crash_at_any_write"
-        }
-        Planted::KeysExpireByWallClock => "tests::keys::a_repeated_request_gives_the_stored_answer",
-        Planted::ReplicasClockInSql => "tests::sameness::the_order_of_the_schema_in_memory_does_not_matter",
-        Planted::ReplicasDiceInSql => "tests::generated::generated_logs",
-        Planted::ConnectionStateKept => "tests::operations::sql_cannot_see_other_operations",
-        Planted::SchemaKeptInMemory => "tests::sameness::the_order_of_the_schema_in_memory_does_not_matter",
-        Planted::KeysLostOnReplace => "tests::keys::a_database_that_replaces_another_inherits_its_keys",
-        Planted::CreatedRowsOutsideChain => "tests::sameness::the_rows_of_create_table_as_are_in_the_fingerprint",
-        Planted::ModulesKeptInMemory => "tests::sameness::settings_of_full_text_search_in_memory_do_not_matter",
-        Planted::EffectsHeldBack => "tests::sameness::buffers_of_full_text_search_are_in_the_fingerprint",
-        Planted::EndedTransactionNotDoneAgain => {
-            "tests::operations::an_operation_that_ends_the_transaction_fails_alone"
-        }
-        Planted::DeferredKeysUnchecked => {
+        Mutant::AppliedSlotOutsideTransaction | Mutant::KeysOutsideTransaction => "tests::crash::a_crash_at_any_write",
+        Mutant::KeysExpireByWallClock => "tests::keys::a_repeated_request_gives_the_stored_answer",
+        Mutant::WallClockInSql => "tests::sameness::the_order_of_the_schema_in_memory_does_not_matter",
+        Mutant::WallClockSeedsRng => "tests::generated::generated_logs",
+        Mutant::ConnectionStateKept => "tests::operations::sql_cannot_see_other_operations",
+        Mutant::SchemaKeptInMemory => "tests::sameness::the_order_of_the_schema_in_memory_does_not_matter",
+        Mutant::KeysLostOnReplace => "tests::keys::a_database_that_replaces_another_inherits_its_keys",
+        Mutant::CreatedRowsOutsideChain => "tests::sameness::the_rows_of_create_table_as_are_in_the_fingerprint",
+        Mutant::ModulesKeptInMemory => "tests::sameness::settings_of_full_text_search_in_memory_do_not_matter",
+        Mutant::VirtualTablesFlushLate => "tests::sameness::buffers_of_full_text_search_are_in_the_fingerprint",
+        Mutant::RolledBackBatchNotReplayed => "tests::operations::an_operation_that_ends_the_transaction_fails_alone",
+        Mutant::DeferredKeysUnchecked => {
             "tests::operations::deferred_foreign_keys_are_checked_at_the_end_of_each_operation"
         }
-        Planted::NamesResolvedAsOfNow => "tests::crash::databases_may_be_ahead_of_the_catalogue_and_behind_it",
-        Planted::EarlierProcessTakenForSynced => {
+        Mutant::NamesResolvedAsOfNow => "tests::crash::databases_may_be_ahead_of_the_catalogue_and_behind_it",
+        Mutant::PreviousProcessAssumedSynced => {
             "tests::crash::the_mark_does_not_pass_unsynced_entries_of_an_earlier_process"
         }
-        Planted::StepsOfKeptStatements => "tests::hostile::a_cached_statement_counts_its_steps_from_zero",
-        Planted::GreatestRowidAllowed => "tests::operations::a_full_sequence_is_an_outcome",
-        Planted::DroppedFilesRemovedUnderSnapshot
-        | Planted::MarkOfSnapshotLeftAsItIs
-        | Planted::SchemaVersionOfCopyChanged => "tests::snapshot::a_replica_from_a_snapshot_comes_to_the_same_state",
-        Planted::MarkPassesJob => "tests::slow::a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing",
-        Planted::WaitingChangePassed | Planted::ReplacedBeforeItsEntries => {
+        Mutant::StepCounterNotReset => "tests::hostile::a_cached_statement_counts_its_steps_from_zero",
+        Mutant::MaxRowidAllowed => "tests::operations::a_full_sequence_is_an_outcome",
+        Mutant::DroppedFilesRemovedUnderSnapshot
+        | Mutant::StaleWatermarkInSnapshot
+        | Mutant::CopyChangesSchemaVersion => "tests::snapshot::a_replica_from_a_snapshot_comes_to_the_same_state",
+        Mutant::WatermarkPassesJob => "tests::slow::a_crash_during_a_long_operation_loses_nothing_and_doubles_nothing",
+        Mutant::PendingChangeOvertaken | Mutant::ReplacedBeforeItsEntries => {
             "tests::slow::a_busy_database_is_dropped_and_replaced"
         }
-        Planted::AnswersNotCompared | Planted::ReadsNotReplayed => {
+        Mutant::ResultsNotCompared | Mutant::ReadsNotReplayed => {
             "tests::transactions::only_what_the_client_saw_can_conflict"
         }
-        Planted::SerialsIgnored => "tests::serials::a_repeated_write_without_a_key_is_executed_once",
-        Planted::SerialsJudgedAgain => {
+        Mutant::SerialsIgnored => "tests::serials::a_repeated_write_without_a_key_is_executed_once",
+        Mutant::SerialsRecheckedOnReplay => {
             "tests::slow::a_write_without_a_key_that_was_under_way_is_executed_after_a_crash"
         }
-        Planted::SerialsOfSnapshotLeftAsTheyAre => {
+        Mutant::StaleSerialsInSnapshot => {
             "tests::snapshot::a_write_that_was_repeated_during_a_snapshot_is_executed_once"
         }
-        Planted::DeferredNotAwaited => "tests::order::readers_see_what_they_are_told",
-        Planted::OpenTransactionNotAwaited => "tests::put_off::a_read_waits_for_the_commit",
-        Planted::MarkPassesPutOff => "tests::put_off::a_crash_loses_nothing",
-        Planted::OldCopyAccepted => "tests::repair::a_copy_takes_the_place_of_a_damaged_database_while_entries_wait",
-        Planted::PartsOfCopyAsOfNow => "tests::shapes::a_copy_in_parts_is_of_one_slot",
-        Planted::RefusalsNotKept => "tests::keys::a_refusal_is_stored_as_well",
+        Mutant::DeferredNotAwaited => "tests::order::readers_see_what_they_are_told",
+        Mutant::OpenTransactionNotAwaited => "tests::put_off::a_read_waits_for_the_commit",
+        Mutant::WatermarkPassesDeferred => "tests::put_off::a_crash_loses_nothing",
+        Mutant::OldCopyAccepted => "tests::repair::a_copy_takes_the_place_of_a_damaged_database_while_entries_wait",
+        Mutant::ShapePartsReadAtLatest => "tests::shapes::a_copy_in_parts_is_of_one_slot",
+        Mutant::RejectionsNotStored => "tests::keys::a_refusal_is_stored_as_well",
+        _ => panic!("no test is assigned to {planted:?}"),
     }
 }
 
-/// All groups of tests, for `D3B_PLANTED_ALL`.
+/// All groups of tests, for `D3B_MUTANTS_ALL`.
 const LAYERS: &[&str] = &[
     "tests::slow",
     "tests::crash",
@@ -77,11 +74,11 @@ const LAYERS: &[&str] = &[
 ];
 
 /// Runs tests in a process with a bug. Describes the failure; `None` if they pass.
-fn run(planted: Planted, tests: &str) -> Option<String> {
+fn run(planted: Mutant, tests: &str) -> Option<String> {
     let began = Instant::now();
     let output = Process::new(env::current_exe().unwrap())
         .args([tests, "--test-threads=1"])
-        .env(VARIABLE, format!("{planted:?}"))
+        .env(ENV_VAR, format!("{planted:?}"))
         .env("RUST_BACKTRACE", "0")
         .output()
         .unwrap();
@@ -99,12 +96,12 @@ fn run(planted: Planted, tests: &str) -> Option<String> {
 
 #[test]
 fn every_planted_bug_is_found() {
-    if env::var_os(VARIABLE).is_some() {
+    if env::var_os(ENV_VAR).is_some() {
         return;
     }
-    let all = env::var_os("D3B_PLANTED_ALL").is_some();
+    let all = env::var_os("D3B_MUTANTS_ALL").is_some();
     let mut missed = Vec::new();
-    for planted in Planted::ALL {
+    for planted in Mutant::ENGINE {
         match run(*planted, finder(*planted)) {
             Some(found) => println!("{planted:?}: {found}"),
             None => missed.push(*planted),

@@ -15,14 +15,13 @@ mod scratch;
 use std::collections::HashSet;
 
 use d3b::shape::{Shape, ShapeOffset};
-use d3b::{Code, DatabaseName, Rejection, Slot, Value};
+use d3b::{Code, DatabaseName, Rejection, Slot, Value, mutant};
 use d3b_sqlite::error::OperationError;
 use d3b_sqlite::guard::Mode;
 use d3b_sqlite::reservation::Reservation;
 
 use super::connection::ReadConnection;
 use super::{CancelToken, Readers, changes};
-use crate::planted::{self, Planted};
 use plan::{CursorRange, SelectedRow, StoredRow, TableIdentity};
 use scratch::Scratch;
 
@@ -156,7 +155,7 @@ impl ShapeReading<'_> {
         let mut changed = HashSet::new();
         let mut scratch = None;
         let mut changed_memory = self.token.reservation();
-        let mut slot = if planted::breaks(Planted::PartsOfCopyAsOfNow) { self.newest } else { self.since };
+        let mut slot = if mutant!(ShapePartsReadAtLatest) { self.newest } else { self.since };
         while slot < self.newest {
             slot = self.changed_rows(slot, &mut scratch, |scratch, _, old, new| {
                 for (row, is_old) in [(old, true), (new, false)] {
@@ -184,20 +183,29 @@ impl ShapeReading<'_> {
         let mut last = None;
         let (connection, guard, ..) = self.connection.parts();
         guard.set(Mode::Read);
-        plan.select(connection, guard, CursorRange { after, last: &[] }, &mut memory, |SelectedRow { cursor, row }, bytes| {
-            if changed.is_empty() || !changed.contains(&plan::literals(&cursor)) {
-                rows.push(row);
-            }
-            if bytes > PAGE_BYTES_MAX {
-                let detail = format!("the rows need more than {} MiB of memory", PAGE_BYTES_MAX >> 20);
-                return Err(Rejection::new(Code::TooLarge, detail).with_hint("select fewer rows or columns").into());
-            }
-            let may_end = bytes >= self.bytes_max && !plan.is_subset() && size(&cursor) <= CURSOR_BYTES_MAX;
-            last = may_end.then_some(cursor);
-            Ok(!may_end)
-        })?;
+        plan.select(
+            connection,
+            guard,
+            CursorRange { after, last: &[] },
+            &mut memory,
+            |SelectedRow { cursor, row }, bytes| {
+                if changed.is_empty() || !changed.contains(&plan::literals(&cursor)) {
+                    rows.push(row);
+                }
+                if bytes > PAGE_BYTES_MAX {
+                    let detail = format!("the rows need more than {} MiB of memory", PAGE_BYTES_MAX >> 20);
+                    return Err(Rejection::new(Code::TooLarge, detail)
+                        .with_hint("select fewer rows or columns")
+                        .into());
+                }
+                let may_end = bytes >= self.bytes_max && !plan.is_subset() && size(&cursor) <= CURSOR_BYTES_MAX;
+                last = may_end.then_some(cursor);
+                Ok(!may_end)
+            },
+        )?;
         if let Some(scratch) = scratch {
-            let range = CursorRange { after, last: last.as_deref().unwrap_or_default() }; rows.extend(scratch.select(plan, range, &mut memory)?);
+            let range = CursorRange { after, last: last.as_deref().unwrap_or_default() };
+            rows.extend(scratch.select(plan, range, &mut memory)?);
             scratch.give_back(self.connection)?;
         }
 
@@ -250,7 +258,8 @@ impl ShapeReading<'_> {
                 return Err(must_refetch("a single write changed more rows than the change feed can capture"));
             }
             for row in changes.rows.iter().filter(|row| changes.tables[row.table].name == self.plan.table) {
-                let [old, new] = row.rowids.ok_or_else(|| must_refetch("these changes were captured by an older d3b version"))?;
+                let [old, new] =
+                    row.rowids.ok_or_else(|| must_refetch("these changes were captured by an older d3b version"))?;
                 let scratch = match scratch {
                     Some(scratch) => scratch,
                     None => scratch.insert(Scratch::take(self.connection, self.plan, self.token)?),
