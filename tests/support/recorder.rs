@@ -1,10 +1,9 @@
-//! Records what concurrent clients did and what they were told while faults happen. Then it checks that a single server
-//! could have given the same answers: the history is linearizable, every acknowledged write was done once, and every
-//! refused write never.
+//! Records the history of concurrent clients under faults, then checks that it is linearizable, that every acknowledged
+//! write was applied exactly once, and that no rejected write was applied.
 //!
-//! The clients write, swap, delete and read registers at all replicas. If a write is not answered, they repeat it at
-//! the next replica with the same idempotency key. Every change of a register also inserts a token into a second table,
-//! in the same batch and without a unique index. At the end the tokens tell which unanswered writes were done.
+//! Clients write, compare-and-swap, delete and read registers on all replicas. A write that gets no response is retried
+//! at the next replica with the same idempotency key. Each mutation also inserts a token into a second table, in the
+//! same batch and without a unique index. The tokens reveal which writes with an unknown outcome took effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,54 +18,54 @@ use crate::linearizability::{Observed, RegisterAction, RegisterOperation, check}
 use crate::replica::TestReplica;
 use crate::rng::Random;
 use crate::sample::Noise;
-use crate::wait::{PATIENCE, back_off, wait_until_within};
+use crate::wait::{WAIT_TIMEOUT, back_off, wait_until_within};
 use crate::workers::{WorkerControl, Workers};
 
-/// Few, so that clients use the same ones.
+/// Small, so that clients contend.
 const REGISTERS: u64 = 6;
-/// How many databases the registers are spread over.
+/// Number of databases the registers are spread across.
 const DATABASES: u64 = 2;
 const CLIENTS: u64 = 6;
-/// How long a client waits for one answer. Replicas answer sooner, unless they are paused.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// After this time a client records that the outcome is unknown.
+/// Timeout per attempt. Replicas respond sooner unless they are paused.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Total retry time after which the outcome is recorded as unknown.
 const GIVE_UP: Duration = Duration::from_secs(25);
-/// The size of the largest media file, in bytes.
+/// Maximum media file size, in bytes.
 const MEDIA_MAX: u64 = 100_000;
 
-/// The idempotency keys of the clients.
+/// The kind of idempotency key that clients use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keys {
-    /// They contain the time, as recommended.
+    /// Keys with a timestamp, as recommended.
     Dated,
-    /// They do not, for tests with wrong clocks.
+    /// Keys without a timestamp, for clock skew tests.
     Undated,
 }
 
-/// A change or a read of a register.
+/// A mutation or read of a register.
 #[derive(Debug, Clone)]
 struct RegisterEvent {
     register: u64,
-    /// The token that it inserts. A read inserts none.
+    /// The token inserted by a mutation; `None` for reads.
     token: Option<u64>,
     operation: RegisterOperation,
 }
 
-/// What the clients remember.
+/// Observations collected by the clients.
 #[derive(Debug, Default)]
-struct Notes {
+struct Observations {
     events: Vec<RegisterEvent>,
-    /// Stale reads: the register, the value, and the time of the answer.
+    /// Stale reads as (register, value, return time).
     stale: Vec<(u64, u64, u64)>,
-    /// The acknowledged media files.
+    /// Acknowledged media uploads.
     media: BTreeMap<String, Digest>,
 }
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Debug)]
 struct Recording {
-    /// The common clock begins here.
-    began: Instant,
+    /// Origin of the shared clock.
+    started: Instant,
     endpoints: Vec<String>,
     keys: Keys,
     seed: u64,
@@ -74,34 +73,34 @@ struct Recording {
 
 impl Recording {
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
-/// Clients at work.
+/// A set of running clients.
 #[derive(Debug)]
 pub struct HistoryRecorder {
     shared: Arc<Recording>,
-    clients: Workers<Notes>,
+    clients: Workers<Observations>,
 }
 
-/// The database of a register.
+/// Name of the database that holds a register.
 fn database(register: u64) -> String {
     format!("record-{}", register % DATABASES)
 }
 
 impl HistoryRecorder {
-    /// Creates the tables, and starts clients that are spread over all replicas.
+    /// Creates the tables and starts clients spread across all replicas.
     #[track_caller]
     pub fn start(cluster: &Cluster, random: &mut Random, keys: Keys) -> HistoryRecorder {
         for db in (0..DATABASES).map(database) {
             cluster.create_with(&db, "registers(name INTEGER PRIMARY KEY, value INTEGER NOT NULL)");
             cluster.replica(cluster.live()[0]).run(&db, "CREATE TABLE tokens(token INTEGER NOT NULL)");
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let endpoints = cluster.endpoints();
         let seed = random.word();
-        let shared = Arc::new(Recording { began, endpoints, keys, seed });
+        let shared = Arc::new(Recording { started, endpoints, keys, seed });
         let clients = Workers::start((0..CLIENTS).map(|number| {
             let client = RecordingClient::new(number, Arc::clone(&shared));
             move |control: &WorkerControl| client.work(control)
@@ -109,7 +108,7 @@ impl HistoryRecorder {
         HistoryRecorder { shared, clients }
     }
 
-    /// Lets clients work while `test` runs, and verifies what they were told.
+    /// Runs `test` with clients active, then verifies their history.
     #[track_caller]
     pub fn during(
         cluster: &mut Cluster,
@@ -123,39 +122,39 @@ impl HistoryRecorder {
         recorder.finish().verify(cluster);
     }
 
-    /// Waits until `count` more operations were answered.
+    /// Waits until `count` more operations have completed.
     #[track_caller]
     pub fn wait_for_more(&self, count: u64) {
         self.clients.wait_for_more(count);
     }
 
-    /// The same for a cluster that may have no quorum: it waits no longer than `limit`.
+    /// Like `wait_for_more`, but gives up after `limit`, for clusters that may have no quorum.
     pub fn wait_for_more_if_possible(&self, count: u64, limit: Duration) {
         let goal = self.clients.count() + count;
         let deadline = Instant::now() + limit;
-        wait_until_within(limit + PATIENCE, "operations are answered, or the time is over", || {
+        wait_until_within(limit + WAIT_TIMEOUT, "operations complete or the limit elapses", || {
             self.clients.count() >= goal || Instant::now() >= deadline
         });
     }
 
-    /// Stops the clients when their current operations are answered.
+    /// Stops the clients after their current operations.
     #[track_caller]
     pub fn finish(self) -> RecordedHistory {
-        let mut history = RecordedHistory { shared: self.shared, notes: Notes::default() };
-        for notes in self.clients.finish() {
-            history.notes.events.extend(notes.events);
-            history.notes.stale.extend(notes.stale);
-            history.notes.media.extend(notes.media);
+        let mut history = RecordedHistory { shared: self.shared, observations: Observations::default() };
+        for observations in self.clients.finish() {
+            history.observations.events.extend(observations.events);
+            history.observations.stale.extend(observations.stale);
+            history.observations.media.extend(observations.media);
         }
         history
     }
 }
 
 /// The outcome of a request.
-enum RequestEnd {
+enum RequestOutcome {
     Done(TestResponse),
-    /// Its `expect` was not met.
-    Refused,
+    /// The statement's `expect` condition failed.
+    Rejected,
     Unknown,
 }
 
@@ -165,18 +164,18 @@ struct RecordingClient {
     random: Random,
     http: Http,
     endpoint: usize,
-    /// How many changes it has sent.
+    /// Number of mutations sent.
     changes: u64,
-    /// The last value that it saw in each register.
+    /// The last value observed in each register.
     seen: BTreeMap<u64, u64>,
-    notes: Notes,
+    observations: Observations,
 }
 
 impl RecordingClient {
     fn new(number: u64, shared: Arc<Recording>) -> RecordingClient {
         let random = Random::new(shared.seed.wrapping_add(number));
-        let endpoint = usize::try_from(number).expect("few clients");
-        let http = Http::persistent(ANSWER_TIMEOUT);
+        let endpoint = usize::try_from(number).expect("too many clients");
+        let http = Http::persistent(ATTEMPT_TIMEOUT);
         RecordingClient {
             number,
             shared,
@@ -185,11 +184,11 @@ impl RecordingClient {
             endpoint,
             changes: 0,
             seen: BTreeMap::new(),
-            notes: Notes::default(),
+            observations: Observations::default(),
         }
     }
 
-    fn work(mut self, control: &WorkerControl) -> Notes {
+    fn work(mut self, control: &WorkerControl) -> Observations {
         while !control.is_stopped() {
             let register = self.random.below(REGISTERS);
             match self.random.below(100) {
@@ -201,38 +200,46 @@ impl RecordingClient {
                 _ => self.store_media(control),
             }
         }
-        self.notes
+        self.observations
     }
 
-    /// Sends a request to one replica after the other until one answers, or it takes too long.
-    fn ask(&mut self, control: &WorkerControl, method: &str, path: &str, key: Option<&str>, body: &[u8]) -> RequestEnd {
-        let began = Instant::now();
+    /// Tries each replica in turn until one gives a definite response or [`GIVE_UP`] elapses.
+    fn send(
+        &mut self,
+        control: &WorkerControl,
+        method: &str,
+        path: &str,
+        key: Option<&str>,
+        body: &[u8],
+    ) -> RequestOutcome {
+        let started = Instant::now();
         let mut headers = vec![("content-type", "application/json")];
         headers.extend(key.map(|key| ("idempotency-key", key)));
         loop {
             let endpoint = &self.shared.endpoints[self.endpoint % self.shared.endpoints.len()];
             match self.http.try_send(method, &format!("{endpoint}{path}"), &headers, body) {
                 Ok(answer) if matches!(answer.status, 200 | 201) => {
-                    control.answered();
-                    // Clients change their replica from time to time.
+                    control.record_response();
+                    // Switch replicas occasionally.
                     if self.random.percent(20) {
                         self.endpoint += 1;
                     }
-                    return RequestEnd::Done(answer);
+                    return RequestOutcome::Done(answer);
                 }
-                Ok(answer) if answer.status == 409 && answer.problem().code == Code::ExpectationFailed => {
-                    control.answered();
-                    return RequestEnd::Refused;
+                Ok(answer) if answer.status == 409 && answer.error().code == Code::ExpectationFailed => {
+                    control.record_response();
+                    return RequestOutcome::Rejected;
                 }
-                // It may have been carried out. The next request with the same key tells.
+                // The outcome is unknown. Retrying with the same key resolves it.
                 Ok(answer) if matches!(answer.status, 429 | 503 | 504 | 507) => {}
-                // On a busy machine, one entry or the read itself may take longer than the timeout. Reads have no key.
+                // On a busy machine, applying an entry or running the read may exceed the timeout. Only reads have no
+                // key.
                 Ok(answer) if answer.status == 408 && key.is_none() => {}
                 Ok(answer) => panic!("{method} {endpoint}{path} {key:?}: {} {}", answer.status, answer.text()),
                 Err(_) => {}
             }
-            if began.elapsed() > GIVE_UP {
-                return RequestEnd::Unknown;
+            if started.elapsed() > GIVE_UP {
+                return RequestOutcome::Unknown;
             }
             self.endpoint += 1;
             back_off();
@@ -241,28 +248,28 @@ impl RecordingClient {
 
     fn note(&mut self, register: u64, token: Option<u64>, action: RegisterAction, observed: Observed, called: u64) {
         let operation = RegisterOperation { action, observed, called, returned: self.shared.now() };
-        self.notes.events.push(RegisterEvent { register, token, operation });
+        self.observations.events.push(RegisterEvent { register, token, operation });
     }
 
     fn read(&mut self, register: u64, control: &WorkerControl) {
         let called = self.shared.now();
         let body = json!({"sql": "SELECT value FROM registers WHERE name = ?", "args": [register]}).to_string();
         let path = format!("/v1/db/{}/query?timeout=1s", database(register));
-        let RequestEnd::Done(answer) = self.ask(control, "POST", &path, None, body.as_bytes()) else { return };
+        let RequestOutcome::Done(answer) = self.send(control, "POST", &path, None, body.as_bytes()) else { return };
         let value = value_in(&answer);
         self.seen.insert(register, value);
         self.note(register, None, RegisterAction::Read, Observed::Value(value), called);
     }
 
-    /// Reads what one replica has, however old. It must be a value that a client has written before.
+    /// Performs a stale read. The result may be arbitrarily old, but some client must already have written it.
     fn read_stale(&mut self, register: u64) {
         let endpoint = self.random.pick(&self.shared.endpoints);
         let url = format!("{endpoint}/v1/db/{}/query?level=stale", database(register));
         let body = json!({"sql": "SELECT value FROM registers WHERE name = ?", "args": [register]});
         let Ok(answer) = self.http.try_post(&url, None, &body) else { return };
         match answer.status {
-            200 => self.notes.stale.push((register, value_in(&answer), self.shared.now())),
-            // A replica that has just started may not have the database or its table yet.
+            200 => self.observations.stale.push((register, value_in(&answer), self.shared.now())),
+            // A replica that has just started may not have the database or table yet.
             400 | 404 | 503 => {}
             _ => panic!("POST {url}: {} {}", answer.status, answer.text()),
         }
@@ -286,16 +293,16 @@ impl RecordingClient {
             }
             RegisterAction::Delete => json!({"sql": "DELETE FROM registers WHERE name = ?", "args": [register],
                 "expect": {"rows_affected": 1}}),
-            RegisterAction::Read => unreachable!("a read changes nothing"),
+            RegisterAction::Read => unreachable!("reads are not mutations"),
         };
         let body = json!({"statements": [statement, {"sql": "INSERT INTO tokens VALUES(?)", "args": [token]}]});
         let key = self.key(token);
         let path = format!("/v1/db/{}/batch?timeout=1s", database(register));
         let called = self.shared.now();
-        let observed = match self.ask(control, "POST", &path, Some(&key), body.to_string().as_bytes()) {
-            RequestEnd::Done(_) => Observed::Done(true),
-            RequestEnd::Refused => Observed::Done(false),
-            RequestEnd::Unknown => Observed::Unknown,
+        let observed = match self.send(control, "POST", &path, Some(&key), body.to_string().as_bytes()) {
+            RequestOutcome::Done(_) => Observed::Done(true),
+            RequestOutcome::Rejected => Observed::Done(false),
+            RequestOutcome::Unknown => Observed::Unknown,
         };
         match (action, observed) {
             (RegisterAction::Write(to) | RegisterAction::Swap { to, .. }, Observed::Done(true)) => {
@@ -314,7 +321,7 @@ impl RecordingClient {
         }
     }
 
-    /// Stores a file, and fetches it from the next replica.
+    /// Uploads a file and downloads it from the next replica.
     fn store_media(&mut self, control: &WorkerControl) {
         self.changes += 1;
         let token = (self.number + 1) * 1_000_000 + self.changes;
@@ -324,38 +331,38 @@ impl RecordingClient {
         let name = format!("file-{token}");
         let path = format!("/v1/db/{}/media/{name}?timeout=1s", database(0));
         let key = self.key(token);
-        let RequestEnd::Done(_) = self.ask(control, "PUT", &path, Some(&key), &bytes) else { return };
-        self.notes.media.insert(name.clone(), digest);
+        let RequestOutcome::Done(_) = self.send(control, "PUT", &path, Some(&key), &bytes) else { return };
+        self.observations.media.insert(name.clone(), digest);
         self.endpoint += 1;
         let path = format!("/v1/db/{}/media/{name}?level=linearizable&timeout=1s", database(0));
-        if let RequestEnd::Done(answer) = self.ask(control, "GET", &path, None, b"") {
-            assert!(Digest::of(&answer.body) == digest, "{path} gives {} other bytes", answer.body.len());
+        if let RequestOutcome::Done(answer) = self.send(control, "GET", &path, None, b"") {
+            assert!(Digest::of(&answer.body) == digest, "{path} returned wrong content ({} bytes)", answer.body.len());
         }
     }
 }
 
-/// The value that a query found, or 0.
+/// The value returned by a query, or 0 if there is no row.
 fn value_in(answer: &TestResponse) -> u64 {
     match &answer.json::<Value>()["rows"][0][0] {
         Value::Null => 0,
-        value => value.as_u64().expect("a number that a client sent"),
+        value => value.as_u64().expect("expected an integer"),
     }
 }
 
-/// What all clients remember.
+/// The combined history of all clients.
 #[derive(Debug)]
 pub struct RecordedHistory {
     shared: Arc<Recording>,
-    notes: Notes,
+    observations: Observations,
 }
 
 impl RecordedHistory {
     fn acknowledged(&self) -> usize {
-        self.notes.events.iter().filter(|event| event.token.is_some() && is_done(&event.operation)).count()
+        self.observations.events.iter().filter(|event| event.token.is_some() && is_done(&event.operation)).count()
     }
 
-    /// Demands that the running replicas have what was acknowledged, that the history is linearizable, that files can
-    /// be fetched, and that all replicas are equal.
+    /// Asserts that the history is linearizable, that the running replicas have all acknowledged writes and files, and
+    /// that they are identical.
     #[track_caller]
     pub fn verify(self, cluster: &Cluster) {
         assert!(self.acknowledged() > 0, "no change was acknowledged");
@@ -365,10 +372,11 @@ impl RecordedHistory {
         cluster.assert_same_everywhere();
     }
 
-    /// Checks the history and the replicas.
+    /// Checks the history against the replicas.
     ///
     /// # Errors
-    /// The first violation.
+    ///
+    /// Describes the first violation found.
     pub fn violation(mut self, cluster: &Cluster) -> Result<(), String> {
         let live = cluster.live();
         let tokens = self.check_tokens(cluster.replica(live[0]))?;
@@ -377,39 +385,40 @@ impl RecordedHistory {
         }
         self.settle(&tokens);
         for register in 0..REGISTERS {
-            let events = self.notes.events.iter().filter(|event| event.register == register);
+            let events = self.observations.events.iter().filter(|event| event.register == register);
             let history: Vec<RegisterOperation> = events.map(|event| event.operation).collect();
+            export_for_porcupine(&history, &format!("{:x}-{register}", self.shared.seed));
             check(&history).map_err(|error| format!("register {register}: {error}"))?;
         }
         self.check_stale()?;
         for id in &live {
             self.check_media(cluster.replica(*id))?;
         }
-        let unknown = self.notes.events.iter().filter(|event| event.operation.returned == u64::MAX).count();
+        let unknown = self.observations.events.iter().filter(|event| event.operation.returned == u64::MAX).count();
         println!(
-            "checked {} operations, {unknown} of them never answered, and {} files on replicas {live:?}",
-            self.notes.events.len(),
-            self.notes.media.len()
+            "checked {} operations ({unknown} without a response) and {} files on replicas {live:?}",
+            self.observations.events.len(),
+            self.observations.media.len()
         );
         Ok(())
     }
 
-    /// Checks that every acknowledged change was done once, every refused one never, and every other one at most once.
+    /// Checks that acknowledged mutations were applied exactly once, rejected ones never, and all others at most once.
     fn check_tokens(&self, replica: &TestReplica) -> Result<BTreeSet<u64>, String> {
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
         for db in (0..DATABASES).map(database) {
             let answer = replica.try_sql(&db, "SELECT token, count(*) FROM tokens GROUP BY 1", json!([]));
             if answer.status != 200 {
-                return Err(format!("{db} cannot be read: {} {}", answer.status, answer.text()));
+                return Err(format!("failed to read {db}: {} {}", answer.status, answer.text()));
             }
             let rows = answer.json::<Value>();
             let rows = rows["rows"].as_array().expect("rows");
-            let number = |value: &Value| value.as_u64().expect("a number that a client sent");
+            let number = |value: &Value| value.as_u64().expect("expected an integer");
             found.extend(rows.iter().map(|row| (number(&row[0]), number(&row[1]))));
         }
-        let asked: BTreeMap<u64, &RegisterOperation> =
-            self.notes.events.iter().filter_map(|event| Some((event.token?, &event.operation))).collect();
-        for (token, operation) in &asked {
+        let sent: BTreeMap<u64, &RegisterOperation> =
+            self.observations.events.iter().filter_map(|event| Some((event.token?, &event.operation))).collect();
+        for (token, operation) in &sent {
             let count = found.get(token).copied().unwrap_or(0);
             let right = match operation.observed {
                 Observed::Done(true) => count == 1,
@@ -417,16 +426,16 @@ impl RecordedHistory {
                 Observed::Value(_) | Observed::Unknown => count <= 1,
             };
             if !right {
-                return Err(format!("replica {}: {operation:?} was done {count} times", replica.id));
+                return Err(format!("replica {}: {operation:?} was applied {count} times", replica.id));
             }
         }
-        match found.keys().find(|token| !asked.contains_key(token)) {
-            Some(token) => Err(format!("replica {}: no client has sent token {token}", replica.id)),
+        match found.keys().find(|token| !sent.contains_key(token)) {
+            Some(token) => Err(format!("replica {}: no client sent token {token}", replica.id)),
             None => Ok(found.into_keys().collect()),
         }
     }
 
-    /// Reads every register once more.
+    /// Appends a final read of every register to the history.
     fn read_all(&mut self, replica: &TestReplica) {
         for register in 0..REGISTERS {
             let called = self.shared.now();
@@ -438,13 +447,13 @@ impl RecordedHistory {
                 called,
                 returned: self.shared.now(),
             };
-            self.notes.events.push(RegisterEvent { register, token: None, operation });
+            self.observations.events.push(RegisterEvent { register, token: None, operation });
         }
     }
 
-    /// Decides the unanswered changes: those with a token were done at some time, the others never.
+    /// Resolves unknown outcomes: a mutation took effect if and only if its token exists.
     fn settle(&mut self, tokens: &BTreeSet<u64>) {
-        self.notes.events.retain_mut(|event| {
+        self.observations.events.retain_mut(|event| {
             if event.operation.observed != Observed::Unknown {
                 return true;
             }
@@ -455,36 +464,56 @@ impl RecordedHistory {
     }
 
     fn check_stale(&self) -> Result<(), String> {
-        let mut asked: BTreeMap<(u64, u64), u64> = BTreeMap::new();
-        for event in &self.notes.events {
+        let mut sent: BTreeMap<(u64, u64), u64> = BTreeMap::new();
+        for event in &self.observations.events {
             match event.operation.action {
                 RegisterAction::Write(to) | RegisterAction::Swap { to, .. } => {
-                    asked.insert((event.register, to), event.operation.called);
+                    sent.insert((event.register, to), event.operation.called);
                 }
                 RegisterAction::Delete | RegisterAction::Read => {}
             }
         }
-        for (register, value, told) in self.notes.stale.iter().filter(|(_, value, _)| *value != 0) {
-            if asked.get(&(*register, *value)).is_none_or(|called| called > told) {
-                return Err(format!("register {register}: a stale read found {value} before any client wrote it"));
+        for (register, value, returned) in self.observations.stale.iter().filter(|(_, value, _)| *value != 0) {
+            if sent.get(&(*register, *value)).is_none_or(|called| called > returned) {
+                return Err(format!("register {register}: a stale read returned {value} before any client wrote it"));
             }
         }
         Ok(())
     }
 
     fn check_media(&self, replica: &TestReplica) -> Result<(), String> {
-        // After a linearizable read the replica knows every file, so plain GETs find them.
+        // After a linearizable read, the replica has applied every upload, so plain GETs find the files.
         let _ = replica.databases();
-        for (name, digest) in &self.notes.media {
+        for (name, digest) in &self.observations.media {
             let answer = replica.get(&format!("/v1/db/{}/media/{name}", database(0)));
             if answer.status != 200 || Digest::of(&answer.body) != *digest {
                 let status = answer.status;
                 let length = answer.body.len();
-                return Err(format!("replica {}: {name} is answered with {status}, {length} bytes", replica.id));
+                return Err(format!("replica {}: GET {name} returned status {status} and {length} bytes", replica.id));
             }
         }
         Ok(())
     }
+}
+
+/// Writes a history without unknown outcomes to `D3B_HISTORY_DIR`, if that is set, for `tests/consensus/porcupine`.
+fn export_for_porcupine(history: &[RegisterOperation], name: &str) {
+    let Some(directory) = std::env::var_os("D3B_HISTORY_DIR") else { return };
+    let operations = history.iter().map(|operation| {
+        let (action, from, value) = match (operation.action, operation.observed) {
+            (RegisterAction::Read, Observed::Value(value)) => ("read", 0, value),
+            (RegisterAction::Write(to), Observed::Done(_)) => ("write", 0, to),
+            (RegisterAction::Swap { from, to }, Observed::Done(_)) => ("swap", from, to),
+            (RegisterAction::Delete, Observed::Done(_)) => ("delete", 0, 0),
+            _ => panic!("unresolved operation {operation:?}"),
+        };
+        let returned = i64::try_from(operation.returned).unwrap_or(i64::MAX);
+        json!({"action": action, "from": from, "value": value, "done": is_done(operation),
+            "called": operation.called, "returned": returned})
+    });
+    let test = std::thread::current().name().unwrap_or_default().replace("::", "-");
+    let path = std::path::Path::new(&directory).join(format!("{test}-{name}.json"));
+    std::fs::write(path, operations.collect::<Value>().to_string()).expect("D3B_HISTORY_DIR is writable");
 }
 
 fn is_done(operation: &RegisterOperation) -> bool {
