@@ -1,5 +1,7 @@
-//! Errors of the engine. What is refused in the same way on every replica is an outcome of an entry. What fails on this
-//! replica alone (its disk, its memory, its file handles) is a different type or variant, and never becomes an outcome.
+//! Engine errors.
+//!
+//! A rejection that is identical on every replica is the outcome of an entry. A local failure (disk, memory, file
+//! descriptors) has a different type or variant and never becomes an outcome.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,10 +14,10 @@ use rusqlite::{ErrorCode, ffi};
 /// takes that database out of service.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
-    /// SQLite failed because of this replica: its disk, its memory, or a damaged catalogue.
+    /// A local SQLite failure: disk, memory, or a corrupt catalogue.
     #[error("slot {slot}: SQLite failed on database {database} with code {code}")]
     Sqlite {
-        /// The entry that was being applied, or else the last applied one.
+        /// The entry being applied, or else the last applied one.
         slot: Slot,
         database: DatabaseId,
         /// SQLite's extended result code; 0 if the error comes from rusqlite.
@@ -24,24 +26,24 @@ pub enum Fatal {
         source: rusqlite::Error,
     },
     /// A file could not be written, moved or removed.
-    #[error("slot {slot}: a file of the databases failed: {path}", path = path.display())]
+    #[error("slot {slot}: I/O error on {path}", path = path.display())]
     Io {
-        /// The entry that was being applied, or else the last applied one.
+        /// The entry being applied, or else the last applied one.
         slot: Slot,
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    /// The entry needs a version of the SQL semantics that this build does not have.
-    #[error("slot {slot} must be applied with execution version {execution}, and this build has {newest}")]
+    /// The entry needs an execution version that this build does not support.
+    #[error("slot {slot} requires execution version {execution}, but this build supports only up to {newest}")]
     Execution { slot: Slot, execution: u32, newest: u32 },
-    /// The caller left out entries, or passed them twice.
-    #[error("slot {found} was handed in where slot {expected} was due")]
+    /// The caller skipped entries or passed them twice.
+    #[error("out-of-order entry: expected slot {expected}, got slot {found}")]
     Gap { expected: Slot, found: Slot },
-    /// The files of this replica contradict each other.
+    /// This replica's files are inconsistent with each other.
     #[error("slot {slot}: the state of database {database} is inconsistent: {problem}")]
     State {
-        /// The entry that was being applied, or else the last applied one.
+        /// The entry being applied, or else the last applied one.
         slot: Slot,
         database: DatabaseId,
         problem: String,
@@ -49,7 +51,7 @@ pub enum Fatal {
 }
 
 impl Fatal {
-    /// Whether the disk has no room. Nothing is damaged then: a new engine can go on when there is room.
+    /// Whether the disk is full. Nothing is corrupt in that case: a new engine can resume once space is available.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -63,10 +65,10 @@ impl Fatal {
 /// Why a database cannot be used on this replica.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DatabaseError {
-    /// Its file is damaged, missing, or that of another database. Other databases are not affected.
+    /// Its file is corrupt, missing, or belongs to another database. Other databases are not affected.
     #[error("{0}")]
     Corrupt(String),
-    /// SQLite failed on this replica.
+    /// A local SQLite failure.
     #[error("{0}")]
     Failed(rusqlite::Error),
 }
@@ -77,19 +79,19 @@ impl From<rusqlite::Error> for DatabaseError {
     }
 }
 
-/// Why a file was not created.
+/// Why a database file could not be created.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InstallError {
-    /// The uploaded file cannot be served. Every replica finds the same.
+    /// The uploaded file cannot be served. Every replica reaches the same verdict.
     #[error("{}", .0.detail)]
     Rejected(Rejection),
-    /// SQLite failed on this replica.
+    /// A local SQLite failure.
     #[error("{0}")]
     Sqlite(rusqlite::Error),
-    /// The file system of this replica failed.
+    /// A local file system failure.
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
-    /// The uploaded file on this replica does not match its digest. Other replicas have the right one.
+    /// The local copy of the uploaded file does not match its digest. Other replicas have an intact copy.
     #[error("blob {} is corrupt", .0.digest)]
     Corrupt(BlobReference),
     /// Retrying cannot help: this replica needs a copy from a peer.
@@ -123,11 +125,11 @@ pub(crate) enum FailureKind {
     Unexpected,
 }
 
-/// How many consecutive failures are retried without a pause.
+/// Number of consecutive failures that are retried without backoff.
 const IMMEDIATE_RETRIES: u32 = 2;
 
 impl FailureKind {
-    /// Whether the failure with this number, counted from 1, is retried without a pause.
+    /// Whether the given attempt, counted from 1, is retried without backoff.
     pub fn is_retried_at_once(self, attempt: u32) -> bool {
         attempt <= IMMEDIATE_RETRIES && !matches!(self, FailureKind::DiskFull | FailureKind::Corruption)
     }
@@ -186,7 +188,7 @@ impl ApplyError {
         }
     }
 
-    /// The error with which the replica stops, if it cannot go on without the entry.
+    /// Converts to the fatal error with which the replica stops if it cannot continue without the entry.
     pub fn into_fatal(self, slot: Slot, database: DatabaseId) -> Fatal {
         match self {
             ApplyError::Database(error) => database_failed(error, slot, database),

@@ -1,4 +1,4 @@
-//! Plain SQLite in memory, which predicts the outcome of each request.
+//! An in-memory SQLite database that predicts the result of each request.
 
 use rusqlite::Connection;
 use rusqlite::backup::Backup;
@@ -12,13 +12,13 @@ pub struct Oracle(Connection);
 
 impl Oracle {
     pub fn new() -> Oracle {
-        let oracle = Oracle(Connection::open_in_memory().expect("SQLite needs no file"));
+        let oracle = Oracle(Connection::open_in_memory().expect("failed to open in-memory database"));
         oracle.set_foreign_keys(true);
         oracle
     }
 
     pub fn set_foreign_keys(&self, enforced: bool) {
-        self.0.pragma_update(None, "foreign_keys", enforced).expect("a valid pragma");
+        self.0.pragma_update(None, "foreign_keys", enforced).expect("pragma failed");
     }
 
     pub fn in_transaction(&self) -> bool {
@@ -53,10 +53,10 @@ impl Oracle {
         outcome
     }
 
-    /// Runs a script on a copy, which replaces the database if all of it succeeds. Returns no rows.
+    /// Runs a script on a copy, which replaces the database if the whole script succeeds. Returns no rows.
     pub fn script(&mut self, script: &str) -> Outcome {
         let mut copy = Oracle::new();
-        Backup::new(&self.0, &mut copy.0).and_then(|backup| backup.step(-1)).expect("a copy in memory");
+        Backup::new(&self.0, &mut copy.0).and_then(|backup| backup.step(-1)).expect("failed to copy database");
         for statement in script.split_terminator(';') {
             let is_control = ["PRAGMA", "BEGIN"].iter().any(|word| statement.trim_start().starts_with(word));
             if copy.in_transaction() || is_control {
@@ -71,10 +71,10 @@ impl Oracle {
         Ok(Vec::new())
     }
 
-    /// Ends the open transaction, if there is one.
+    /// Rolls back the open transaction, if any.
     pub fn roll_back(&self) {
         if self.in_transaction() {
-            self.run("ROLLBACK").expect("a transaction is open");
+            self.run("ROLLBACK").expect("rollback failed");
         }
     }
 }
@@ -84,6 +84,6 @@ fn code(error: rusqlite::Error) -> i64 {
         rusqlite::Error::SqliteFailure(error, _) | rusqlite::Error::SqlInputError { error, .. } => {
             error.extended_code.into()
         }
-        other => panic!("not an error of SQLite: {other}"),
+        other => panic!("unexpected non-SQLite error: {other}"),
     }
 }

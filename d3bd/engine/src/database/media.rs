@@ -1,4 +1,4 @@
-//! The rows of a database's attached files. The files themselves are blobs, which the engine does not store.
+//! Metadata rows for a database's media files. The contents are blobs, which are stored outside the engine.
 
 use std::path::Path;
 
@@ -10,13 +10,13 @@ use rusqlite::{Connection, params};
 
 use crate::database::Database;
 
-/// Applies a change of media to its database. Returns the rejection, if it is refused.
+/// Applies a media change to its database. Returns the rejection, if any.
 pub(crate) fn apply(database: &Database, change: &MediaChange, slot: Slot) -> rusqlite::Result<Option<Rejection>> {
     database.guard.set(Mode::Internal);
     apply_to(&database.connection, change, slot)
 }
 
-/// [`apply`] for a connection that may write d3b's own tables.
+/// Like [`apply`], for a connection that may write d3b's internal tables.
 pub(crate) fn apply_to(
     connection: &Connection,
     change: &MediaChange,
@@ -24,9 +24,10 @@ pub(crate) fn apply_to(
 ) -> rusqlite::Result<Option<Rejection>> {
     match change {
         MediaChange::Upload { file_id, blob, media_type } => {
-            // SQLite cannot store a larger size. No file has it, and a false size must not stop the replica.
+            // SQLite cannot store a larger size. No real file is that large, and a forged size must not crash the
+            // replica.
             let Ok(size) = i64::try_from(blob.size) else {
-                return Ok(Some(Rejection::new(Code::TooLarge, format!("a file cannot have {} bytes", blob.size))));
+                return Ok(Some(Rejection::new(Code::TooLarge, format!("invalid file size: {} bytes", blob.size))));
             };
             let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_media(file_id, sha256, size, type, slot) \
                        VALUES(?, ?, ?, ?, ?)";
@@ -49,10 +50,10 @@ pub(crate) fn apply_to(
 }
 
 fn not_found(file_id: &FileId) -> Rejection {
-    Rejection::new(Code::MediaNotFound, format!("the database has no media file {:?}", file_id.as_str()))
+    Rejection::new(Code::MediaNotFound, format!("media file {:?} does not exist in this database", file_id.as_str()))
 }
 
-/// Copies the media rows of a database into the one that replaces it.
+/// Copies a database's media rows into its replacement.
 pub(crate) fn inherit(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
     let mut read = from.prepare("SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media")?;
     let mut write =
@@ -77,11 +78,12 @@ pub(crate) fn describe(change: &MediaChange) -> String {
     }
 }
 
-/// Calls `show` with the blob of every media file in a database file. The file must be complete, and nothing may write
-/// to it.
+/// Calls `show` with the blob of every media file in a database file. The file must be complete and must not be written
+/// concurrently.
 ///
 /// # Errors
-/// The file cannot be read.
+///
+/// Fails if the file cannot be read.
 pub fn media_of_file(path: &Path, show: &mut dyn FnMut(BlobReference)) -> rusqlite::Result<()> {
     visit(&open_immutable(path)?, show)
 }

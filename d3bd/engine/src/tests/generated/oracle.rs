@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use d3b::{
-    Answer, Arguments, CatalogueChange, Code, Counters, Expectation, Operation, Rejection, Statement, StatementResult,
+    OperationResult, Arguments, CatalogueChange, Code, Counters, Expectation, Operation, Rejection, Statement, StatementResult,
     Value,
 };
 use d3b_sqlite::text::Kind;
@@ -173,7 +173,7 @@ fn compare(connection: &Connection, operation: &Operation, outcome: &d3b::Outcom
     }
     let found = execute(connection, statements, *deferred_foreign_keys);
     match (outcome, found) {
-        (Ok(Answer::Results(results)), Ok(found)) if equal(results, &found) => Ok(()),
+        (Ok(OperationResult::Results(results)), Ok(found)) if equal(results, &found) => Ok(()),
         (Err(rejection), Err(failure)) => {
             let engines = PlainError { statement: rejection.statement, sqlite_code: rejection.sqlite_code };
             if engines == failure { Ok(()) } else { Err(format!("{rejection:?} where plain SQLite says {failure:?}")) }
