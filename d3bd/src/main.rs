@@ -44,6 +44,7 @@ fn main() -> ExitCode {
 }
 
 fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
+    d3b_replica::ensure_patched_sqlite()?;
     match command {
         DaemonCommand::Run(flags) => {
             let settings = settings(&flags)?;

@@ -144,7 +144,7 @@ impl FailureKind {
         match error.code {
             ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase => FailureKind::Corruption,
             ErrorCode::DiskFull => FailureKind::DiskFull,
-            ErrorCode::SystemIoFailure if error.extended_code == ffi::SQLITE_IOERR_FSYNC => FailureKind::Sync,
+            ErrorCode::SystemIoFailure if error.extended_code.get() == ffi::SQLITE_IOERR_FSYNC => FailureKind::Sync,
             ErrorCode::SystemIoFailure
             | ErrorCode::CannotOpen
             | ErrorCode::OutOfMemory
@@ -199,7 +199,7 @@ impl ApplyError {
 }
 
 pub(crate) fn sqlite_failed(source: rusqlite::Error, slot: Slot, database: DatabaseId) -> Fatal {
-    let code = sqlite_error(&source).map_or(0, |error| error.extended_code);
+    let code = sqlite_error(&source).map_or(0, |error| error.extended_code.get());
     Fatal::Sqlite { slot, database, code, source }
 }
 

@@ -15,7 +15,7 @@ mod start;
 mod storage;
 mod tasks;
 
-pub use d3b_engine::STACK_BYTES;
+pub use d3b_engine::{STACK_BYTES, ensure_patched_sqlite};
 pub use d3b_engine::overlay::Answered;
 pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};

@@ -2,7 +2,7 @@
 
 use d3b::{Arguments, Code, Rejection, Value};
 use rusqlite::Statement;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 
 use crate::error::OperationError;
 use crate::guard::Guard;
@@ -71,7 +71,7 @@ pub fn bind_one(
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
         Value::Blob(bytes) => ValueRef::Blob(bytes),
     };
-    if let Err(error) = statement.raw_bind_parameter(index, ToSqlOutput::Borrowed(value)) {
+    if let Err(error) = statement.raw_bind_parameter(index, value) {
         let rejection = rejection(error, guard)?;
         let detail = format!("argument {index} cannot be bound: {}", rejection.detail);
         return Err(Rejection { detail, ..rejection }.into());

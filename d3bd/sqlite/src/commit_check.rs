@@ -35,7 +35,7 @@ thread_local! {
 /// # Errors
 /// SQLite is out of memory.
 pub fn register(connection: &Connection) -> rusqlite::Result<()> {
-    const MODULE: Module<'_, Brake> = Module::update_module_with_tx();
+    const MODULE: Module<Brake> = Module::update_module_with_tx();
     connection.create_module("sqlite_d3b_commit_check", &MODULE, None)
 }
 
@@ -48,7 +48,7 @@ pub fn violates_foreign_keys(commit: impl FnOnce() -> rusqlite::Result<()>) -> r
     let result = commit();
     let reached_brake = !DRY_RUN.replace(false);
     let Err(error) = result else { return Err(sql_error("a dry run of COMMIT has committed the transaction")) };
-    match sqlite_error(&error).map(|error| error.extended_code) {
+    match sqlite_error(&error).map(|error| error.extended_code.get()) {
         Some(ffi::SQLITE_BUSY) if reached_brake => Ok(false),
         Some(ffi::SQLITE_CONSTRAINT_FOREIGNKEY) => Ok(true),
         _ => Err(error),
@@ -59,18 +59,21 @@ pub fn violates_foreign_keys(commit: impl FnOnce() -> rusqlite::Result<()>) -> r
 #[repr(C)]
 struct Brake(ffi::sqlite3_vtab);
 
+// SAFETY: the pointers belong to the connection, which only one thread uses at a time.
+unsafe impl Send for Brake {}
+
 // SAFETY: the struct is `repr(C)` and begins with SQLite's.
-unsafe impl VTab<'_> for Brake {
+unsafe impl VTab for Brake {
     type Aux = ();
-    type Cursor = NoRows;
+    type Cursor<'t> = NoRows;
 
     fn connect(
         _connection: &mut VTabConnection,
         _aux: Option<&()>,
-        _module: &[u8],
-        _database: &[u8],
-        _table: &[u8],
-        _arguments: &[&[u8]],
+        _module: &str,
+        _database: &str,
+        _table: &str,
+        _arguments: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, Brake)> {
         Ok((c"CREATE TABLE x(unused)".into(), Brake(ffi::sqlite3_vtab::default())))
     }
@@ -79,16 +82,16 @@ unsafe impl VTab<'_> for Brake {
         Ok(true)
     }
 
-    fn open(&mut self) -> rusqlite::Result<NoRows> {
+    fn open(&self) -> rusqlite::Result<NoRows> {
         Ok(NoRows(ffi::sqlite3_vtab_cursor::default()))
     }
 }
 
-impl CreateVTab<'_> for Brake {
+impl CreateVTab for Brake {
     const KIND: VTabKind = VTabKind::EponymousOnly;
 }
 
-impl UpdateVTab<'_> for Brake {
+impl UpdateVTab for Brake {
     fn delete(&mut self, _rowid: ValueRef<'_>) -> rusqlite::Result<()> {
         Ok(())
     }
@@ -102,7 +105,7 @@ impl UpdateVTab<'_> for Brake {
     }
 }
 
-impl TransactionVTab<'_> for Brake {
+impl TransactionVTab for Brake {
     fn sync(&mut self) -> rusqlite::Result<()> {
         if DRY_RUN.replace(false) {
             return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_BUSY), None));
@@ -116,7 +119,7 @@ struct NoRows(ffi::sqlite3_vtab_cursor);
 
 // SAFETY: the struct is `repr(C)` and begins with SQLite's.
 unsafe impl VTabCursor for NoRows {
-    fn filter(&mut self, _plan: c_int, _text: Option<&str>, _values: &Filters<'_>) -> rusqlite::Result<()> {
+    fn filter(&mut self, _plan: c_int, _text: Option<&CStr>, _values: &Filters<'_>) -> rusqlite::Result<()> {
         Ok(())
     }
 

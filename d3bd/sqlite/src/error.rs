@@ -35,7 +35,7 @@ pub fn is_corruption(error: &rusqlite::Error) -> bool {
 
 /// Whether the VFS has found corruption, see [`crate::checksum`]. Unlike other corruption, this is always local to one replica.
 pub fn is_checksum_mismatch(error: &rusqlite::Error) -> bool {
-    sqlite_error(error).is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_DATA)
+    sqlite_error(error).is_some_and(|error| error.extended_code.get() == ffi::SQLITE_IOERR_DATA)
 }
 
 /// The text of an error. SQLite itself calls a checksum mismatch a "disk I/O error".

@@ -141,7 +141,7 @@ pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     // SQLite's check finds no entry that a partial index has too many.
     let counts = || indexes.iter().map(|index| index.count_selected(copy)).collect::<rusqlite::Result<Vec<_>>>();
     let own_counts = counts()?;
-    let digits = rusqlite::config::DbConfig::SQLITE_DBCONFIG_FP_DIGITS as c_int;
+    let digits = ffi::SQLITE_DBCONFIG_FP_DIGITS;
     // SAFETY: an open connection. This setting takes an integer, and an address that may be null.
     unsafe { ffi::sqlite3_db_config(copy.handle(), digits, 15 as c_int, std::ptr::null_mut::<c_int>()) };
     let other_counts = math::with_other_rounding(counts)?;

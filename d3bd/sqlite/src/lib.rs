@@ -24,6 +24,7 @@ pub mod guard;
 pub mod indexes;
 pub mod limits;
 pub mod missing;
+pub mod patches;
 pub mod prepare;
 pub mod random;
 pub mod rejection;

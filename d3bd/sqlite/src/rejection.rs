@@ -42,7 +42,7 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
     if cause.code == ErrorCode::OperationInterrupted
         && let Err(excess) = check_written()
     {
-        return Ok(Rejection { sqlite_code: Some(cause.extended_code), ..excess });
+        return Ok(Rejection { sqlite_code: Some(cause.extended_code.get()), ..excess });
     }
     let (temporary_max, for_room) = limits::temporary_max();
     let code = match cause.code {
@@ -65,7 +65,7 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         ErrorCode::DiskFull if temporary_full => Code::TooLarge,
         ErrorCode::DiskFull if !vfs::take_disk_full() => Code::SqlError,
         // The inconsistent content of a virtual table came from an upload or from SQL, so every replica has it.
-        ErrorCode::DatabaseCorrupt if cause.extended_code == ffi::SQLITE_CORRUPT_VTAB => Code::SqlError,
+        ErrorCode::DatabaseCorrupt if cause.extended_code.get() == ffi::SQLITE_CORRUPT_VTAB => Code::SqlError,
         _ => return Err(error),
     };
     let (detail, hint) = match (denial, cause.code) {
@@ -100,7 +100,7 @@ pub fn rejection(error: rusqlite::Error, guard: &Guard) -> rusqlite::Result<Reje
         ),
         _ => (message.unwrap_or_else(|| cause.to_string()), None),
     };
-    Ok(Rejection { code, detail, hint, sqlite_code: Some(cause.extended_code), offset, statement: None })
+    Ok(Rejection { code, detail, hint, sqlite_code: Some(cause.extended_code.get()), offset, statement: None })
 }
 
 /// Refuses an operation that has written too much, even if SQLite has not interrupted it.

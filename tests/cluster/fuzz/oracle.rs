@@ -82,7 +82,7 @@ impl Oracle {
 fn code(error: rusqlite::Error) -> i64 {
     match error {
         rusqlite::Error::SqliteFailure(error, _) | rusqlite::Error::SqlInputError { error, .. } => {
-            error.extended_code.into()
+            error.extended_code.get().into()
         }
         other => panic!("unexpected non-SQLite error: {other}"),
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use d3b::{Slot, Value, mutant};
 use d3b_sqlite::limits::{self, RowChange};
 use d3b_sqlite::text;
-use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
+use rusqlite::types::{Assign, FromSql, FromSqlError, FromSqlResult, ToSql, ValueRef};
 use rusqlite::{Connection, ffi};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -34,8 +34,8 @@ impl fmt::Display for Fingerprint {
 }
 
 impl ToSql for Fingerprint {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(ValueRef::Blob(&self.0)))
+    fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
+        ValueRef::Blob(&self.0).to_sql(target)
     }
 }
 

@@ -5,7 +5,6 @@ use std::path::Path;
 use d3b::{BlobReference, Code, Digest, FileId, MediaChange, Rejection, Slot};
 use d3b_sqlite::connection::open_immutable;
 use d3b_sqlite::guard::Mode;
-use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, params};
 
 use crate::database::Database;
@@ -61,7 +60,7 @@ pub(crate) fn inherit(from: &Connection, to: &Connection) -> rusqlite::Result<()
     let mut rows = read.query([])?;
     while let Some(row) = rows.next()? {
         for column in 0..5 {
-            write.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;
+            write.raw_bind_parameter(column + 1, row.get_ref(column)?)?;
         }
         write.raw_execute()?;
     }

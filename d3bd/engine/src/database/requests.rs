@@ -13,7 +13,6 @@
 //! A write without a client-supplied key stores nothing here. It is deduplicated by [`crate::catalogue::serials`].
 
 use d3b::{Code, DatabaseName, Digest, IdempotencyKey, Outcome, Rejection, Slot, mutant};
-use rusqlite::types::ToSqlOutput;
 use rusqlite::{OptionalExtension, params};
 use serde::{Deserialize, Serialize};
 
@@ -298,7 +297,7 @@ pub(crate) fn restore(from: &rusqlite::Connection, to: &mut Database) -> rusqlit
     while let Some(row) = rows.next()? {
         write.raw_bind_parameter(1, row.get::<_, i64>(0)?.saturating_sub(EARLIER_LOG))?;
         for column in 1..7 {
-            write.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;
+            write.raw_bind_parameter(column + 1, row.get_ref(column)?)?;
         }
         write.raw_execute()?;
     }

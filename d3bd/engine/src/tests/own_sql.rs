@@ -104,7 +104,7 @@ fn all_that_sqlite_runs_by_itself_was_reviewed() {
         let used = options.query_row("SELECT sqlite_compileoption_used(?)", [option], |row| row.get::<_, bool>(0));
         assert!(!used.unwrap(), "{file} is compiled");
     }
-    let source = fs::read(env!("D3B_SQLITE_SOURCE")).unwrap();
+    let source = fs::read(d3b_sqlite_sys::SOURCE_PATH).unwrap();
     let source = String::from_utf8_lossy(&source);
     let found: BTreeMap<String, String> = own_sql(&source)
         .into_iter()

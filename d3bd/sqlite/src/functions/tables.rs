@@ -34,7 +34,7 @@ pub(super) const DATABASE_LIST: TableFunction = TableFunction {
 
 impl TableFunction {
     pub fn register(self, connection: &Connection) -> rusqlite::Result<()> {
-        const MODULE: Module<'_, FunctionTable> = Module::eponymous_only_module();
+        const MODULE: Module<FunctionTable> = Module::eponymous_only_module();
         connection.create_module(self.name, &MODULE, Some(self))
     }
 }
@@ -46,18 +46,21 @@ struct FunctionTable {
     connection: *mut ffi::sqlite3,
 }
 
+// SAFETY: the pointers belong to the connection, which only one thread uses at a time.
+unsafe impl Send for FunctionTable {}
+
 // SAFETY: the struct is `repr(C)` and begins with SQLite's.
-unsafe impl<'t> VTab<'t> for FunctionTable {
+unsafe impl VTab for FunctionTable {
     type Aux = TableFunction;
-    type Cursor = FunctionCursor<'t>;
+    type Cursor<'t> = FunctionCursor<'t>;
 
     fn connect(
         connection: &mut VTabConnection,
         function: Option<&TableFunction>,
-        _module: &[u8],
-        _database: &[u8],
-        _table: &[u8],
-        _arguments: &[&[u8]],
+        _module: &str,
+        _database: &str,
+        _table: &str,
+        _arguments: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, FunctionTable)> {
         let function = *function.expect("the module is registered with its function");
         connection.config(VTabConfig::Innocuous)?;
@@ -85,7 +88,7 @@ unsafe impl<'t> VTab<'t> for FunctionTable {
         Ok(true)
     }
 
-    fn open(&'t mut self) -> rusqlite::Result<FunctionCursor<'t>> {
+    fn open(&self) -> rusqlite::Result<FunctionCursor<'_>> {
         Ok(FunctionCursor { base: ffi::sqlite3_vtab_cursor::default(), table: self, rows: Vec::new(), at: 0 })
     }
 }
@@ -100,7 +103,7 @@ struct FunctionCursor<'t> {
 
 // SAFETY: the struct is `repr(C)` and begins with SQLite's.
 unsafe impl VTabCursor for FunctionCursor<'_> {
-    fn filter(&mut self, _plan: c_int, _text: Option<&str>, values: &Filters<'_>) -> rusqlite::Result<()> {
+    fn filter(&mut self, _plan: c_int, _text: Option<&CStr>, values: &Filters<'_>) -> rusqlite::Result<()> {
         // rusqlite's own accessors panic if an allocation meets the limit of the operation. Its values are those of SQLite.
         let arguments: Vec<_> = (0..values.len()).map(|at| std::ptr::from_ref(&values[at]).cast_mut().cast()).collect();
         // SAFETY: this thread runs a statement of the connection. The second owner does not close it.

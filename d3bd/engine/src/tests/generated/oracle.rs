@@ -11,7 +11,7 @@ use d3b::{
 use d3b_sqlite::text::Kind;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 
 use super::log::Making;
 use super::ways::same_lines;
@@ -216,7 +216,7 @@ fn execute(
 }
 
 fn code(error: &rusqlite::Error) -> Option<i32> {
-    d3b_sqlite::error::sqlite_error(error).map(|error| error.extended_code)
+    d3b_sqlite::error::sqlite_error(error).map(|error| error.extended_code.get())
 }
 
 fn run(connection: &Connection, statement: &Statement) -> Result<StatementResult, Option<i32>> {
@@ -272,7 +272,7 @@ fn bind_one(prepared: &mut rusqlite::Statement<'_>, index: usize, value: &Value)
         Value::Text(text) => ValueRef::Text(text.as_bytes()),
         Value::Blob(bytes) => ValueRef::Blob(bytes),
     };
-    prepared.raw_bind_parameter(index, ToSqlOutput::Borrowed(value)).unwrap();
+    prepared.raw_bind_parameter(index, value).unwrap();
 }
 
 fn owned(value: ValueRef<'_>) -> Value {

@@ -1,0 +1,132 @@
+/*
+** Declares the hooks that the patches in patches/ call, and redirects some C library functions. SQLite includes this
+** file first (SQLITE_CUSTOM_INCLUDE). The d3b_* functions are defined in the d3b-sqlite crate.
+*/
+#ifndef D3B_HOOKS_H
+#define D3B_HOOKS_H
+
+#include <math.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+
+#ifdef __FAST_MATH__
+# error "-ffast-math would make replicas compute different results; remove it from CFLAGS"
+#endif
+
+struct sqlite3_context;
+struct sqlite3_value;
+struct Fts5ExtensionApi;
+struct Fts5Context;
+
+/* Returns nonzero while a log entry is being applied on this thread. */
+int d3b_is_entry(void);
+/* Reports that the current statement's changes are being rolled back. */
+void d3b_undone(void);
+
+/* Replacements for built-in SQL functions. */
+typedef void D3bFunction(struct sqlite3_context*, int, struct sqlite3_value**);
+D3bFunction d3b_changes, d3b_total_changes, d3b_random, d3b_randomblob;
+D3bFunction d3b_instr, d3b_like, d3b_replace, d3b_trim, d3b_unhex;
+
+/* Guards for built-in SQL functions. They return zero, with an error set, if the function must not run. */
+typedef int D3bGuard(struct sqlite3_context*, int, struct sqlite3_value**);
+D3bGuard d3b_permit_local, d3b_permit_version, d3b_charge_reads, d3b_charge_patch;
+int d3b_charge_snippet(const struct Fts5ExtensionApi*, struct Fts5Context*, struct sqlite3_context*);
+
+/* Charges a full-text query. Returns an SQLite result code. */
+int d3b_charge_search(int, struct sqlite3_value**);
+/* Charges inserted bytes. Returns zero if the write limit is exceeded. */
+int d3b_insert(uint64_t bytes);
+/* Charges one function call. */
+void d3b_call(void);
+/* Charges bytes that were copied or compared. */
+void d3b_work(uint64_t bytes);
+
+/*
+** The system's libm selects its code by CPU model. Functions whose results IEEE 754 does not define exactly come from
+** the Rust libm crate instead, so that all replicas compute the same values.
+*/
+double d3b_acos(double), d3b_acosh(double), d3b_asin(double), d3b_asinh(double), d3b_atan(double), d3b_atanh(double);
+double d3b_cos(double), d3b_cosh(double), d3b_exp(double), d3b_log(double), d3b_log10(double), d3b_log2(double);
+double d3b_sin(double), d3b_sinh(double), d3b_tan(double), d3b_tanh(double);
+double d3b_atan2(double, double), d3b_pow(double, double);
+#define acos d3b_acos
+#define acosh d3b_acosh
+#define asin d3b_asin
+#define asinh d3b_asinh
+#define atan d3b_atan
+#define atan2 d3b_atan2
+#define atanh d3b_atanh
+#define cos d3b_cos
+#define cosh d3b_cosh
+#define exp d3b_exp
+#define log d3b_log
+#define log10 d3b_log10
+#define log2 d3b_log2
+#define pow d3b_pow
+#define sin d3b_sin
+#define sinh d3b_sinh
+#define tan d3b_tan
+#define tanh d3b_tanh
+
+/*
+** Allocations, copies and comparisons larger than the largest page belong to values, and are the same on every replica.
+** Smaller ones depend on cache contents and are not charged.
+*/
+#define D3B_LARGE (66 * 1024)
+
+void *d3b_allocate(size_t size);
+void *d3b_reallocate(void *old, size_t old_size, size_t size);
+void d3b_free(void *old, size_t old_size);
+void d3b_memory_failed(void);
+
+/* Without malloc_usable_size(), mem1.c stores the size of an allocation in its first 8 bytes. */
+#undef HAVE_MALLOC_USABLE_SIZE
+static inline size_t d3bSizeOf(const void *allocation){
+  return (size_t)*(const int64_t*)allocation + 8;
+}
+static inline void *d3bMalloc(size_t size){
+  void *new;
+  if( size>D3B_LARGE ) return d3b_allocate(size);
+  new = malloc(size);
+  if( new==0 ) d3b_memory_failed();
+  return new;
+}
+static inline void d3bFree(void *old){
+  size_t old_size = d3bSizeOf(old);
+  if( old_size>D3B_LARGE ) d3b_free(old, old_size);
+  else free(old);
+}
+static inline void *d3bRealloc(void *old, size_t size){
+  size_t old_size = d3bSizeOf(old);
+  void *new;
+  if( size>D3B_LARGE || old_size>D3B_LARGE ) return d3b_reallocate(old, old_size, size);
+  new = realloc(old, size);
+  if( new==0 ) d3b_memory_failed();
+  return new;
+}
+
+static inline void d3bChargeBytes(size_t size){
+  if( size>D3B_LARGE ) d3b_work(size);
+}
+static inline int d3bMemcmp(const void *a, const void *b, size_t size){
+  d3bChargeBytes(size);
+  return memcmp(a, b, size);
+}
+static inline void *d3bMemcpy(void *to, const void *from, size_t size){
+  d3bChargeBytes(size);
+  return memcpy(to, from, size);
+}
+static inline void *d3bMemmove(void *to, const void *from, size_t size){
+  d3bChargeBytes(size);
+  return memmove(to, from, size);
+}
+#undef memcmp
+#undef memcpy
+#undef memmove
+#define memcmp(...) d3bMemcmp(__VA_ARGS__)
+#define memcpy(...) d3bMemcpy(__VA_ARGS__)
+#define memmove(...) d3bMemmove(__VA_ARGS__)
+
+#endif

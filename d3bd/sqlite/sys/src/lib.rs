@@ -1,0 +1,12 @@
+//! Builds and links SQLite with d3b's patches. rusqlite provides the bindings.
+//!
+//! The build script takes the amalgamation from the pinned `libsqlite3-sys` package, applies `patches/*.patch` in name
+//! order, and compiles it with a fixed set of options. Each patch starts with its rationale.
+//!
+//! This is a separate crate without features, so that SQLite is compiled only once per profile.
+
+/// The compile option that identifies a patched SQLite.
+pub const PATCH_MARKER: &std::ffi::CStr = c"D3B_PATCHES";
+
+/// The path of the patched amalgamation on the build machine, for tests that audit SQLite's source.
+pub const SOURCE_PATH: &str = concat!(env!("OUT_DIR"), "/sqlite3.c");
