@@ -4,17 +4,19 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use d3b::Slot;
-use d3b_paxos::Replica;
-use d3b_paxos::message::Envelope;
-use d3b_paxos::types::{PersistId, ProposalId, Ticks};
+use d3b::entry::FailedEntry;
+use d3b::{ReplicaId, Slot};
+use d3b_paxos::message::{Envelope, Message};
+use d3b_paxos::types::{Now, PersistId, ProposalId, Ticks};
+use d3b_paxos::{Input, Ready, Replica, Reply, Storage, StorageError};
 
-use crate::gathering::Gathering;
-use crate::leadership::Leadership;
-use crate::offers::Offers;
-use crate::reads::Reads;
-use crate::turns::{TurnRequests, Turns};
-use crate::writes::{Source, Writes};
+use crate::apply::batching::Gathering;
+use crate::peers::leadership::Leadership;
+use crate::requests::offers::Offers;
+use crate::requests::reads::Reads;
+use crate::requests::turns::{TurnRequests, Turns};
+use crate::requests::writes::{Source, Writes};
+use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, Releases, Start};
 
 /// The consensus core, and the requests that are under way.
 pub(crate) struct Active<S> {
@@ -45,7 +47,29 @@ pub(crate) struct Active<S> {
     pub(crate) handed: Slot,
 }
 
-impl<S> Active<S> {
+/// The part of [`Local`](crate::Local) that the methods of [`Active`] can access.
+pub(crate) struct Context<'a, D> {
+    pub(crate) start: &'a Start,
+    pub(crate) now: Now,
+    pub(crate) applied: Slot,
+    pub(crate) failed: &'a [FailedEntry],
+    pub(crate) disks: &'a Disks,
+    pub(crate) releases: &'a Releases,
+    pub(crate) peers: &'a mut Peers,
+    pub(crate) effects: &'a mut Vec<Effect<D>>,
+}
+
+impl<D> Context<'_, D> {
+    pub(crate) fn me(&self) -> ReplicaId {
+        self.start.settings.id
+    }
+
+    pub(crate) fn send(&mut self, to: ReplicaId, message: PeerMessage) {
+        self.effects.push(Effect::Send { to, message });
+    }
+}
+
+impl<S: Storage> Active<S> {
     pub(crate) fn new(core: Replica<S>, applied: Slot) -> Active<S> {
         Active {
             core,
@@ -70,5 +94,81 @@ impl<S> Active<S> {
     pub(crate) fn next_proposal(&mut self) -> ProposalId {
         self.last_proposal += 1;
         ProposalId(self.last_proposal)
+    }
+
+    /// Turns what the core wants done into effects. Returns its replies.
+    pub(crate) fn handle_ready<D>(&mut self, ctx: &mut Context<'_, D>, ready: Ready) -> Vec<Reply> {
+        let Ready { persist, send_now, send_after_persist, apply, reads, replies } = ready;
+        for envelope in send_now {
+            ctx.send(envelope.to, PeerMessage::Paxos(envelope));
+        }
+        if let Some(batch) = persist {
+            self.dependent.insert(batch.id, send_after_persist);
+            self.writing_since = Some(ctx.now.ticks);
+            ctx.effects.push(Effect::Persist(batch));
+        }
+        for read in reads {
+            let done = |ticket| Effect::ReadDone { ticket, result: Ok(read.index) };
+            ctx.effects.extend(self.reads.confirm(read.id).into_iter().map(done));
+        }
+        if let Some(range) = apply {
+            let start = self.to_apply.as_ref().map_or(*range.start(), |waiting| {
+                debug_assert_eq!(waiting.end().next(), *range.start(), "entries are applied without gaps");
+                *waiting.start()
+            });
+            self.to_apply = Some(start..=*range.end());
+            self.apply_next(ctx);
+        }
+        replies
+    }
+
+    /// Releases the messages that depended on a log write. Returns whether a new configuration was adopted.
+    pub(crate) fn handle_durable<D: DurabilityProof>(
+        &mut self,
+        ctx: &mut Context<'_, D>,
+        proof: D,
+    ) -> Result<bool, StorageError> {
+        let id = proof.id();
+        self.writing_since = None;
+        let envelopes = self.dependent.remove(&id).unwrap_or_default();
+        if !envelopes.is_empty() {
+            let messages = envelopes.into_iter().map(|envelope| (envelope.to, PeerMessage::Paxos(envelope))).collect();
+            ctx.effects.push(Effect::SendDependent { proof, messages });
+        }
+        let epoch = self.core.configuration().epoch;
+        self.core.step(ctx.now, Input::Persisted(id))?;
+        Ok(self.core.configuration().epoch != epoch)
+    }
+
+    /// Follows the core's view of the leader. When the leader changes, writes that the last one was given are handed
+    /// over again.
+    pub(crate) fn update_leadership<D>(&mut self, ctx: &mut Context<'_, D>) {
+        if self.leadership.update(&self.core, ctx.me(), ctx.now.ticks) {
+            self.writes.leader_changed();
+            self.turn_requests.send_again();
+        }
+    }
+
+    /// Passes a message to the core, unless its sender claims to be another replica.
+    pub(crate) fn handle_paxos<D>(
+        &mut self,
+        ctx: &mut Context<'_, D>,
+        from: ReplicaId,
+        envelope: Envelope,
+    ) -> Result<(), StorageError> {
+        let dropped = self.core.dropped();
+        let speaks_for_itself = envelope.from == from;
+        if speaks_for_itself {
+            // The core forgets this when it stops leading.
+            if let Message::Accepted { applied, .. } = envelope.message {
+                ctx.peers.note_held(from, applied);
+            }
+            self.core.step(ctx.now, Input::Message(envelope))?;
+        }
+        let makes_sense = speaks_for_itself && self.core.dropped() == dropped;
+        if !makes_sense && ctx.peers.may_complain(from, ctx.now.ticks) {
+            tracing::warn!(peer = %from, "dropped a consensus message that makes no sense");
+        }
+        Ok(())
     }
 }

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use d3b::entry::{Applied, ChainRead, FailedEntry};
-use d3b::{BlobReference, DatabaseId, Digest, Outcome, Release, ReplicaId, Slot, Ticket};
+use d3b::entry::{Applied, FailedEntry, FingerprintRead};
+use d3b::{BlobReference, DatabaseId, Digest, Outcome, ReplicaId, Slot, SqliteVersion, Ticket};
 use d3b_paxos::PersistBatch;
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Configuration, Ticks};
 use serde::{Deserialize, Serialize};
 
+use crate::health::disk_space::DiskRoom;
 use crate::message::{MemberFailure, MemberRequest, PeerMessage, Turn};
-use crate::room::DiskRoom;
 
 /// An input of the driver. `D` proves that a batch of the log is durable.
 #[derive(Debug)]
@@ -116,7 +116,7 @@ pub enum Event<D> {
     /// and the chain after it.
     DatabaseRepaired { database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure> },
     /// The answer to [`Effect::ReadChains`]; `None` if the files cannot be listed.
-    ChainsRead { asker: ReplicaId, found: Option<Vec<(DatabaseId, ChainRead)>> },
+    ChainsRead { asker: ReplicaId, found: Option<Vec<(DatabaseId, FingerprintRead)>> },
     /// The log has become too large or too old. It may drop the records below this slot, which are all durably applied.
     CutDue(Slot),
 }
@@ -293,7 +293,7 @@ pub enum Effect<D> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseMark {
     /// The release that has used the databases last; `None` if that is not known.
-    pub release: Option<Release>,
+    pub release: Option<SqliteVersion>,
     /// The entries up to this slot have the right effects here, also if that release applies some of them again.
     pub exact: Slot,
     /// Whether later entries may have had other effects here than those that clients were told.
@@ -302,7 +302,8 @@ pub struct ReleaseMark {
 
 impl ReleaseMark {
     /// The mark of a disk that has none.
-    pub const FIRST: ReleaseMark = ReleaseMark { release: Some(Release::FIRST), exact: Slot::ZERO, doubts: false };
+    pub const FIRST: ReleaseMark =
+        ReleaseMark { release: Some(SqliteVersion::FIRST), exact: Slot::ZERO, doubts: false };
 }
 
 /// Why a write has no outcome.

@@ -6,74 +6,54 @@
 //! batch of the log is durable, which entries the engine is applying, and which peers hold which blob.
 
 mod active;
-mod applying;
-mod catch_up;
-mod comparisons;
-mod deaths;
+mod apply;
 pub mod entries;
 mod event;
-mod fingerprints;
-mod forming;
-mod gathering;
-mod leadership;
-mod links;
+mod health;
 mod local;
-mod members;
+mod log;
+mod membership;
 mod message;
-mod offers;
 mod peers;
-mod quarantine;
-mod reads;
-mod releases;
-mod repairs;
 mod requests;
-mod retention;
-mod room;
-mod serials;
-mod stalled;
-mod starts;
 mod status;
-mod turns;
-mod writes;
 
 use std::collections::BTreeMap;
 
 use d3b::{BlobReference, ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::formation::Formation;
-use d3b_paxos::message::{Envelope, Message};
 use d3b_paxos::starts::Starts;
 use d3b_paxos::types::{Ballot, ChangeError, Configuration, Now, PersistId, Ticks};
 use d3b_paxos::{CoreSettings, Input, Ready, Replica, Reply, Restored, Storage, StorageError};
 
-pub use catch_up::CatchUp;
-pub use comparisons::{ComparisonPlanner, ScrubAction};
-pub use deaths::{Deaths, Found, Stall};
+pub use apply::batching::CLIENTS_STAY;
 pub use event::{
     ApplyReport, Effect, Event, OwnOutcome, Process, ReadRequest, ReleaseMark, RepairFailure, TurnRequest, Unavailable,
     WriteFailure, WriteRequest,
 };
-pub use fingerprints::Divergence;
-pub use gathering::CLIENTS_STAY;
+pub use health::crash_loop::{Deaths, Found, Stall};
+pub use health::disk_space::{DiskRoom, Need, Waits, need};
+pub use health::fingerprints::Divergence;
+pub use health::quarantine::Repair;
+pub use health::scrub::{ComparisonPlanner, ScrubAction};
+pub use log::catch_up::CatchUp;
+pub use log::retention::Retention;
 pub use message::{ForwardResult, MemberFailure, MemberRequest, PeerMessage, Standing, Turn};
-pub use quarantine::Repair;
-pub use retention::Retention;
-pub use room::{DiskRoom, Need, Waits, need};
-pub use serials::SerialCounter;
+pub use requests::serials::SerialCounter;
 pub use status::{DriverStatus, Load, MemberStatus, Outline, Pending, Phase};
 
 use active::Active;
-use catch_up::Snapshots;
-use forming::missing;
-use links::PeerLinks;
+use health::disk_space::Disks;
+use health::quarantine::{Health, Quarantine, Sums};
+use health::repair::Repairs;
 use local::Local;
-use members::{MEMBERS_INTERVAL, Members, Membership};
+use log::catch_up::Snapshots;
+use membership::formation::missing;
+use membership::sqlite_upgrade::Releases;
+use membership::starts::{StartBook, StartExchange};
+use membership::{MEMBERS_INTERVAL, Members, Membership};
 use peers::Peers;
-use quarantine::{Health, Quarantine, Sums};
-use releases::Releases;
-use repairs::Repairs;
-use requests::Requests;
-use room::Disks;
-use starts::{StartBook, StartExchange};
+use peers::connectivity::PeerLinks;
 
 /// How often a forming replica says hello.
 const HELLO_INTERVAL: Ticks = Ticks(200);
@@ -137,6 +117,16 @@ enum Stage<S> {
     Evicted(String),
     /// The replica holds other data than the majority. It neither votes nor answers until it is rebuilt.
     Quarantined(Box<Quarantine>),
+}
+
+impl<S> Stage<S> {
+    fn as_active(&self) -> Option<&Active<S>> {
+        if let Stage::Active(active) = self { Some(active) } else { None }
+    }
+
+    fn core(&self) -> Option<&Replica<S>> {
+        self.as_active().map(|active| &active.core)
+    }
 }
 
 /// When each periodic task is due next.
@@ -273,29 +263,32 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Event::ConnectionReset(peer) => {
                 self.local.peers.lose(peer);
                 self.starts.lose(peer);
-                self.requests().lose_turns(peer);
+                self.local.with_active(|active, _| active.lose_turns(peer));
                 self.local.step(Input::ConnectionReset(peer))?;
             }
             Event::Dialed { peer, address, failure } => self.local.links.note_dial(peer, address, failure, now.ticks),
-            Event::Durable(proof) => self.handle_durable(proof)?,
+            Event::Durable(proof) => {
+                // A new configuration can have members that must know of this start, too.
+                if self.local.try_with_active(|active, ctx| active.handle_durable(ctx, proof))? {
+                    self.start_exchange().review_start()?;
+                }
+            }
             Event::ConfigurationPersisted(configuration) => self.run(configuration)?,
             Event::StartsPersisted(starts) => self.start_exchange().handle_starts_persisted(*starts)?,
             Event::Applied(report) => self.handle_applied(report)?,
             Event::FileUnavailable(slot) => self.snapshots().skip_by_snapshot(slot),
-            Event::BlobFetched { from, reference, result } => self.requests().answer_offer(from, reference, result),
+            Event::BlobFetched { from, reference, result } => self.local.answer_offer(from, reference, result),
             Event::BlobUnderWay { from, reference } => {
                 let message = PeerMessage::BlobUnderWay { digest: reference.digest };
                 self.local.effects.push(Effect::Send { to: from, message });
             }
-            Event::Write(request) => self.requests().begin_write(request),
-            Event::Read(request) => self.requests().begin_read(&request),
-            Event::LocalRead => {
-                if let Stage::Active(active) = &mut self.local.stage {
-                    active.gathering.hurry(now.ticks);
-                }
+            Event::Write(request) => self.local.begin_write(request),
+            Event::Read(request) => self.local.begin_read(&request),
+            Event::LocalRead => self.local.with_active(|active, _| active.gathering.hurry(now.ticks)),
+            Event::Turn(request) => self.local.ask_turn(request),
+            Event::TurnEnd { turn, committed } => {
+                self.local.with_active(|active, ctx| active.end_turn(ctx, turn, committed))
             }
-            Event::Turn(request) => self.requests().ask_turn(request),
-            Event::TurnEnd { turn, committed } => self.requests().end_turn(turn, committed),
             Event::HandOver => self.local.step(Input::Transfer(None))?,
             Event::Rebuild { force } => self.snapshots().handle_rebuild(force),
             Event::Corrupt(databases) => self.health().handle_corrupt(&databases),
@@ -350,19 +343,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         if now.ticks >= self.next_deadline() {
             self.tick()?;
         }
-        self.update_leadership();
-        let me = self.local.me();
-        if let Stage::Active(active) = &mut self.local.stage
-            && (active.writes.len() + active.reads.len() > 0
-                || active.turn_requests.next_deadline().is_some()
-                || active.leadership.leader == Some(me))
-        {
-            active.gathering.hurry(now.ticks);
-        }
-        self.requests().route_writes()?;
-        self.requests().route_turns();
-        self.requests().run_turns()?;
-        self.requests().ask_reads()?;
+        self.local.with_active(Active::update_leadership);
+        self.local.try_with_active(Active::route_requests)?;
         if let Stage::Active(active) = &mut self.local.stage {
             let ready = active.core.ready()?;
             if self.local.releases.review(
@@ -376,12 +358,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             self.follow_core(ready);
         }
         self.membership().notice_configuration();
-        self.update_leadership();
-        if let Stage::Active(active) = &mut self.local.stage {
+        self.local.with_active(|active, ctx| {
+            active.update_leadership(ctx);
             active.leadership.settle(&active.core, active.writing_since, now.ticks);
-        }
-        // The engine stops before a stalled entry. If the cluster has voided that entry since, it can go on.
-        self.apply_next();
+            // The engine stops before a stalled entry. If the cluster has voided that entry since, it can go on.
+            active.apply_next(ctx);
+        });
         Ok(std::mem::take(&mut self.local.effects))
     }
 
@@ -413,10 +395,8 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 
     fn tick(&mut self) -> Result<(), StorageError> {
         let now = self.local.now;
-        if let Stage::Active(active) = &mut self.local.stage {
-            active.core.tick(now)?;
-        }
-        self.requests().expire_requests();
+        self.local.try_with_active(|active, _| active.core.tick(now))?;
+        self.local.with_active(Active::expire_requests);
         self.membership().expire_member_requests();
         self.snapshots().expire_catch_up();
         if now.ticks >= self.members.look_at {
@@ -426,7 +406,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
         if now.ticks >= self.timers.retry_at {
             self.timers.retry_at = Ticks(now.ticks.0 + RETRY_INTERVAL.0);
-            self.requests().retry_writes();
+            self.local.with_active(Active::retry_writes);
             if self.starts.is_waiting() {
                 self.start_exchange().tell_start();
                 self.start_exchange().review_start()?;
@@ -452,62 +432,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         Ok(())
     }
 
-    /// Turns what the core wants done into effects.
+    /// Processes the core's output.
     fn follow_core(&mut self, ready: Ready) {
         if let Some(chosen) = ready.persist.as_ref().and_then(|batch| batch.configuration.as_ref()) {
             self.check_voided(chosen);
         }
-        let Stage::Active(active) = &mut self.local.stage else { return };
-        let Ready { persist, send_now, send_after_persist, apply, reads, replies } = ready;
-        for envelope in send_now {
-            self.local.effects.push(Effect::Send { to: envelope.to, message: PeerMessage::Paxos(envelope) });
-        }
-        if let Some(batch) = persist {
-            active.dependent.insert(batch.id, send_after_persist);
-            active.writing_since = Some(self.local.now.ticks);
-            self.local.effects.push(Effect::Persist(batch));
-        }
-        for read in reads {
-            let done = |ticket| Effect::ReadDone { ticket, result: Ok(read.index) };
-            self.local.effects.extend(active.reads.confirm(read.id).into_iter().map(done));
-        }
-        if let Some(range) = apply {
-            let start = active.to_apply.as_ref().map_or(*range.start(), |waiting| {
-                debug_assert_eq!(waiting.end().next(), *range.start(), "entries are applied without gaps");
-                *waiting.start()
-            });
-            active.to_apply = Some(start..=*range.end());
-            self.apply_next();
-        }
-        for reply in replies {
-            self.handle_reply(reply);
-        }
-    }
-
-    fn handle_durable(&mut self, proof: D) -> Result<(), StorageError> {
-        let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
-        let id = proof.id();
-        active.writing_since = None;
-        let envelopes = active.dependent.remove(&id).unwrap_or_default();
-        if !envelopes.is_empty() {
-            let messages = envelopes.into_iter().map(|envelope| (envelope.to, PeerMessage::Paxos(envelope))).collect();
-            self.local.effects.push(Effect::SendDependent { proof, messages });
-        }
-        let epoch = active.core.configuration().epoch;
-        active.core.step(self.local.now, Input::Persisted(id))?;
-        // A new configuration can have members that must know of this start, too.
-        if active.core.configuration().epoch == epoch { Ok(()) } else { self.start_exchange().review_start() }
-    }
-
-    /// Follows the core's view of the leader. When the leader changes, writes that the last one was given are handed
-    /// over again.
-    fn update_leadership(&mut self) {
-        let me = self.local.me();
-        if let Stage::Active(active) = &mut self.local.stage
-            && active.leadership.update(&active.core, me, self.local.now.ticks)
-        {
-            active.writes.leader_changed();
-            active.turn_requests.send_again();
+        if let Some((active, mut ctx)) = self.local.active() {
+            for reply in active.handle_ready(&mut ctx, ready) {
+                self.handle_reply(reply);
+            }
         }
     }
 
@@ -527,23 +460,31 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             active.leadership.heard_at = Some(self.local.now.ticks);
         }
         match message {
-            PeerMessage::Paxos(envelope) => self.handle_paxos(from, envelope)?,
-            PeerMessage::Formation(message) => self.handle_formation(from, message),
-            PeerMessage::Forward { ticket, command } => self.requests().propose_for_peer(from, ticket, command)?,
-            PeerMessage::ForwardReply { ticket, result } => self.requests().handle_forward_reply(from, ticket, result),
-            PeerMessage::TurnRequest { ticket, turn, timeout_ms } => {
-                self.requests().queue_turn((from, ticket), turn, timeout_ms)
+            PeerMessage::Paxos(envelope) => {
+                self.local.try_with_active(|active, ctx| active.handle_paxos(ctx, from, envelope))?
             }
-            PeerMessage::TurnReply { ticket, slot } => self.requests().handle_turn_reply(ticket, slot),
-            PeerMessage::TurnEnd { turn, committed } => self.requests().handle_turn_end(&turn, committed),
+            PeerMessage::Formation(message) => self.handle_formation(from, message),
+            PeerMessage::Forward { ticket, command } => self.local.handle_forward(from, ticket, command)?,
+            PeerMessage::ForwardReply { ticket, result } => {
+                self.local.with_active(|active, ctx| active.handle_forward_reply(ctx, from, ticket, result))
+            }
+            PeerMessage::TurnRequest { ticket, turn, timeout_ms } => {
+                self.local.with_active(|active, ctx| active.queue_turn(ctx, from, ticket, turn, timeout_ms))
+            }
+            PeerMessage::TurnReply { ticket, slot } => {
+                self.local.with_active(|active, ctx| active.handle_turn_reply(ctx, ticket, slot))
+            }
+            PeerMessage::TurnEnd { turn, committed } => {
+                self.local.with_active(|active, ctx| active.turns.end(&turn, committed, ctx.now.ticks))
+            }
             PeerMessage::BlobOffer { digest, size } => {
                 self.local.effects.push(Effect::FetchBlob { from, reference: BlobReference { digest, size } });
             }
-            PeerMessage::BlobHeld { digest } => self.requests().handle_blob_held(from, &digest),
+            PeerMessage::BlobHeld { digest } => {
+                self.local.with_active(|active, ctx| active.handle_blob_held(ctx, from, &digest))
+            }
             PeerMessage::BlobUnderWay { digest } => {
-                if let Stage::Active(active) = &mut self.local.stage {
-                    active.writes.blob_under_way(&digest, self.local.now.ticks);
-                }
+                self.local.with_active(|active, ctx| active.writes.blob_under_way(&digest, ctx.now.ticks));
             }
             PeerMessage::BlobRefused { digest, reason } => {
                 tracing::warn!(peer = %from, %digest, reason, "a peer could not fetch a blob");
@@ -577,25 +518,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         Ok(())
     }
 
-    /// Passes a message to the core, unless its sender claims to be another replica.
-    fn handle_paxos(&mut self, from: ReplicaId, envelope: Envelope) -> Result<(), StorageError> {
-        let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
-        let dropped = active.core.dropped();
-        let speaks_for_itself = envelope.from == from;
-        if speaks_for_itself {
-            // The core forgets this when it stops leading.
-            if let Message::Accepted { applied, .. } = envelope.message {
-                self.local.peers.note_held(from, applied);
-            }
-            active.core.step(self.local.now, Input::Message(envelope))?;
-        }
-        let makes_sense = speaks_for_itself && active.core.dropped() == dropped;
-        if !makes_sense && self.local.peers.may_complain(from, self.local.now.ticks) {
-            tracing::warn!(peer = %from, "dropped a consensus message that makes no sense");
-        }
-        Ok(())
-    }
-
     /// The core has answered a proposal, a change of the configuration or a read, or has news for the driver.
     pub(crate) fn handle_reply(&mut self, reply: Reply) {
         let (id, result) = match reply {
@@ -616,15 +538,10 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             Reply::Proposed { id, slot, .. } => (id, ForwardResult::Proposed { slot }),
             Reply::NotLeader { id, leader } => (id, ForwardResult::NotLeader { leader }),
             Reply::Overloaded { id } => (id, ForwardResult::Overloaded),
-            Reply::ReadFailed { id } => {
-                if let Stage::Active(active) = &mut self.local.stage {
-                    active.reads.fail(id);
-                }
-                return;
-            }
+            Reply::ReadFailed { id } => return self.local.with_active(|active, _| active.reads.fail(id)),
             Reply::TransferEnded { .. } => return,
         };
-        self.requests().end_proposal(id, result);
+        self.local.with_active(|active, ctx| active.end_proposal(ctx, id, result));
     }
 
     // The parts. Each borrows only the state that it may change.
@@ -644,10 +561,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
             repairs: &mut self.repairs,
             catch_up: &mut self.catch_up,
         }
-    }
-
-    fn requests(&mut self) -> Requests<'_, S, D> {
-        Requests { local: &mut self.local }
     }
 
     fn start_exchange(&mut self) -> StartExchange<'_, S, D> {

@@ -6,8 +6,9 @@ use d3b_paxos::formation::Hello;
 use d3b_paxos::types::Now;
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
-use crate::links::PeerLinks;
+use crate::active::{Active, Context};
 use crate::message::About;
+use crate::peers::connectivity::PeerLinks;
 use crate::{Disks, DurabilityProof, Effect, PeerMessage, Peers, Releases, Stage, Start, Unavailable, missing};
 
 /// This replica, as all parts of the driver see it.
@@ -27,27 +28,44 @@ pub(crate) struct Local<S, D> {
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
-    pub(crate) fn step(&mut self, input: Input) -> Result<(), StorageError> {
-        match &mut self.stage {
-            Stage::Active(active) => active.core.step(self.now, input),
-            Stage::Forming(_) | Stage::Adopting | Stage::Evicted(_) | Stage::Quarantined(_) => Ok(()),
+    /// Borrows the active stage together with its context. Returns `None` in any other stage.
+    pub(crate) fn active(&mut self) -> Option<(&mut Active<S>, Context<'_, D>)> {
+        let Local {
+            stage: Stage::Active(active), start, now, applied, failed, disks, releases, peers, effects, ..
+        } = self
+        else {
+            return None;
+        };
+        Some((active, Context { start, now: *now, applied: *applied, failed, disks, releases, peers, effects }))
+    }
+
+    /// Calls `f` if the replica is active.
+    pub(crate) fn with_active(&mut self, f: impl FnOnce(&mut Active<S>, &mut Context<'_, D>)) {
+        if let Some((active, mut ctx)) = self.active() {
+            f(active, &mut ctx);
         }
+    }
+
+    /// Calls `f` if the replica is active. Returns the default value in any other stage.
+    pub(crate) fn try_with_active<T: Default>(
+        &mut self,
+        f: impl FnOnce(&mut Active<S>, &mut Context<'_, D>) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        self.active().map_or_else(|| Ok(T::default()), |(active, mut ctx)| f(active, &mut ctx))
+    }
+
+    pub(crate) fn step(&mut self, input: Input) -> Result<(), StorageError> {
+        self.try_with_active(|active, ctx| active.core.step(ctx.now, input))
     }
 
     pub(crate) fn send_to_members(&mut self, to: impl Fn(ReplicaId) -> bool, message: &PeerMessage) {
-        let Stage::Active(active) = &self.stage else { return };
-        for id in active.core.configuration().members.keys() {
-            if *id != self.start.settings.id && to(*id) {
-                self.effects.push(Effect::Send { to: *id, message: message.clone() });
+        self.with_active(|active, ctx| {
+            for &id in active.core.configuration().members.keys() {
+                if id != ctx.me() && to(id) {
+                    ctx.send(id, message.clone());
+                }
             }
-        }
-    }
-
-    /// Like [`Local::send_to_members`], but leaves the readers out.
-    pub(crate) fn send_without_readers(&mut self, message: &PeerMessage) {
-        let Stage::Active(active) = &self.stage else { return };
-        let others = active.core.configuration().without_readers().filter(|id| *id != self.start.settings.id);
-        self.effects.extend(others.map(|to| Effect::Send { to, message: message.clone() }));
+        });
     }
 
     /// Whether a replica is a reader. This one knows that of itself before it is a member.
@@ -66,17 +84,11 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     }
 
     pub(crate) fn core(&self) -> Option<&Replica<S>> {
-        match &self.stage {
-            Stage::Active(active) => Some(&active.core),
-            _ => None,
-        }
+        self.stage.core()
     }
 
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
-        match &self.stage {
-            Stage::Active(active) => active.leadership.leader,
-            _ => None,
-        }
+        self.stage.as_active()?.leadership.leader
     }
 
     pub(crate) fn is_removed(&self) -> bool {

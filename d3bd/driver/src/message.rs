@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use d3b::entry::FailedEntry;
-use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, Release, ReplicaId, Slot, Ticket};
+use d3b::{Client, DatabaseId, DatabaseName, Digest, IdempotencyKey, ReplicaId, Slot, SqliteVersion, Ticket};
 use d3b_paxos::formation::Hello;
 use d3b_paxos::message::Envelope;
 use d3b_paxos::starts::StartMessage;
 use d3b_paxos::types::{Change, ChangeError};
 use serde::{Deserialize, Serialize};
 
-use crate::room::DiskRoom;
+use crate::health::disk_space::DiskRoom;
 
 /// One message. Any message may be lost or late. [`PeerMessage::Forward`] and its reply arrive at most once, because
 /// connections deliver a frame at most once: a command that the leader has refused must not be proposed after all, by a
@@ -92,7 +92,7 @@ pub enum PeerMessage {
         /// The length of the blob in bytes.
         size: u64,
         /// The sender's release of SQLite, if it has taken the snapshot as a witness.
-        vouched: Option<Release>,
+        vouched: Option<SqliteVersion>,
     },
     /// The sender has no snapshot to give.
     SnapshotRefused {
@@ -168,7 +168,7 @@ pub struct About {
 /// Where a member stands in an update of SQLite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
-    pub release: Release,
+    pub release: SqliteVersion,
     /// Whether its release counts, and its databases hold what clients were told. Only then it answers them.
     pub is_witness: bool,
     /// The last slot that it has applied or deferred.
@@ -178,7 +178,7 @@ pub struct Standing {
     /// Its databases are known to be right up to this slot.
     pub exact: Slot,
     /// The leader is about to make this release count. New requests wait on replicas with another one.
-    pub pause_for: Option<Release>,
+    pub pause_for: Option<SqliteVersion>,
 }
 
 impl Standing {

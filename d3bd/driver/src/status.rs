@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use d3b::api::LinkProblem;
-use d3b::{ClusterId, DatabaseId, DiskId, Release, ReplicaId, Slot};
+use d3b::{ClusterId, DatabaseId, DiskId, ReplicaId, Slot, SqliteVersion};
 use d3b_paxos::types::{Ballot, Configuration, Epoch, LogTime, Ticks, Voided};
 use d3b_paxos::{Role, Storage};
 
-use super::quarantine::Quarantine;
 use super::{CatchUp, Divergence, Driver, SETTLED_MAX, Stage, missing};
 use crate::DurabilityProof;
 use crate::active::Active;
 use crate::event::waiting_for;
+use crate::health::disk_space::DiskRoom;
+use crate::health::quarantine::Quarantine;
 use crate::message::Standing;
-use crate::room::DiskRoom;
 
 /// Whether a replica takes part, and in which role.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,7 +112,7 @@ pub struct DriverStatus {
     /// The execution version that entries are stamped with.
     pub execution: u32,
     /// The release of SQLite that counts.
-    pub release: Release,
+    pub release: SqliteVersion,
     pub sqlite: Standing,
     /// Whether it compares its databases with those of a witness, to become one.
     pub is_comparing: bool,
@@ -250,27 +250,35 @@ pub struct Load {
     pub batches: usize,
 }
 
+impl<S: Storage> Active<S> {
+    fn load(&self) -> Load {
+        let (held, turns) = self.turns.len();
+        Load {
+            writes: self.writes.len(),
+            reads: self.reads.len(),
+            proposals: self.proposals.len() + held,
+            offers: self.offers.len(),
+            turns: turns + self.turn_requests.len(),
+            members: 0,
+            batches: self.dependent.len(),
+        }
+    }
+
+    fn pending(&self) -> Pending {
+        Pending { log: self.writing_since.is_some(), round: self.reads.is_asked() }
+    }
+}
+
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     #[must_use]
     pub fn load(&self) -> Load {
-        let members = self.members.len();
-        let Stage::Active(active) = &self.local.stage else { return Load { members, ..Load::default() } };
-        let (held, turns) = active.turns.len();
-        Load {
-            writes: active.writes.len(),
-            reads: active.reads.len(),
-            proposals: active.proposals.len() + held,
-            offers: active.offers.len(),
-            turns: turns + active.turn_requests.len(),
-            members,
-            batches: active.dependent.len(),
-        }
+        let load = self.local.stage.as_active().map(Active::load).unwrap_or_default();
+        Load { members: self.members.len(), ..load }
     }
 
     #[must_use]
     pub fn pending(&self) -> Pending {
-        let Stage::Active(active) = &self.local.stage else { return Pending::default() };
-        Pending { log: active.writing_since.is_some(), round: active.reads.is_asked() }
+        self.local.stage.as_active().map(Active::pending).unwrap_or_default()
     }
 
     /// The outline of [`Driver::status`], at less cost.
@@ -298,8 +306,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// The end of the chosen slots that are known here, and the last applied slot.
     #[must_use]
     pub fn progress(&self) -> (Slot, Slot) {
-        let Stage::Active(active) = &self.local.stage else { return (self.local.applied, self.local.applied) };
-        (active.core.commit(), self.local.applied)
+        (self.local.core().map_or(self.local.applied, |core| core.commit()), self.local.applied)
     }
 
     #[must_use]

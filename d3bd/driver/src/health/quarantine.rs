@@ -1,5 +1,5 @@
 //! Gossip about the data of the replicas, and quarantine. If a database differs from that of the majority, it leaves service
-//! here and is [repaired](super::repairs). If that is the catalogue, the replica neither votes nor answers until it is rebuilt
+//! here and is [repaired](crate::health::repair). If that is the catalogue, the replica neither votes nor answers until it is rebuilt
 //! from a peer.
 //!
 //! If the file of a database is broken, so that it has no digest, it leaves service only while another member has it whole.
@@ -11,10 +11,9 @@ use d3b::{DatabaseId, ReplicaId, Slot, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Configuration;
 
-use super::fingerprints::{ComparisonVerdict, Divergence, Fingerprints, Place, Told};
-use super::{CatchUp, Effect, Local, Repairs, Snapshots, Stage};
-use crate::DurabilityProof;
+use crate::health::fingerprints::{ComparisonVerdict, Divergence, Fingerprints, Place, Told};
 use crate::message::PeerMessage;
+use crate::{CatchUp, DurabilityProof, Effect, Local, Repairs, Snapshots, Stage};
 
 /// How many databases' chains are kept for comparison.
 const CHAINS_MAX: usize = 4_096;
@@ -38,25 +37,25 @@ pub struct Repair {
 }
 
 /// The state of a quarantined replica.
-pub(super) struct Quarantine {
-    pub(super) reason: String,
+pub(crate) struct Quarantine {
+    pub(crate) reason: String,
     /// The last configuration that this replica has adopted. Its members are asked for a snapshot.
-    pub(super) configuration: Configuration,
+    pub(crate) configuration: Configuration,
     /// The first slot of the log. A snapshot that ends before it is of no use.
-    pub(super) base: Slot,
+    pub(crate) base: Slot,
 }
 
 /// The two kinds of fingerprints.
 #[derive(Debug)]
-pub(super) struct Sums {
+pub(crate) struct Sums {
     /// Chains over what every entry did to a database. They differ if replicas executed an entry differently.
-    pub(super) chains: Fingerprints,
+    pub(crate) chains: Fingerprints,
     /// Digests of what each database holds. They differ also if a disk has changed something.
     contents: Fingerprints,
     /// Databases whose files are broken here: the last slot that changed each, and the problem.
     broken: BTreeMap<DatabaseId, (Slot, String)>,
     /// See [`DriverStatus::incidents`](crate::DriverStatus::incidents).
-    pub(super) incidents: u64,
+    pub(crate) incidents: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,18 +77,18 @@ impl Default for Sums {
 
 impl Sums {
     /// Notes the chain of a database after a slot.
-    pub(super) fn record_chain(&mut self, database: DatabaseId, slot: Slot, chain: [u8; 16]) {
+    pub(crate) fn record_chain(&mut self, database: DatabaseId, slot: Slot, chain: [u8; 16]) {
         self.chains.record(database, slot, chain);
     }
 
     /// Notes the digest of a database's content after a slot.
-    pub(super) fn record_content(&mut self, database: DatabaseId, slot: Slot, digest: [u8; 16]) {
+    pub(crate) fn record_content(&mut self, database: DatabaseId, slot: Slot, digest: [u8; 16]) {
         self.contents.record_again(database, slot, digest);
         self.broken.remove(&database);
     }
 
     /// Notes that the file of a database is broken.
-    pub(super) fn record_broken(&mut self, database: DatabaseId, slot: Slot, problem: String) {
+    pub(crate) fn record_broken(&mut self, database: DatabaseId, slot: Slot, problem: String) {
         let known = self.contents.forget(database).max(self.chains.last(database));
         if self.broken.len() < BROKEN_MAX || self.broken.contains_key(&database) {
             self.broken.insert(database, (known.unwrap_or_default().max(slot), problem));
@@ -97,29 +96,29 @@ impl Sums {
     }
 
     /// Forgets what this replica's database held.
-    pub(super) fn forget(&mut self, database: DatabaseId) {
+    pub(crate) fn forget(&mut self, database: DatabaseId) {
         self.chains.forget(database);
         self.contents.forget(database);
         self.broken.remove(&database);
     }
 
     /// How many of `others` hold other data in a database than `replica`, as far as this is known.
-    pub(super) fn opponents(&self, database: DatabaseId, replica: ReplicaId, others: &[ReplicaId]) -> usize {
+    pub(crate) fn opponents(&self, database: DatabaseId, replica: ReplicaId, others: &[ReplicaId]) -> usize {
         let count = |sums: &Fingerprints| sums.opponents(database, replica, others);
         count(&self.chains).max(count(&self.contents))
     }
 
-    pub(super) fn divergences(&self) -> Vec<Divergence> {
+    pub(crate) fn divergences(&self) -> Vec<Divergence> {
         self.chains.divergences().chain(self.contents.divergences()).cloned().collect()
     }
 
     /// See [`DriverStatus::disputed`](crate::DriverStatus::disputed).
-    pub(super) fn disputed(&self, me: ReplicaId, voters: &[ReplicaId]) -> BTreeSet<DatabaseId> {
+    pub(crate) fn disputed(&self, me: ReplicaId, voters: &[ReplicaId]) -> BTreeSet<DatabaseId> {
         self.chains.disputed(me, voters).chain(self.contents.disputed(me, voters)).collect()
     }
 
     /// How many databases are known to be the same on a peer and here. There may be more.
-    pub(super) fn agreed(&self, replica: ReplicaId) -> usize {
+    pub(crate) fn agreed(&self, replica: ReplicaId) -> usize {
         self.chains.agreed(replica).max(self.contents.agreed(replica))
     }
 
@@ -142,7 +141,7 @@ pub(crate) struct Health<'a, S, D> {
 impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     /// Sends the other members the last applied slot and the fingerprints of some databases. Compares those with what
     /// the members have sent.
-    pub(super) fn gossip(&mut self) {
+    pub(crate) fn gossip(&mut self) {
         if !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed() {
             return;
         }
@@ -169,12 +168,12 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         self.judge(SumKind::Content, &contents);
     }
 
-    pub(super) fn handle_gossip(&mut self, from: ReplicaId, applied: Slot, told: &[Told]) {
+    pub(crate) fn handle_gossip(&mut self, from: ReplicaId, applied: Slot, told: &[Told]) {
         self.local.peers.gossip(from, applied, self.local.now.ticks);
         self.hear(SumKind::Chain, from, told);
     }
 
-    pub(super) fn handle_contents(&mut self, from: ReplicaId, told: &[Told]) {
+    pub(crate) fn handle_contents(&mut self, from: ReplicaId, told: &[Told]) {
         let (broken, whole): (Vec<Told>, Vec<Told>) =
             told.iter().copied().partition(|(_, _, digest)| *digest == BROKEN);
         for (database, slot, _) in broken.into_iter().take(BROKEN_MAX) {
@@ -189,7 +188,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     }
 
     /// Replaces the databases in which another release of SQLite has computed something else than a witness holds.
-    pub(super) fn handle_chains(&mut self, from: ReplicaId, told: &[Told]) {
+    pub(crate) fn handle_chains(&mut self, from: ReplicaId, told: &[Told]) {
         self.repair_next();
         for &(database, slot, chain) in told {
             if self.repairs.has(database)
@@ -276,7 +275,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
 impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Quarantines this replica: it answers its clients, writes the reason to disk, and neither votes nor answers any
     /// more.
-    pub(super) fn quarantine(&mut self, reason: String) {
+    pub(crate) fn quarantine(&mut self, reason: String) {
         let Some(core) = self.local.core() else { return };
         tracing::error!(reason, "this replica is quarantined: it votes and answers no more (see d3b-recovery(7))");
         let configuration = core.configuration().clone();
@@ -287,7 +286,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// Begins to rebuild a quarantined replica, if that needs no request of an operator.
-    pub(super) fn rebuild_by_itself(&mut self) {
+    pub(crate) fn rebuild_by_itself(&mut self) {
         if (self.local.start.repair.auto || !self.local.releases.is_witness())
             && matches!(self.local.stage, Stage::Quarantined(_))
         {
@@ -296,7 +295,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// An operator wants this replica to be rebuilt. With `force`, a replica that takes part is quarantined first.
-    pub(super) fn handle_rebuild(&mut self, force: bool) {
+    pub(crate) fn handle_rebuild(&mut self, force: bool) {
         if force && !self.local.is_removed() {
             self.quarantine("an operator asked for it to be rebuilt".to_owned());
         }
@@ -312,7 +311,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// 3. the voters that can be reached;
     /// 4. the voters;
     /// 5. the readers: the only voter has no other source.
-    pub(super) fn healthy_members(&self) -> Vec<ReplicaId> {
+    pub(crate) fn healthy_members(&self) -> Vec<ReplicaId> {
         let configuration = match &self.local.stage {
             Stage::Active(active) => active.core.configuration(),
             Stage::Quarantined(quarantine) => &quarantine.configuration,
@@ -350,18 +349,17 @@ fn reason(kind: SumKind, (database, slot): Place, majority: &[ReplicaId], here: 
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use d3b::{ClusterId, DiskId};
     use d3b_paxos::types::{Ballot, Member, Now, PersistId, Record, Ticks};
     use d3b_paxos::{CoreSettings, StorageError};
 
-    use super::super::{Event, Phase, ReadRequest, Start, Unavailable};
     use super::*;
-    use crate::Driver;
+    use crate::{Driver, Event, Phase, ReadRequest, Start, Unavailable};
 
     /// A log without a record.
     #[derive(Debug, Clone)]
-    pub(in super::super) struct Empty;
+    pub(crate) struct Empty;
 
     impl Storage for Empty {
         fn read(&self, _: Slot, _: Slot, _: usize) -> Result<Vec<Record>, StorageError> {
@@ -370,7 +368,7 @@ pub(super) mod tests {
     }
 
     #[derive(Debug)]
-    pub(in super::super) struct Written;
+    pub(crate) struct Written;
 
     impl DurabilityProof for Written {
         fn id(&self) -> PersistId {
@@ -378,10 +376,10 @@ pub(super) mod tests {
         }
     }
 
-    pub(in super::super) const DISK: DiskId = DiskId([1; 16]);
+    pub(crate) const DISK: DiskId = DiskId([1; 16]);
     const PLACE_SLOT: Slot = Slot(5);
 
-    pub(in super::super) fn now(ticks: u64) -> Now {
+    pub(crate) fn now(ticks: u64) -> Now {
         Now { ticks: Ticks(ticks), clock_ms: ticks }
     }
 
@@ -390,7 +388,7 @@ pub(super) mod tests {
     }
 
     /// What replica 1 starts with in a cluster with this number of voters.
-    pub(in super::super) fn start(voters: u32, repair: Repair) -> Start {
+    pub(crate) fn start(voters: u32, repair: Repair) -> Start {
         let member = |id: u32| (ReplicaId(id), Member::voter(DiskId([id.to_le_bytes()[0]; 16]), format!("peer:{id}")));
         let members: BTreeMap<ReplicaId, Member> = (1..=voters).map(member).collect();
         let settings = CoreSettings {

@@ -33,7 +33,7 @@ impl Gathering {
 mod tests {
     use d3b::{Slot, Ticket};
 
-    use crate::quarantine::tests::{Empty, Written, now, start};
+    use crate::health::quarantine::tests::{Empty, Written, now, start};
     use crate::{Driver, Effect, Event, ReadRequest, Repair, Stage};
 
     /// Lets the engine take what it was given, and a slot be chosen. Returns the last slot that the engine is given then.

@@ -1,5 +1,8 @@
 //! What this replica knows of each other replica.
 
+pub(crate) mod connectivity;
+pub(crate) mod leadership;
+
 use std::collections::BTreeMap;
 
 use d3b::entry::FailedEntry;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use d3b::{BlobReference, Digest, ReplicaId, Ticket};
 use d3b_paxos::types::Ticks;
 
-use super::event::{WriteFailure, WriteRequest};
+use crate::event::{WriteFailure, WriteRequest};
 
 /// How many writes of its clients a replica takes at once. It refuses more.
 const WRITES_MAX: usize = 16_384;
@@ -67,7 +67,7 @@ impl PendingWrite {
 
 /// The writes of this replica's clients.
 #[derive(Debug, Default)]
-pub(super) struct Writes {
+pub(crate) struct Writes {
     pending: BTreeMap<Ticket, PendingWrite>,
     by_deadline: BTreeSet<(Ticks, Ticket)>,
     /// Every write in [`WriteStage::Routing`] that is not in `refused`.
@@ -81,11 +81,11 @@ pub(super) struct Writes {
 
 /// What to do with the writes that waited for a leader.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Routable {
+pub(crate) struct Routable {
     /// Commands to hand to the leader. From here on, each may have been proposed.
-    pub(super) commands: Vec<(Ticket, Bytes)>,
+    pub(crate) commands: Vec<(Ticket, Bytes)>,
     /// Blobs to offer once more, because it was too long ago that a majority said to hold them.
-    pub(super) blobs: Vec<BlobReference>,
+    pub(crate) blobs: Vec<BlobReference>,
 }
 
 impl Writes {
@@ -93,7 +93,7 @@ impl Writes {
     ///
     /// # Errors
     /// [`WriteFailure::Overloaded`] when too much is under way.
-    pub(super) fn add(&mut self, request: WriteRequest) -> Result<(), WriteFailure> {
+    pub(crate) fn add(&mut self, request: WriteRequest) -> Result<(), WriteFailure> {
         if self.pending.len() >= WRITES_MAX || self.bytes + request.command.len() > BYTES_MAX {
             return Err(WriteFailure::Overloaded);
         }
@@ -117,7 +117,7 @@ impl Writes {
 
     /// A majority holds the blob: the writes that waited for it may be proposed. Writes without a command are done with
     /// this; they are removed and returned.
-    pub(super) fn blob_held_by_majority(&mut self, held: &BlobReference, now: Ticks) -> Vec<Ticket> {
+    pub(crate) fn blob_held_by_majority(&mut self, held: &BlobReference, now: Ticks) -> Vec<Ticket> {
         let mut over = Vec::new();
         for ticket in self.offering.remove(&held.digest).unwrap_or_default() {
             if let Some(pending) = self.pending.get_mut(&ticket) {
@@ -137,7 +137,7 @@ impl Writes {
 
     /// A peer is still fetching the blob. The writes that wait for it get more time, so that a blob of any size can be
     /// written.
-    pub(super) fn blob_under_way(&mut self, digest: &Digest, now: Ticks) {
+    pub(crate) fn blob_under_way(&mut self, digest: &Digest, now: Ticks) {
         for ticket in self.offering.get(digest).into_iter().flatten() {
             if let Some(pending) = self.pending.get_mut(ticket) {
                 self.by_deadline.remove(&(pending.deadline, *ticket));
@@ -148,12 +148,12 @@ impl Writes {
     }
 
     /// Whether any write still waits for this blob.
-    pub(super) fn wants_blob(&self, reference: &BlobReference) -> bool {
+    pub(crate) fn wants_blob(&self, reference: &BlobReference) -> bool {
         self.offering.contains_key(&reference.digest)
     }
 
     /// Takes the writes that wait for a leader.
-    pub(super) fn take_routable(&mut self, leader: ReplicaId, now: Ticks) -> Routable {
+    pub(crate) fn take_routable(&mut self, leader: ReplicaId, now: Ticks) -> Routable {
         let mut routable = Routable::default();
         for ticket in std::mem::take(&mut self.routing) {
             let Some(pending) = self.pending.get_mut(&ticket) else { continue };
@@ -175,17 +175,17 @@ impl Writes {
     }
 
     /// How many writes are under way.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.pending.len()
     }
 
     /// Whether any write waits for a leader.
-    pub(super) fn has_routable(&self) -> bool {
+    pub(crate) fn has_routable(&self) -> bool {
         !self.routing.is_empty() || !self.refused.is_empty()
     }
 
     /// The replica that a write was handed to has proposed it.
-    pub(super) fn proposed(&mut self, ticket: Ticket, by: ReplicaId) {
+    pub(crate) fn proposed(&mut self, ticket: Ticket, by: ReplicaId) {
         if let Some(PendingWrite { stage: WriteStage::Sent { to, proposed, .. }, .. }) = self.pending.get_mut(&ticket)
             && *to == by
         {
@@ -195,7 +195,7 @@ impl Writes {
 
     /// The replica that a write was handed to did not propose it, and never will. An answer from another replica
     /// belongs to an earlier hand-over, and is ignored.
-    pub(super) fn not_proposed(&mut self, ticket: Ticket, by: ReplicaId) {
+    pub(crate) fn not_proposed(&mut self, ticket: Ticket, by: ReplicaId) {
         let Some(pending) = self.pending.get_mut(&ticket) else { return };
         if let WriteStage::Sent { to, proposed: false, .. } = pending.stage
             && to == by
@@ -206,13 +206,13 @@ impl Writes {
     }
 
     /// Lets refused writes be handed over again.
-    pub(super) fn retry_refused(&mut self) {
+    pub(crate) fn retry_refused(&mut self) {
         self.routing.append(&mut self.refused);
     }
 
     /// The queue of the replica that a write was handed to is full. The write fails if it is certain that it was never
     /// proposed. Otherwise it stays.
-    pub(super) fn overloaded(&mut self, ticket: Ticket, by: ReplicaId) -> Option<WriteFailure> {
+    pub(crate) fn overloaded(&mut self, ticket: Ticket, by: ReplicaId) -> Option<WriteFailure> {
         let pending = self.pending.get(&ticket)?;
         match pending.stage {
             WriteStage::Sent { to, proposed: false, .. } if to == by && !pending.in_doubt => {
@@ -225,7 +225,7 @@ impl Writes {
 
     /// There is another leader, or the same one with another ballot. Writes that the old one was given may be lost, so
     /// they are handed over again.
-    pub(super) fn leader_changed(&mut self) {
+    pub(crate) fn leader_changed(&mut self) {
         self.retry_refused();
         for (ticket, pending) in &mut self.pending {
             if matches!(pending.stage, WriteStage::Sent { .. }) {
@@ -236,7 +236,7 @@ impl Writes {
     }
 
     /// Lets writes be handed over again that the leader has not acknowledged in time.
-    pub(super) fn retry_unacknowledged(&mut self, now: Ticks) {
+    pub(crate) fn retry_unacknowledged(&mut self, now: Ticks) {
         for (ticket, pending) in &mut self.pending {
             let WriteStage::Sent { at, proposed: false, .. } = pending.stage else { continue };
             if now.0 >= at.0 + FORWARD_TIMEOUT.0 {
@@ -247,7 +247,7 @@ impl Writes {
     }
 
     /// Removes a write that is done. Returns false if it is not known, or no longer.
-    pub(super) fn remove(&mut self, ticket: Ticket) -> bool {
+    pub(crate) fn remove(&mut self, ticket: Ticket) -> bool {
         let Some(pending) = self.pending.remove(&ticket) else { return false };
         self.bytes -= pending.command.len();
         self.by_deadline.remove(&(pending.deadline, ticket));
@@ -265,7 +265,7 @@ impl Writes {
     }
 
     /// Removes and returns the writes that have timed out, with the failure of each.
-    pub(super) fn take_expired(&mut self, now: Ticks) -> Vec<(Ticket, WriteFailure)> {
+    pub(crate) fn take_expired(&mut self, now: Ticks) -> Vec<(Ticket, WriteFailure)> {
         let mut expired = Vec::new();
         while let Some(&(deadline, ticket)) = self.by_deadline.first() {
             if deadline > now {
@@ -277,7 +277,7 @@ impl Writes {
             } else if pending.stage == WriteStage::Offering {
                 WriteFailure::BlobNotHeld
             } else {
-                super::event::Unavailable::NoQuorum.into()
+                crate::event::Unavailable::NoQuorum.into()
             };
             self.remove(ticket);
             expired.push((ticket, failure));
@@ -286,7 +286,7 @@ impl Writes {
     }
 
     /// Removes and returns every write, with its failure, because this replica has become unavailable.
-    pub(super) fn take_all(&mut self, unavailable: &super::event::Unavailable) -> Vec<(Ticket, WriteFailure)> {
+    pub(crate) fn take_all(&mut self, unavailable: &crate::event::Unavailable) -> Vec<(Ticket, WriteFailure)> {
         let all = std::mem::take(self);
         let failure = |pending: &PendingWrite| match pending.may_be_proposed() {
             true => WriteFailure::OutcomeUnknown,
@@ -296,14 +296,14 @@ impl Writes {
     }
 
     /// When the next write times out.
-    pub(super) fn next_deadline(&self) -> Option<Ticks> {
+    pub(crate) fn next_deadline(&self) -> Option<Ticks> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 }
 
 /// Where a proposal came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(crate) enum Source {
     /// A client of this replica.
     Client(Ticket),
     /// A peer, which forwarded it under this number.
@@ -312,8 +312,8 @@ pub(super) enum Source {
 
 #[cfg(test)]
 mod tests {
-    use super::super::event::Unavailable;
     use super::*;
+    use crate::event::Unavailable;
 
     fn request(ticket: u64, deadline: u64) -> WriteRequest {
         WriteRequest {

@@ -23,9 +23,9 @@ const TURN_MAX: usize = 128;
 const TOLD_MAX: usize = 512;
 
 /// A database and a slot after which its sum was taken.
-pub(super) type Place = (DatabaseId, Slot);
+pub(crate) type Place = (DatabaseId, Slot);
 /// The sum of a database after a slot.
-pub(super) type Told = (DatabaseId, Slot, [u8; 16]);
+pub(crate) type Told = (DatabaseId, Slot, [u8; 16]);
 
 /// A database that differs between this replica and a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Divergence {
 
 /// The result of comparing the sums that the voters have for one database at one slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ComparisonVerdict {
+pub(crate) enum ComparisonVerdict {
     /// A majority agrees on something else than this replica holds.
     Minority {
         /// The voters that agree.
@@ -127,7 +127,7 @@ impl HeardSums {
 
 /// The fingerprints of this replica's databases, and those that the peers have sent.
 #[derive(Debug)]
-pub(super) struct Fingerprints {
+pub(crate) struct Fingerprints {
     /// How many databases' histories are kept. Those that changed longest ago are dropped first.
     databases_max: usize,
     /// How many sums are kept of each peer.
@@ -146,7 +146,7 @@ pub(super) struct Fingerprints {
 }
 
 impl Fingerprints {
-    pub(super) fn new(databases_max: usize, heard_max: usize) -> Fingerprints {
+    pub(crate) fn new(databases_max: usize, heard_max: usize) -> Fingerprints {
         Fingerprints {
             databases_max,
             heard_max,
@@ -161,7 +161,7 @@ impl Fingerprints {
     }
 
     /// Notes the sum of this replica's database after a slot.
-    pub(super) fn record(&mut self, database: DatabaseId, slot: Slot, sum: [u8; 16]) {
+    pub(crate) fn record(&mut self, database: DatabaseId, slot: Slot, sum: [u8; 16]) {
         let history = self.histories.entry(database).or_insert_with(History::new);
         if let Some(last) = history.last() {
             if slot <= last {
@@ -180,7 +180,7 @@ impl Fingerprints {
 
     /// The same for sums that can change without a new slot: a digest of the content differs if a disk has changed
     /// something.
-    pub(super) fn record_again(&mut self, database: DatabaseId, slot: Slot, sum: [u8; 16]) {
+    pub(crate) fn record_again(&mut self, database: DatabaseId, slot: Slot, sum: [u8; 16]) {
         if self.histories.get(&database).and_then(History::last) == Some(slot) {
             self.histories.remove(&database);
             self.by_slot.remove(&(slot, database));
@@ -189,7 +189,7 @@ impl Fingerprints {
     }
 
     /// Forgets the sums of this replica's database and how they differ, and returns the newest slot.
-    pub(super) fn forget(&mut self, database: DatabaseId) -> Option<Slot> {
+    pub(crate) fn forget(&mut self, database: DatabaseId) -> Option<Slot> {
         self.divergences.retain(|(known, _), _| *known != database);
         let last = self.histories.remove(&database)?.last()?;
         self.by_slot.remove(&(last, database));
@@ -197,35 +197,35 @@ impl Fingerprints {
     }
 
     /// Forgets what a peer has told of a database.
-    pub(super) fn unhear(&mut self, peer: ReplicaId, database: DatabaseId) {
+    pub(crate) fn unhear(&mut self, peer: ReplicaId, database: DatabaseId) {
         if let Some(heard) = self.heard.get_mut(&peer) {
             heard.sums.retain(|(known, _), _| *known != database);
         }
     }
 
     /// The last slot for which this replica has the sum of a database.
-    pub(super) fn last(&self, database: DatabaseId) -> Option<Slot> {
+    pub(crate) fn last(&self, database: DatabaseId) -> Option<Slot> {
         self.histories.get(&database)?.last()
     }
 
     /// The sum of this replica's database after a slot, if it is kept.
-    pub(super) fn find(&self, (database, slot): Place) -> Option<[u8; 16]> {
+    pub(crate) fn find(&self, (database, slot): Place) -> Option<[u8; 16]> {
         self.histories.get(&database)?.find(slot)
     }
 
-    pub(super) fn marks(&self, database: DatabaseId) -> impl Iterator<Item = Told> {
+    pub(crate) fn marks(&self, database: DatabaseId) -> impl Iterator<Item = Told> {
         self.histories.get(&database).into_iter().flat_map(History::marks).map(move |(slot, sum)| (database, slot, sum))
     }
 
     /// The peers that have told the sum of a database after a slot or a later one.
-    pub(super) fn known_by(&self, database: DatabaseId, since: Slot) -> impl Iterator<Item = ReplicaId> {
+    pub(crate) fn known_by(&self, database: DatabaseId, since: Slot) -> impl Iterator<Item = ReplicaId> {
         let places = (database, since)..=(database, Slot(u64::MAX));
         self.heard.iter().filter(move |(_, heard)| heard.sums.range(places.clone()).next().is_some()).map(|(id, _)| *id)
     }
 
     /// The sums to send to the peers: the newest of the databases that changed last and of those whose turn it is, and
     /// the marks of the former.
-    pub(super) fn tell(&mut self) -> Vec<Told> {
+    pub(crate) fn tell(&mut self) -> Vec<Told> {
         let latest: Vec<DatabaseId> = self.by_slot.iter().rev().take(TURN_MAX).map(|(_, database)| *database).collect();
         let known: BTreeSet<DatabaseId> = latest.iter().copied().collect();
         let after = self.turn.take();
@@ -243,7 +243,7 @@ impl Fingerprints {
     }
 
     /// Keeps the sums that a member sent and compares them with those here. Returns the new differences.
-    pub(super) fn hear(&mut self, replica: ReplicaId, told: &[Told]) -> Vec<Divergence> {
+    pub(crate) fn hear(&mut self, replica: ReplicaId, told: &[Told]) -> Vec<Divergence> {
         let mut found = Vec::new();
         let heard = self.heard.entry(replica).or_default();
         let agreed = self.agreed.entry(replica).or_default();
@@ -278,7 +278,7 @@ impl Fingerprints {
 
     /// Compares the sums of the voters, as far as they are known, for one database at one slot. Returns `None` if there
     /// is nothing to decide, or not yet. [`ComparisonVerdict::Split`] is returned once for each database.
-    pub(super) fn judge(&mut self, place: Place, me: ReplicaId, voters: &[ReplicaId]) -> Option<ComparisonVerdict> {
+    pub(crate) fn judge(&mut self, place: Place, me: ReplicaId, voters: &[ReplicaId]) -> Option<ComparisonVerdict> {
         let here = self.find(place)?;
         let mut groups: BTreeMap<[u8; 16], Vec<ReplicaId>> = BTreeMap::new();
         for voter in voters {
@@ -299,7 +299,7 @@ impl Fingerprints {
     }
 
     /// How many of `others` have told another sum of a database than `replica`, at the last slot of which both have told one.
-    pub(super) fn opponents(&self, database: DatabaseId, replica: ReplicaId, others: &[ReplicaId]) -> usize {
+    pub(crate) fn opponents(&self, database: DatabaseId, replica: ReplicaId, others: &[ReplicaId]) -> usize {
         let Some(heard) = self.heard.get(&replica) else { return 0 };
         let places = (database, Slot::ZERO)..=(database, Slot(u64::MAX));
         let differs = |other: &&ReplicaId| {
@@ -312,12 +312,12 @@ impl Fingerprints {
     }
 
     /// The number of databases whose last comparable sum of a peer was the same as here.
-    pub(super) fn agreed(&self, replica: ReplicaId) -> usize {
+    pub(crate) fn agreed(&self, replica: ReplicaId) -> usize {
         self.agreed.get(&replica).map_or(0, BTreeSet::len)
     }
 
     /// The databases that differ from a voter's, unless a majority of the voters is known to agree with this replica.
-    pub(super) fn disputed(&self, me: ReplicaId, voters: &[ReplicaId]) -> impl Iterator<Item = DatabaseId> {
+    pub(crate) fn disputed(&self, me: ReplicaId, voters: &[ReplicaId]) -> impl Iterator<Item = DatabaseId> {
         let is_confirmed = move |database: &DatabaseId| {
             let agrees = |id: &&ReplicaId| **id == me || self.agreed.get(id).is_some_and(|all| all.contains(database));
             voters.iter().filter(agrees).count() > voters.len() / 2
@@ -326,7 +326,7 @@ impl Fingerprints {
         differing.map(|(database, _)| *database).filter(move |database| !is_confirmed(database))
     }
 
-    pub(super) fn divergences(&self) -> impl Iterator<Item = &Divergence> {
+    pub(crate) fn divergences(&self) -> impl Iterator<Item = &Divergence> {
         self.divergences.values()
     }
 }

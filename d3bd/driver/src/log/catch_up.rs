@@ -6,9 +6,8 @@ use d3b::{BlobReference, Digest, ReplicaId, Slot, SqliteVersion, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
-use super::{Effect, Local, Stage};
-use crate::DurabilityProof;
 use crate::message::PeerMessage;
+use crate::{DurabilityProof, Effect, Local, Stage};
 
 /// How long a catch-up may go without progress before it is given up.
 const SNAPSHOT_TIMEOUT: Ticks = Ticks(30_000);
@@ -55,7 +54,7 @@ pub(crate) struct Snapshots<'a, S, D> {
 
 impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Asks a peer for a snapshot, unless a catch-up is under way that serves as well.
-    pub(super) fn begin_catch_up(&mut self, from: ReplicaId, rebuild: bool) {
+    pub(crate) fn begin_catch_up(&mut self, from: ReplicaId, rebuild: bool) {
         let from = self.local.releases.giver(from);
         let now = self.local.now.ticks;
         let ask_at = Ticks(now.0 + ASK_INTERVAL.0);
@@ -79,7 +78,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     /// Skips an entry that this replica cannot apply: asks a member that has applied the entry for a snapshot. Either
     /// the entry has stalled this replica, or no member has its file any more. Members drop such a file when all of
     /// them have applied the entry, and a replica that joins later still finds the entry in the log.
-    pub(super) fn skip_by_snapshot(&mut self, slot: Slot) {
+    pub(crate) fn skip_by_snapshot(&mut self, slot: Slot) {
         // A member that was removed meanwhile can still be reached, but it sends no gossip and gives no snapshot.
         let gives =
             |id: ReplicaId| self.local.is_reachable(id) && self.local.peers.takes_part(id, self.local.now.ticks);
@@ -90,7 +89,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    pub(super) fn handle_snapshot_request(&mut self, from: ReplicaId) {
+    pub(crate) fn handle_snapshot_request(&mut self, from: ReplicaId) {
         if let Stage::Quarantined(quarantine) = &self.local.stage
             && mutant!(QuarantinedServesSnapshots)
         {
@@ -112,7 +111,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// The snapshot that a peer asked for has been taken, or could not be: tells the peer.
-    pub(super) fn answer_snapshot_request(&mut self, to: ReplicaId, result: Result<(Slot, BlobReference), String>) {
+    pub(crate) fn answer_snapshot_request(&mut self, to: ReplicaId, result: Result<(Slot, BlobReference), String>) {
         let message = match result {
             // This replica was quarantined while the snapshot was taken, so the copies are as wrong as its databases.
             Ok(_) if !matches!(self.local.stage, Stage::Active(_)) => {
@@ -129,7 +128,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         self.local.effects.push(Effect::Send { to, message });
     }
 
-    pub(super) fn handle_snapshot_ready(
+    pub(crate) fn handle_snapshot_ready(
         &mut self,
         from: ReplicaId,
         slot: Slot,
@@ -160,7 +159,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         self.local.effects.push(Effect::FetchSnapshot { from, manifest });
     }
 
-    pub(super) fn handle_snapshot_refused(&mut self, from: ReplicaId, reason: &str) {
+    pub(crate) fn handle_snapshot_refused(&mut self, from: ReplicaId, reason: &str) {
         let Some(refused) = self.catch_up.as_ref().filter(|it| it.from == from && it.manifest.is_none()) else {
             return;
         };
@@ -191,7 +190,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
         }
     }
 
-    pub(super) fn handle_snapshot_progress(&mut self, manifest: Digest, missing: std::ops::Range<u64>) {
+    pub(crate) fn handle_snapshot_progress(&mut self, manifest: Digest, missing: std::ops::Range<u64>) {
         let now = self.local.now.ticks;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|it| it.manifest == Some(manifest)) {
             catch_up.missing = missing;
@@ -200,7 +199,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// The snapshot has been fetched and can be installed, or could not be fetched.
-    pub(super) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, String>) {
+    pub(crate) fn handle_snapshot_staged(&mut self, manifest: Digest, result: Result<Slot, String>) {
         let Some(catch_up) = self.catch_up.as_ref().filter(|it| it.manifest == Some(manifest)) else { return };
         let is_safe =
             catch_up.vouched.is_some() || catch_up.rebuild || self.local.releases.is_covered_by(catch_up.from);
@@ -230,7 +229,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// Asks the healthy member with the next higher id than `after` for a snapshot, or the first one if there is none.
-    pub(super) fn rebuild_from_after(&mut self, after: ReplicaId) {
+    pub(crate) fn rebuild_from_after(&mut self, after: ReplicaId) {
         let others = self.healthy_members();
         let next = others.iter().find(|id| **id > after).or(others.first()).copied();
         if let Some(from) = next {
@@ -239,7 +238,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Snapshots<'_, S, D> {
     }
 
     /// Gives up a catch-up that makes no progress.
-    pub(super) fn expire_catch_up(&mut self) {
+    pub(crate) fn expire_catch_up(&mut self) {
         if self.catch_up.as_ref().is_some_and(|it| self.local.now.ticks >= it.deadline) {
             self.end_catch_up();
         }

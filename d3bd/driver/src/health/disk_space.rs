@@ -14,7 +14,7 @@ use d3b::{CatalogueChange, InsertMode, MediaChange, Operation, ReplicaId};
 use d3b_paxos::Storage;
 use serde::{Deserialize, Serialize};
 
-use crate::{DurabilityProof, Local, Stage};
+use crate::{DurabilityProof, Local};
 
 /// A command is written to the log twice: to its write-ahead log, and then to its database.
 const COPIES: u64 = 2;
@@ -138,15 +138,41 @@ fn budget(room: u64, database: u64, under_way: u64) -> Option<WriteBudget> {
 #[derive(Debug, Default)]
 pub(crate) struct Disks {
     /// How many files this replica has yet to fetch; `None` while it does not know.
-    pub(super) missing_files: Option<u64>,
+    pub(crate) missing_files: Option<u64>,
     /// The room on this replica's disk; `None` until the replica has looked.
-    pub(super) disk: Option<DiskRoom>,
+    pub(crate) disk: Option<DiskRoom>,
     /// Whether writes are refused or wait because of it.
-    pub(super) is_disk_full: bool,
+    pub(crate) is_disk_full: bool,
     /// What the other members were last told of it.
-    pub(super) disk_told: Option<DiskRoom>,
+    pub(crate) disk_told: Option<DiskRoom>,
     /// The disk that limits writes, and its replica.
-    pub(super) least_room: Option<(ReplicaId, DiskRoom)>,
+    pub(crate) least_room: Option<(ReplicaId, DiskRoom)>,
+}
+
+impl Disks {
+    /// How much room the operation of a command may take, with `under_way` entries ahead of it.
+    pub(crate) fn budget_of(&self, command: &[u8], under_way: u64) -> Option<WriteBudget> {
+        let (_, disk) = self.least_room?;
+        // Most commands need not be decoded.
+        let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !d3b::sql::removes(sql));
+        // The usual limits of a long script grow with its length, so no room is ample for it.
+        if !is_usual
+            && d3b::command::is_script(command)
+            && let Some(blob) = d3b::command::decode(command).ok()?.keyed.operation.blob()
+        {
+            return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
+        }
+        budget(disk.writes, disk.database, under_way)?;
+        let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
+        let operation = decoded.map(|command| command.keyed.operation);
+        let need = operation.as_ref().map_or(Need::Write, need);
+        if let Some(Operation::Catalogue(_)) = operation {
+            // The budget limits the idempotency keys that a replacement or drop carries over, so it is not shared.
+            let room = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
+            return budget(room, disk.database, 0);
+        }
+        budget(disk.left_for(need, command.len())?, disk.database, under_way)
+    }
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
@@ -198,32 +224,6 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     pub(crate) fn room_for_clients(&self) -> Option<(ReplicaId, DiskRoom)> {
         let own = self.disks.disk.map(|disk| (self.me(), disk));
         self.disks.least_room.into_iter().chain(own).min_by_key(|(_, disk)| disk.writes)
-    }
-
-    /// How much room the operation of a command may take.
-    pub(crate) fn budget_of(&self, command: &[u8]) -> Option<WriteBudget> {
-        let Stage::Active(active) = &self.stage else { return None };
-        let (_, disk) = self.disks.least_room?;
-        let under_way = active.core.last().0.saturating_sub(active.taken.0);
-        // Most commands need not be decoded.
-        let is_usual = d3b::command::first_sql(command).is_some_and(|sql| !d3b::sql::removes(sql));
-        // The usual limits of a long script grow with its length, so no room is ample for it.
-        if !is_usual
-            && d3b::command::is_script(command)
-            && let Some(blob) = d3b::command::decode(command).ok()?.keyed.operation.blob()
-        {
-            return Some(WriteBudget { bytes: disk.writes.saturating_sub(blob.size), database: disk.database });
-        }
-        budget(disk.writes, disk.database, under_way)?;
-        let decoded = if is_usual { None } else { d3b::command::decode(command).ok() };
-        let operation = decoded.map(|command| command.keyed.operation);
-        let need = operation.as_ref().map_or(Need::Write, need);
-        if let Some(Operation::Catalogue(_)) = operation {
-            // The budget limits the idempotency keys that a replacement or drop carries over, so it is not shared.
-            let room = if need == Need::Little { disk.deletions } else { disk.left_for(need, command.len())? };
-            return budget(room, disk.database, 0);
-        }
-        budget(disk.left_for(need, command.len())?, disk.database, under_way)
     }
 }
 

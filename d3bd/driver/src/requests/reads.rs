@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use d3b::Ticket;
 use d3b_paxos::types::{ReadId, Ticks};
 
-use super::event::ReadRequest;
+use crate::event::ReadRequest;
 
 /// How many reads may wait at once; more are refused.
 const READS_MAX: usize = 65_536;
 
 /// The reads of this replica's clients. Each is in `deadlines`, and in `arrived` or `asked`.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(crate) struct Reads {
     next_id: u64,
     deadlines: BTreeMap<Ticket, Ticks>,
     by_deadline: BTreeSet<(Ticks, Ticket)>,
@@ -24,7 +24,7 @@ pub(super) struct Reads {
 
 impl Reads {
     /// Takes a read. Returns false if too many wait.
-    pub(super) fn add(&mut self, request: &ReadRequest) -> bool {
+    pub(crate) fn add(&mut self, request: &ReadRequest) -> bool {
         if self.deadlines.len() >= READS_MAX {
             return false;
         }
@@ -43,7 +43,7 @@ impl Reads {
     }
 
     /// Makes one question to the core for all reads that have arrived since the last call.
-    pub(super) fn ask(&mut self) -> Option<ReadId> {
+    pub(crate) fn ask(&mut self) -> Option<ReadId> {
         let tickets: Vec<Ticket> =
             self.arrived.drain(..).filter(|ticket| self.deadlines.contains_key(ticket)).collect();
         if tickets.is_empty() {
@@ -56,7 +56,7 @@ impl Reads {
     }
 
     /// Removes and returns the reads whose question the core has answered.
-    pub(super) fn confirm(&mut self, id: ReadId) -> Vec<Ticket> {
+    pub(crate) fn confirm(&mut self, id: ReadId) -> Vec<Ticket> {
         let tickets = self.asked.remove(&id).unwrap_or_default();
         for ticket in &tickets {
             if let Some(deadline) = self.deadlines.remove(ticket) {
@@ -68,29 +68,29 @@ impl Reads {
     }
 
     /// The core could not answer a question: its reads will be asked for again, under another id.
-    pub(super) fn fail(&mut self, id: ReadId) {
+    pub(crate) fn fail(&mut self, id: ReadId) {
         self.arrived.extend(self.asked.remove(&id).unwrap_or_default());
     }
 
     /// How many reads are kept, or how many tickets the lists hold if that is more. So the simulator sees tickets that
     /// are never removed.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         let asked: usize = self.asked.values().map(Vec::len).sum();
         self.deadlines.len().max(self.arrived.len() + asked)
     }
 
     /// Whether a question to the core has no answer yet.
-    pub(super) fn is_asked(&self) -> bool {
+    pub(crate) fn is_asked(&self) -> bool {
         !self.asked.is_empty()
     }
 
     /// Whether there are reads for which the core has not been asked yet.
-    pub(super) fn has_arrived(&self) -> bool {
+    pub(crate) fn has_arrived(&self) -> bool {
         !self.arrived.is_empty()
     }
 
     /// Removes and returns the reads that have timed out. Later answers to them are ignored.
-    pub(super) fn take_expired(&mut self, now: Ticks) -> Vec<Ticket> {
+    pub(crate) fn take_expired(&mut self, now: Ticks) -> Vec<Ticket> {
         let mut expired = Vec::new();
         while let Some(&(deadline, ticket)) = self.by_deadline.first() {
             if deadline > now {
@@ -112,13 +112,13 @@ impl Reads {
     }
 
     /// Removes and returns every read. Later answers to them are ignored.
-    pub(super) fn take_all(&mut self) -> Vec<Ticket> {
+    pub(crate) fn take_all(&mut self) -> Vec<Ticket> {
         let all = std::mem::replace(self, Reads { next_id: self.next_id, ..Reads::default() });
         all.deadlines.into_keys().collect()
     }
 
     /// When the next read times out.
-    pub(super) fn next_deadline(&self) -> Option<Ticks> {
+    pub(crate) fn next_deadline(&self) -> Option<Ticks> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 }

@@ -5,7 +5,7 @@
 //! 1. Before a replica applies an entry with a release that does not count for it, it stores a [`ReleaseMark`]. From then on it
 //!    **doubts** every database that changes.
 //! 2. When a majority of the voters has its release, or that release counts, it compares the chains of these databases with
-//!    those of a witness. A database that differs is [repaired](crate::repairs) with a copy of the witness.
+//!    those of a witness. A database that differs is [repaired](crate::health::repair) with a copy of the witness.
 //! 3. When that majority has caught up, the leader asks the witnesses for a pause, in which new requests wait. When the majority
 //!    has compared every entry of the log, the leader proposes [`Change::Sqlite`]. The pause only lets the comparison end: no
 //!    promise depends on it.
@@ -15,12 +15,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use d3b::entry::ChainRead;
-use d3b::{DatabaseId, Release, ReplicaId, Slot};
+use d3b::entry::FingerprintRead;
+use d3b::{DatabaseId, ReplicaId, Slot, SqliteVersion};
 use d3b_paxos::types::{Change, Configuration, CountingRelease, Ticks};
 
 use crate::event::{ApplyReport, Effect, ReleaseMark};
-use crate::fingerprints::{Fingerprints, Told};
+use crate::health::fingerprints::{Fingerprints, Told};
 use crate::message::{PeerMessage, Standing};
 use crate::peers::is_recent;
 
@@ -39,7 +39,7 @@ const READER_TIMEOUT: Ticks = Ticks(10_000);
 #[derive(Debug)]
 pub(crate) struct Releases {
     me: ReplicaId,
-    own: Release,
+    own: SqliteVersion,
     mark: ReleaseMark,
     /// The mark on the disk.
     stored: ReleaseMark,
@@ -58,7 +58,7 @@ pub(crate) struct Releases {
     /// What the other members have said last, and when.
     heard: BTreeMap<ReplicaId, (Standing, Ticks)>,
     /// See [`Standing::pause_for`].
-    pause_for: Option<Release>,
+    pause_for: Option<SqliteVersion>,
     /// The leader's attempts to make another release count.
     switch: Option<Switch>,
     /// `None` while this replica does not lead.
@@ -96,7 +96,7 @@ struct Doubt {
 
 #[derive(Debug)]
 struct Switch {
-    release: Release,
+    release: SqliteVersion,
     /// The next pause begins when a majority has compared everything up to this slot.
     goal: Slot,
     /// The length of the last pause, and its end.
@@ -106,7 +106,7 @@ struct Switch {
 
 impl Releases {
     /// `applied` is the slot up to which the databases are durable.
-    pub(crate) fn new(me: ReplicaId, own: Release, stored: ReleaseMark, applied: Slot) -> Releases {
+    pub(crate) fn new(me: ReplicaId, own: SqliteVersion, stored: ReleaseMark, applied: Slot) -> Releases {
         let mut mark = stored;
         if stored.release != Some(own) {
             // The entries after `applied` are applied again, and with another release.
@@ -166,7 +166,7 @@ impl Releases {
     }
 
     /// The release that a majority of the voters has.
-    fn of_majority(&self, configuration: &Configuration) -> Option<Release> {
+    fn of_majority(&self, configuration: &Configuration) -> Option<SqliteVersion> {
         let releases = || configuration.voters().filter_map(|id| Some(self.standing_of(id)?.release));
         releases().find(|one| releases().filter(|other| other == one).count() >= configuration.majority())
     }
@@ -296,7 +296,7 @@ impl Releases {
     pub(crate) fn handle_read<D>(
         &mut self,
         asker: ReplicaId,
-        found: Option<Vec<(DatabaseId, ChainRead)>>,
+        found: Option<Vec<(DatabaseId, FingerprintRead)>>,
         chains: &Fingerprints,
     ) -> Option<Effect<D>> {
         self.reading.remove(&asker);
@@ -304,7 +304,7 @@ impl Releases {
         if asker != self.me {
             let mut told = Vec::new();
             for (database, read) in found {
-                if let ChainRead::After(slot, chain) = read {
+                if let FingerprintRead::After(slot, chain) = read {
                     // Under load, only marks are of slots that both replicas remember.
                     told.extend(chains.marks(database).chain([(database, slot, chain)]));
                 }
@@ -315,19 +315,19 @@ impl Releases {
         let Comparison { doubts, is_complete, rounds, .. } = self.comparison.as_mut()?;
         let mut databases = Vec::new();
         for (database, read) in found {
-            if !*is_complete && !matches!(read, ChainRead::After(slot, _) if slot <= self.mark.exact) {
+            if !*is_complete && !matches!(read, FingerprintRead::After(slot, _) if slot <= self.mark.exact) {
                 let new = Doubt { exact: Slot::ZERO, suspect: Slot::ZERO, read: None };
                 doubts.entry(database).or_insert(new).exact = self.mark.exact;
             }
             match (read, doubts.get_mut(&database)) {
-                (ChainRead::Gone, _) => drop(doubts.remove(&database)),
-                (ChainRead::After(slot, chain), Some(doubt)) => {
+                (FingerprintRead::Gone, _) => drop(doubts.remove(&database)),
+                (FingerprintRead::After(slot, chain), Some(doubt)) => {
                     if doubt.read.replace((slot, chain)).is_none() {
                         doubt.suspect = doubt.suspect.max(slot);
                     }
                     databases.push(database);
                 }
-                (ChainRead::Unserved, Some(doubt)) => doubt.read = None,
+                (FingerprintRead::Unserved, Some(doubt)) => doubt.read = None,
                 (_, None) => {}
             }
         }
@@ -372,13 +372,13 @@ impl Releases {
     }
 
     /// The release of this replica, if it was a witness while it took the snapshot of this slot.
-    pub(crate) fn vouches_for(&self, slot: Slot) -> Option<Release> {
+    pub(crate) fn vouches_for(&self, slot: Slot) -> Option<SqliteVersion> {
         (self.is_witness() && slot > self.mark.exact).then_some(self.own)
     }
 
     /// A snapshot is about to be installed. Unless a witness with the same release has taken it, the next process doubts all
     /// its databases, and makes their indexes anew.
-    pub(crate) fn begin_install<D>(&mut self, vouched: Option<Release>, effects: &mut Vec<Effect<D>>) {
+    pub(crate) fn begin_install<D>(&mut self, vouched: Option<SqliteVersion>, effects: &mut Vec<Effect<D>>) {
         if vouched != Some(self.own) {
             self.mark = ReleaseMark { release: None, exact: Slot::ZERO, doubts: true };
             self.exact = Slot::ZERO;

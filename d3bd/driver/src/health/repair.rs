@@ -14,8 +14,7 @@ use d3b::{DatabaseId, ReplicaId, Slot};
 use d3b_paxos::Storage;
 use d3b_paxos::types::Ticks;
 
-use super::{Effect, Health, RepairFailure, Stage};
-use crate::DurabilityProof;
+use crate::{DurabilityProof, Effect, Health, RepairFailure, Stage};
 
 /// The first and the longest pause after a failed attempt.
 const PAUSE: (Ticks, Ticks) = (Ticks(1_000), Ticks(300_000));
@@ -27,7 +26,7 @@ const STUCK: Ticks = Ticks(10_000);
 
 /// What this replica does to be able to serve all databases.
 #[derive(Debug, Default)]
-pub(super) struct Repairs {
+pub(crate) struct Repairs {
     /// The databases that are not served here.
     corrupt: BTreeMap<DatabaseId, Attempts>,
     /// The database that is being repaired, and the giver.
@@ -46,19 +45,19 @@ struct Attempts {
 }
 
 impl Repairs {
-    pub(super) fn has(&self, database: DatabaseId) -> bool {
+    pub(crate) fn has(&self, database: DatabaseId) -> bool {
         self.corrupt.contains_key(&database)
     }
 
     /// The databases that are not served here.
-    pub(super) fn corrupt(&self) -> impl Iterator<Item = DatabaseId> {
+    pub(crate) fn corrupt(&self) -> impl Iterator<Item = DatabaseId> {
         self.corrupt.keys().copied()
     }
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     /// The engine does not serve these databases, and no others.
-    pub(super) fn handle_corrupt(&mut self, databases: &BTreeSet<DatabaseId>) {
+    pub(crate) fn handle_corrupt(&mut self, databases: &BTreeSet<DatabaseId>) {
         let corrupt = &mut self.repairs.corrupt;
         let before = corrupt.len();
         corrupt.retain(|database, attempts| attempts.next_at.is_none() || databases.contains(database));
@@ -71,7 +70,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     }
 
     /// Stops serving a database of this replica, whose repair begins when the engine confirms that.
-    pub(super) fn stop_serving(&mut self, database: DatabaseId, problem: String) {
+    pub(crate) fn stop_serving(&mut self, database: DatabaseId, problem: String) {
         self.fingerprints.forget(database);
         if !self.repairs.has(database) {
             self.repairs.corrupt.insert(database, Attempts::default());
@@ -80,7 +79,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
     }
 
     /// Begins to repair the next database, unless one is being repaired.
-    pub(super) fn repair_next(&mut self) {
+    pub(crate) fn repair_next(&mut self) {
         if self.repairs.under_way.is_some() || !matches!(self.local.stage, Stage::Active(_)) || self.local.is_removed()
         {
             return;
@@ -131,7 +130,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
         givers.get(failed as usize % givers.len().max(1)).copied()
     }
 
-    pub(super) fn handle_repaired(&mut self, database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure>) {
+    pub(crate) fn handle_repaired(&mut self, database: DatabaseId, result: Result<(Slot, [u8; 16]), RepairFailure>) {
         let Some((_, from)) = self.repairs.under_way.take_if(|(under_way, _)| *under_way == database) else { return };
         let now = self.local.now.ticks;
         let me = self.local.me();
@@ -169,10 +168,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Driver;
-    use crate::quarantine::Repair;
-    use crate::quarantine::tests::{Empty, Written, now, start};
-    use crate::{Event, PeerMessage};
+    use crate::health::quarantine::Repair;
+    use crate::health::quarantine::tests::{Empty, Written, now, start};
+    use crate::{Driver, Event, PeerMessage};
 
     fn shop() -> DatabaseId {
         DatabaseId::derive(&d3b::DatabaseName::new("shop").unwrap(), "")

@@ -9,9 +9,8 @@ use d3b_paxos::starts::{Heard, OwnStarts, StartId, StartMessage, Starts, is_know
 use d3b_paxos::types::{Configuration, Epoch, Ticks};
 use d3b_paxos::{CoreSettings, Input, Replica, Storage, StorageError};
 
-use super::{Effect, Local, Stage};
-use crate::DurabilityProof;
 use crate::message::PeerMessage;
+use crate::{DurabilityProof, Effect, Local, Stage};
 
 /// The start of this process, and the members that know of it.
 #[derive(Debug)]
@@ -35,7 +34,7 @@ struct CurrentStart {
 
 /// The starts of this replica and of others, and the state of telling them.
 #[derive(Debug, Default)]
-pub(super) struct StartBook {
+pub(crate) struct StartBook {
     /// The known starts, including those that are still being written to disk.
     known: Starts,
     /// The starts that are on disk.
@@ -51,22 +50,22 @@ pub(super) struct StartBook {
 }
 
 impl StartBook {
-    pub(super) fn new(starts: Starts) -> StartBook {
+    pub(crate) fn new(starts: Starts) -> StartBook {
         StartBook { durable: starts.clone(), known: starts, ..StartBook::default() }
     }
 
     /// Why this disk never votes again, if another member has recognised it as an old copy.
-    pub(super) fn outdated(&self) -> Option<&String> {
+    pub(crate) fn outdated(&self) -> Option<&String> {
         self.known.outdated.as_ref()
     }
 
     /// Whether this replica still waits until enough members know of its start.
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.current.as_ref().is_some_and(|current| !current.votes)
     }
 
     /// Notes a configuration that is newer than the one of the log.
-    pub(super) fn learn(&mut self, configuration: &Configuration) {
+    pub(crate) fn learn(&mut self, configuration: &Configuration) {
         if self.newer.as_ref().is_none_or(|known| known.epoch < configuration.epoch) {
             self.newer = Some(configuration.clone());
         }
@@ -79,7 +78,7 @@ impl StartBook {
 
     /// Notes that a connection broke or was refused. The peer is told of the start again later: this whole machine may
     /// have been set back to an earlier state meanwhile, and the process would not notice.
-    pub(super) fn lose(&mut self, peer: ReplicaId) {
+    pub(crate) fn lose(&mut self, peer: ReplicaId) {
         if let Some(current) = &mut self.current {
             current.newest_noted_by.remove(&peer);
             current.gone.insert(peer);
@@ -87,7 +86,7 @@ impl StartBook {
     }
 
     /// Notes that a message of a peer has come.
-    pub(super) fn meet(&mut self, peer: ReplicaId) {
+    pub(crate) fn meet(&mut self, peer: ReplicaId) {
         if let Some(current) = &mut self.current {
             current.gone.remove(&peer);
         }
@@ -101,7 +100,7 @@ pub(crate) struct StartExchange<'a, S, D> {
 }
 
 impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
-    pub(super) fn handle_start_message(
+    pub(crate) fn handle_start_message(
         &mut self,
         from: ReplicaId,
         message: StartMessage,
@@ -126,7 +125,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
 
     /// Takes the first start of this process. The core sends nothing that counts as a vote until enough members know of
     /// it.
-    pub(super) fn begin_start(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn begin_start(&mut self) -> Result<(), StorageError> {
         let id = self.take_start();
         self.starts.current = Some(CurrentStart {
             id,
@@ -142,7 +141,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
 
     /// Takes another start when the last one is old. Members that know an earlier start of this process still count, so
     /// the replica goes on voting.
-    pub(super) fn renew_start(&mut self) {
+    pub(crate) fn renew_start(&mut self) {
         let now = self.local.now.ticks.0;
         let lifetime = self.local.start.start_lifetime.0;
         let is_old = |current: &CurrentStart| current.votes && now >= current.began.0 + lifetime;
@@ -167,7 +166,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     }
 
     /// The known starts are on disk: answers the members that wait for that, and tells them the own start.
-    pub(super) fn handle_starts_persisted(&mut self, starts: Starts) -> Result<(), StorageError> {
+    pub(crate) fn handle_starts_persisted(&mut self, starts: Starts) -> Result<(), StorageError> {
         self.starts.durable = starts;
         for (to, id) in std::mem::take(&mut self.starts.asked) {
             self.answer_start(to, id);
@@ -177,14 +176,14 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     }
 
     /// Tells the start to every member that may not know it, once it is on this disk.
-    pub(super) fn tell_start(&mut self) {
+    pub(crate) fn tell_start(&mut self) {
         let Some(current) = &self.starts.current else { return };
         let own = &self.starts.durable.own;
         if own.last() != Some(current.id) {
             return;
         }
-        let Stage::Active(active) = &self.local.stage else { return };
-        let configuration = self.starts.asked_of(active.core.configuration());
+        let Some(core) = self.local.stage.core() else { return };
+        let configuration = self.starts.asked_of(core.configuration());
         let disk = self.local.start.settings.disk;
         let epoch = configuration.epoch;
         let message = PeerMessage::start(StartMessage::Started { disk, starts: own.clone(), epoch });
@@ -198,7 +197,7 @@ impl<S: Storage + Clone, D: DurabilityProof> StartExchange<'_, S, D> {
     /// a short while for all members that can be reached: perhaps only one of them knows that this disk is an old copy.
     /// The only voter waits as well: its disk may be a copy from before the others joined, and then their leader tells
     /// it of them. A cluster that was founded by this process has no such copies.
-    pub(super) fn review_start(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn review_start(&mut self) -> Result<(), StorageError> {
         let me = self.local.me();
         let now = self.local.now.ticks;
         let Some(core) = self.local.core() else { return Ok(()) };
@@ -349,10 +348,9 @@ mod tests {
     use d3b_paxos::message::{Envelope, Message};
     use d3b_paxos::types::{Ballot, LogTime};
 
-    use super::super::quarantine::tests::{DISK, Empty, Written, now, start};
-    use super::super::{Event, Phase, Repair, Start};
     use super::*;
-    use crate::Driver;
+    use crate::health::quarantine::tests::{DISK, Empty, Written, now, start};
+    use crate::{Driver, Event, Phase, Repair, Start};
 
     type Tested = Driver<Empty, Written>;
 

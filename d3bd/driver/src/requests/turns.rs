@@ -16,7 +16,7 @@ use d3b_paxos::types::Ticks;
 
 use crate::event::TurnRequest;
 use crate::message::Turn;
-use crate::writes::Source;
+use crate::requests::writes::Source;
 
 /// How long a turn lasts at most. It ends before other replicas send the writes again that are held back meanwhile.
 const TURN_MAX: u64 = 900;

@@ -20,13 +20,13 @@ struct Offer {
 
 /// The blobs that this replica offers. An offer ends with the last write that waits for it.
 #[derive(Debug, Default)]
-pub(super) struct Offers {
+pub(crate) struct Offers {
     offers: BTreeMap<Digest, Offer>,
 }
 
 impl Offers {
     /// Begins to offer a blob. Returns false if it is being offered already.
-    pub(super) fn begin(&mut self, reference: BlobReference, me: ReplicaId, now: Ticks) -> bool {
+    pub(crate) fn begin(&mut self, reference: BlobReference, me: ReplicaId, now: Ticks) -> bool {
         if self.offers.contains_key(&reference.digest) {
             return false;
         }
@@ -37,7 +37,7 @@ impl Offers {
 
     /// Notes that a replica holds the blob. If a majority of the voters holds it now, ends the offer and returns the
     /// blob.
-    pub(super) fn held_by(
+    pub(crate) fn held_by(
         &mut self,
         digest: &Digest,
         holder: ReplicaId,
@@ -50,7 +50,7 @@ impl Offers {
 
     /// Ends the offer and returns the blob if a majority of the voters holds it. Learners do not count: a blob that
     /// only a minority of the voters holds is lost if that minority is.
-    pub(super) fn enough(&mut self, digest: &Digest, configuration: &Configuration) -> Option<BlobReference> {
+    pub(crate) fn enough(&mut self, digest: &Digest, configuration: &Configuration) -> Option<BlobReference> {
         let holders = &self.offers.get(digest)?.holders;
         if configuration.voters().filter(|id| holders.contains(id)).count() < configuration.majority() {
             return None;
@@ -58,12 +58,12 @@ impl Offers {
         self.offers.remove(digest).map(|offer| offer.reference)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.offers.len()
     }
 
     /// The offers to repeat. Drops the offers that no write waits for.
-    pub(super) fn due(
+    pub(crate) fn due(
         &mut self,
         me: ReplicaId,
         now: Ticks,

@@ -2,22 +2,25 @@
 //! a learner that has caught up, removes the member that a new voter replaces, voids an entry at which every member is
 //! stalled, raises the execution version when every voter and learner has it, and makes another release of SQLite count.
 
+pub(crate) mod formation;
+pub(crate) mod sqlite_upgrade;
+pub(crate) mod starts;
+
 use std::collections::BTreeMap;
 
 use d3b::{DiskId, ReplicaId, Slot, Ticket, mutant};
 use d3b_paxos::types::{Change, Configuration, ProposalId, Ticks};
 use d3b_paxos::{Input, Replica, Storage, StorageError};
 
-use super::{Effect, Local, Stage, StartBook};
-use crate::DurabilityProof;
 use crate::message::{About, MemberFailure, MemberRequest, PeerMessage};
+use crate::{DurabilityProof, Effect, Local, Stage, StartBook};
 
 /// How many requests may wait for an answer from the leader.
 const ASKED_MAX: usize = 64;
 /// How many slots a learner may lag when it is promoted. It catches up with those within a round trip or two.
 const CLOSE: u64 = 256;
 /// How often the leader looks for a change to make.
-pub(super) const MEMBERS_INTERVAL: Ticks = Ticks(200);
+pub(crate) const MEMBERS_INTERVAL: Ticks = Ticks(200);
 
 /// Where a request came from, and where its answer goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,30 +33,30 @@ enum RequestOrigin {
 
 /// Requests that are under way, and what the leader needs for its own changes.
 #[derive(Debug, Default)]
-pub(super) struct Members {
+pub(crate) struct Members {
     /// On the leader: changes that the core has not answered yet.
     proposed: BTreeMap<ProposalId, RequestOrigin>,
     /// Requests that were sent to the leader, and when each times out.
     asked: BTreeMap<Ticket, Ticks>,
     /// When the leader next looks for a change to make.
-    pub(super) look_at: Ticks,
+    pub(crate) look_at: Ticks,
     /// The configuration of the last [`Effect::Connect`].
     last_connected: Option<Configuration>,
 }
 
 impl Members {
     /// Whether a proposal is a change of the configuration, and not a write.
-    pub(super) fn is_ours(&self, id: ProposalId) -> bool {
+    pub(crate) fn is_ours(&self, id: ProposalId) -> bool {
         self.proposed.contains_key(&id)
     }
 
     /// How many requests are under way.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.proposed.len() + self.asked.len()
     }
 
     /// When the next request times out.
-    pub(super) fn next_deadline(&self) -> Option<Ticks> {
+    pub(crate) fn next_deadline(&self) -> Option<Ticks> {
         self.asked.values().min().copied()
     }
 }
@@ -67,7 +70,7 @@ pub(crate) struct Membership<'a, S, D> {
 
 impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     /// Takes a request from an operator. If another replica leads, it is sent there.
-    pub(super) fn begin_member_request(
+    pub(crate) fn begin_member_request(
         &mut self,
         ticket: Ticket,
         request: MemberRequest,
@@ -90,7 +93,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     /// Takes a request that a peer has forwarded to this leader.
-    pub(super) fn handle_member_request(
+    pub(crate) fn handle_member_request(
         &mut self,
         from: ReplicaId,
         ticket: Ticket,
@@ -109,7 +112,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     /// The leader has answered a request that this replica forwarded.
-    pub(super) fn handle_member_reply(&mut self, ticket: Ticket, result: Result<Slot, MemberFailure>) {
+    pub(crate) fn handle_member_reply(&mut self, ticket: Ticket, result: Result<Slot, MemberFailure>) {
         if self.members.asked.remove(&ticket).is_some() {
             self.local.effects.push(Effect::MemberRequestDone { ticket, result });
         }
@@ -137,14 +140,15 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             self.end_member_request(asker, Err(failure));
             return Ok(());
         }
-        let Stage::Active(active) = &mut self.local.stage else { return Ok(()) };
-        let id = active.next_proposal();
-        self.members.proposed.insert(id, asker);
-        self.local.step(Input::Reconfigure { id, change })
+        self.local.try_with_active(|active, ctx| {
+            let id = active.next_proposal();
+            self.members.proposed.insert(id, asker);
+            active.core.step(ctx.now, Input::Reconfigure { id, change })
+        })
     }
 
     /// The core has answered a change.
-    pub(super) fn end_change(&mut self, id: ProposalId, result: Result<Slot, MemberFailure>) {
+    pub(crate) fn end_change(&mut self, id: ProposalId, result: Result<Slot, MemberFailure>) {
         if let Some(asker) = self.members.proposed.remove(&id) {
             self.end_member_request(asker, result);
         }
@@ -201,10 +205,9 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     /// On the leader: makes the next change that follows from the configuration, if any.
-    pub(super) fn look_after_members(&mut self) -> Result<(), StorageError> {
-        let Stage::Active(active) = &self.local.stage else { return Ok(()) };
-        let replica = &active.core;
-        let status = active.core.status();
+    pub(crate) fn look_after_members(&mut self) -> Result<(), StorageError> {
+        let Some(replica) = self.local.stage.core() else { return Ok(()) };
+        let status = replica.status();
         if status.role != d3b_paxos::Role::Leader || !status.barrier_chosen || status.changing {
             return Ok(());
         }
@@ -284,7 +287,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     /// Reports a newly adopted configuration: logs it, and has the replica connect with its members.
-    pub(super) fn notice_configuration(&mut self) {
+    pub(crate) fn notice_configuration(&mut self) {
         let Some(replica) = self.local.core() else { return };
         let configuration = replica.configuration();
         if self.members.last_connected.as_ref() == Some(configuration) {
@@ -307,16 +310,14 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
             // others.
             let reason = format!("replica {me} was removed from the cluster (epoch {})", configuration.epoch.0);
             tracing::error!(reason, "this replica takes no part any more");
-            if let Stage::Active(active) = &mut self.local.stage {
-                active.removed = Some(reason);
-            }
+            self.local.with_active(|active, _| active.removed = Some(reason));
         }
         self.local.effects.push(Effect::Connect(configuration));
     }
 
     /// A member knows a newer configuration. This replica adopts it when the log brings it. If the configuration does
     /// not name this replica, no leader will send it the log any more, so it leaves.
-    pub(super) fn handle_superseded(&mut self, configuration: &Configuration) {
+    pub(crate) fn handle_superseded(&mut self, configuration: &Configuration) {
         let me = self.local.me();
         let named = configuration.members.get(&me).map(|member| member.disk);
         if named == Some(self.local.start.settings.disk) {
@@ -336,7 +337,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
 
     /// A replica tells what its build can do. A replica that was removed may not know that, because no member sends it
     /// anything, and a learner asks for no votes. So it is told the configuration.
-    pub(super) fn handle_about(&mut self, from: ReplicaId, about: About) {
+    pub(crate) fn handle_about(&mut self, from: ReplicaId, about: About) {
         self.local.releases.hear(from, about.sqlite, self.local.now.ticks);
         if let Stage::Forming(formation) = &mut self.local.stage {
             return formation.hear_execution(from, about.execution);
@@ -352,7 +353,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
     }
 
     /// A replica tells the configuration that is in effect there.
-    pub(super) fn hear_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: &Configuration) {
+    pub(crate) fn hear_configuration(&mut self, from: ReplicaId, disk: DiskId, configuration: &Configuration) {
         let Some(replica) = self.local.core() else { return };
         let known = replica.configuration();
         // All members that this replica knows may have been replaced, so a member of the new configuration counts as
@@ -366,7 +367,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
 
     /// On the leader: tells the configuration to the members that are silent. They may know an earlier one, and so no
     /// address of a current member to which they could speak.
-    pub(super) fn tell_silent_members(&mut self) {
+    pub(crate) fn tell_silent_members(&mut self) {
         let Some(replica) = self.local.core().filter(|replica| replica.leader() == Some(self.local.me())) else {
             return;
         };
@@ -377,7 +378,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Membership<'_, S, D> {
         }
     }
 
-    pub(super) fn expire_member_requests(&mut self) {
+    pub(crate) fn expire_member_requests(&mut self) {
         let now = self.local.now.ticks;
         let expired: Vec<Ticket> =
             self.members.asked.iter().filter(|(_, deadline)| **deadline <= now).map(|(ticket, _)| *ticket).collect();
@@ -393,8 +394,8 @@ mod tests {
     use d3b::SqliteVersion;
 
     use super::*;
-    use crate::quarantine::tests::{Empty, Written, now, start};
-    use crate::releases::Releases;
+    use crate::health::quarantine::tests::{Empty, Written, now, start};
+    use crate::membership::sqlite_upgrade::Releases;
     use crate::{DiskRoom, Driver, Event, ReleaseMark, Repair, Start};
 
     const READER: ReplicaId = ReplicaId(2);

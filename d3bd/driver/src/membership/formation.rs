@@ -4,12 +4,11 @@ use d3b::{ReplicaId, mutant};
 use d3b_paxos::Storage;
 use d3b_paxos::formation::{Formation, FormationState, Hello};
 
-use super::{Driver, Effect, Stage};
-use crate::DurabilityProof;
 use crate::message::PeerMessage;
+use crate::{Driver, DurabilityProof, Effect, Stage};
 
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
-    pub(super) fn handle_formation(&mut self, from: ReplicaId, hello: Hello) {
+    pub(crate) fn handle_formation(&mut self, from: ReplicaId, hello: Hello) {
         if mutant!(WipedDiskVotes)
             && let (Stage::Forming(_), Some(formed)) = (&self.local.stage, &hello.formed)
         {
@@ -30,7 +29,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
     }
 
-    pub(super) fn follow_formation(&mut self) {
+    pub(crate) fn follow_formation(&mut self) {
         let Stage::Forming(formation) = &self.local.stage else { return };
         match formation.state() {
             FormationState::Waiting { .. } | FormationState::Spare { .. } => {}
@@ -42,7 +41,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
         }
     }
 
-    pub(super) fn say_hello(&mut self) {
+    pub(crate) fn say_hello(&mut self) {
         let Stage::Forming(formation) = &self.local.stage else { return };
         for to in self.local.start.replicas.keys().filter(|id| **id != self.local.start.settings.id) {
             // The order matters: a replica that has every hello forms the cluster at once, with the execution version
@@ -55,7 +54,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
 }
 
 /// The founding members that this replica has not met yet.
-pub(super) fn missing(formation: &Formation) -> Vec<ReplicaId> {
+pub(crate) fn missing(formation: &Formation) -> Vec<ReplicaId> {
     match formation.state() {
         FormationState::Waiting { missing } => missing.into_iter().collect(),
         FormationState::Spare { .. } | FormationState::Formed(_) | FormationState::Evicted { .. } => Vec::new(),

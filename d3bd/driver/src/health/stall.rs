@@ -1,6 +1,6 @@
 //! Gets the cluster past an entry that kills the processes that apply it.
 //!
-//! 1. A replica is stalled at an entry after two of its processes died there ([`Deaths`](super::Deaths)). It still
+//! 1. A replica is stalled at an entry after two of its processes died there ([`Deaths`](crate::Deaths)). It still
 //!    votes and accepts. It applies nothing from that slot on, and tells the other members so.
 //! 2. If a member has applied the entry, the entry counts, because its client may have been answered. The stalled
 //!    replica takes a snapshot from that member.
@@ -23,40 +23,45 @@ use d3b::{ReplicaId, Slot, mutant};
 use d3b_paxos::types::{Change, Configuration, Voided};
 use d3b_paxos::{Replica, Storage};
 
-use super::{Driver, Effect, Local, Stage, Stall, Unavailable, Waits};
-use crate::DurabilityProof;
+use crate::active::{Active, Context};
 use crate::message::{MemberFailure, PeerMessage};
+use crate::{Driver, DurabilityProof, Effect, Local, Stall, Start, Unavailable, Waits};
+
+impl Start {
+    /// Returns the stall found at startup, unless its entry has since been applied or voided.
+    pub(crate) fn pending_stall(&self, applied: Slot, voided: Option<&Voided>) -> Option<Stall> {
+        self.stall.filter(|stall| stall.slot > applied && !voided.is_some_and(|voided| voided.contains(stall.slot)))
+    }
+}
 
 impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     /// The entry at which this replica is stalled; `None` once it is applied or voided.
-    pub(super) fn stalled(&self) -> Option<Stall> {
-        let stall = self.start.stall.filter(|stall| stall.slot > self.applied)?;
-        let voided = self.voided().is_some_and(|voided| voided.contains(stall.slot));
-        (!voided).then_some(stall)
+    pub(crate) fn stalled(&self) -> Option<Stall> {
+        self.start.pending_stall(self.applied, self.voided())
     }
 
     /// The voided entries, which no replica executes; `None` while the consensus core does not run.
-    pub(super) fn voided(&self) -> Option<&Voided> {
+    pub(crate) fn voided(&self) -> Option<&Voided> {
         self.core().map(|core| &core.configuration().voided)
     }
 
     /// Why this replica answers no clients; `None` if it does. Unlike [`Local::unavailable`], this covers a replica
     /// that is stalled, or applies nothing because its disk is full.
-    pub(super) fn unanswering(&self) -> Option<Unavailable> {
+    pub(crate) fn unanswering(&self) -> Option<Unavailable> {
         let stalled = || self.stalled().map(|Stall { slot, .. }| Unavailable::Stalled { slot });
         let applies_nothing = self.disks.disk.is_some_and(|disk| disk.waits == Waits::Everything);
         self.unavailable().or_else(stalled).or(applies_nothing.then_some(Unavailable::DiskFull))
     }
 
     /// A member tells that it is stalled.
-    pub(super) fn handle_stalled(&mut self, from: ReplicaId, stall: Stall) {
+    pub(crate) fn handle_stalled(&mut self, from: ReplicaId, stall: Stall) {
         if self.peers.entry(from).stall.replace(stall).is_none_or(|before| before.slot != stall.slot) {
             tracing::warn!(peer = %from, slot = %stall.slot, "a peer is stalled: the entry at this slot ended its processes");
         }
     }
 
     /// Where a member is stalled, as far as this replica knows.
-    pub(super) fn stall_of(&self, id: ReplicaId) -> Option<Stall> {
+    pub(crate) fn stall_of(&self, id: ReplicaId) -> Option<Stall> {
         if id == self.me() {
             return self.stalled();
         }
@@ -64,7 +69,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     }
 
     /// Takes the engine's list of failed entries.
-    pub(super) fn handle_failed(&mut self, entries: Vec<FailedEntry>) {
+    pub(crate) fn handle_failed(&mut self, entries: Vec<FailedEntry>) {
         // The engine got an entry before it was voided, and has only reached it now.
         let is_voided = |entry: &FailedEntry| self.voided().is_some_and(|voided| voided.contains(entry.slot));
         let (voided, failed): (Vec<FailedEntry>, Vec<FailedEntry>) = entries.into_iter().partition(is_voided);
@@ -73,13 +78,13 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
         self.tell_failed();
     }
 
-    pub(super) fn tell_failed(&mut self) {
+    pub(crate) fn tell_failed(&mut self) {
         if !self.failed.is_empty() {
             self.send_to_members(|_| true, &PeerMessage::FailedEntries(self.failed.clone()));
         }
     }
 
-    pub(super) fn failed_on(&self, id: ReplicaId) -> &[FailedEntry] {
+    pub(crate) fn failed_on(&self, id: ReplicaId) -> &[FailedEntry] {
         if id == self.me() { &self.failed } else { self.peers.failed(id, self.now.ticks) }
     }
 
@@ -98,7 +103,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 
     /// The entry that the leader voids by itself. Every member is certain that it never applied it, so no client was
     /// answered.
-    pub(super) fn next_void(&self, replica: &Replica<S>) -> Option<Change> {
+    pub(crate) fn next_void(&self, replica: &Replica<S>) -> Option<Change> {
         let configuration = replica.configuration();
         let own = self.stalled().map(|stall| stall.slot).into_iter().chain(self.failed.iter().map(|entry| entry.slot));
         let mut candidates = own.filter(|slot| !configuration.voided.contains(*slot));
@@ -116,7 +121,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
     }
 
     /// Checks whether an entry may be voided on an operator's request.
-    pub(super) fn check_void(&self, configuration: &Configuration, slot: Slot) -> Result<(), MemberFailure> {
+    pub(crate) fn check_void(&self, configuration: &Configuration, slot: Slot) -> Result<(), MemberFailure> {
         let members = configuration.members.keys().copied();
         // A member may have deferred the entry, and then died of it for good. Only the operator can decide about that.
         let is_unsure =
@@ -139,7 +144,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Local<S, D> {
 impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Tells the other members where this replica is stalled, and asks a member that has applied the entry for a
     /// snapshot.
-    pub(super) fn tell_stalled(&mut self) {
+    pub(crate) fn tell_stalled(&mut self) {
         let Some(stall) = self.local.stalled() else { return };
         self.local.send_to_members(|_| true, &PeerMessage::Stalled { slot: stall.slot, certain: stall.certain });
         if self.local.applied == stall.slot.previous() {
@@ -150,27 +155,32 @@ impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
     /// Checks a configuration that was chosen. If it voids an entry that this replica has executed, this replica's data
     /// differs from that of the others, and it is quarantined. Only an operator can have caused that, while this
     /// replica was missing.
-    pub(super) fn check_voided(&mut self, chosen: &Configuration) {
-        let Stage::Active(active) = &self.local.stage else { return };
-        let known = &active.core.configuration().voided;
-        let handed = chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= active.handed);
-        for slot in handed.collect::<Vec<_>>() {
-            match self.local.failed.iter().find(|entry| entry.slot == slot) {
-                Some(failed) => self.local.effects.push(Effect::Void(*failed)),
-                None => {
-                    let reason = format!("it has applied slot {slot}, which the cluster has voided");
-                    return self.snapshots().quarantine(reason);
-                }
-            }
+    pub(crate) fn check_voided(&mut self, chosen: &Configuration) {
+        if let Some((active, mut ctx)) = self.local.active()
+            && let Err(slot) = active.void_entries(&mut ctx, chosen)
+        {
+            self.snapshots().quarantine(format!("it has applied slot {slot}, which the cluster has voided"));
         }
+    }
+}
+
+impl<S: Storage> Active<S> {
+    /// Tells the engine to skip newly voided entries that it has already received. Fails with the first such slot that it has applied.
+    fn void_entries<D>(&self, ctx: &mut Context<'_, D>, chosen: &Configuration) -> Result<(), Slot> {
+        let known = &self.core.configuration().voided;
+        for slot in chosen.voided.slots().filter(|slot| !known.contains(*slot) && *slot <= self.handed) {
+            let failed = ctx.failed.iter().find(|entry| entry.slot == slot).ok_or(slot)?;
+            ctx.effects.push(Effect::Void(*failed));
+        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::quarantine::tests::{Empty, Written, now, start};
-    use super::super::{Event, Phase, Repair};
     use super::*;
+    use crate::health::quarantine::tests::{Empty, Written, now, start};
+    use crate::{Event, Phase, Repair, Stage};
 
     const SLOT: Slot = Slot(5);
 
@@ -261,7 +271,7 @@ mod tests {
             let mut driver = stalled(voided);
             let Stage::Active(active) = &mut driver.local.stage else { panic!("it takes part") };
             active.to_apply = Some(SLOT..=Slot(7));
-            driver.apply_next();
+            driver.local.with_active(Active::apply_next);
             std::mem::take(&mut driver.local.effects).into_iter().find_map(|effect| match effect {
                 Effect::Apply { range, voided } => Some((range, voided)),
                 _ => None,

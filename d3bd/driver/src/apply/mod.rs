@@ -1,0 +1,77 @@
+//! Gives chosen entries to the engine, and takes its reports.
+
+pub(crate) mod batching;
+
+use d3b::Code;
+use d3b_paxos::types::Voided;
+use d3b_paxos::{Input, Storage, StorageError};
+
+use crate::active::{Active, Context};
+use crate::{ApplyReport, Driver, DurabilityProof, Effect, OwnOutcome, WriteFailure};
+
+impl<S: Storage + Clone, D: DurabilityProof> Driver<S, D> {
+    /// The engine has applied entries: answers the clients whose writes are done.
+    pub(crate) fn handle_applied(&mut self, report: ApplyReport) -> Result<(), StorageError> {
+        debug_assert!(self.local.applied <= report.applied, "what is applied stays applied");
+        // This counts deferred entries, whose fingerprints come in later reports.
+        self.local.applied = report.applied;
+        self.local.releases.note_applied(&report);
+        for (database, slot, fingerprint) in report.fingerprints {
+            if !self.repairs.has(database) {
+                self.fingerprints.record_chain(database, slot, fingerprint);
+            }
+        }
+        self.local.try_with_active(|active, ctx| active.complete_writes(ctx, report.own, report.finished))
+    }
+}
+
+impl<S: Storage> Active<S> {
+    /// Gives the next range of entries to the engine, unless the engine has not taken all of the last one, or entries are
+    /// gathered. The range ends before the entry at which this replica is stalled.
+    pub(crate) fn apply_next<D>(&mut self, ctx: &mut Context<'_, D>) {
+        let stalled = ctx.start.pending_stall(ctx.applied, Some(&self.core.configuration().voided));
+        if self.taken < self.handed || ctx.now.ticks < self.gathering.until {
+            return;
+        }
+        let Some(range) = self.to_apply.take() else { return };
+        let (start, ready) = range.into_inner();
+        let end = stalled.map_or(ready, |stall| ready.min(stall.slot.previous()));
+        self.to_apply = (end < ready).then(|| start.max(end.next())..=ready);
+        if start > end {
+            return;
+        }
+        let in_range = |voided: &Voided| voided.slots().filter(|slot| (start..=end).contains(slot)).collect();
+        let voided = in_range(&self.core.configuration().voided);
+        debug_assert!(start > self.handed, "the engine gets each entry once");
+        self.handed = end;
+        self.gathering.begin(ctx.now.ticks);
+        ctx.effects.push(Effect::Apply { range: start..=end, voided });
+    }
+
+    /// Responds to the clients whose writes were applied. `finished` means that the engine is ready for the next range.
+    fn complete_writes<D>(
+        &mut self,
+        ctx: &mut Context<'_, D>,
+        outcomes: Vec<OwnOutcome>,
+        finished: bool,
+    ) -> Result<(), StorageError> {
+        if finished {
+            self.taken = self.handed;
+        }
+        for own in outcomes {
+            if self.writes.remove(own.ticket) {
+                let result = match own.outcome {
+                    // The database is damaged here. The other replicas may have executed the write.
+                    Err(rejection) if rejection.code == Code::DatabaseFenced => Err(WriteFailure::OutcomeUnknown),
+                    // Another release of SQLite has taken over since the write began.
+                    _ if !ctx.releases.is_witness() => Err(WriteFailure::OutcomeUnknown),
+                    outcome => Ok((own.slot, outcome)),
+                };
+                ctx.effects.push(Effect::WriteDone { ticket: own.ticket, result });
+            }
+        }
+        self.core.step(ctx.now, Input::Applied(ctx.applied))?;
+        self.apply_next(ctx);
+        Ok(())
+    }
+}
