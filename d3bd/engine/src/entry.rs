@@ -1,4 +1,4 @@
-//! An entry whose command is decoded, and the result of [`crate::Engine::publish`].
+//! Decoded entries, and the result of [`crate::Engine::publish`].
 
 use d3b::entry::{Applied, WriteBudget};
 use d3b::{Author, BlobReference, Counters, KeyedOperation, Slot};
@@ -12,15 +12,15 @@ pub(crate) struct Entry<'a> {
     pub slot: Slot,
     pub time_ms: u64,
     pub seed: u64,
-    /// The execution version whose rules hold.
+    /// The execution version whose rules apply.
     pub execution: u32,
-    /// What the operation may write; `None` if only the usual limits hold.
+    /// The operation's write budget; `None` if only the default limits apply.
     pub budget: Option<WriteBudget>,
-    /// Who sent the operation, if the log tells it.
+    /// The operation's author, if recorded in the log.
     pub author: Option<&'a Author>,
-    /// Whether repetitions are recognized by a [`d3b::Serial`], so that nothing is stored under the key.
+    /// Whether duplicates are detected by a [`d3b::Serial`], in which case nothing is stored under the key.
     pub has_serial: bool,
-    /// What the client's connection remembers of earlier operations.
+    /// The client connection's counters from earlier operations.
     pub counters: Counters,
     pub keyed: &'a KeyedOperation,
 }
@@ -28,16 +28,16 @@ pub(crate) struct Entry<'a> {
 /// The result of [`crate::Engine::publish`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct ApplyResult {
-    /// What came of the entries that were applied since the last call, in the order of slots.
+    /// Outcomes of the entries applied since the last call, in slot order.
     pub applied: Vec<Applied>,
-    /// An entry that waits for its blob. The caller fetches the blob, and calls [`crate::Engine::retry`].
+    /// An entry that is waiting for its blob. The caller fetches the blob and calls [`crate::Engine::retry`].
     pub needs_blob: Option<(Slot, BlobReference)>,
 }
 
-/// Shows SQL on this thread a log time, in milliseconds since 1970.
+/// Sets the clock that SQL sees on this thread to a log time, in milliseconds since the Unix epoch.
 ///
-/// The next execution version does not exist yet, but tests of updates need a rule that changes with it. This is the one: SQL
-/// sees whole seconds.
+/// Upgrade tests need a rule that changes with the next execution version, which does not exist yet. Under that
+/// version, the clock is truncated to whole seconds.
 pub(crate) fn set_clock(time_ms: u64, execution: u32) -> EntryClock {
     vfs::enter_entry(if execution > EXECUTION { time_ms - time_ms % 1_000 } else { time_ms })
 }

@@ -1,4 +1,4 @@
-//! Binds users' arguments to the parameters of their statements.
+//! Binds user-supplied arguments to statement parameters.
 
 use d3b::{Arguments, Code, Rejection, Value};
 use rusqlite::Statement;
@@ -11,7 +11,8 @@ use crate::rejection::rejection;
 /// Binds arguments to a statement's parameters.
 ///
 /// # Errors
-/// The arguments do not match the parameters, or a value is too long.
+///
+/// Fails if the arguments do not match the parameters, or a value is too large.
 pub fn bind(statement: &mut Statement<'_>, arguments: &Arguments, guard: &Guard) -> Result<(), OperationError> {
     let expected = statement.parameter_count();
     match arguments {
@@ -19,7 +20,7 @@ pub fn bind(statement: &mut Statement<'_>, arguments: &Arguments, guard: &Guard)
             if values.len() != expected {
                 return Err(Rejection::new(
                     Code::BadRequest,
-                    format!("the statement has {expected} parameters, and {} arguments were given", values.len()),
+                    format!("the statement has {expected} parameters, but {} arguments were given", values.len()),
                 )
                 .into());
             }
@@ -35,29 +36,33 @@ fn bind_named(
     expected: usize,
     guard: &Guard,
 ) -> Result<(), OperationError> {
-    let refuse = |detail: String| Err(Rejection::new(Code::BadRequest, detail).into());
+    let reject = |detail: String| Err(Rejection::new(Code::BadRequest, detail).into());
     let mut bound = vec![false; expected];
     for (name, value) in values {
-        // Parameter names have no NUL, and the search cannot take one.
+        // Parameter names cannot contain NUL, and the lookup does not accept one.
         let index = if name.contains('\0') { None } else { statement.parameter_index(name).ok().flatten() };
         let Some(index) = index else {
-            return refuse(format!("the statement has no parameter {name:?}"));
+            return reject(format!("the statement has no parameter {name:?}"));
         };
         if std::mem::replace(&mut bound[index - 1], true) {
-            return refuse(format!("the argument {name:?} was given twice"));
+            return reject(format!("argument {name:?} was given twice"));
         }
         bind_one(statement, index, value, guard)?;
     }
     match bound.iter().position(|bound| !bound) {
         None => Ok(()),
         Some(index) => match statement.parameter_name(index + 1) {
-            Some(name) => refuse(format!("no argument was given for the parameter {name}")),
-            None => refuse("the statement has parameters without names, and the arguments have names".to_owned()),
+            Some(name) => reject(format!("missing argument for parameter {name}")),
+            None => reject("cannot bind named arguments to a statement with unnamed parameters".to_owned()),
         },
     }
 }
 
-/// Binds the parameter with an index, from 1.
+/// Binds one parameter by its 1-based index.
+///
+/// # Errors
+///
+/// Fails if SQLite cannot bind the value, for example because it is too large.
 pub fn bind_one(
     statement: &mut Statement<'_>,
     index: usize,
@@ -73,7 +78,7 @@ pub fn bind_one(
     };
     if let Err(error) = statement.raw_bind_parameter(index, value) {
         let rejection = rejection(error, guard)?;
-        let detail = format!("argument {index} cannot be bound: {}", rejection.detail);
+        let detail = format!("cannot bind argument {index}: {}", rejection.detail);
         return Err(Rejection { detail, ..rejection }.into());
     }
     Ok(())
@@ -86,12 +91,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_fit_their_parameters() {
+    fn arguments_must_match_parameters() {
         let mut connection = Connection::open_in_memory().unwrap();
         let guard = Guard::install(&mut connection).unwrap();
         let try_bind = |sql: &str, arguments: Arguments| {
             let mut statement = connection.prepare(sql).unwrap();
-            bind(&mut statement, &arguments, &guard).map_err(|refusal| match refusal {
+            bind(&mut statement, &arguments, &guard).map_err(|error| match error {
                 OperationError::Rejected(rejection) => rejection.detail,
                 OperationError::Failed(error) => panic!("{error}"),
             })
@@ -104,18 +109,18 @@ mod tests {
         assert_eq!(try_bind("SELECT ?2", positional(2)), Ok(()));
         assert_eq!(try_bind("SELECT :a, $b, @c, :a", named(&[":a", "@c", "$b"])), Ok(()));
         assert_eq!(try_bind("SELECT 1", named(&[])), Ok(()));
-        for (sql, arguments, problem) in [
-            ("SELECT ?", positional(2), "1 parameters, and 2 arguments"),
-            ("SELECT ?", positional(0), "1 parameters, and 0 arguments"),
+        for (sql, arguments, expected) in [
+            ("SELECT ?", positional(2), "1 parameters, but 2 arguments"),
+            ("SELECT ?", positional(0), "1 parameters, but 0 arguments"),
             ("SELECT :a", named(&[":a", ":b"]), "no parameter \":b\""),
             ("SELECT :a", named(&["a"]), "no parameter \"a\""),
             ("SELECT :a", named(&[":a", ":a"]), "given twice"),
             ("SELECT :a, :b", named(&[":a"]), "parameter :b"),
-            ("SELECT :a, ?", named(&[":a"]), "without names"),
+            ("SELECT :a, ?", named(&[":a"]), "unnamed parameters"),
             ("SELECT :a", named(&[":a\0"]), "no parameter"),
         ] {
             let detail = try_bind(sql, arguments).unwrap_err();
-            assert!(detail.contains(problem), "{detail}");
+            assert!(detail.contains(expected), "{detail}");
         }
     }
 }

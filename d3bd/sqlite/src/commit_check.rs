@@ -33,7 +33,8 @@ thread_local! {
 /// Enables dry runs on a connection.
 ///
 /// # Errors
-/// SQLite is out of memory.
+///
+/// Fails if SQLite is out of memory.
 pub fn register(connection: &Connection) -> rusqlite::Result<()> {
     const MODULE: Module<Brake> = Module::update_module_with_tx();
     connection.create_module("sqlite_d3b_commit_check", &MODULE, None)
@@ -42,12 +43,14 @@ pub fn register(connection: &Connection) -> rusqlite::Result<()> {
 /// Runs `commit`, which executes COMMIT, as a dry run. Returns whether a deferred foreign key would make it fail.
 ///
 /// # Errors
-/// COMMIT would fail for another reason, such as an unfinished statement, or the transaction did not run [`JOIN`].
+///
+/// Fails if COMMIT would fail for another reason, such as an unfinished statement, or if the transaction did not run
+/// [`JOIN`].
 pub fn violates_foreign_keys(commit: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<bool> {
     DRY_RUN.set(true);
     let result = commit();
     let reached_brake = !DRY_RUN.replace(false);
-    let Err(error) = result else { return Err(sql_error("a dry run of COMMIT has committed the transaction")) };
+    let Err(error) = result else { return Err(sql_error("a COMMIT dry run unexpectedly committed the transaction")) };
     match sqlite_error(&error).map(|error| error.extended_code.get()) {
         Some(ffi::SQLITE_BUSY) if reached_brake => Ok(false),
         Some(ffi::SQLITE_CONSTRAINT_FOREIGNKEY) => Ok(true),
@@ -62,7 +65,7 @@ struct Brake(ffi::sqlite3_vtab);
 // SAFETY: the pointers belong to the connection, which only one thread uses at a time.
 unsafe impl Send for Brake {}
 
-// SAFETY: the struct is `repr(C)` and begins with SQLite's.
+// SAFETY: the struct is `repr(C)` and its first field is SQLite's base struct.
 unsafe impl VTab for Brake {
     type Aux = ();
     type Cursor<'t> = NoRows;
@@ -117,7 +120,7 @@ impl TransactionVTab for Brake {
 #[repr(C)]
 struct NoRows(ffi::sqlite3_vtab_cursor);
 
-// SAFETY: the struct is `repr(C)` and begins with SQLite's.
+// SAFETY: the struct is `repr(C)` and its first field is SQLite's base struct.
 unsafe impl VTabCursor for NoRows {
     fn filter(&mut self, _plan: c_int, _text: Option<&CStr>, _values: &Filters<'_>) -> rusqlite::Result<()> {
         Ok(())

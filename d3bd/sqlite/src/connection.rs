@@ -1,4 +1,4 @@
-//! Opens connections to database files, with the settings that SQL must find the same on every replica.
+//! Opens database connections, with settings that make SQL behave identically on every replica.
 
 use std::ffi::CStr;
 use std::io;
@@ -15,24 +15,24 @@ use crate::guard::Guard;
 use crate::limits::{READ_VALUE_BYTES_MAX, SQL_BYTES_MAX};
 use crate::{functions, missing, room, vfs};
 
-/// How many pages of the write-ahead log make a commit fold it into the database. The second number is for a disk with little
-/// room.
+/// WAL size, in pages, at which a commit runs a checkpoint. The second value applies when disk space is low.
 const CHECKPOINT_PAGES: (u32, u32) = (8_192, 256);
-/// How many bytes of the disk the write-ahead log keeps when it starts over, for the same two cases.
-const LOG_BYTES_KEPT: (u32, u32) = (64 << 20, 1 << 20);
-/// A disk has little room if it has less, in bytes.
-const LITTLE_ROOM: u64 = 4 << 30;
+/// Size to which the WAL is truncated when it restarts, in bytes. The second value applies when disk space is low.
+const WAL_SIZE_LIMIT: (u32, u32) = (64 << 20, 1 << 20);
+/// Disk space is considered low below this many free bytes.
+const LOW_SPACE_BYTES: u64 = 4 << 30;
 
-/// How long a connection waits for a lock.
+/// Busy timeout.
 pub const BUSY_MAX: Duration = Duration::from_secs(5);
 
-/// The offsets in the first page that say whether a database is in WAL mode: 2 if it is, otherwise 1.
+/// Offsets of the file format version bytes in the header: 2 in WAL mode, otherwise 1.
 pub const WAL_MARKS: Range<usize> = 18..20;
 
-/// Switches a closed database to WAL mode, without a sync.
+/// Switches a closed database to WAL mode, without syncing.
 ///
 /// # Errors
-/// The first page is corrupt, or cannot be read or written.
+///
+/// Fails if the first page is corrupt, or cannot be read or written.
 pub fn set_wal_mode(path: &Path) -> io::Result<()> {
     let file = VerifiedFile::open(path)?;
     let mut page = vec![0; file.page_bytes()];
@@ -42,39 +42,41 @@ pub fn set_wal_mode(path: &Path) -> io::Result<()> {
     file.flush()
 }
 
-/// Opens the only connection that writes to a database, in WAL mode.
+/// Opens a database's only writing connection, in WAL mode.
 ///
 /// # Errors
-/// The file cannot be opened, or is not a database.
+///
+/// Fails if the file cannot be opened or is not a database.
 pub fn open_writer(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open_for_writing(path, OpenFlags::empty())?;
-    let has_room = room::free(path) >= LITTLE_ROOM;
-    let choose = |(ample, little)| if has_room { ample } else { little };
+    let has_ample_space = room::free(path) >= LOW_SPACE_BYTES;
+    let choose = |(ample, low)| if has_ample_space { ample } else { low };
     let pages = choose(CHECKPOINT_PAGES);
-    let kept = choose(LOG_BYTES_KEPT);
-    // Commits need no sync of their own: the last slots that a power cut takes from a database are still in the log.
+    let size_limit = choose(WAL_SIZE_LIMIT);
+    // Commits need no fsync: any slots that a database loses in a power failure are still in the replicated log.
     connection.execute_batch(&format!(
         "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA wal_autocheckpoint={pages}; \
-         PRAGMA journal_size_limit={kept}"
+         PRAGMA journal_size_limit={size_limit}"
     ))?;
     Ok((connection, guard))
 }
 
-/// Opens a file that is not in use yet, or creates it. It has no journal on the disk, so the file is useless if the process
-/// ends before the connection is closed. Nothing is synced.
+/// Opens or creates a file that is not in use yet. There is no on-disk journal and nothing is synced, so the file is
+/// unusable if the process exits before the connection is closed.
 ///
 /// # Errors
-/// The file cannot be opened or created, or is not a database.
+///
+/// Fails if the file cannot be opened or created, or is not a database.
 pub fn open_unfinished(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open_for_writing(path, OpenFlags::SQLITE_OPEN_CREATE)?;
-    // The page size only concerns new files. SQLite's default depends on the disk.
+    // The page size only affects new files. SQLite's default depends on the disk.
     connection.execute_batch("PRAGMA page_size=4096; PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     Ok((connection, guard))
 }
 
 fn open_for_writing(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connection, Guard)> {
     let (mut connection, guard) = open(path, vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE | flags)?;
-    // Deleted content is overwritten within its page, so that no copy of the database shows it.
+    // Deleted content is overwritten within its page, so that it does not leak into copies of the database.
     connection.execute_batch("PRAGMA secure_delete=FAST")?;
     guard.limit_steps(&mut connection)?;
     Ok((connection, guard))
@@ -83,12 +85,18 @@ fn open_for_writing(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connecti
 /// Opens a read-only connection.
 ///
 /// # Errors
-/// The file cannot be opened, or is not a database.
+///
+/// Fails if the file cannot be opened or is not a database.
 pub fn open_reader(path: &Path) -> rusqlite::Result<(Connection, Guard)> {
     open_for_reading(path, OpenFlags::SQLITE_OPEN_READ_ONLY)
 }
 
-/// Opens a connection that writes nothing, but prepares writes as the writer does: with their CHECK constraints.
+/// Opens a connection that never writes, but prepares write statements as the writer does, including their CHECK
+/// constraints.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened or is not a database.
 pub fn open_probe(path: &Path) -> rusqlite::Result<Connection> {
     Ok(open_for_reading(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?.0)
 }
@@ -96,24 +104,30 @@ pub fn open_probe(path: &Path) -> rusqlite::Result<Connection> {
 fn open_for_reading(path: &Path, flags: OpenFlags) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open(path, vfs::VFS, flags)?;
     connection.execute_batch("PRAGMA query_only=ON")?;
-    // Only the writer folds the log.
+    // Only the writer checkpoints the WAL.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     guard.set_read_only();
     Ok((connection, guard))
 }
 
-/// Opens a connection to a branch, for which its VFS is ready.
+/// Opens a connection to the transaction overlay that `vfs` has been set up to serve.
+///
+/// # Errors
+///
+/// Fails if the overlay's pages cannot be read.
 pub fn open_branch(vfs: &CStr) -> rusqlite::Result<(Connection, Guard)> {
-    let (mut connection, guard) = open(Path::new("branch"), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    let (mut connection, guard) = open(Path::new("overlay"), vfs, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.execute_batch("PRAGMA secure_delete=FAST; PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF")?;
     guard.limit_steps(&mut connection)?;
     Ok((connection, guard))
 }
 
-/// Opens a database in memory with one empty table, which `definition` creates. It takes any row of the original.
+/// Opens an in-memory database with one empty table, created by `definition`. Constraint checks are relaxed so that it
+/// accepts any row of the original table.
 ///
 /// # Errors
-/// The definition is no valid CREATE TABLE.
+///
+/// Fails if `definition` is not a valid CREATE TABLE statement.
 pub fn open_twin(definition: &str) -> rusqlite::Result<(Connection, Guard)> {
     let (connection, guard) = open(Path::new(":memory:"), vfs::VFS, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON")?;
@@ -133,7 +147,7 @@ fn open(path: &Path, vfs: &CStr, flags: OpenFlags) -> rusqlite::Result<(Connecti
         (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
         (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),
         (DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true),
-        // A name in double quotes that names nothing is a text, as in every SQLite.
+        // A double-quoted identifier that matches nothing is a string literal, as in stock SQLite.
         (DbConfig::SQLITE_DBCONFIG_DQS_DML, true),
         (DbConfig::SQLITE_DBCONFIG_DQS_DDL, true),
     ] {
@@ -153,8 +167,12 @@ fn open(path: &Path, vfs: &CStr, flags: OpenFlags) -> rusqlite::Result<(Connecti
     Ok((connection, guard))
 }
 
-/// Opens a complete file that nothing writes to. SQLite then takes no locks, and creates no files beside a database in
-/// WAL mode.
+/// Opens a complete file that is not being written. SQLite takes no locks and creates no sidecar files, even in WAL
+/// mode.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened or is not a database.
 pub fn open_immutable(path: &Path) -> rusqlite::Result<Connection> {
     vfs::register();
     let mut uri = String::from("file:");

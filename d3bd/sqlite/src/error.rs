@@ -1,16 +1,16 @@
-//! Errors of SQLite: refusals, which are the same on every replica, and failures of this replica.
+//! SQLite errors: rejections, which are identical on every replica, and local failures.
 
 use std::cell::Cell;
 
 use d3b::Rejection;
 use rusqlite::{ErrorCode, ffi};
 
-/// Why an operation or a read did not run to its end.
+/// Why an operation or read did not complete.
 #[derive(Debug)]
 pub enum OperationError {
-    /// It is refused. For an entry this is the outcome, the same on every replica.
+    /// It was rejected. For an entry this is the outcome, identical on every replica.
     Rejected(Rejection),
-    /// SQLite failed on this replica.
+    /// A local SQLite failure.
     Failed(rusqlite::Error),
 }
 
@@ -26,7 +26,7 @@ impl From<rusqlite::Error> for OperationError {
     }
 }
 
-/// Whether an error says that a database's file is damaged.
+/// Whether an error indicates a corrupt database file.
 pub fn is_corruption(error: &rusqlite::Error) -> bool {
     is_checksum_mismatch(error)
         || sqlite_error(error)
@@ -38,17 +38,17 @@ pub fn is_checksum_mismatch(error: &rusqlite::Error) -> bool {
     sqlite_error(error).is_some_and(|error| error.extended_code.get() == ffi::SQLITE_IOERR_DATA)
 }
 
-/// The text of an error. SQLite itself calls a checksum mismatch a "disk I/O error".
+/// Returns an error's message. SQLite itself reports a checksum mismatch as a "disk I/O error".
 pub fn describe(error: &rusqlite::Error) -> String {
-    if is_checksum_mismatch(error) { "checksum mismatch".to_owned() } else { error.to_string() }
+    if is_checksum_mismatch(error) { crate::checksum::MISMATCH_PREFIX.to_owned() } else { error.to_string() }
 }
 
-/// Whether an error says that the disk has no room. The engine has made outcomes of the other errors with this code.
+/// Whether an error indicates a full disk. The engine has already converted other `SQLITE_FULL` errors to outcomes.
 pub fn is_full(error: &rusqlite::Error) -> bool {
     sqlite_error(error).is_some_and(|error| error.code == ErrorCode::DiskFull)
 }
 
-/// SQLite's own error, if there is one. rusqlite keeps it in several variants.
+/// Extracts the underlying SQLite error, which rusqlite stores in several variants.
 pub fn sqlite_error(error: &rusqlite::Error) -> Option<ffi::Error> {
     match error {
         rusqlite::Error::SqlInputError { error, .. } => Some(*error),
@@ -56,7 +56,7 @@ pub fn sqlite_error(error: &rusqlite::Error) -> Option<ffi::Error> {
     }
 }
 
-/// The text of SQLite's own error.
+/// Extracts the message of the underlying SQLite error.
 pub fn message(error: &rusqlite::Error) -> Option<&str> {
     match error {
         rusqlite::Error::SqlInputError { msg, .. } => Some(msg),
@@ -65,23 +65,24 @@ pub fn message(error: &rusqlite::Error) -> Option<&str> {
     }
 }
 
-/// An error in a statement, as SQLite would report it.
+/// Creates a generic `SQLITE_ERROR` with a message.
 pub(crate) fn sql_error(message: impl Into<String>) -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_ERROR), Some(message.into()))
 }
 
 thread_local! {
-    /// Whether SQLite has undone what a failed statement had changed.
+    /// Whether SQLite has rolled back a failed statement's changes.
     static UNDONE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// SQLite reports that it undoes what a failed statement has changed. It does not after `OR FAIL` and `RAISE(FAIL)`.
+/// Called by SQLite when it rolls back a failed statement's changes, which it does not do for `OR FAIL` and
+/// `RAISE(FAIL)`.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_undone() {
     UNDONE.set(true);
 }
 
-/// Whether SQLite has undone a failed statement on this thread since the last call.
+/// Whether SQLite has rolled back a failed statement on this thread since the last call.
 pub fn take_undone() -> bool {
     UNDONE.replace(false)
 }

@@ -26,7 +26,8 @@ const FTS3: &[(&str, &str)] = &[
 /// Describes the first schema object that changes or depends on a full-text index table, if there is one.
 ///
 /// # Errors
-/// The schema cannot be read.
+///
+/// Fails if the schema cannot be read.
 pub fn find_tampering(connection: &Connection) -> rusqlite::Result<Option<String>> {
     let text = |row: &rusqlite::Row<'_>, at| -> rusqlite::Result<String> {
         Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes()?).into_owned())

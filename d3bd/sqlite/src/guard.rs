@@ -1,8 +1,8 @@
-//! The authorizer of a connection: what SQL may do, and the limit of its steps.
+//! A connection's [authorizer](https://www.sqlite.org/c3ref/set_authorizer.html) and step limit.
 //!
-//! Entries are applied on every replica, so a statement must neither see nor change what belongs to one replica alone:
-//! other files, settings of the connection, versions of libraries, physical pages. The rules list what is allowed, and
-//! refuse everything else with a reason.
+//! Entries are applied on every replica, so a statement must neither read nor modify replica-local state: other files,
+//! connection settings, library versions or physical pages. The rules are an allowlist; everything else is denied with
+//! a reason.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -17,44 +17,44 @@ use crate::limits::{self, steps_max};
 use crate::text::{self, is_hidden, starts_with};
 use crate::time_slice::TimeSlice;
 
-/// The progress handler runs once in this number of steps of SQLite's virtual machine.
+/// Number of VDBE steps between progress handler calls.
 const STEPS_PER_CALL: i32 = 1_000;
 
 /// The modules whose virtual tables keep all their data in the database.
 pub const MODULES: [&CStr; 7] = [c"fts5", c"fts5vocab", c"fts4", c"fts3", c"fts4aux", c"rtree", c"rtree_i32"];
 
-/// The rights of the statements that are prepared next.
+/// The permissions with which statements are prepared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mode {
-    /// Statements of d3b itself: everything is allowed.
+    /// d3b's internal statements: everything is allowed.
     Internal,
-    /// Replicated writes of users.
+    /// Replicated user writes.
     Write,
-    /// Reads of users on one replica.
+    /// Local user reads.
     Read,
-    /// Replicated reads: nothing of one replica is visible.
+    /// Replicated reads: no replica-local state is visible.
     ReplicatedRead,
-    /// The same, and any write to [`Restriction::one_table`].
+    /// Like `ReplicatedRead`, plus any write to [`Restriction::one_table`].
     OneTable,
     /// Replicated inserts into [`Restriction::whole_rows`], and deletes from it.
     WholeRows,
 }
 
-/// The rules of a database whose tables are fixed.
+/// Extra rules for a database with a fixed schema.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Restriction {
-    /// How many steps an operation may take.
+    /// Step limit per operation.
     pub steps_max: u64,
     /// The table that [`Mode::OneTable`] may write.
     pub one_table: &'static str,
     /// The table that [`Mode::WholeRows`] may write.
     pub whole_rows: &'static str,
-    /// Why that mode refuses other writes.
+    /// The error message for other writes in that mode.
     pub refusal: &'static str,
 }
 
-/// Why the authorizer refused a statement.
+/// Why the authorizer denied a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Denial {
     pub detail: String,
@@ -68,50 +68,50 @@ pub enum Created {
     View(String),
 }
 
-/// What the hooks of a connection share with the [`Guard`].
+/// State shared between a connection's hooks and its [`Guard`].
 #[derive(Debug, Default)]
 struct HookState {
     /// A [`Mode`].
     mode: AtomicU8,
-    /// Whether SQLite may write its statistics tables for the text that is being prepared.
-    keeps_statistics: AtomicBool,
-    /// Whether a script is loading the statistics of a dump.
+    /// Whether the statement being prepared may write the statistics tables.
+    may_write_statistics: AtomicBool,
+    /// Whether a script is loading statistics from a dump.
     loads_statistics: AtomicBool,
     /// Whether the connection is read-only.
     read_only: AtomicBool,
     restriction: OnceLock<Restriction>,
-    /// Whether every preparation is refused.
+    /// Whether all statement preparation is denied.
     frozen: AtomicBool,
-    /// Whether the text that is being prepared is itself a PRAGMA.
+    /// Whether the statement being prepared is itself a PRAGMA.
     pragma: AtomicBool,
-    /// Whether the text that is being prepared, or runs, is ALTER TABLE.
+    /// Whether the statement being prepared or run is ALTER TABLE.
     alters: AtomicBool,
-    /// Whether a statement of the operation is running. If not, one is being prepared.
+    /// Whether a statement is running, as opposed to being prepared.
     running: AtomicBool,
-    /// Whether the operation is an interactive transaction. It may have savepoints, and choose when foreign keys are
+    /// Whether the operation is an interactive transaction, which may use savepoints and choose when foreign keys are
     /// checked.
     interactive: AtomicBool,
-    /// The time that the operation has on its thread.
+    /// The operation's time slice.
     slice: Mutex<Option<Arc<TimeSlice>>>,
-    /// Calls of the progress handler while statements of the operation ran.
+    /// Progress handler calls while the operation's statements were running.
     calls: AtomicU64,
-    /// Calls of the progress handler since the preparation of the last text began.
+    /// Progress handler calls since preparation of the last statement started.
     calls_of_preparation: AtomicU64,
-    /// The first refusal since [`Guard::take_denial`].
+    /// The first denial since [`Guard::take_denial`].
     denial: Mutex<Option<Denial>>,
-    /// What the last text creates.
+    /// The tables and views that the last statement creates.
     created: Mutex<Vec<Created>>,
-    /// The savepoint that the last text sets, releases or returns to.
+    /// The savepoint that the last statement sets, releases or rolls back to.
     savepoint: Mutex<Option<(TransactionOperation, String)>>,
     /// The names of the database's virtual tables, in lower case.
     virtual_tables: Mutex<HashSet<String>>,
-    /// Whether a text was prepared that uses a virtual table, since [`Guard::take_used_virtual`].
+    /// Whether a statement that uses a virtual table was prepared since [`Guard::take_used_virtual`].
     used_virtual: AtomicBool,
-    /// Whether a PRAGMA has changed the connection, since [`Guard::take_switched`].
+    /// Whether a PRAGMA has changed a connection setting since [`Guard::take_switched`].
     switched: AtomicBool,
     /// Whether the last authorized action was an update of `sqlite_schema.rootpage`, which only SQLite itself can do.
     moves_root: AtomicBool,
-    /// Whether `sqlite_schema.rootpage` was replaced by NULL in the last text.
+    /// Whether `sqlite_schema.rootpage` was replaced by NULL in the last statement.
     masked_rootpage: AtomicBool,
 }
 
@@ -125,7 +125,8 @@ impl Guard {
     /// Installs the authorizer on a connection, in [`Mode::Internal`].
     ///
     /// # Errors
-    /// SQLite refuses the hook.
+    ///
+    /// Fails if the hook cannot be registered.
     pub fn install(connection: &mut Connection) -> rusqlite::Result<Guard> {
         let guard = Guard { shared: Arc::default() };
         let shared = Arc::clone(&guard.shared);
@@ -133,9 +134,13 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Installs the step limit on a connection: users' statements that take too many steps are interrupted, at the same
-    /// step on every replica. Preparing a text takes steps too. They have a limit of their own, because a process that
-    /// has the statement in its cache does not take them.
+    /// Installs the step limit on a connection. A user statement that exceeds it is interrupted at the same step on
+    /// every replica. Preparing a statement also takes steps; those are limited separately, because a process that has
+    /// the statement cached does not take them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the hook cannot be registered.
     pub fn limit_steps(&self, connection: &mut Connection) -> rusqlite::Result<()> {
         let shared = Arc::clone(&self.shared);
         connection.progress_handler(
@@ -155,7 +160,7 @@ impl Guard {
         )
     }
 
-    /// Sets the time slice that ends what runs on the connection.
+    /// Sets the time slice that preempts statements on this connection.
     pub fn set_slice(&self, slice: &Arc<TimeSlice>) {
         *lock(&self.shared.slice) = Some(Arc::clone(slice));
     }
@@ -164,18 +169,18 @@ impl Guard {
         lock(&self.shared.slice).clone()
     }
 
-    /// Whether the time slice has interrupted the operation. Its result is then void.
+    /// Whether the time slice has interrupted the operation. If so, its result must be discarded.
     pub fn has_preempted(&self) -> bool {
         lock(&self.shared.slice).as_ref().is_some_and(|slice| slice.has_preempted())
     }
 
-    /// Sets the rights of the statements that are prepared next.
+    /// Sets the permissions for subsequently prepared statements.
     pub fn set(&self, mode: Mode) {
         self.shared.mode.store(mode as u8, Ordering::Relaxed);
     }
 
-    /// Says whether every preparation is refused, so that only prepared statements run. SQLite prepares a statement
-    /// again when the schema has changed, and that takes the longer the larger the schema is.
+    /// Sets whether all preparation is denied, so that only already prepared statements run. SQLite re-prepares a
+    /// statement after a schema change, which takes longer the larger the schema is.
     pub fn set_frozen(&self, frozen: bool) {
         self.shared.frozen.store(frozen, Ordering::Relaxed);
     }
@@ -184,7 +189,7 @@ impl Guard {
         self.shared.restriction.get_or_init(|| restriction);
     }
 
-    /// How many steps the current operation may take.
+    /// The step limit of the current operation.
     pub fn steps_max(&self) -> u64 {
         self.shared.steps_max()
     }
@@ -201,45 +206,45 @@ impl Guard {
         self.shared.mode() == Mode::Internal
     }
 
-    /// Says whether the next statements are those of an interactive transaction.
+    /// Sets whether subsequent statements belong to an interactive transaction.
     pub fn set_interactive(&self, interactive: bool) {
         self.shared.interactive.store(interactive, Ordering::Relaxed);
     }
 
-    /// Says whether the next statements may write the statistics tables.
+    /// Sets whether subsequent statements may write the statistics tables.
     pub fn set_loads_statistics(&self, loads: bool) {
         self.shared.loads_statistics.store(loads, Ordering::Relaxed);
     }
 
-    /// Begins an operation, and counts its steps from 0.
+    /// Resets the step count for a new operation.
     pub fn begin_operation(&self) {
         self.shared.calls.store(0, Ordering::Relaxed);
     }
 
-    /// Says whether a statement of the operation is running. Its steps count for the operation.
+    /// Sets whether a statement is running, in which case its steps count toward the operation.
     pub fn set_running(&self, running: bool) {
         self.shared.running.store(running, Ordering::Relaxed);
     }
 
-    /// How often the progress handler ran while statements of the operation ran.
+    /// Number of progress handler calls while the operation's statements were running.
     #[cfg(feature = "testing")]
     pub fn calls(&self) -> u64 {
         self.shared.calls.load(Ordering::Relaxed)
     }
 
-    /// Takes the first refusal since the last call.
+    /// Takes the first denial since the last call.
     #[must_use]
     pub fn take_denial(&self) -> Option<Denial> {
         lock(&self.shared.denial).take()
     }
 
-    /// Takes the tables and views that the last text creates.
+    /// Takes the tables and views that the last statement creates.
     #[must_use]
     pub fn take_created(&self) -> Vec<Created> {
         std::mem::take(&mut *lock(&self.shared.created))
     }
 
-    /// Takes the savepoint that the last text sets, releases or returns to.
+    /// Takes the savepoint that the last statement sets, releases or rolls back to.
     pub fn take_savepoint(&self) -> Option<(TransactionOperation, String)> {
         lock(&self.shared.savepoint).take()
     }
@@ -249,13 +254,11 @@ impl Guard {
         *lock(&self.shared.virtual_tables) = names.map(|name| name.to_ascii_lowercase()).collect();
     }
 
-    /// Whether a table is virtual.
     pub fn is_virtual(&self, table: &str) -> bool {
         lock(&self.shared.virtual_tables).contains(&table.to_ascii_lowercase())
     }
 
-    /// Whether a text was prepared since the last call that uses a virtual table, directly or through a view or
-    /// trigger.
+    /// Whether a statement prepared since the last call uses a virtual table, directly or through a view or trigger.
     pub fn take_used_virtual(&self) -> bool {
         self.shared.used_virtual.swap(false, Ordering::Relaxed)
     }
@@ -265,16 +268,16 @@ impl Guard {
         self.shared.used_virtual.load(Ordering::Relaxed)
     }
 
-    /// Whether a PRAGMA has changed the connection since the last call.
+    /// Whether a PRAGMA has changed a connection setting since the last call.
     pub fn take_switched(&self) -> bool {
         self.shared.switched.swap(false, Ordering::Relaxed)
     }
 
-    /// Prepares the authorizer for a text, which it does not see itself.
+    /// Resets the authorizer for the statement about to be prepared, whose SQL text it cannot see.
     pub fn announce(&self, sql: &str) {
         let word = text::first_word(sql);
-        let keeps_statistics = ["ANALYZE", "ALTER", "DROP"].iter().any(|known| word.eq_ignore_ascii_case(known));
-        self.shared.keeps_statistics.store(keeps_statistics, Ordering::Relaxed);
+        let may_write_statistics = ["ANALYZE", "ALTER", "DROP"].iter().any(|known| word.eq_ignore_ascii_case(known));
+        self.shared.may_write_statistics.store(may_write_statistics, Ordering::Relaxed);
         self.shared.pragma.store(word.eq_ignore_ascii_case("PRAGMA"), Ordering::Relaxed);
         self.shared.alters.store(word.eq_ignore_ascii_case("ALTER"), Ordering::Relaxed);
         self.shared.calls_of_preparation.store(0, Ordering::Relaxed);
@@ -283,10 +286,11 @@ impl Guard {
         self.shared.masked_rootpage.store(false, Ordering::Relaxed);
     }
 
-    /// Checks the names in a text that was just prepared.
+    /// Checks the names in a statement that was just prepared.
     ///
     /// # Errors
-    /// The text reads a table or column that the current mode forbids.
+    ///
+    /// Fails if the statement reads a table or column that the current mode forbids.
     pub fn check_prepared(&self, sql: &str) -> Result<(), Denial> {
         let mode = self.shared.mode();
         let deny = |detail: &str, hint: Option<&str>| Denial { detail: detail.into(), hint: hint.map(str::to_owned) };
@@ -297,7 +301,7 @@ impl Guard {
         let names_rootpage = self.shared.masked_rootpage.load(Ordering::Relaxed)
             && d3b::sql::tokens(sql).any(|token| token.names("rootpage"));
         if names_rootpage || mode != Mode::Read && text::may_join_on_rootpage(sql) {
-            return Err(deny(ROOTPAGE, Some("leave out this column, or read it outside of a batch or transaction")));
+            return Err(deny(ROOTPAGE, Some("omit this column, or read it outside a batch or transaction")));
         }
         // The check is conservative: it treats every name as a table.
         if text::joins_by_name(sql) {
@@ -315,25 +319,25 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The decision about one action of a statement.
+/// The authorizer's decision for one action.
 enum Ruling {
     Allow,
-    /// The action is skipped, and the statement goes on.
+    /// The action is skipped, and the statement continues.
     Ignore,
     Deny(&'static str, Option<&'static str>),
 }
 
-const WRITE: &str = "this is a write, and only reads are possible here";
-pub const HIDDEN: &str = "tables whose names begin with sqlite_d3b_ are d3b's own";
+const WRITE: &str = "cannot execute a write in a read-only request";
+pub const HIDDEN: &str = "the prefix sqlite_d3b_ is reserved for d3b's internal tables";
 pub const TEMPORARY: &str = "temporary tables, views, triggers and indexes cannot be replicated";
-const STATISTICS: &str = "the statistics tables are written by ANALYZE only";
-const PHYSICAL: &str = "this shows how one replica stores its data, which a write must not depend on";
+const STATISTICS: &str = "the statistics tables can only be modified by ANALYZE";
+const PHYSICAL: &str = "this exposes replica-local storage details, which a write must not depend on";
 const ROOTPAGE: &str = "sqlite_schema.rootpage differs between replicas, so a write or transaction cannot use it";
-const BATCH: &str = "send the statements as one batch, or begin a transaction with POST /v1/db/DB/transactions";
-const ROUTES: &str = "commit it with POST /v1/db/DB/transactions/ID/commit, and roll it back with DELETE";
+const BATCH: &str = "send the statements as one batch, or start a transaction with POST /v1/db/DB/transactions";
+const ROUTES: &str = "commit it with POST /v1/db/DB/transactions/ID/commit, or roll it back with DELETE";
 
 impl HookState {
-    /// How many steps the current operation may take.
+    /// The step limit of the current operation.
     fn steps_max(&self) -> u64 {
         self.restriction.get().map_or_else(steps_max, |restriction| restriction.steps_max)
     }
@@ -392,7 +396,7 @@ impl HookState {
         masks
     }
 
-    /// Remembers that a virtual table is used.
+    /// Records whether an action uses a virtual table.
     fn note_virtual(&self, action: &AuthAction<'_>) {
         use AuthAction as A;
         let used = match action {
@@ -435,7 +439,7 @@ impl HookState {
             | A::DropVtable { table_name, .. }
             | A::DropView { view_name: table_name }
             | A::AlterTable { table_name, .. } => ddl(mode, &[table_name]),
-            // A plain REINDEX visits every table, and skips those of d3b here.
+            // A plain REINDEX visits every table; skip d3b's internal ones.
             A::Reindex { index_name } if is_hidden(index_name) && mode == Mode::Write => Ruling::Ignore,
             A::Analyze { table_name } => ddl(mode, &[table_name]),
             A::Reindex { index_name } => ddl(mode, &[index_name]),
@@ -455,21 +459,23 @@ impl HookState {
                     Ruling::Allow
                 }
             }
-            A::Transaction { .. } if self.is_interactive() => {
-                Ruling::Deny("a transaction cannot end itself", Some(ROUTES))
-            }
-            A::Transaction { .. } | A::Savepoint { .. } => {
-                Ruling::Deny("this statement belongs to a transaction, and none is open", Some(BATCH))
-            }
-            A::Attach { .. } | A::Detach { .. } => Ruling::Deny(
-                "a statement can use one database only",
-                Some("every database has its own name in the API"),
+            A::Transaction { .. } if self.is_interactive() => Ruling::Deny(
+                "transaction control statements are not allowed inside an interactive transaction",
+                Some(ROUTES),
             ),
-            _ => Ruling::Deny("this kind of statement is not known to d3b", None),
+            A::Transaction { .. } | A::Savepoint { .. } => Ruling::Deny(
+                "transaction control statements are not allowed here: no interactive transaction is open",
+                Some(BATCH),
+            ),
+            A::Attach { .. } | A::Detach { .. } => Ruling::Deny(
+                "ATTACH and DETACH are not supported: a statement can use only one database",
+                Some("address each database by its own name in the API"),
+            ),
+            _ => Ruling::Deny("this kind of statement is not supported", None),
         }
     }
 
-    /// Rules on the creation of a table or view, and remembers it if it is allowed.
+    /// Authorizes the creation of a table or view, and records it if allowed.
     fn create(&self, mode: Mode, created: Created) -> Ruling {
         let (Created::Table(name) | Created::View(name)) = &created;
         let ruling = ddl(mode, &[name]);
@@ -479,13 +485,14 @@ impl HookState {
         ruling
     }
 
-    /// Rules on changed rows of a table: inserted or deleted ones if `whole`, else updated ones.
+    /// Authorizes a row change: an insert or delete if `whole`, otherwise an update.
     fn change(&self, mode: Mode, table: &str, whole: bool) -> Ruling {
         let restriction = self.restriction.get().copied().unwrap_or_default();
         match mode {
             Mode::Internal => Ruling::Allow,
             Mode::OneTable if table.eq_ignore_ascii_case(restriction.one_table) => Ruling::Allow,
-            // An R*Tree prepares its writes when it is opened, also for a read. The connection cannot run them.
+            // An R*Tree prepares its write statements when it is opened, even for a read. A read-only connection cannot
+            // run them.
             Mode::Read
                 if self.read_only.load(Ordering::Relaxed)
                     && ["_node", "_rowid", "_parent"].iter().any(|end| table.ends_with(end)) =>
@@ -495,7 +502,7 @@ impl HookState {
             Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
             _ if is_hidden(table) => Ruling::Deny(HIDDEN, None),
             Mode::Write if is_statistics(table) && self.loads_statistics.load(Ordering::Relaxed) => Ruling::Allow,
-            Mode::Write if is_statistics(table) && !self.keeps_statistics.load(Ordering::Relaxed) => {
+            Mode::Write if is_statistics(table) && !self.may_write_statistics.load(Ordering::Relaxed) => {
                 Ruling::Deny(STATISTICS, None)
             }
             Mode::Write if is_physical(table) => Ruling::Deny(PHYSICAL, None),
@@ -507,24 +514,25 @@ impl HookState {
 
     fn pragma(&self, mode: Mode, name: &str, value: Option<&str>) -> Ruling {
         if value.is_some_and(is_hidden) {
-            // Tools ask so for every table that they find. They find nothing here.
+            // Tools run such pragmas for every table they find. Return nothing for internal tables.
             return Ruling::Ignore;
         }
         let name = name.to_ascii_lowercase();
         let Some(rule) = pragma::rule(&name) else { return Ruling::Ignore };
         let is = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
         match (name.as_str(), rule, value.map(pragma::is_true)) {
-            // While ALTER TABLE runs, only SQLite itself can ask: whether the old rows satisfy the definition of a new column.
+            // While ALTER TABLE runs, this can only come from SQLite itself, checking existing rows against a new
+            // column's definition.
             ("quick_check", ..) if is(&self.alters) && is(&self.running) => Ruling::Allow,
-            // Full-text search reads it in its own statements, to see whether its caches are stale.
+            // Full-text search reads it internally to detect stale caches.
             ("data_version", ..) if !is(&self.pragma) => Ruling::Allow,
-            // To ignore it would let ON DELETE CASCADE remove rows that the client means to keep.
+            // Ignoring it would let ON DELETE CASCADE remove rows that the client means to keep.
             ("foreign_keys", _, Some(false)) if !self.is_interactive() => Ruling::Deny(
-                "PRAGMA foreign_keys=OFF would not hold for the next statement",
-                Some("send it with its statements: by d3bctl query @FILE, or POST /v1/db/DB/script"),
+                "PRAGMA foreign_keys=OFF would not apply to the next statement",
+                Some("send it together with its statements, using d3bctl query @FILE or POST /v1/db/DB/script"),
             ),
             ("foreign_keys", _, Some(_)) => Ruling::Ignore,
-            (_, PragmaRule::Answered, _)
+            (_, PragmaRule::Deterministic, _)
             | (_, PragmaRule::Stored | PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..), None) => {
                 Ruling::Allow
             }
@@ -536,11 +544,12 @@ impl HookState {
             (_, PragmaRule::Only(only, reason), Some(asked)) if asked != only => {
                 Ruling::Deny("this PRAGMA cannot be changed", Some(reason))
             }
-            (_, PragmaRule::Refused(reason), _) => Ruling::Deny("this PRAGMA is not available", Some(reason)),
-            // A setting only comes here as a function, such as `pragma_journal_mode`. See `Pragma::substitute`.
+            (_, PragmaRule::Denied(reason), _) => Ruling::Deny("this PRAGMA is not available", Some(reason)),
+            // A setting only gets here as a table-valued function, such as `pragma_journal_mode`. See
+            // `Pragma::substitute`.
             (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_), None) if mode == Mode::Read => Ruling::Allow,
             (_, PragmaRule::Local, _) | (_, PragmaRule::Setting(_), None) => {
-                Ruling::Deny(PHYSICAL, Some("send it by itself, outside of a batch or transaction"))
+                Ruling::Deny(PHYSICAL, Some("send it as a separate query, outside a batch or transaction"))
             }
             (_, PragmaRule::Fixed | PragmaRule::Switch | PragmaRule::Only(..) | PragmaRule::Setting(_), Some(_))
             | (_, PragmaRule::Command(_), _) => Ruling::Ignore,
@@ -552,11 +561,13 @@ fn temporary_ruling() -> Ruling {
     Ruling::Deny(TEMPORARY, Some("use an ordinary table, or a common table expression"))
 }
 
-/// ALTER TABLE also reads and updates the schema of temporary objects, and tools look for tables there.
+/// ALTER TABLE also reads and updates the temp schema, and tools look for tables there.
 fn is_harmless_in_temp(action: &AuthAction<'_>) -> bool {
     use AuthAction as A;
     match action {
-        A::Pragma { pragma_name, .. } => pragma::rule(&pragma_name.to_ascii_lowercase()) == Some(PragmaRule::Answered),
+        A::Pragma { pragma_name, .. } => {
+            pragma::rule(&pragma_name.to_ascii_lowercase()) == Some(PragmaRule::Deterministic)
+        }
         _ => matches!(action, A::Select | A::Read { .. } | A::Update { .. } | A::Function { .. }),
     }
 }
@@ -565,10 +576,10 @@ fn read(mode: Mode, table: &str) -> Ruling {
     if is_hidden(table) {
         return Ruling::Deny(HIDDEN, None);
     }
-    let asks_for_connection = table.eq_ignore_ascii_case("pragma_data_version");
-    // Pages also hold the rows of d3b's own tables.
-    let shows_all = table.eq_ignore_ascii_case("sqlite_dbpage");
-    if asks_for_connection || shows_all || (mode != Mode::Read && is_physical(table)) {
+    let is_connection_local = table.eq_ignore_ascii_case("pragma_data_version");
+    // Raw pages would also expose d3b's internal tables.
+    let exposes_raw_pages = table.eq_ignore_ascii_case("sqlite_dbpage");
+    if is_connection_local || exposes_raw_pages || (mode != Mode::Read && is_physical(table)) {
         return Ruling::Deny(PHYSICAL, None);
     }
     Ruling::Allow
@@ -578,8 +589,8 @@ fn function(mode: Mode, name: &str) -> Ruling {
     match name.to_ascii_lowercase().as_str() {
         "load_extension" => Ruling::Deny("extensions cannot be loaded", None),
         "optimize" if mode != Mode::Read => Ruling::Deny(
-            "this function writes in a query",
-            Some("INSERT INTO t(t) VALUES('optimize') does the same for a table t"),
+            "this function modifies the database from within a query",
+            Some("INSERT INTO t(t) VALUES('optimize') has the same effect for a table t"),
         ),
         "fts5_locale" | "fts3_tokenizer" | "sqlite_log" => Ruling::Deny("this function is not available", None),
         "sqlite_version"
@@ -590,13 +601,13 @@ fn function(mode: Mode, name: &str) -> Ruling {
         | "sqlite_offset"
             if mode != Mode::Read =>
         {
-            Ruling::Deny("this function tells of one replica, and a write must not depend on that", None)
+            Ruling::Deny("this function's result differs between replicas, so it cannot be used in a write", None)
         }
         _ => Ruling::Allow,
     }
 }
 
-/// Rules on creating, altering or dropping objects with these names.
+/// Authorizes creating, altering or dropping objects with these names.
 fn ddl(mode: Mode, names: &[&str]) -> Ruling {
     if names.iter().any(|name| is_hidden(name)) {
         return Ruling::Deny(HIDDEN, Some("choose another name"));
@@ -604,7 +615,7 @@ fn ddl(mode: Mode, names: &[&str]) -> Ruling {
     match mode {
         Mode::Internal | Mode::Write => Ruling::Allow,
         Mode::Read | Mode::ReplicatedRead | Mode::OneTable => Ruling::Deny(WRITE, None),
-        Mode::WholeRows => Ruling::Deny("the tables of the catalogue are fixed", None),
+        Mode::WholeRows => Ruling::Deny("the catalogue's schema cannot be changed", None),
     }
 }
 
@@ -612,7 +623,10 @@ fn virtual_table(mode: Mode, table: &str, module: &str) -> Ruling {
     if MODULES.iter().any(|known| module.as_bytes().eq_ignore_ascii_case(known.to_bytes())) {
         ddl(mode, &[table])
     } else {
-        Ruling::Deny("virtual tables of this kind cannot be replicated", Some("fts5 and rtree can"))
+        Ruling::Deny(
+            "virtual tables that use this module cannot be replicated",
+            Some("supported modules include fts5 and rtree"),
+        )
     }
 }
 
@@ -620,7 +634,7 @@ fn is_statistics(name: &str) -> bool {
     starts_with(name, "sqlite_stat")
 }
 
-/// Whether a table shows pages, statements or memory of one replica.
+/// Whether a table exposes a replica's pages, statements or memory.
 fn is_physical(name: &str) -> bool {
     ["dbstat", "sqlite_dbpage", "sqlite_stmt", "sqlite_memstat"].iter().any(|known| name.eq_ignore_ascii_case(known))
 }

@@ -1,9 +1,12 @@
-//! Computed indexes: those on expressions and virtual columns, and partial ones. Their entries may depend on the build of SQLite:
-//! `'EUR ' || price` has 15 digits before release 3.52 and 17 since, and the last digit of `sin(x)` depends on the C library. With
-//! the entries of another build, SQLite calls the file damaged and misses rows.
+//! Computed indexes: expression indexes, indexes on virtual generated columns, and partial indexes.
 //!
-//! So d3b computes them anew when a file comes in. A download may be read by any build, and only an empty index fits them all. So
-//! there an index whose entries would differ is *suspended*: it gets the condition `WHERE 0`, which an upload removes again.
+//! Their entries may depend on the SQLite build: `'EUR ' || price` has 15 digits before version 3.52 and 17 since, and
+//! the last digit of `sin(x)` depends on the C library. Given entries from another build, SQLite reports corruption and
+//! misses rows.
+//!
+//! d3b therefore rebuilds them when a file is imported. A download may be read by any build, and only an empty index is
+//! valid for all of them, so in downloads an index whose entries would differ is *suspended*: it gets the condition
+//! `WHERE 0`, which an upload removes again.
 
 use std::collections::BTreeSet;
 use std::ffi::c_int;
@@ -19,16 +22,16 @@ use crate::text::quoted_name;
 /// The condition of a suspended index.
 const SUSPENDED: &str = "0 /* d3b: the entries depend on the build of SQLite; create the index again without this 0 */";
 
-/// An index that CREATE INDEX or a constraint has made.
+/// An index created by CREATE INDEX or by a constraint.
 pub struct IndexDefinition {
     pub name: String,
     pub table: String,
-    /// Empty for the index of a constraint.
+    /// Empty for a constraint's index.
     pub sql: String,
 }
 
 impl IndexDefinition {
-    /// The indexes for which an SQL condition on the row `s` of the schema holds.
+    /// Returns the indexes whose `sqlite_schema` row `s` satisfies the SQL `condition`.
     pub(crate) fn all(connection: &Connection, condition: &str) -> rusqlite::Result<Vec<IndexDefinition>> {
         let sql = format!(
             "SELECT s.name, tbl_name, coalesce(sql, '') FROM sqlite_schema AS s WHERE type = 'index' AND ({condition})"
@@ -38,7 +41,7 @@ impl IndexDefinition {
         connection.prepare(&sql)?.query_map([], index)?.collect()
     }
 
-    /// The definition before WHERE, and the condition after it. Both end with something else than a comment.
+    /// Splits the definition into the part before WHERE and the condition after it. Neither ends with a comment.
     pub(crate) fn split(&self) -> (&str, Option<&str>) {
         let mut at = 0;
         let mut end = 0;
@@ -55,7 +58,7 @@ impl IndexDefinition {
         split.map_or((&self.sql[..end], None), |(head, rest)| (&self.sql[..head], Some(self.sql[rest..end].trim())))
     }
 
-    /// The definition that a suspended index has had.
+    /// The original definition of a suspended index.
     fn resumed(&self) -> Option<String> {
         let (head, Some(condition)) = self.split() else { return None };
         Some(match condition.strip_prefix(SUSPENDED)?.strip_prefix(" AND (")?.strip_suffix(')')? {
@@ -64,7 +67,8 @@ impl IndexDefinition {
         })
     }
 
-    /// How many rows satisfy the condition of a partial index. `None` for other indexes, and if the condition fails for a row.
+    /// Counts the rows that satisfy a partial index's condition. Returns `None` for other indexes, or if the condition
+    /// fails for a row.
     fn count_selected(&self, connection: &Connection) -> rusqlite::Result<Option<i64>> {
         let (_, Some(condition)) = self.split() else { return Ok(None) };
         let sql = format!(
@@ -83,13 +87,17 @@ impl IndexDefinition {
     }
 }
 
-/// Whether a line of `PRAGMA integrity_check` is about an index.
-pub fn is_about(problem: &str, index: &str) -> bool {
-    problem.strip_suffix(index).is_some_and(|rest| rest.ends_with(" index "))
-        || problem.strip_prefix("index ").is_some_and(|rest| rest.starts_with(&format!("{index} stores ")))
+/// Whether a line of `PRAGMA integrity_check` output refers to `index`.
+pub fn is_about(finding: &str, index: &str) -> bool {
+    finding.strip_suffix(index).is_some_and(|rest| rest.ends_with(" index "))
+        || finding.strip_prefix("index ").is_some_and(|rest| rest.starts_with(&format!("{index} stores ")))
 }
 
-/// The computed indexes of a database.
+/// Returns a database's computed indexes.
+///
+/// # Errors
+///
+/// Fails if the schema cannot be read.
 pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition>> {
     const EXPRESSION: i32 = -2;
     const VIRTUAL: u8 = 2;
@@ -104,11 +112,12 @@ pub fn computed(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition
     Ok(computed)
 }
 
-/// Makes the computed indexes anew. An index that misses a function or a collation stays as it is:
-/// nothing can change it here.
+/// Rebuilds the computed indexes. An index that needs a missing function or collation is left alone, because nothing
+/// here can modify it.
 ///
 /// # Errors
-/// The disk fails, or the rows violate a unique index.
+///
+/// Fails on an I/O error, or if the rows violate a unique index.
 pub fn rebuild(connection: &Connection) -> rusqlite::Result<()> {
     for index in computed(connection)? {
         match connection.execute(&format!("REINDEX main.{}", quoted_name(&index.name)), []) {
@@ -119,53 +128,58 @@ pub fn rebuild(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Gives suspended indexes their definitions and entries again.
+/// Restores and rebuilds the suspended indexes.
 ///
 /// # Errors
-/// As for [`rebuild`].
+///
+/// Same as [`rebuild`].
 pub fn resume(connection: &Connection) -> rusqlite::Result<()> {
     let resume = |index: &IndexDefinition| index.resumed().map_or(Ok(()), |sql| index.replace(connection, &sql));
     computed(connection)?.iter().try_for_each(resume)
 }
 
-/// Suspends the indexes of a copy that do not match their tables under the arithmetic of other builds. Returns their names. The
-/// connection is of no use afterwards.
+/// Suspends the indexes of a copy that would not match their tables under another build's arithmetic, and returns their
+/// names. The connection must not be reused afterwards.
+///
+/// # Errors
+///
+/// Fails if the copy cannot be read or written.
 pub fn suspend(copy: &Connection) -> rusqlite::Result<Vec<String>> {
     copy.execute_batch("PRAGMA ignore_check_constraints=ON")?;
     let mut indexes = computed(copy)?;
-    // d3b has not written the entries of an index that it cannot compute.
+    // d3b never wrote the entries of an index that it cannot compute.
     indexes.retain(|it| !it.sql.is_empty() && copy.prepare(&format!("REINDEX main.{}", quoted_name(&it.name))).is_ok());
     missing::add_collations(copy)?;
-    // SAFETY: an open connection. Without a list, SQLite keeps no module, and checks no virtual table.
+    // SAFETY: the connection is open. A null list drops all modules, so no virtual table is checked.
     unsafe { ffi::sqlite3_drop_modules(copy.handle(), std::ptr::null_mut()) };
-    // SQLite's check finds no entry that a partial index has too many.
+    // `integrity_check` does not detect surplus entries in a partial index.
     let counts = || indexes.iter().map(|index| index.count_selected(copy)).collect::<rusqlite::Result<Vec<_>>>();
     let own_counts = counts()?;
     let digits = ffi::SQLITE_DBCONFIG_FP_DIGITS;
-    // SAFETY: an open connection. This setting takes an integer, and an address that may be null.
+    // SAFETY: the connection is open. This setting takes an integer and a nullable pointer.
     unsafe { ffi::sqlite3_db_config(copy.handle(), digits, 15 as c_int, std::ptr::null_mut::<c_int>()) };
     let other_counts = math::with_other_rounding(counts)?;
     let mut differing: BTreeSet<usize> = (0..indexes.len()).filter(|at| own_counts[*at] != other_counts[*at]).collect();
     let mut check = |argument: &str| {
         let sql = format!("PRAGMA integrity_check({argument})");
-        let mut problems = 0;
+        let mut findings = 0;
         missing::add_functions(copy, &sql)?;
         let checked = math::with_other_rounding(|| {
-            copy.prepare(&sql)?.query_map([], |row| row.get::<_, String>(0))?.try_for_each(|problem| {
-                let problem = problem?;
-                differing.extend(indexes.iter().position(|index| is_about(&problem, &index.name)));
-                problems += 1;
+            copy.prepare(&sql)?.query_map([], |row| row.get::<_, String>(0))?.try_for_each(|finding| {
+                let finding = finding?;
+                differing.extend(indexes.iter().position(|index| is_about(&finding, &index.name)));
+                findings += 1;
                 Ok(())
             })
         });
         match checked {
-            // An expression fails for a row, in every build.
-            Err(error) if sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::Unknown) => Ok(problems),
-            checked => checked.map(|()| problems),
+            // An expression fails for some row, in every build.
+            Err(error) if sqlite_error(&error).is_some_and(|error| error.code == ErrorCode::Unknown) => Ok(findings),
+            checked => checked.map(|()| findings),
         }
     };
     for table in indexes.iter().map(|index| &index.table).collect::<BTreeSet<_>>() {
-        // For one table, SQLite stops after 100 problems.
+        // When checking a single table, SQLite stops after 100 errors.
         if check(&quoted_name(table))? >= 100 {
             check(&i32::MAX.to_string())?;
             break;

@@ -1,17 +1,19 @@
-//! SQLite as d3b needs it: deterministic, bounded, and honest about failures of the disk. This crate knows no table of d3b. It
-//! only keeps users away from names with a reserved prefix.
+//! SQLite as d3b needs it: deterministic, resource-limited, and strict about disk failures. This crate does not know
+//! d3b's internal tables; it only keeps users away from their reserved name prefix.
 //!
-//! * [`connection`] opens a file, [`prepare`] prepares a statement, and [`arguments`] binds its values. [`text`] reads SQL before
-//!   SQLite does. [`guard`] is the authorizer. [`rejection`] and [`error`] explain errors.
-//! * [`vfs`], [`random`] and [`functions`] replace what would differ between replicas: time, randomness, some SQL functions.
-//! * [`limits`], [`time_slice`] and [`room`] bound the memory, the work, the time and the disk that a statement uses.
-//!   [`reservation`] bounds the rows that reads copy out of SQLite.
-//! * [`commit_check`] checks whether COMMIT would succeed, without committing. [`full_text`] protects full-text index tables.
-//! * [`missing`] and [`indexes`] handle files that other programs and other builds of SQLite have made.
-//! * [`checksum`] detects corruption in every page that is read from disk.
-//! * [`wal_index`] makes it cheaper to open a database again.
+//! * [`connection`] opens files, [`prepare`] prepares statements, and [`arguments`] binds parameters. [`text`] inspects
+//!   SQL before SQLite parses it. [`guard`] is the authorizer. [`rejection`] and [`error`] classify errors.
+//! * [`vfs`], [`random`] and [`functions`] replace the sources of nondeterminism: time, randomness and some SQL
+//!   functions.
+//! * [`limits`], [`time_slice`] and [`room`] bound a statement's memory, work, time and disk usage. [`reservation`]
+//!   bounds the rows that reads copy out of SQLite.
+//! * [`commit_check`] checks whether COMMIT would succeed, without committing. [`full_text`] protects full-text index
+//!   tables.
+//! * [`missing`] and [`indexes`] handle files created by other programs and other SQLite builds.
+//! * [`checksum`] verifies every page that is read from disk.
+//! * [`wal_index`] makes reopening a database cheaper.
 //!
-//! `include/d3b_sqlite.h` is compiled into the bundled SQLite, and calls this crate.
+//! The SQLite patches add hooks to the bundled SQLite that call into this crate.
 
 pub mod arguments;
 pub mod checksum;
@@ -37,7 +39,7 @@ pub mod time_slice;
 pub mod vfs;
 pub mod wal_index;
 
-/// Whether the limits are low, so that the ordinary statements of tests reach them.
+/// Whether the limits are lowered so that ordinary test statements reach them.
 fn has_low_limits() -> bool {
     #[cfg(feature = "testing")]
     return testing::LOW_LIMITS.load(std::sync::atomic::Ordering::Relaxed);

@@ -1,14 +1,14 @@
-//! The limits of one operation, and the accounting of its memory and work.
+//! Per-operation limits, and the accounting of memory and work.
 //!
-//! SQLite counts the steps of its virtual machine, but one step may copy or allocate any number of bytes. So SQLite is
-//! built with `include/d3b_sqlite.h`, which reports large allocations, copies and comparisons to this module. Large
-//! means larger than a page: such sizes follow from values and are the same on every replica, while smaller ones depend
-//! on what is cached. So every replica refuses a write at the same allocation.
+//! SQLite counts VDBE steps, but one step may copy or allocate any number of bytes. The SQLite patches therefore report
+//! large allocations, copies and comparisons to this module. "Large" means larger than a page: such sizes are
+//! determined by values and are the same on every replica, while smaller ones depend on cache state. Every replica
+//! therefore rejects a write at the same allocation.
 //!
-//! An allocation beyond the limit fails, and SQLite reports SQLITE_NOMEM. [`take_failure`] says whether the system was
-//! really out of memory, which is a failure of this replica and never an outcome.
+//! An allocation over the limit fails, and SQLite reports SQLITE_NOMEM. [`take_failure`] reports whether the system was
+//! really out of memory, which is a local failure and never an outcome.
 //!
-//! In the tests of this crate and of the engine the limits are low, so that ordinary statements reach them.
+//! The tests of this crate and of the engine lower the limits so that ordinary statements reach them.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -20,46 +20,46 @@ use std::time::Instant;
 
 use d3b::Client;
 use d3b::entry::WriteBudget;
-use d3b::shares::may_take;
+use d3b::fair_share::may_take;
 use rusqlite::{Connection, ffi};
 
 use crate::has_low_limits;
 use crate::time_slice::TimeSlice;
 
-/// The longest text, blob or row that a write may handle, in bytes. Part of the execution version: every replica
-/// refuses the same values.
+/// Maximum size of a string, blob or row in a write, in bytes. Part of the execution version: every replica rejects the
+/// same values.
 pub fn value_bytes_max() -> i32 {
     if has_low_limits() { 1 << 20 } else { 64 << 20 }
 }
 
-/// The same limit for reads, and for d3b's own rows. So longer values of uploaded files can still be read and deleted.
+/// The corresponding limit for reads and internal rows. It is higher so that larger values in uploaded files can still
+/// be read and deleted.
 pub const READ_VALUE_BYTES_MAX: i32 = 256 << 20;
 
-/// The longest statement, in bytes.
+/// Maximum statement length, in bytes.
 pub const SQL_BYTES_MAX: i32 = 4 << 20;
 
-/// The largest result of one operation, in bytes of values.
+/// Maximum result size per operation, in bytes of values.
 pub fn result_bytes_max() -> u64 {
     if has_low_limits() { 1 << 20 } else { 64 << 20 }
 }
 
-/// How many steps of SQLite's virtual machine one operation may take. They take some seconds.
+/// Maximum number of VDBE steps per operation, equivalent to several seconds.
 pub fn steps_max() -> u64 {
     USAGE.get().scale * if has_low_limits() { 20_000_000 } else { 500_000_000 }
 }
 
-/// How much memory the large values of one operation may take at a time, in bytes. Part of the execution version.
-/// A read has the same limit.
+/// Maximum memory held in large allocations by one operation or read, in bytes. Part of the execution version.
 pub fn memory_bytes_max() -> u64 {
     if has_low_limits() { 4 << 20 } else { 256 << 20 }
 }
 
-/// The same for all concurrent reads together. One client gets half, so that each read alone has what it needs.
+/// The limit for all concurrent reads together. One client may use half, which is enough for any single read.
 fn reads_bytes_max() -> u64 {
     2 * memory_bytes_max()
 }
 
-/// How many bytes of rows one operation may change, counting each row before and after the change. Part of the
+/// Maximum size of the rows changed by one operation, in bytes, counting both old and new versions. Part of the
 /// execution version.
 pub const WRITTEN_BYTES_MAX: u64 = 512 << 20;
 
@@ -68,57 +68,55 @@ pub fn written_bytes_max() -> u64 {
     USAGE.get().scale * if has_low_limits() { 2 << 20 } else { WRITTEN_BYTES_MAX }
 }
 
-/// How large a temporary file may grow in which SQLite sorts rows or keeps those of a subquery, in bytes. Part of the
-/// execution version.
+/// Maximum size of a temporary file for sorting or subquery results, in bytes. Part of the execution version.
 pub fn temporary_bytes_max() -> u64 {
     USAGE.get().scale * if has_low_limits() { 2 << 20 } else { 1 << 30 }
 }
 
-/// For each piece of this many bytes, a script gets the limits of steps, changed rows and temporary files once more. Part of the
-/// execution version.
+/// A script's limits on steps, changed rows and temporary files grow by their base value for every this many bytes of
+/// script. Part of the execution version.
 fn script_piece_bytes() -> u64 {
     if has_low_limits() { 1 << 20 } else { 32 << 20 }
 }
 
-/// A temporary file may always grow to this many bytes, however little room the disks have.
+/// A temporary file may always grow to this many bytes, however little disk space is free.
 const TEMPORARY_BYTES_MIN: u64 = 1 << 20;
 
-/// SQLite writes a new page to the write-ahead log, and then to the database. A page that changes is written to the log, and
-/// as it was before to a temporary file.
+/// Each page is written twice. A new page goes to the WAL and then to the database; a modified page goes to the WAL,
+/// and its old version to a temporary file.
 const COPIES: u64 = 2;
 
-/// The size of a page in bytes.
+/// Page size in bytes.
 const PAGE: u64 = 4096;
 
-/// After a refused operation that has written more bytes, the room is given back that it took in the write-ahead log.
+/// If a rejected operation wrote more than this many bytes, its WAL space is reclaimed.
 const LONG_TAIL: u64 = 1 << 20;
 
-/// The budget of an operation for which only the usual limits hold.
+/// The budget of an operation that is subject only to the default limits.
 const NO_BUDGET: WriteBudget = WriteBudget { bytes: u64::MAX, database: u64::MAX };
 
-/// About how many bytes SQLite copies in the time of one step of its virtual machine.
+/// Approximate cost of one VDBE step, in bytes of copying.
 const BYTES_PER_STEP: u64 = 64;
 
-/// How many bytes of work lie between two checks of the clock.
+/// Bytes of work between clock checks.
 const BYTES_PER_CHECK: u64 = 8 << 20;
 
-/// About how many bytes SQLite copies in the time in which `randomblob()` makes one.
+/// Approximate cost of one byte of `randomblob()`, in bytes of copying.
 const BYTES_PER_RANDOM: u64 = 6;
 
-/// A call of most functions takes as long as this number of steps, or up to four times as long, however short its arguments
-/// are.
+/// Fixed cost of a function call, in steps. Most calls take one to four times this long, even with short arguments.
 const STEPS_PER_CALL: u64 = 50;
 
-/// Stands in front of a large allocation and holds its owner and [`ReadingClient`]. Two words keep the alignment of malloc.
+/// Precedes a large allocation and stores its owner and [`ReadingClient`]. Two words preserve malloc's alignment.
 type AllocationHeader = [u64; 2];
 
-/// Owns allocations without a limit.
+/// Owner ID for allocations that are not limited.
 const UNOWNED: u64 = 0;
 
-/// Owns the allocations of all reads.
+/// Owner ID shared by all reads.
 const READS: u64 = 1;
 
-/// How many [`ReadingClient`]s there are.
+/// Number of [`ReadingClient`] buckets.
 const CLIENTS: usize = 1024;
 
 /// Memory that concurrent reads share, in bytes.
@@ -136,11 +134,11 @@ impl ReadPool {
     pub fn claim(&self, client: ReadingClient, size: u64, total_max: u64) -> bool {
         let held = self.clients[client.0].fetch_add(size, Ordering::Relaxed);
         let free = total_max.saturating_sub(self.total.fetch_add(size, Ordering::Relaxed));
-        let may_have = may_take(held, size, free);
-        if !may_have {
+        let is_allowed = may_take(held, size, free);
+        if !is_allowed {
             self.release(client, size);
         }
-        may_have
+        is_allowed
     }
 
     pub fn release(&self, client: ReadingClient, size: u64) {
@@ -149,10 +147,11 @@ impl ReadPool {
     }
 }
 
-/// The large allocations that SQLite makes for reads.
+/// SQLite's large allocations for reads.
 static READS_MEMORY: ReadPool = ReadPool::new();
 
-/// The client for whom a read runs, as a hash bucket. Few clients have the same, and nobody can choose whose.
+/// The client that a read runs for, as a hash bucket. Collisions are rare, and the random hash key keeps clients from
+/// choosing them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadingClient(usize);
 
@@ -163,51 +162,52 @@ impl ReadingClient {
     }
 }
 
-/// Owns the allocations of the next write.
+/// Owner ID for the next write.
 static NEXT_OWNER: AtomicU64 = AtomicU64::new(READS + 1);
 
 /// Why an allocation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The system had no memory for this process.
+    /// The system is out of memory.
     System,
-    /// The concurrent reads use all memory that reads may use.
+    /// Concurrent reads have exhausted the shared read memory.
     Reads,
 }
 
-/// What the current operation of a thread has used.
+/// Resource usage of a thread's current operation.
 #[derive(Debug, Clone, Copy)]
 struct Usage {
-    /// [`UNOWNED`], [`READS`], or the number of a write.
+    /// [`UNOWNED`], [`READS`], or a write's owner ID.
     owner: u64,
-    /// For whom a read runs.
+    /// The client that a read runs for.
     client: ReadingClient,
-    /// How many times it gets the usual limits, see [`script_piece_bytes`].
+    /// Multiplier for the default limits, see [`script_piece_bytes`].
     scale: u64,
-    /// Bytes of large allocations that it holds.
+    /// Bytes held in large allocations.
     memory: u64,
-    /// Bytes that it has allocated, copied, compared or searched.
+    /// Bytes allocated, copied, compared or searched.
     work: u64,
-    /// The operation ends when `work` reaches this.
+    /// The operation is interrupted when `work` reaches this.
     work_max: u64,
-    /// Bytes of rows that it has changed, counting each row before and after the change.
+    /// Bytes of changed rows, counting both old and new versions.
     written: u64,
-    /// Bytes of new rows, and of their entries in indexes.
+    /// Bytes of new rows and their index entries.
     added: u64,
-    /// Bytes of the pages that it may have changed. If it has changed a page again and again, each time counts.
+    /// Bytes of pages that may have changed. A page that changes repeatedly is counted each time.
     changed: u64,
-    /// How much room the disks have.
+    /// The available disk space.
     budget: WriteBudget,
-    /// What may end it early.
+    /// The condition that interrupts it early.
     end: Option<OperationEnd>,
     /// `end` is checked again when `work` reaches this.
     check_at: u64,
 }
 
-/// What ends an operation regardless of its work. The pointers are valid as long as the operation's [`Limited`] lives.
+/// Interrupts an operation regardless of its work. The pointers are valid for the lifetime of the operation's
+/// [`Limited`].
 #[derive(Debug, Clone, Copy)]
 enum OperationEnd {
-    /// A read ends at its deadline, or when its connection is interrupted because the client has gone.
+    /// A read is interrupted at its deadline, or when its client disconnects.
     Read { deadline: Instant, connection: *mut ffi::sqlite3 },
     /// A write is preempted at the end of its time slice.
     Write { slice: *const TimeSlice, connection: *mut ffi::sqlite3 },
@@ -234,7 +234,7 @@ impl OperationEnd {
 }
 
 impl Usage {
-    /// Counts work, and now and then checks whether the operation must end. If so, it may do no more work.
+    /// Charges work and periodically checks for an interrupt, after which no more work is allowed.
     fn add_work(&mut self, bytes: u64) {
         self.work = self.work.saturating_add(bytes);
         if let Some(end) = self.end
@@ -247,8 +247,8 @@ impl Usage {
         }
     }
 
-    /// How much room it takes on a disk at most, in bytes.
-    fn room(&self) -> u64 {
+    /// Upper bound on the disk space used, in bytes.
+    fn disk_bytes(&self) -> u64 {
         self.added.saturating_add(self.changed.min(self.budget.database)).saturating_mul(COPIES)
     }
 }
@@ -273,12 +273,12 @@ thread_local! {
     static FAILURE: Cell<Option<Failure>> = const { Cell::new(None) };
 }
 
-/// A scope on this thread in which SQLite's work is counted from 0, and limited.
+/// A guard that counts SQLite's work on this thread from 0 and enforces the limits.
 #[derive(Debug)]
 #[must_use]
 pub struct Limited {
     previous: Usage,
-    /// The scope belongs to this thread.
+    /// The guard is tied to this thread.
     not_send: PhantomData<*const ()>,
 }
 
@@ -288,8 +288,8 @@ impl Limited {
         Limited { previous: USAGE.replace(usage), not_send: PhantomData }
     }
 
-    /// The scope of a write, which is preempted at the end of its time slice. The connection and the slice must outlive the
-    /// scope.
+    /// Enters the scope of a write, which is preempted at the end of its time slice. The connection and the slice must
+    /// outlive the guard.
     pub fn write(connection: &Connection, slice: Option<&TimeSlice>, steps_max: u64) -> Limited {
         // SAFETY: the handle is only used to interrupt the connection.
         let connection = unsafe { connection.handle() };
@@ -298,14 +298,14 @@ impl Limited {
         Limited::enter(Usage { owner, work_max: steps_max * BYTES_PER_STEP, end, ..UNLIMITED })
     }
 
-    /// Adds how much room the disks have to the scope of a write.
+    /// Sets the write budget for the current write.
     pub fn within(self, budget: Option<WriteBudget>) -> Limited {
         USAGE.set(Usage { budget: budget.unwrap_or(NO_BUDGET), ..USAGE.get() });
         self
     }
 
-    /// A scope within an operation that counts apart from it, under the same limits. It is for work that depends on
-    /// caches, such as preparing a statement.
+    /// Enters a nested scope that is counted separately from its operation, under the same limits. Use it for
+    /// cache-dependent work, such as preparing a statement.
     pub fn apart() -> Limited {
         let mut usage = USAGE.get();
         if usage.owner > READS {
@@ -314,8 +314,8 @@ impl Limited {
         Limited::enter(Usage { memory: 0, work: 0, check_at: 0, ..usage })
     }
 
-    /// The scope of a read, which ends at its deadline or when its connection is interrupted. The connection must
-    /// outlive the scope.
+    /// Enters the scope of a read, which ends at its deadline or when its connection is interrupted. The connection
+    /// must outlive the guard.
     pub fn read(connection: &Connection, deadline: Instant, client: ReadingClient) -> Limited {
         // SAFETY: the handle is only used to check for interrupts.
         let connection = unsafe { connection.handle() };
@@ -330,18 +330,17 @@ impl Drop for Limited {
     }
 }
 
-/// Takes the reason why the last allocation failed on this thread; `None` if it hit a limit that is the same on every
-/// replica.
+/// Takes the cause of the last allocation failure on this thread; `None` if it hit a deterministic limit.
 pub fn take_failure() -> Option<Failure> {
     FAILURE.take()
 }
 
-/// The work of the current operation, converted to steps of SQLite's virtual machine.
+/// The current operation's work, in equivalent VDBE steps.
 pub fn steps() -> u64 {
     USAGE.get().work / BYTES_PER_STEP
 }
 
-/// Counts work. `false` means that the operation must end.
+/// Charges work. Returns `false` if the operation must stop.
 pub fn spend(bytes: u64) -> bool {
     let mut usage = USAGE.get();
     usage.add_work(bytes);
@@ -349,24 +348,25 @@ pub fn spend(bytes: u64) -> bool {
     usage.work < usage.work_max
 }
 
-/// The same for work that takes as long as a number of steps.
+/// Like [`spend`], with the cost given in VDBE steps.
 pub fn spend_steps(steps: u64) -> bool {
     spend(steps * BYTES_PER_STEP)
 }
 
-/// Gives the current write the limits of a script of `size` bytes.
+/// Scales the current write's limits for a script of `size` bytes.
 pub fn widen_for_script(size: u64) {
     let usage = USAGE.get();
     let scale = 1 + size / script_piece_bytes();
     USAGE.set(Usage { scale, work_max: usage.work_max.saturating_mul(scale), ..usage });
 }
 
-/// Counts the work of making random bytes. `false` means that the operation must end.
+/// Charges for generating random bytes. Returns `false` if the operation must stop.
 pub fn spend_on_random(bytes: u64) -> bool {
     spend(bytes.saturating_mul(BYTES_PER_RANDOM))
 }
 
-/// Counts the call of a function. If the limit is reached, the progress handler ends the operation at its next step.
+/// Charges the fixed cost of a function call. If the limit is reached, the progress handler interrupts the operation at
+/// its next call.
 pub fn count_call() {
     spend(STEPS_PER_CALL * BYTES_PER_STEP);
 }
@@ -374,21 +374,21 @@ pub fn count_call() {
 /// A row that an operation changes.
 #[derive(Debug, Clone, Copy)]
 pub struct RowChange {
-    /// Bytes of the row before the change.
+    /// Size of the row before the change, in bytes.
     pub old: u64,
-    /// Bytes of the row after the change.
+    /// Size of the row after the change, in bytes.
     pub new: u64,
-    /// How many indexes have an entry for it.
+    /// Number of indexes on its table.
     pub indexes: u64,
-    /// Whether the row may lie in other pages than the one that was changed before.
+    /// Whether the row may be in different pages than the previously changed one.
     pub is_scattered: bool,
 }
 
-/// Counts a changed row. `false` means that the operation has written too much.
+/// Charges for a changed row. Returns `false` if the operation has written too much.
 pub fn write(row: RowChange) -> bool {
     let mut usage = USAGE.get();
     usage.written = usage.written.saturating_add(row.old).saturating_add(row.new);
-    // The entries in all indexes together are rarely longer than the row.
+    // All index entries together are rarely larger than the row.
     usage.added = usage.added.saturating_add(row.new * if row.indexes == 0 { 1 } else { 2 });
     let pages = row.indexes + u64::from(row.is_scattered);
     usage.changed += if pages == 0 { row.old.min(PAGE) } else { pages * PAGE };
@@ -396,56 +396,59 @@ pub fn write(row: RowChange) -> bool {
     excess().is_none()
 }
 
-/// What an operation has exceeded by its writes.
+/// The write limit that an operation has exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Excess {
     /// [`written_bytes_max`]
     Limit,
-    /// What the disks have room for.
+    /// The available disk space.
     Budget(WriteBudget),
 }
 
-/// Whether the operation has written too much.
+/// Returns the write limit that the current operation has exceeded, if any.
 pub fn excess() -> Option<Excess> {
     let usage = USAGE.get();
     if usage.owner != UNOWNED && usage.written > written_bytes_max() {
         return Some(Excess::Limit);
     }
-    (usage.room() > usage.budget.bytes).then_some(Excess::Budget(usage.budget))
+    (usage.disk_bytes() > usage.budget.bytes).then_some(Excess::Budget(usage.budget))
 }
 
-/// Whether the operation has written so much that a rollback leaves a long write-ahead log.
+/// Whether the operation has written enough for a rollback to leave a large WAL.
 pub fn has_written_much() -> bool {
-    USAGE.get().room() > LONG_TAIL
+    USAGE.get().disk_bytes() > LONG_TAIL
 }
 
-/// How large a temporary file of the current operation may grow, in bytes, and whether the room on the disks is the reason.
+/// Returns the current operation's temporary file size limit in bytes, and whether free disk space is the limiting
+/// factor.
 pub fn temporary_max() -> (u64, bool) {
     let Usage { owner, budget, .. } = USAGE.get();
-    let room = (budget.bytes / COPIES).max(TEMPORARY_BYTES_MIN);
-    let usual = if owner == UNOWNED { u64::MAX } else { temporary_bytes_max() };
-    (room.min(usual), room < usual)
+    let disk_bytes = (budget.bytes / COPIES).max(TEMPORARY_BYTES_MIN);
+    let default_max = if owner == UNOWNED { u64::MAX } else { temporary_bytes_max() };
+    (disk_bytes.min(default_max), disk_bytes < default_max)
 }
 
-/// Whether a temporary file of the current operation may grow to a size in bytes.
+/// Whether a temporary file of the current operation may grow to `size` bytes.
 pub fn may_grow_to(size: u64) -> bool {
     size <= temporary_max().0
 }
 
-/// Lets tests make statements slow, so that an ordinary one lasts: `D3B_TEST_PAUSE` is how long a statement pauses after
-/// every few thousand steps, in milliseconds.
+/// Test hook that slows down ordinary statements: `D3B_TEST_PAUSE` is the pause after every few thousand steps, in
+/// milliseconds.
 pub fn pause_in_tests() {
     #[cfg(debug_assertions)]
     {
         static PAUSE: std::sync::LazyLock<Option<std::time::Duration>> = std::sync::LazyLock::new(|| {
-            let told = std::env::var("D3B_TEST_PAUSE").ok()?;
-            Some(std::time::Duration::from_millis(told.parse().expect("D3B_TEST_PAUSE is a number of milliseconds")))
+            let value = std::env::var("D3B_TEST_PAUSE").ok()?;
+            Some(std::time::Duration::from_millis(
+                value.parse().expect("D3B_TEST_PAUSE must be a number of milliseconds"),
+            ))
         });
         PAUSE.iter().copied().for_each(std::thread::sleep);
     }
 }
 
-/// Counts a large allocation and returns its header; `None` if it must fail.
+/// Charges a large allocation and returns its header, or `None` if it must fail.
 fn claim(size: u64) -> Option<AllocationHeader> {
     let mut usage = USAGE.get();
     usage.memory += size;
@@ -461,7 +464,7 @@ fn claim(size: u64) -> Option<AllocationHeader> {
     Some([usage.owner, usage.client.0 as u64])
 }
 
-/// Subtracts a large allocation that is freed.
+/// Releases the charge for a large allocation.
 fn release([owner, client]: AllocationHeader, size: u64) {
     if owner == READS {
         READS_MEMORY.release(ReadingClient(client as usize), size);
@@ -474,11 +477,11 @@ fn release([owner, client]: AllocationHeader, size: u64) {
     }
 }
 
-/// Makes a large allocation for SQLite.
+/// SQLite's allocator for large allocations.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_allocate(size: usize) -> *mut c_void {
     let Some(header) = claim(size as u64) else { return std::ptr::null_mut() };
-    // SAFETY: malloc takes any size, and its result is written to only if it is not null.
+    // SAFETY: malloc accepts any size, and its result is only written to if it is not null.
     unsafe {
         let start = libc::malloc(size + size_of::<AllocationHeader>()).cast::<AllocationHeader>();
         if start.is_null() {
@@ -491,13 +494,14 @@ extern "C" fn d3b_allocate(size: usize) -> *mut c_void {
     }
 }
 
-/// Frees an allocation of [`d3b_allocate`].
+/// Frees an allocation from [`d3b_allocate`].
 ///
 /// # Safety
-/// SQLite passes each allocation once, with the size that it asked for.
+///
+/// Each allocation must be passed once, with the size it was requested with.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_free(old: *mut c_void, old_size: usize) {
-    // SAFETY: the header stands in front of the allocation, and malloc made both as one.
+    // SAFETY: the header directly precedes the allocation, in the same malloc block.
     unsafe {
         let start = old.cast::<AllocationHeader>().sub(1);
         release(*start, old_size as u64);
@@ -505,10 +509,11 @@ unsafe extern "C" fn d3b_free(old: *mut c_void, old_size: usize) {
     }
 }
 
-/// Resizes an allocation that is large before or after. If that fails, the old allocation stays.
+/// Resizes an allocation whose old or new size is large. On failure, the old allocation stays valid.
 ///
 /// # Safety
-/// As for [`d3b_free`]. A small allocation comes from malloc itself.
+///
+/// As for [`d3b_free`]. A small allocation must come directly from malloc.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_reallocate(old: *mut c_void, old_size: usize, size: usize) -> *mut c_void {
     // SAFETY: see above. Both allocations hold at least the smaller of the sizes, and do not overlap.
@@ -530,31 +535,31 @@ unsafe extern "C" fn d3b_reallocate(old: *mut c_void, old_size: usize, size: usi
     }
 }
 
-/// Allocations of more bytes are counted. It equals `D3B_LARGE` in the header.
+/// Allocations larger than this many bytes are counted. Must equal the threshold in the SQLite patches.
 const LARGE: usize = 66 * 1024;
 
-/// SQLite reports that it inserts a row or an index entry which the preupdate hook does not see. Returns 0 if the operation
-/// has written too much.
+/// Called by SQLite when it inserts a row or index entry that the preupdate hook does not report. Returns 0 if the
+/// operation has written too much.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_insert(bytes: u64) -> c_int {
     c_int::from(write(RowChange { old: 0, new: bytes, indexes: 0, is_scattered: false }))
 }
 
-/// SQLite reports that malloc has failed.
+/// Called by SQLite when malloc fails.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_memory_failed() {
     FAILURE.set(Some(Failure::System));
 }
 
-/// SQLite reports the call of one of its functions.
+/// Called by SQLite for each call of a built-in function.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_call() {
     count_call();
 }
 
-/// SQLite reports that it copies or compares many bytes at once.
+/// Called by SQLite for large copies and comparisons.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_work(bytes: u64) {
-    // If the limit is reached, the progress handler ends the operation at its next step.
+    // If the limit is reached, the progress handler interrupts the operation at its next call.
     spend(bytes);
 }

@@ -1,7 +1,7 @@
-//! Functions, collations and modules that a file has from the program that made it, and that d3b lacks.
+//! Application-defined functions, collations and modules that a file depends on but d3b does not provide.
 //!
-//! A statement that needs one fails, as in every SQLite. But SQLite also refuses to check the file, and to read an index from end to
-//! end. So connections that write no rows get stand-ins.
+//! A statement that needs one fails, as in stock SQLite. But SQLite also cannot check such a file or scan such an
+//! index, so connections that do not write rows get stubs.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -14,15 +14,15 @@ use rusqlite::types::{FromSql, Null};
 use crate::error::{message, sql_error, sqlite_error};
 use crate::text::quoted_name;
 
-/// How many missing functions one statement may get stand-ins for.
-const STAND_INS_MAX: usize = 256;
+/// Maximum number of stub functions registered for one statement.
+const STUBS_MAX: usize = 256;
 
 thread_local! {
-    /// The missing collation whose stand-in has compared two texts.
+    /// The missing collation whose stub was last used for a comparison.
     static COMPARED: Cell<Option<Arc<str>>> = const { Cell::new(None) };
 }
 
-/// The kind and the name of what SQLite has missed, if that is the error.
+/// If the error reports a missing function, collation, module or tokenizer, returns its kind and name.
 pub fn of(error: &rusqlite::Error) -> Option<(&'static str, &str)> {
     let (cause, name) = message(error)?.split_once(": ")?;
     match cause {
@@ -34,7 +34,7 @@ pub fn of(error: &rusqlite::Error) -> Option<(&'static str, &str)> {
     }
 }
 
-/// One column of a PRAGMA about an object. A user's table could hide the table-valued function for it.
+/// Returns one column of a PRAGMA's output. Avoids the table-valued function, which a user table could shadow.
 pub(crate) fn ask<T: FromSql>(
     connection: &Connection,
     pragma: &str,
@@ -47,7 +47,11 @@ pub(crate) fn ask<T: FromSql>(
         .collect()
 }
 
-/// The indexes whose order comes from a collation that d3b lacks, with the keys of tables without rowid.
+/// Returns the indexes that use a missing collation, including the primary keys of WITHOUT ROWID tables.
+///
+/// # Errors
+///
+/// Fails if the schema cannot be read.
 pub fn unordered_indexes(connection: &Connection) -> rusqlite::Result<Vec<String>> {
     let sql = "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE rootpage AND instr(lower(sql), 'collate')";
     let tables: Vec<String> = connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
@@ -66,8 +70,13 @@ fn is_built_in(collation: &str) -> bool {
     ["BINARY", "NOCASE", "RTRIM"].iter().any(|known| collation.eq_ignore_ascii_case(known))
 }
 
-/// Takes indexes with a missing collation out of all plans. SQLite does that when it first meets one, and remembers it until it reads
-/// the schema again. So without this, whether a statement succeeds would depend on the earlier statements of a process.
+/// Excludes indexes with a missing collation from all query plans. SQLite does this lazily, on first use, and remembers
+/// it until the schema is reloaded, so a statement's success would otherwise depend on the process's earlier
+/// statements.
+///
+/// # Errors
+///
+/// Fails on any error other than an SQL error.
 pub fn deactivate(connection: &Connection, indexes: &[String]) -> rusqlite::Result<()> {
     for index in indexes {
         if let Err(error) = connection.prepare(&format!("REINDEX main.{}", quoted_name(index)))
@@ -79,11 +88,15 @@ pub fn deactivate(connection: &Connection, indexes: &[String]) -> rusqlite::Resu
     Ok(())
 }
 
-/// Gives the connection a stand-in for each collation that its tables and indexes miss, and returns their names. The order of a
-/// stand-in is wrong, so a read must call [`check_comparisons`].
+/// Registers a stub for each missing collation that the tables and indexes use, and returns their names. A stub's sort
+/// order is wrong, so reads must call [`check_comparisons`].
+///
+/// # Errors
+///
+/// Fails if the schema cannot be read or a stub cannot be registered.
 pub fn add_collations(connection: &Connection) -> rusqlite::Result<Vec<String>> {
     let indexes = unordered_indexes(connection)?;
-    // SQLite lists the collations of columns, also missing ones, but not those that only an index names.
+    // SQLite lists column collations, including missing ones, but not those named only by an index.
     let mut names: Vec<String> = ask(connection, "collation_list", "", 1)?;
     for index in indexes {
         names.extend(ask(connection, "index_xinfo", &index, 4)?);
@@ -100,50 +113,64 @@ pub fn add_collations(connection: &Connection) -> rusqlite::Result<Vec<String>> 
     Ok(names)
 }
 
-/// Fails if a stand-in has compared texts on this thread since the last call.
+/// Checks that no stub collation was used on this thread since the last call.
+///
+/// # Errors
+///
+/// Returns SQLite's "no such collation sequence" error otherwise.
 pub fn check_comparisons() -> rusqlite::Result<()> {
     COMPARED.take().map_or(Ok(()), |name| Err(sql_error(format!("no such collation sequence: {name}"))))
 }
 
-/// Gives the connection a stand-in for each function that a statement misses. They return NULL, so no user may get this
-/// connection. Returns all that was missed, such as `function uuid4`.
+/// Registers a stub for each missing function that a statement uses. Stubs return NULL, so the connection must not
+/// serve user queries. Returns everything found missing, such as `function uuid4`.
+///
+/// # Errors
+///
+/// Fails if a stub cannot be registered.
 pub fn add_functions(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<String>> {
-    let mut missed = Vec::new();
-    while missed.len() < STAND_INS_MAX
+    let mut missing = Vec::new();
+    while missing.len() < STUBS_MAX
         && let Err(error) = connection.prepare(sql)
         && let Some((kind, name)) = of(&error)
     {
-        missed.push(format!("{kind} {name}"));
-        // SQLite takes no longer names of functions.
+        missing.push(format!("{kind} {name}"));
+        // SQLite limits function names to 255 bytes.
         if kind != "function" || name.len() > 255 {
             break;
         }
         let flags = FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_UTF8;
         connection.create_scalar_function(name, -1, flags, |_| Ok(Null))?;
     }
-    Ok(missed)
+    Ok(missing)
 }
 
-/// Runs a CREATE TABLE, with stand-ins for the functions and collations that it misses.
+/// Runs a CREATE TABLE, with stubs for its missing functions and collations.
 pub(crate) fn create_table(connection: &Connection, definition: &str) -> rusqlite::Result<()> {
-    for _ in 0..STAND_INS_MAX {
-        let missed = add_functions(connection, definition)?;
-        let Some(collation) = missed.last().and_then(|last| last.strip_prefix("collation ")) else { break };
+    for _ in 0..STUBS_MAX {
+        let missing = add_functions(connection, definition)?;
+        let Some(collation) = missing.last().and_then(|last| last.strip_prefix("collation ")) else { break };
         connection.create_collation(collation, str::cmp)?;
     }
     connection.execute(definition, []).map(drop)
 }
 
-/// All that the tables, indexes, views and triggers of a database miss, as far as `goes_on` allows to look. The connection gets
-/// stand-ins, and must not be read-only: SQLite would skip CHECK constraints. Nothing is written.
-pub fn find(connection: &Connection, goes_on: impl Fn() -> bool) -> rusqlite::Result<Vec<String>> {
-    let mut missed: BTreeSet<String> = add_collations(connection)?.iter().map(|it| format!("collation {it}")).collect();
+/// Lists everything missing that a database's tables, indexes, views and triggers use. Stops early when
+/// `should_continue` returns false. Registers stubs on the connection, which must not be read-only or SQLite would skip
+/// CHECK constraints. Nothing is written.
+///
+/// # Errors
+///
+/// Fails if the schema cannot be read.
+pub fn find(connection: &Connection, should_continue: impl Fn() -> bool) -> rusqlite::Result<Vec<String>> {
+    let mut missing: BTreeSet<String> =
+        add_collations(connection)?.iter().map(|it| format!("collation {it}")).collect();
     let names = |sql: &str| -> rusqlite::Result<Vec<String>> {
         connection.prepare(sql)?.query_map([], |row| Ok(quoted_name(row.get_ref("name")?.as_str()?)))?.collect()
     };
     let tables = names("SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT GLOB 'sqlite_*'")?;
-    for table in tables.iter().take_while(|_| goes_on()) {
-        missed.extend(add_functions(connection, &format!("SELECT * FROM {table}"))?);
+    for table in tables.iter().take_while(|_| should_continue()) {
+        missing.extend(add_functions(connection, &format!("SELECT * FROM {table}"))?);
         // A view that refers to a dropped table has no columns.
         let columns = names(&format!("PRAGMA table_info({table})")).unwrap_or_default().join(", ");
         for sql in [
@@ -151,8 +178,8 @@ pub fn find(connection: &Connection, goes_on: impl Fn() -> bool) -> rusqlite::Re
             format!("UPDATE {table} SET ({columns}) = ({columns})"),
             format!("DELETE FROM {table}"),
         ] {
-            missed.extend(add_functions(connection, &sql)?);
+            missing.extend(add_functions(connection, &sql)?);
         }
     }
-    Ok(missed.into_iter().collect())
+    Ok(missing.into_iter().collect())
 }

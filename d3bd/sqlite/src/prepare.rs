@@ -1,4 +1,4 @@
-//! Prepares users' statements, and decides which of them stay in a connection's cache of prepared statements.
+//! Prepares user statements, and decides which of them enter a connection's prepared statement cache.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -15,37 +15,42 @@ use crate::rejection::rejection;
 use crate::text::{self, ColumnChange, Kind};
 use crate::vfs;
 
-/// Every statement of d3b itself begins with this comment. A user's statement that does so too is never cached: the
-/// cache finds statements by their text, and would return the one that was prepared with d3b's rights.
+/// The prefix of every internal statement. A user statement with this prefix is never cached: the cache is keyed by SQL
+/// text, and would return the statement that was prepared with internal permissions.
 pub const OWN: &str = "/*d3b*/";
 
-/// How many texts the admission policy remembers.
+/// Number of statements that the admission policy remembers.
 const SEEN_MAX: usize = 1024;
 
-/// The longest text that is cached, in bytes.
-const CACHED_TEXT_MAX: usize = 16 * 1024;
+/// Maximum length of a cached statement, in bytes.
+const CACHED_SQL_BYTES_MAX: usize = 16 * 1024;
 
-/// The admission policy of a connection's cache of prepared statements: a text is cached when it comes for the second
-/// time. Texts with values written into them mostly come once, and would evict the others.
+/// Admission policy for a connection's prepared statement cache: a statement is cached the second time it is seen.
+/// Statements with inlined values usually occur once, and would evict the others.
 #[derive(Debug, Default)]
 pub struct Admission {
     seen: HashSet<Arc<str>>,
 }
 
 impl Admission {
-    /// Forgets all texts, because the schema has changed.
+    /// Forgets all statements, after a schema change.
     pub fn clear(&mut self) {
         self.seen.clear();
     }
 
-    /// Prepares a user's statement, with the rights that the guard is set to.
+    /// Prepares a user statement with the guard's current permissions.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`prepare_single`] does.
     pub fn prepare<'c>(
         &mut self,
         connection: &'c Connection,
         guard: &Guard,
         sql: &str,
     ) -> Result<Prepared<'c>, OperationError> {
-        let cacheable = Kind::of(sql) == Kind::Data && sql.len() <= CACHED_TEXT_MAX && !sql.trim().starts_with(OWN);
+        let cacheable =
+            Kind::of(sql) == Kind::Data && sql.len() <= CACHED_SQL_BYTES_MAX && !sql.trim().starts_with(OWN);
         if cacheable && self.seen.contains(sql) {
             guard.announce(sql);
             let _limited = Limited::apart();
@@ -56,8 +61,8 @@ impl Admission {
         }
         vfs::take_time_asked();
         let statement = prepare_single(connection, guard, sql)??;
-        // SQLite evaluates `datetime('now')` to choose an index. A process that has kept the plan of an earlier entry would visit
-        // rows in another order than one that has not.
+        // SQLite evaluates `datetime('now')` to choose an index. A process that reused an earlier entry's plan could
+        // visit rows in a different order than one that did not.
         if cacheable && !vfs::take_time_asked() {
             if self.seen.len() == SEEN_MAX {
                 self.seen.clear();
@@ -68,9 +73,9 @@ impl Admission {
     }
 }
 
-/// A prepared statement of a user.
+/// A prepared user statement.
 pub enum Prepared<'c> {
-    /// Goes back to the cache when it is dropped.
+    /// Returns to the cache when dropped.
     Cached(CachedStatement<'c>),
     Once(Statement<'c>),
 }
@@ -95,34 +100,35 @@ impl<'c> DerefMut for Prepared<'c> {
     }
 }
 
-/// Prepares a text that must hold exactly one statement, with the rights that the guard is set to.
+/// Prepares exactly one statement with the guard's current permissions.
 ///
 /// # Errors
-/// The outer error is a failure of this replica. The inner one refuses the text: it is empty, holds several statements,
-/// is wrong, or is not allowed.
+///
+/// The outer error is a local failure. The inner error rejects the SQL: it is empty, contains several statements, is
+/// invalid, or is not allowed.
 pub fn prepare_single<'c>(
     connection: &'c Connection,
     guard: &Guard,
     sql: &str,
 ) -> rusqlite::Result<Result<Statement<'c>, Rejection>> {
     if let Some(at) = sql.find('\0') {
-        let rejection = Rejection::new(Code::BadRequest, "the statement holds a NUL character");
+        let rejection = Rejection::new(Code::BadRequest, "the statement contains a NUL character");
         return Ok(Err(Rejection { offset: u32::try_from(at).ok(), ..rejection }));
     }
     let substitute = Pragma::parse(sql).and_then(|pragma| pragma.substitute());
-    // The engine carries these out itself. A reader only describes them.
-    let is_of_engine = guard.is_read_only() && (d3b::sql::is_vacuum(sql) || ColumnChange::parse(sql).is_some());
-    let sql = substitute.as_deref().unwrap_or(if is_of_engine { NO_OPERATION } else { sql });
+    // The engine executes these itself. A reader only describes them.
+    let is_engine_command = guard.is_read_only() && (d3b::sql::is_vacuum(sql) || ColumnChange::parse(sql).is_some());
+    let sql = substitute.as_deref().unwrap_or(if is_engine_command { NO_OPERATION } else { sql });
     let word = text::first_word(sql);
     if word.eq_ignore_ascii_case("VACUUM") {
         let (detail, hint) = if d3b::sql::is_vacuum(sql) {
-            ("cannot VACUUM from within a transaction or a batch", "send it by itself")
+            ("cannot VACUUM from within a transaction or a batch", "send it as a separate request")
         } else {
-            ("VACUUM cannot use another file", "d3bctl download makes a copy")
+            ("VACUUM cannot write to another file", "use d3bctl download to make a copy")
         };
         return Ok(Err(Rejection::new(Code::StatementDenied, detail).with_hint(hint)));
     }
-    // A statement that only reads or writes rows uses all names in it, so the authorizer sees them.
+    // DML and queries use every name they mention, so the authorizer sees those. Other statements need a textual check.
     if Kind::of(sql) == Kind::Other && !guard.is_internal() && text::mentions_hidden(sql) {
         return Ok(Err(Rejection::new(Code::StatementDenied, HIDDEN).with_hint("choose another name")));
     }
@@ -130,21 +136,21 @@ pub fn prepare_single<'c>(
     let _limited = Limited::apart();
     match connection.prepare(sql) {
         Ok(statement) if word.is_empty() && is_empty(&statement) => {
-            Ok(Err(Rejection::new(Code::BadRequest, "the text holds no statement")))
+            Ok(Err(Rejection::new(Code::BadRequest, "the SQL contains no statement")))
         }
         Ok(statement) => Ok(match guard.check_prepared(sql) {
             Ok(()) => Ok(statement),
             Err(Denial { detail, hint }) => Err(Rejection { hint, ..Rejection::new(Code::StatementDenied, detail) }),
         }),
         Err(rusqlite::Error::MultipleStatement) => {
-            let rejection = Rejection::new(Code::BadRequest, "the text holds more than one statement");
-            Ok(Err(rejection.with_hint("send several statements as a batch")))
+            let rejection = Rejection::new(Code::BadRequest, "the SQL contains more than one statement");
+            Ok(Err(rejection.with_hint("send multiple statements as a batch")))
         }
         Err(error) => rejection(error, guard).map(Err),
     }
 }
 
-/// Whether a text held only white space and comments.
+/// Whether the SQL consisted only of whitespace and comments.
 fn is_empty(statement: &Statement<'_>) -> bool {
     statement.expanded_sql().is_none()
 }

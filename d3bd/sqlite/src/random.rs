@@ -1,4 +1,4 @@
-//! Random values from an entry's seed, for `random()` and `randomblob()`, so that every replica gets the same ones.
+//! Deterministic `random()` and `randomblob()`, seeded per entry so that every replica generates the same values.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -6,20 +6,20 @@ use std::marker::PhantomData;
 use rusqlite::ffi;
 
 thread_local! {
-    /// The state of the generator while this thread applies an entry.
+    /// The generator state while this thread is applying an entry.
     static STATE: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// A scope on this thread in which random values come from an entry's seed. Outside of it they come from SQLite.
+/// A guard during which random values on this thread come from an entry's seed. Otherwise they come from SQLite.
 #[derive(Debug)]
 #[must_use]
 pub struct EntryRandom {
     previous: Option<u64>,
-    /// The scope belongs to this thread.
+    /// The guard is tied to this thread.
     not_send: PhantomData<*const ()>,
 }
 
-/// Begins the scope of an entry.
+/// Seeds this thread's generator until the guard is dropped.
 pub fn enter_entry(seed: u64) -> EntryRandom {
     EntryRandom { previous: STATE.replace(Some(seed)), not_send: PhantomData }
 }
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_gives_one_sequence() {
+    fn same_seed_gives_same_sequence() {
         let one = connection();
         let other = connection();
         let drawn = [7, 7, 8].map(|seed| {
@@ -75,11 +75,11 @@ mod tests {
         assert_ne!(drawn[0], drawn[2]);
         let _random = enter_entry(7);
         assert_eq!(draw(&other, DRAW), drawn[0]);
-        assert_ne!(draw(&other, DRAW), drawn[0], "the sequence goes on");
+        assert_ne!(draw(&other, DRAW), drawn[0], "the sequence advances");
     }
 
     #[test]
-    fn outside_of_entries_the_system_gives_the_values() {
+    fn uses_system_randomness_outside_entries() {
         let connection = connection();
         assert_ne!(draw(&connection, DRAW), draw(&connection, DRAW));
     }
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_of_blobs() {
+    fn randomblob_lengths() {
         let connection = connection();
         for (argument, expected) in
             [("0", 1), ("-5", 1), ("NULL", 1), ("'12abc'", 12), ("9", 9), ("3.9", 3), ("'x'", 1)]

@@ -29,10 +29,11 @@ impl Reservation {
         Reservation { client, used: 0, reserved: 0 }
     }
 
-    /// Adds `bytes`.
+    /// Adds `bytes` to the reservation.
     ///
     /// # Errors
-    /// `overloaded` if that exceeds the client's fair-share limit. Nothing is added.
+    ///
+    /// Returns `overloaded`, and adds nothing, if that would exceed the client's fair-share limit.
     pub fn grow(&mut self, bytes: usize) -> Result<(), Rejection> {
         let used = self.used + bytes as u64;
         if used > self.reserved.max(FREE_BYTES) {
@@ -42,7 +43,7 @@ impl Reservation {
                     "concurrent reads hold too many rows in memory (limit: {} MiB, half of it per client)",
                     TOTAL_BYTES_MAX >> 20
                 );
-                let hint = "retry with fewer concurrent requests, or ask for fewer rows";
+                let hint = "retry with fewer concurrent requests, or select fewer rows";
                 return Err(Rejection::new(Code::Overloaded, detail).with_hint(hint));
             }
             self.reserved = reserved;

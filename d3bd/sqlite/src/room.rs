@@ -1,5 +1,7 @@
-//! Databases that wait for room on the disk. A database whose operation finds the disk full waits by itself, and tries again
-//! until there is room. Other databases go on, and so what they drop can make room.
+//! Free disk space: the reserve, and backoff after a disk-full error.
+//!
+//! A database that finds the disk full retries on its own until space is available. Other databases keep running, so
+//! dropping one of them can free space.
 
 use std::cell::Cell;
 use std::ffi::CString;
@@ -12,24 +14,24 @@ use std::time::{Duration, Instant};
 
 use crate::wal_index::{folded_bytes, log_path};
 
-/// The first and the longest pause before an operation is tried again although the disk has hardly more room.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Initial and maximum backoff while free space has not grown.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// An operation is tried again at once if there is this much more room, in bytes.
-const MORE: u64 = 1 << 20;
+/// The backoff ends immediately once this many more bytes are free.
+const RETRY_GROWTH_BYTES: u64 = 1 << 20;
 
-/// How many bytes databases leave free on the disk; 0 for none. The catalogue may use them, too.
-static KEPT_FREE: AtomicU64 = AtomicU64::new(0);
+/// Number of bytes that user databases must leave free, or 0 for none. The catalogue may use this reserve.
+static RESERVE_BYTES: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     static USES_RESERVE: Cell<bool> = const { Cell::new(false) };
 }
 
 pub fn kept_free() -> u64 {
-    if USES_RESERVE.get() { 0 } else { KEPT_FREE.load(Ordering::Relaxed) }
+    if USES_RESERVE.get() { 0 } else { RESERVE_BYTES.load(Ordering::Relaxed) }
 }
 
-/// Runs work that frees disk space. Its writes may use the space that databases otherwise leave free.
+/// Runs work that frees disk space. Its writes may use the reserve.
 pub fn using_reserve<T>(work: impl FnOnce() -> T) -> T {
     struct Reset;
     impl Drop for Reset {
@@ -42,9 +44,9 @@ pub fn using_reserve<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Sets how many bytes databases leave free on the disk, for the log and the catalogue. It holds for the whole process.
+/// Sets the process-wide reserve: how many bytes databases must leave free for the log and the catalogue.
 pub fn keep_free(bytes: u64) {
-    KEPT_FREE.store(bytes, Ordering::Relaxed);
+    RESERVE_BYTES.store(bytes, Ordering::Relaxed);
 }
 
 /// The backoff of a database whose job has failed. It ends early when free space grows.
@@ -52,64 +54,66 @@ pub fn keep_free(bytes: u64) {
 pub struct RoomRetry {
     path: PathBuf,
     failed_at: Instant,
-    /// The free bytes at that time.
+    /// Free bytes at the time of the failure.
     free: u64,
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl RoomRetry {
-    /// Begins a pause that is twice as long as the last one.
+    /// Starts a backoff twice as long as the previous one.
     pub fn after(last: Option<RoomRetry>, path: PathBuf) -> RoomRetry {
-        let pause = last.map_or(PAUSE.0, |last| (last.pause * 2).min(PAUSE.1));
-        RoomRetry { failed_at: Instant::now(), free: free(&path), path, pause }
+        let backoff = last.map_or(BACKOFF.0, |last| (last.backoff * 2).min(BACKOFF.1));
+        RoomRetry { failed_at: Instant::now(), free: free(&path), path, backoff }
     }
 
     pub fn is_due(&self) -> bool {
-        self.failed_at.elapsed() >= self.pause || free(&self.path) >= self.free.saturating_add(MORE)
+        self.failed_at.elapsed() >= self.backoff || free(&self.path) >= self.free.saturating_add(RETRY_GROWTH_BYTES)
     }
 }
 
-/// What the databases in a directory take, in bytes.
+/// Disk usage of the databases in a directory, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// The size of the largest database.
     pub largest: u64,
-    /// How much all of them grow when their write-ahead logs are folded into them.
+    /// Total growth of all databases once their WALs are checkpointed.
     pub growth: u64,
 }
 
 impl Sizes {
-    /// Lists a directory. This may wait for the disk.
+    /// Measures the databases in a directory. May block on disk I/O.
     ///
     /// # Errors
-    /// The directory cannot be read.
+    ///
+    /// Fails if the directory cannot be read.
     pub fn of(directory: &Path) -> io::Result<Sizes> {
         let mut sizes = Sizes::default();
         for entry in std::fs::read_dir(directory)? {
             let path = entry?.path();
-            // A database may be dropped meanwhile.
+            // A database may be dropped concurrently.
             let Some(file) = path.metadata().ok().filter(|_| path.extension().is_some_and(|it| it == "sqlite3")) else {
                 continue;
             };
-            let folded = folded_bytes((file.dev(), file.ino()));
-            let folded = folded.unwrap_or_else(|| file.len() + log_path(&path).metadata().map_or(0, |log| log.len()));
-            sizes.largest = sizes.largest.max(file.len()).max(folded);
-            sizes.growth += folded.saturating_sub(file.len());
+            let checkpointed = folded_bytes((file.dev(), file.ino()));
+            let checkpointed =
+                checkpointed.unwrap_or_else(|| file.len() + log_path(&path).metadata().map_or(0, |log| log.len()));
+            sizes.largest = sizes.largest.max(file.len()).max(checkpointed);
+            sizes.growth += checkpointed.saturating_sub(file.len());
         }
         Ok(sizes)
     }
 }
 
-/// The free bytes of the file system that a file is in. If it does not tell, there is always room.
+/// Returns the free bytes on the file system that contains `path`, or `u64::MAX` if unknown.
 pub fn free(path: &Path) -> u64 {
     #[cfg(feature = "testing")]
     if crate::testing::is_full(path) {
         return 0;
     }
     let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return u64::MAX };
-    // SAFETY: zeros are a valid value of this plain structure.
+    // SAFETY: all zeros is a valid value of this plain C struct.
     let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path ends with a zero, and the structure outlives the call.
+    // SAFETY: the path is NUL-terminated, and the struct outlives the call.
     let known = unsafe { libc::statvfs(path.as_ptr(), &raw mut found) } == 0 && found.f_blocks > 0;
     if known { found.f_bavail.saturating_mul(found.f_frsize) } else { u64::MAX }
 }

@@ -1,4 +1,4 @@
-//! Low limits and failures of the disk, for tests.
+//! Test hooks: lowered limits and injected disk failures.
 
 use std::cell::Cell;
 use std::os::unix::ffi::OsStrExt as _;
@@ -14,7 +14,7 @@ pub fn lower_limits() {
 }
 
 thread_local! {
-    /// How many more writes succeed on this thread; `None` for all.
+    /// Number of writes that will still succeed on this thread; `None` for unlimited.
     static WRITES_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
     /// Whether the next sync on this thread fails.
     pub(crate) static FAILS_NEXT_SYNC: Cell<bool> = const { Cell::new(false) };
@@ -25,8 +25,8 @@ pub fn fail_next_sync() {
     FAILS_NEXT_SYNC.set(true);
 }
 
-/// Makes all writes on this thread fail after this number of further ones. The files are then as if the process
-/// had been killed at that moment.
+/// Makes all writes on this thread fail after the given number of further writes. The files then look as if the process
+/// had been killed at that point.
 pub fn fail_writes_after(writes: Option<u64>) {
     WRITES_LEFT.set(writes);
 }
@@ -37,23 +37,23 @@ pub(crate) fn write_fails() -> bool {
 
 static FULL: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// While it lives, there is no room for a database and its write-ahead log.
+/// Simulates a full disk for one database and its WAL until dropped.
 pub struct FullDisk(PathBuf);
 
 impl FullDisk {
     pub fn of(database: PathBuf) -> FullDisk {
-        FULL.lock().expect("no panic while held").push(database.clone());
+        FULL.lock().expect("the lock is not poisoned").push(database.clone());
         FullDisk(database)
     }
 }
 
 impl Drop for FullDisk {
     fn drop(&mut self) {
-        FULL.lock().expect("no panic while held").retain(|path| *path != self.0);
+        FULL.lock().expect("the lock is not poisoned").retain(|path| *path != self.0);
     }
 }
 
 pub(crate) fn is_full(path: &Path) -> bool {
-    let begins = |full: &PathBuf| path.as_os_str().as_bytes().starts_with(full.as_os_str().as_bytes());
-    FULL.lock().expect("no panic while held").iter().any(begins)
+    let has_prefix = |full: &PathBuf| path.as_os_str().as_bytes().starts_with(full.as_os_str().as_bytes());
+    FULL.lock().expect("the lock is not poisoned").iter().any(has_prefix)
 }

@@ -1,31 +1,31 @@
-//! What the text of a statement says about it before SQLite prepares it, and names in such texts.
+//! Lexical analysis of SQL before SQLite prepares it: statement kinds and identifiers.
 
 use d3b::sql::{self, SqlToken, TokenKind};
 
-/// What a statement can do, judged by its first word.
+/// A statement's kind, judged by its first keyword.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// It reads or writes rows, and does not change the schema.
     Data,
-    /// It may change the schema or the statistics, or it is no statement that SQLite knows.
+    /// It may change the schema or the statistics, or is not a valid statement.
     Other,
 }
 
 impl Kind {
     pub fn of(sql: &str) -> Kind {
         let data = ["INSERT", "UPDATE", "DELETE", "REPLACE", "SELECT", "WITH", "VALUES"];
-        if begins_with_one_of(sql, &data) { Kind::Data } else { Kind::Other }
+        if starts_with_keyword(sql, &data) { Kind::Data } else { Kind::Other }
     }
 }
 
 const WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "REPLACE"];
 
-/// Whether a statement writes rows, or is wrong; `false` if that takes more than its first word.
+/// Whether a statement starts with a DML keyword, and so either writes rows or is invalid.
 pub fn writes_rows(sql: &str) -> bool {
-    begins_with_one_of(sql, &WRITES)
+    starts_with_keyword(sql, &WRITES)
 }
 
-/// Whether a statement certainly only reads rows.
+/// Whether a statement is guaranteed to be read-only.
 pub fn only_reads(sql: &str) -> bool {
     let first = first_word(sql);
     let is = |known: &&str| first.eq_ignore_ascii_case(known);
@@ -33,32 +33,32 @@ pub fn only_reads(sql: &str) -> bool {
         || is(&"WITH") && !words(sql).any(|word| WRITES.iter().any(|known| word.eq_ignore_ascii_case(known)))
 }
 
-/// Whether a statement asks about the schema, the connection or another statement.
+/// Whether a statement is a PRAGMA or an EXPLAIN.
 pub fn only_asks(sql: &str) -> bool {
-    begins_with_one_of(sql, &["PRAGMA", "EXPLAIN"])
+    starts_with_keyword(sql, &["PRAGMA", "EXPLAIN"])
 }
 
-/// Whether a statement asks how SQLite would run another one, and runs nothing.
+/// Whether a statement is an EXPLAIN, which executes nothing.
 pub fn explains(sql: &str) -> bool {
-    begins_with_one_of(sql, &["EXPLAIN"])
+    starts_with_keyword(sql, &["EXPLAIN"])
 }
 
-/// Whether a statement sets, releases or returns to a savepoint, or ends a transaction.
+/// Whether a statement is SAVEPOINT, RELEASE or ROLLBACK.
 pub fn is_savepoint(sql: &str) -> bool {
-    begins_with_one_of(sql, &["SAVEPOINT", "RELEASE", "ROLLBACK"])
+    starts_with_keyword(sql, &["SAVEPOINT", "RELEASE", "ROLLBACK"])
 }
 
-/// Whether a statement changes the schema, the statistics or the indexes, if there is something to change.
+/// Whether a statement may change the schema, the statistics or the indexes.
 pub fn changes_schema(sql: &str) -> bool {
-    begins_with_one_of(sql, &["CREATE", "ALTER", "DROP", "ANALYZE", "REINDEX", "VACUUM"])
+    starts_with_keyword(sql, &["CREATE", "ALTER", "DROP", "ANALYZE", "REINDEX", "VACUUM"])
 }
 
-fn begins_with_one_of(sql: &str, words: &[&str]) -> bool {
+fn starts_with_keyword(sql: &str, words: &[&str]) -> bool {
     let word = first_word(sql);
     words.iter().any(|known| word.eq_ignore_ascii_case(known))
 }
 
-/// The first word after white space, comments and empty statements, as SQLite's tokenizer sees them.
+/// The first word after whitespace, comments and empty statements, as SQLite's tokenizer sees them.
 pub fn first_word(sql: &str) -> &str {
     let mut rest = sql;
     loop {
@@ -83,20 +83,20 @@ pub fn is_hidden(name: &str) -> bool {
     starts_with(name, HIDDEN)
 }
 
-/// Whether a table in the schema is one of d3b's own.
+/// Whether a table name belongs to one of d3b's internal tables.
 pub fn is_own_table(name: &[u8]) -> bool {
     name.starts_with(HIDDEN.as_bytes())
 }
 
-/// Whether a text contains a reserved name, quoted or not, outside of comments.
+/// Whether SQL contains a reserved name, quoted or not, outside comments.
 ///
-/// The authorizer sees such a name only when a statement uses it. The definition of a view, a trigger, a foreign key or
-/// a virtual table just stores it, and a statement of d3b may use it later, with d3b's rights.
+/// The authorizer only sees a name when a statement uses it. A view, trigger, foreign key or virtual table definition
+/// merely stores the name, and an internal statement could later use it with internal permissions.
 pub fn mentions_hidden(sql: &str) -> bool {
     let mut rest = sql;
     let mut within_word = false;
     while let Some(next) = rest.chars().next() {
-        // Within quotes two dashes do not begin a comment, so quoted texts come first.
+        // Check for quotes first, because comment markers have no effect inside them.
         if let Some(quoted) = quoted(rest) {
             if words(quoted).any(is_hidden) {
                 return true;
@@ -110,29 +110,29 @@ pub fn mentions_hidden(sql: &str) -> bool {
             if !within_word && is_hidden(rest) {
                 return true;
             }
-            within_word = is_of_word(next);
+            within_word = is_word_char(next);
             rest = &rest[next.len_utf8()..];
         }
     }
     false
 }
 
-/// Whether a text may contain a USING or NATURAL join.
+/// Whether SQL may contain a USING or NATURAL join.
 pub fn joins_by_name(sql: &str) -> bool {
-    // Most texts contain neither word, and a search is faster than the tokenizer.
+    // Most statements contain neither word, and a substring search is faster than tokenizing.
     let contains =
         |word: &str| sql.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
     (contains("USING") || contains("NATURAL")) && sql::tokens(sql).any(|token| token.is("USING") || token.is("NATURAL"))
 }
 
-/// Whether a USING or NATURAL join in a text may compare `sqlite_schema.rootpage`.
+/// Whether a USING or NATURAL join in the SQL may compare `sqlite_schema.rootpage`.
 pub fn may_join_on_rootpage(sql: &str) -> bool {
     joins_by_name(sql)
         && sql::tokens(sql).any(|token| token.names("sqlite_master") || token.names("sqlite_schema"))
         && sql::tokens(sql).any(|token| token.is("NATURAL") || token.names("rootpage"))
 }
 
-/// The quoted text at the beginning of a text, with its quotes.
+/// The quoted token at the start of `text`, including its quotes.
 fn quoted(text: &str) -> Option<&str> {
     let open = text.chars().next()?;
     let close = match open {
@@ -144,7 +144,7 @@ fn quoted(text: &str) -> Option<&str> {
     Some(&text[..length])
 }
 
-/// The length of the comment at the beginning of a text.
+/// The length of the comment at the start of `text`.
 fn comment(text: &str) -> Option<usize> {
     let (body, end) = match text.strip_prefix("--") {
         Some(body) => (body, "\n"),
@@ -153,22 +153,22 @@ fn comment(text: &str) -> Option<usize> {
     Some(body.find(end).map_or(text.len(), |at| "--".len() + at + end.len()))
 }
 
-/// All words of a quoted text. Modules of virtual tables parse such texts by rules of their own, so any word may be a
+/// Splits a quoted string into words. Virtual table modules parse such strings by their own rules, so any word may be a
 /// name.
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c| !is_of_word(c))
+    text.split(|c| !is_word_char(c))
 }
 
-fn is_of_word(c: char) -> bool {
+fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii()
 }
 
-/// Whether a name begins with a prefix, in upper or lower case.
+/// ASCII case-insensitive prefix test.
 pub fn starts_with(name: &str, prefix: &str) -> bool {
     name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
 }
 
-/// A name in double quotes, as it can stand anywhere in a statement.
+/// Quotes an identifier so that it is valid anywhere in a statement.
 pub fn quoted_name(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
@@ -178,7 +178,7 @@ pub fn quoted_name(name: &str) -> String {
 pub struct ColumnChange<'a> {
     pub table: String,
     pub column: String,
-    /// It begins with the name of the column.
+    /// Starts with the column name.
     definition: &'a str,
 }
 
@@ -196,7 +196,7 @@ impl<'a> ColumnChange<'a> {
         Some(ColumnChange { table: table.name()?, column: column.name()?, definition: &sql[span(sql, definition)?] })
     }
 
-    /// Puts the new definition into a CREATE TABLE. `None` if that has no such column.
+    /// Substitutes the new definition into a CREATE TABLE statement. Returns `None` if the column does not exist.
     pub fn apply_to(&self, table: &str) -> Option<String> {
         let words: Vec<_> = sql::tokens(table).filter(|token| token.kind != TokenKind::Space).collect();
         let mut rest = &words[words.iter().position(|token| token.text == "(")? + 1..];
@@ -208,7 +208,7 @@ impl<'a> ColumnChange<'a> {
     }
 }
 
-/// The tokens before the comma or the parenthesis that ends an item of a list.
+/// The tokens up to the comma or parenthesis that ends a list item.
 fn list_item<'t, 'a>(words: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
     let mut depth = 0;
     let end = words.iter().position(|token| {
@@ -218,7 +218,7 @@ fn list_item<'t, 'a>(words: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
     &words[..end.unwrap_or(words.len())]
 }
 
-/// Where some tokens of a text stand in it, in bytes.
+/// The byte range that `words` occupy in `sql`.
 fn span(sql: &str, words: &[SqlToken<'_>]) -> Option<std::ops::Range<usize>> {
     let start = |token: &SqlToken<'_>| token.text.as_ptr().addr() - sql.as_ptr().addr();
     Some(start(words.first()?)..start(words.last()?) + words.last()?.text.len())
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_word_tells_data_from_schema() {
+    fn classifies_statements_by_first_keyword() {
         check("INSERT INTO t VALUES(1)", Kind::Data);
         check(" -- a comment\n /* another */ select 1", Kind::Data);
         check("\u{feff}with a as (select 1) delete from t", Kind::Data);

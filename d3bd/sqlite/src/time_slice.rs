@@ -1,8 +1,8 @@
-//! Time slices: how long an operation may run before it is preempted. The statement of a transaction has a deadline, and the engine
-//! can end that of an entry.
+//! Time slices: how long an operation may run before it is preempted. A statement in an interactive transaction has a
+//! deadline, and the engine can end an entry's slice at any time.
 //!
-//! Preemption happens on one replica, and is never an outcome of an entry. A preempted operation is rolled back. Its error is
-//! ignored, because a module of SQLite may report an interrupt as any error.
+//! Preemption is local to one replica and never an entry's outcome. A preempted operation is rolled back and its error
+//! is ignored, because a virtual table module may report an interrupt as any error.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +16,7 @@ const NEVER: u64 = u64::MAX;
 pub struct TimeSlice {
     /// In nanoseconds of [`now`].
     end: AtomicU64,
-    /// Whether the operation was told to stop.
+    /// Whether the operation was asked to stop.
     preempted: AtomicBool,
 }
 
@@ -27,7 +27,7 @@ impl Default for TimeSlice {
 }
 
 impl TimeSlice {
-    /// Begins a slice; `None` for an unlimited one.
+    /// Starts a slice of the given length, or an unlimited one for `None`.
     pub fn begin(&self, length: Option<Duration>) {
         let end = length.map_or(NEVER, |length| now() + length.as_nanos() as u64);
         self.preempted.store(false, Ordering::Relaxed);
@@ -49,13 +49,13 @@ impl TimeSlice {
         over
     }
 
-    /// Whether an operation was told to stop since the slice began.
+    /// Whether the operation was asked to stop since the slice started.
     pub fn has_preempted(&self) -> bool {
         self.preempted.load(Ordering::Relaxed)
     }
 }
 
-/// The priority of one thread. Only Linux has such a thing; elsewhere nothing changes.
+/// A handle to one thread's scheduling priority. Only Linux has per-thread priorities; elsewhere this does nothing.
 #[derive(Debug, Clone, Copy)]
 pub struct ThreadPriority(Option<libc::id_t>);
 
@@ -68,8 +68,8 @@ impl ThreadPriority {
         ThreadPriority(None)
     }
 
-    /// Lets threads with a smaller number go first on a busy machine, see `nice(1)`. The thread must still run. It keeps its new
-    /// priority to its end, because only root may raise it again.
+    /// Sets the thread's niceness, see `nice(1)`. The thread must still be running. The change is permanent, because
+    /// only root may raise the priority again.
     pub fn lower(self, niceness: i32) {
         if let Some(thread) = self.0 {
             // SAFETY: the call has no memory effects.

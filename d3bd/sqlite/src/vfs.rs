@@ -1,23 +1,22 @@
-//! The SQLite VFS `d3b`: a copy of SQLite's own that shows SQL the log time, and reports failures of the disk.
+//! The `d3b` [VFS](https://www.sqlite.org/vfs.html): a wrapper around SQLite's Unix VFS that exposes log time to SQL
+//! and reports disk failures.
 //!
-//! **Time.** SQLite asks its VFS for the current time, in `datetime('now')`, CURRENT_TIMESTAMP, defaults and triggers.
-//! While a thread applies an entry, the VFS returns the entry's log time on this thread. Otherwise it returns the wall
-//! clock. Local time is always UTC, whatever the time zone of the process is.
+//! **Time.** SQLite asks its VFS for the current time in `datetime('now')`, CURRENT_TIMESTAMP, defaults and triggers.
+//! While a thread is applying an entry, the VFS returns the entry's log time on that thread; otherwise it returns the
+//! wall clock. Local time is always UTC, regardless of the process's time zone.
 //!
-//! **Failed syncs.** After a failed sync the content of the disk is unknown, and SQLite does not always report the
-//! failure.
+//! **Failed syncs.** After a failed sync the disk contents are unknown, and SQLite does not always report the failure.
 //!
-//! **Full disks.** SQLITE_FULL has three meanings: the disk is full, a table has used up its AUTOINCREMENT values, or a
-//! temporary file would exceed its limit, which this VFS enforces. The first is a failure of this replica. The others
-//! are outcomes, the same on every replica. So the VFS remembers which one it was.
+//! **Full disks.** SQLITE_FULL has three meanings: the disk is full, a table has exhausted its AUTOINCREMENT values, or
+//! a temporary file would exceed the limit that this VFS enforces. The first is a local failure; the others are
+//! deterministic outcomes. The VFS records which one occurred.
 //!
 //! **Checksums.** Every page that is read from a database file or its WAL is verified, see [`crate::checksum`].
 //!
-//! **Locks.** An open database belongs to this process alone, by SQLite's VFS `unix-excl`. Then locks are numbers in
-//! memory, and so is the index of the write-ahead log ([`crate::wal_index`]). Other processes find the database locked. If
-//! one of them was faster, the default VFS is used, by which processes share a database. All connections to a database use
-//! the same one, because the kernel's locks are those of the process: a connection of the one would replace the lock of
-//! the other.
+//! **Locks.** Databases are opened exclusively, through SQLite's `unix-excl` VFS. Locks and the WAL index
+//! ([`crate::wal_index`]) then live in process memory, and other processes find the database locked. If another process
+//! opened it first, the default shared VFS is used instead. All connections to a database use the same VFS, because
+//! POSIX locks are per process, so one kind of connection would replace the other's lock.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -42,42 +41,41 @@ pub const VFS: &CStr = c"d3b";
 /// The file name of the replica's log.
 pub const LOG_FILE: &str = "log.sqlite3";
 
-/// The beginning of 1970 in SQLite's unit: milliseconds since noon of November 24, 4714 BC (proleptic Gregorian
-/// calendar).
+/// The Unix epoch in SQLite's unit: milliseconds since noon on November 24, 4714 BC (proleptic Gregorian calendar).
 const UNIX_EPOCH_JULIAN_MS: i64 = 210_866_760_000_000;
 
 const DAY_MS: f64 = 86_400_000.0;
 
-/// How many bytes the databases of a thread write before it looks again how much room the disk has.
-const LOOK_BYTES: u64 = 256 << 10;
+/// Number of bytes that a thread writes to databases between free space checks.
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 256 << 10;
 
 thread_local! {
-    /// How many bytes databases have written on this thread since it last looked at the disk.
-    static UNSEEN: Cell<u64> = const { Cell::new(0) };
-    /// The log time in milliseconds since 1970, while this thread applies an entry.
+    /// Bytes written to databases on this thread since the last free space check.
+    static UNCHECKED_BYTES: Cell<u64> = const { Cell::new(0) };
+    /// The log time in milliseconds since the Unix epoch, while this thread is applying an entry.
     static ENTRY_TIME_MS: Cell<Option<u64>> = const { Cell::new(None) };
-    /// Whether SQL has asked for the time.
+    /// Whether SQL has read the clock.
     static TIME_ASKED: Cell<bool> = const { Cell::new(false) };
     /// Whether a write found the disk full.
     static DISK_FULL: Cell<bool> = const { Cell::new(false) };
     /// Whether a temporary file would have exceeded its limit.
     static TEMPORARY_FULL: Cell<bool> = const { Cell::new(false) };
-    /// Whether the operating system has failed a read.
+    /// Whether a read has failed with an OS error.
     static READ_FAILED: Cell<bool> = const { Cell::new(false) };
     /// Whether a sync has failed.
     static SYNC_FAILED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A scope on this thread in which SQLite sees the log time of an entry.
+/// A guard during which SQLite sees an entry's log time on this thread.
 #[derive(Debug)]
 #[must_use]
 pub struct EntryClock {
     previous: Option<u64>,
-    /// The scope belongs to this thread.
+    /// The guard is tied to this thread.
     not_send: PhantomData<*const ()>,
 }
 
-/// Begins the scope of an entry. `time_ms` is its log time in milliseconds since 1970.
+/// Sets this thread's SQL clock to `time_ms`, in milliseconds since the Unix epoch, until the guard is dropped.
 pub fn enter_entry(time_ms: u64) -> EntryClock {
     EntryClock { previous: ENTRY_TIME_MS.replace(Some(time_ms)), not_send: PhantomData }
 }
@@ -88,7 +86,7 @@ impl Drop for EntryClock {
     }
 }
 
-/// Whether this thread applies an entry.
+/// Whether this thread is applying an entry.
 pub fn is_entry() -> bool {
     ENTRY_TIME_MS.get().is_some()
 }
@@ -105,25 +103,25 @@ pub fn take_temporary_full() -> bool {
     TEMPORARY_FULL.replace(false)
 }
 
-/// Whether a sync has failed on this thread since the last call. SQLite ignores failures when it folds a write-ahead
-/// log into its database after a commit. The next sync may succeed although the bytes are lost.
+/// Whether a sync has failed on this thread since the last call. SQLite ignores failures in the automatic checkpoint
+/// after a commit, and the next sync may succeed even though data was lost.
 #[must_use]
 pub fn take_sync_failed() -> bool {
     SYNC_FAILED.replace(false)
 }
 
-/// Whether the operating system has failed a read on this thread since the last call.
+/// Whether a read has failed with an OS error on this thread since the last call.
 #[must_use]
 pub fn take_read_failed() -> bool {
     READ_FAILED.replace(false)
 }
 
-/// Whether SQL has asked for the time on this thread since the last call.
+/// Whether SQL has read the clock on this thread since the last call.
 pub fn take_time_asked() -> bool {
     TIME_ASKED.replace(false)
 }
 
-/// The time that SQLite sees on this thread, in milliseconds since 1970.
+/// The time that SQLite sees on this thread, in milliseconds since the Unix epoch.
 fn now_ms() -> u64 {
     TIME_ASKED.set(true);
     ENTRY_TIME_MS.get().unwrap_or_else(|| {
@@ -136,38 +134,41 @@ fn now_julian_ms() -> i64 {
     UNIX_EPOCH_JULIAN_MS.saturating_add(i64::try_from(now_ms()).unwrap_or(i64::MAX))
 }
 
-/// Registers the VFS with SQLite, and sets the local time to UTC. Later calls do nothing.
+/// Registers the VFS with SQLite and sets local time to UTC. Later calls do nothing.
 ///
 /// # Panics
-/// SQLite has no default VFS, or refuses this one. No database could be opened then.
+///
+/// Panics if SQLite has no Unix VFS or rejects this one. No database could be opened in that case.
 pub fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SAFETY: SQLite's default VFS is valid as long as the process lives. The copy is never freed, and the
-        // functions of the default VFS read the same values from it as from the original.
+        // SAFETY: SQLite's built-in VFS is valid for the life of the process. The copy is never freed, and the built-in
+        // functions read the same fields from it as from the original.
         unsafe {
-            assert_eq!(ffi::sqlite3_initialize(), ffi::SQLITE_OK, "SQLite can be initialized");
+            assert_eq!(ffi::sqlite3_initialize(), ffi::SQLITE_OK, "failed to initialize SQLite");
             let original = ffi::sqlite3_vfs_find(c"unix-excl".as_ptr());
-            assert!(!original.is_null(), "SQLite has its own VFS");
+            assert!(!original.is_null(), "SQLite has no unix-excl VFS");
             let mut vfs = *original;
             vfs.zName = VFS.as_ptr();
             vfs.pNext = std::ptr::null_mut();
-            let own = usize::try_from(vfs.szOsFile).expect("a size").next_multiple_of(align_of::<FileState>());
-            CONNECTED_AT.set(own).expect("this is the only place that sets it, and runs once");
-            vfs.szOsFile = c_int::try_from(own + size_of::<FileState>()).expect("a small size");
+            let own = usize::try_from(vfs.szOsFile)
+                .expect("szOsFile is not negative")
+                .next_multiple_of(align_of::<FileState>());
+            STATE_OFFSET.set(own).expect("the offset is set only once");
+            vfs.szOsFile = c_int::try_from(own + size_of::<FileState>()).expect("the file struct size fits in a C int");
             vfs.xOpen = Some(open);
             vfs.xCurrentTime = Some(current_time);
             vfs.xCurrentTimeInt64 = Some(current_time_int64);
             let vfs = Box::leak(Box::new(vfs));
-            assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK, "SQLite takes another VFS");
+            assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK, "failed to register the d3b VFS");
             let local_time: unsafe extern "C" fn(*const libc::time_t, *mut libc::tm) -> c_int = local_time;
-            // The argument 2 replaces localtime_r by a function.
+            // Mode 2 replaces localtime_r with the given function.
             ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT, 2 as c_int, local_time);
         }
     });
 }
 
-/// Converts a time to local time. Returns 0 for success.
+/// Converts a timestamp to UTC, in place of local time. Returns 0 on success.
 unsafe extern "C" fn local_time(time: *const libc::time_t, out: *mut libc::tm) -> c_int {
     // SAFETY: SQLite passes valid pointers.
     c_int::from(unsafe { libc::gmtime_r(time, out) }.is_null())
@@ -185,16 +186,16 @@ unsafe extern "C" fn current_time_int64(_vfs: *mut ffi::sqlite3_vfs, out: *mut i
     ffi::SQLITE_OK
 }
 
-/// The methods of an open file. SQLite only sees the first field, and the methods in it call those of the default VFS.
+/// The I/O methods of an open file. SQLite sees only the first field, whose methods wrap those of the underlying VFS.
 #[repr(C)]
 struct Methods {
     watched: ffi::sqlite3_io_methods,
     original: *const ffi::sqlite3_io_methods,
-    /// Whether the file is a temporary one with rows.
+    /// Whether the file is a temporary file that holds rows.
     temporary: bool,
 }
 
-/// What this VFS stores after SQLite's own part of an open file.
+/// Per-file state, stored after the underlying VFS's part of the file struct.
 struct FileState {
     connected: Connected,
     role: Role,
@@ -208,33 +209,34 @@ enum Role {
     Unverified,
 }
 
-/// The index of the write lock among the locks of a WAL.
+/// Index of the write lock among the WAL locks.
 const WAL_WRITE_LOCK: c_int = 0;
 
-/// The flags with which SQLite opens files for sorting, or for the rows of subqueries.
+/// Open flags of the temporary files for sorting and subquery results.
 const TEMPORARY: c_int = ffi::SQLITE_OPEN_TEMP_DB | ffi::SQLITE_OPEN_TRANSIENT_DB | ffi::SQLITE_OPEN_TEMP_JOURNAL;
 
-/// How many bytes of an open file belong to SQLite's own VFS. What this VFS knows about the file stands after them.
-static CONNECTED_AT: OnceLock<usize> = OnceLock::new();
+/// Offset of [`FileState`] in an open file, after the underlying VFS's struct.
+static STATE_OFFSET: OnceLock<usize> = OnceLock::new();
 
-/// The addresses of all [`Methods`]: one or two for each of the few sets of methods in the default VFS. They are never
+/// The addresses of all [`Methods`]: one or two for each of the underlying VFS's few method tables. They are never
 /// freed.
 static WATCHED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
 
-/// Returns the [`Methods`] for a set of methods of the default VFS.
+/// Returns the wrapping [`Methods`] for a method table of the underlying VFS.
 ///
 /// # Safety
-/// `original` must be valid as long as the process lives.
+///
+/// `original` must be valid for the life of the process.
 unsafe fn watched(original: *const ffi::sqlite3_io_methods, temporary: bool) -> *const ffi::sqlite3_io_methods {
     let mut known = WATCHED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     for address in known.iter() {
         let methods = *address as *const Methods;
-        // SAFETY: the addresses are those of leaked boxes.
+        // SAFETY: the addresses point to leaked boxes.
         if unsafe { (*methods).original == original && (*methods).temporary == temporary } {
             return methods.cast();
         }
     }
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let mut copy = unsafe { *original };
     copy.xClose = Some(close);
     copy.xRead = Some(read);
@@ -257,7 +259,7 @@ unsafe extern "C" fn open(
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    // SAFETY: SQLite's own arguments go to the function that they are for, with the VFS that it belongs to.
+    // SAFETY: SQLite's arguments are forwarded unchanged to the underlying `xOpen`, together with its own VFS.
     unsafe {
         let original = |vfs: *const c_char, flags| {
             let vfs = ffi::sqlite3_vfs_find(vfs);
@@ -292,10 +294,11 @@ unsafe extern "C" fn open(
     }
 }
 
-/// Opens the checksums of a file that was just opened. `database` is set for a database that may change.
+/// Opens the checksums of a newly opened file. `database` is set for a mutable database.
 ///
 /// # Safety
-/// The name and the flags must be those of `xOpen`.
+///
+/// `name` and `flags` must be the arguments of `xOpen`.
 unsafe fn find_role(name: ffi::sqlite3_filename, flags: c_int, database: Option<FileIdentity>) -> Result<Role, c_int> {
     if flags & ffi::SQLITE_OPEN_WAL != 0 {
         // SAFETY: this is the name of a WAL, whose database was opened by `open`.
@@ -313,7 +316,7 @@ unsafe fn find_role(name: ffi::sqlite3_filename, flags: c_int, database: Option<
         Checksums::open_if_present(path)?
     } else {
         let mut used = used();
-        // Without an identity, the file was deleted just now.
+        // No identity means that the file was just deleted.
         let used = database.and_then(|identity| used.get_mut(&identity)).ok_or(ffi::SQLITE_CANTOPEN)?;
         if used.checksums.is_none() {
             used.checksums = Some(Checksums::open(path, flags & ffi::SQLITE_OPEN_CREATE != 0)?);
@@ -323,28 +326,30 @@ unsafe fn find_role(name: ffi::sqlite3_filename, flags: c_int, database: Option<
     Ok(checksums.map_or(Role::Unverified, |checksums| Role::Database(Rc::new(Verifier::new(checksums)))))
 }
 
-/// Opens a database for this process alone, or together with the other processes that use it. `original` opens the file by
-/// one of SQLite's own VFSs.
+/// Opens a database exclusively, or shared if another process already has it open. `original` opens the file with one
+/// of SQLite's built-in VFSs.
 ///
 /// # Safety
-/// The arguments must be those of `xOpen`, which has just begun.
+///
+/// Must be called at the start of `xOpen`, with its arguments.
 unsafe fn open_database(
     name: ffi::sqlite3_filename,
     file: *mut ffi::sqlite3_file,
     flags: c_int,
     original: &dyn Fn(*const c_char, c_int) -> c_int,
 ) -> (c_int, Option<FileIdentity>) {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     unsafe {
-        // Held until it is known how this process uses the database.
+        // Held until it is decided whether this process has exclusive access.
         let mut used = used();
-        let known = identity(name).and_then(|identity| used.get(&identity)).map(|used| used.is_own);
+        let known = identity(name).and_then(|identity| used.get(&identity)).map(|used| used.is_exclusive);
         let mut own = known != Some(false);
         let mut code = ffi::SQLITE_BUSY;
         if own {
-            // An exclusive lock needs a file that is open for writing. The caller tells SQLite that it must not write.
+            // An exclusive lock requires a file that is open for writing. The caller still reports it to SQLite as
+            // read-only.
             code = original(c"unix-excl".as_ptr(), flags & !ffi::SQLITE_OPEN_READONLY | ffi::SQLITE_OPEN_READWRITE);
-            if code == ffi::SQLITE_OK && known.is_none() && !is_ours(file) {
+            if code == ffi::SQLITE_OK && known.is_none() && !try_lock_exclusive(file) {
                 if let Some(close) = (*(*file).pMethods).xClose {
                     close(file);
                 }
@@ -357,23 +362,24 @@ unsafe fn open_database(
         let database = if code == ffi::SQLITE_OK { identity(name) } else { None };
         if let Some(identity) = database {
             used.entry(identity)
-                .or_insert(OpenDatabase { is_own: own, connections: 0, checksums: None })
+                .or_insert(OpenDatabase { is_exclusive: own, connections: 0, checksums: None })
                 .connections += 1;
         }
         (code, database)
     }
 }
 
-/// Whether no other process has a database open. From then on, none can open it.
+/// Tries to lock a database exclusively for this process. Returns false if another process has it open.
 ///
 /// # Safety
-/// The file was opened by `unix-excl` just now, and is the only one that this process has open for the database.
-unsafe fn is_ours(file: *mut ffi::sqlite3_file) -> bool {
-    // SAFETY: the caller guarantees this.
+///
+/// The file must have just been opened by `unix-excl`, and be this process's only handle to the database.
+unsafe fn try_lock_exclusive(file: *mut ffi::sqlite3_file) -> bool {
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let methods = &*(*file).pMethods;
         let (Some(lock), Some(unlock)) = (methods.xLock, methods.xUnlock) else { return true };
-        // Any other error comes again when SQLite itself takes a lock.
+        // Any other error recurs when SQLite itself takes a lock.
         lock(file, ffi::SQLITE_LOCK_SHARED) != ffi::SQLITE_BUSY && unlock(file, ffi::SQLITE_LOCK_NONE) == ffi::SQLITE_OK
     }
 }
@@ -381,20 +387,20 @@ unsafe fn is_ours(file: *mut ffi::sqlite3_file) -> bool {
 /// # Safety
 /// The name must be valid.
 unsafe fn identity(name: ffi::sqlite3_filename) -> Option<FileIdentity> {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     std::fs::metadata(unsafe { path(name) }).ok().map(|file| (file.dev(), file.ino()))
 }
 
 /// # Safety
 /// The name must be valid for `'n`.
 unsafe fn path<'n>(name: ffi::sqlite3_filename) -> &'n Path {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()))
 }
 
 struct OpenDatabase {
     /// Whether other processes are locked out.
-    is_own: bool,
+    is_exclusive: bool,
     connections: usize,
     checksums: Option<Arc<Checksums>>,
 }
@@ -403,7 +409,7 @@ struct OpenDatabase {
 static USED: LazyLock<Mutex<HashMap<FileIdentity, OpenDatabase>>> = LazyLock::new(Mutex::default);
 
 fn used() -> MutexGuard<'static, HashMap<FileIdentity, OpenDatabase>> {
-    // Each change is a single call, so a panic leaves nothing half done.
+    // Each update is a single call, so a panic cannot leave the map inconsistent.
     USED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -429,13 +435,13 @@ unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
 /// # Safety
 /// The file must have been opened by [`open`], so that its methods are the first field of [`Methods`].
 unsafe fn original(file: *mut ffi::sqlite3_file) -> ffi::sqlite3_io_methods {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     unsafe { *(*(*file).pMethods.cast::<Methods>()).original }
 }
 
-/// What this VFS knows about an open file.
+/// Returns this VFS's state for an open file.
 fn state(file: *mut ffi::sqlite3_file) -> *mut FileState {
-    let at = CONNECTED_AT.get().expect("a file is open, so the VFS is registered");
+    let at = STATE_OFFSET.get().expect("the VFS is registered before any file is opened");
     file.wrapping_byte_add(*at).cast()
 }
 
@@ -446,12 +452,12 @@ fn connected(file: *mut ffi::sqlite3_file) -> *mut Connected {
 /// # Safety
 /// The file must have been opened by [`open`], and stay open for `'f`.
 unsafe fn role<'f>(file: *mut ffi::sqlite3_file) -> &'f Role {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     unsafe { &(*state(file)).role }
 }
 
 unsafe extern "C" fn index_lock(file: *mut ffi::sqlite3_file, first: c_int, count: c_int, flags: c_int) -> c_int {
-    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     unsafe {
         if let (WAL_WRITE_LOCK, Role::Database(verifier)) = (first, role(file)) {
             verifier.write_lock_changes(flags & ffi::SQLITE_SHM_UNLOCK != 0);
@@ -491,7 +497,7 @@ unsafe extern "C" fn index_map(
 /// The file must have been opened by [`open`].
 unsafe fn map(file: *mut ffi::sqlite3_file, region: c_int, bytes: c_int, extend: bool) -> Result<*mut c_void, c_int> {
     let mut memory = std::ptr::null_mut();
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let code = unsafe {
         let map = original(file).xShmMap;
         map.map_or(ffi::SQLITE_IOERR_SHMMAP, |map| map(file, region, bytes, c_int::from(extend), &raw mut memory))
@@ -516,25 +522,25 @@ unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_in
 /// The name must be valid.
 unsafe fn may_use_reserve(name: ffi::sqlite3_filename) -> bool {
     static ID: LazyLock<String> = LazyLock::new(|| d3b::DatabaseId::catalogue().to_string());
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let name = unsafe { path(name) }.file_name().unwrap_or_default().as_bytes();
     name.starts_with(ID.as_bytes()) || name.starts_with(LOG_FILE.as_bytes())
 }
 
-/// Whether a database may write `length` bytes more, and still leave [`room::kept_free`].
-fn leaves_room(file: &Connected, length: u64) -> bool {
-    let kept = room::kept_free().max(u64::from(has_low_limits()));
-    let unseen = UNSEEN.get() + length;
-    if !file.yields || kept == 0 || unseen < LOOK_BYTES && !has_low_limits() {
-        UNSEEN.set(unseen);
+/// Whether a database may write another `length` bytes without using the reserve ([`room::kept_free`]).
+fn stays_above_reserve(file: &Connected, length: u64) -> bool {
+    let reserve = room::kept_free().max(u64::from(has_low_limits()));
+    let unchecked = UNCHECKED_BYTES.get() + length;
+    if !file.yields || reserve == 0 || unchecked < SPACE_CHECK_INTERVAL_BYTES && !has_low_limits() {
+        UNCHECKED_BYTES.set(unchecked);
         return true;
     }
-    UNSEEN.set(0);
-    // SAFETY: the file is open, and files that yield have names.
-    room::free(unsafe { file.path() }) >= kept
+    UNCHECKED_BYTES.set(0);
+    // SAFETY: the file is open, and every file that respects the reserve has a name.
+    room::free(unsafe { file.path() }) >= reserve
 }
 
-/// Remembers whether the code of a write says that the disk is full.
+/// Records whether a write's result code indicates a full disk.
 fn note_full(code: c_int) -> c_int {
     if code & 0xff == ffi::SQLITE_FULL {
         DISK_FULL.set(true);
@@ -542,7 +548,7 @@ fn note_full(code: c_int) -> c_int {
     code
 }
 
-/// Remembers whether the code of a read says that the operating system has failed it.
+/// Records whether a read's result code indicates an OS error.
 fn note_read(code: c_int) -> c_int {
     if !matches!(code, ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ | ffi::SQLITE_IOERR_DATA) {
         READ_FAILED.set(true);
@@ -551,7 +557,7 @@ fn note_read(code: c_int) -> c_int {
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length: c_int, offset: i64) -> c_int {
-    // SAFETY: SQLite passes a buffer of this length, for a file that `open` has opened.
+    // SAFETY: SQLite passes a buffer of this length, and a file opened by `open`.
     unsafe {
         let Some(original) = original(file).xRead else { return ffi::SQLITE_IOERR_READ };
         let read = |to: &mut [u8], at: u64| original(file, to.as_mut_ptr().cast(), to.len() as c_int, at.cast_signed());
@@ -576,10 +582,10 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
         return ffi::SQLITE_FULL;
     }
     // SAFETY: the file was opened by `open`.
-    if !leaves_room(unsafe { &*connected(file) }, length.unsigned_abs().into()) {
+    if !stays_above_reserve(unsafe { &*connected(file) }, length.unsigned_abs().into()) {
         return note_full(ffi::SQLITE_FULL);
     }
-    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     unsafe {
         let mut code = original(file).xWrite.map_or(ffi::SQLITE_IOERR_WRITE, |write| write(file, from, length, offset));
         let bytes = || std::slice::from_raw_parts(from.cast::<u8>(), length.unsigned_abs() as usize);
@@ -599,7 +605,7 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int 
     if crate::testing::write_fails() {
         return ffi::SQLITE_IOERR_TRUNCATE;
     }
-    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     unsafe {
         let truncate = || original(file).xTruncate.map_or(ffi::SQLITE_IOERR_TRUNCATE, |truncate| truncate(file, size));
         let Role::Database(verifier) = role(file) else { return note_full(truncate()) };
@@ -621,7 +627,7 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
         SYNC_FAILED.set(true);
         return ffi::SQLITE_IOERR_FSYNC;
     }
-    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     let code = unsafe {
         let sync = || original(file).xSync.map_or(ffi::SQLITE_IOERR_FSYNC, |sync| sync(file, flags));
         match role(file) {
@@ -637,7 +643,7 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
 }
 
 unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int, argument: *mut c_void) -> c_int {
-    // SAFETY: SQLite's own arguments for a file that `open` has opened.
+    // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     unsafe {
         match (operation, role(file)) {
             (FILE_CONTROL_STATUS, Role::Database(verifier)) => verifier.status(),
@@ -662,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn sql_sees_the_time_of_the_entry() {
+    fn sql_sees_entry_time() {
         let directory = tempfile::TempDir::new().unwrap();
         let connection = connection(&directory);
         connection.execute_batch("CREATE TABLE t(x, at DEFAULT CURRENT_TIMESTAMP)").unwrap();
@@ -684,7 +690,7 @@ mod tests {
         let at: String = connection.query_row("SELECT at FROM t", [], |row| row.get(0)).unwrap();
         assert_eq!(at, "2000-02-29 00:00:00");
         let later: bool = connection.query_row("SELECT datetime('now') > '2020-01-01'", [], |row| row.get(0)).unwrap();
-        assert!(later, "the wall clock is back");
+        assert!(later, "the wall clock is restored");
     }
 
     #[test]
@@ -697,7 +703,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_sequence_is_not_a_full_disk() {
+    fn exhausted_autoincrement_is_not_disk_full() {
         let directory = tempfile::TempDir::new().unwrap();
         let connection = connection(&directory);
         connection.execute_batch("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)").unwrap();
@@ -708,11 +714,11 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_seen() {
-        // Writes to this device always find it full.
+    fn detects_full_disk() {
+        // Writes to this device always fail with ENOSPC.
         let device = c"/dev/full";
         register();
-        // SAFETY: a file structure of the size that the VFS asks for, opened and closed by its own methods.
+        // SAFETY: the file struct has the size that the VFS requires, and is opened and closed by its own methods.
         unsafe {
             let vfs = ffi::sqlite3_vfs_find(VFS.as_ptr());
             let mut memory = vec![0_u64; usize::try_from((*vfs).szOsFile).unwrap().div_ceil(8)];

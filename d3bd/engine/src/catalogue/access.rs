@@ -1,9 +1,9 @@
-//! The accounts and tokens of the cluster, in two tables of the catalogue.
+//! Cluster accounts and tokens, stored in two catalogue tables.
 //!
-//! Each change names its author, and is checked here against the rights that the author has at the slot of the change.
-//! So a replica that is behind cannot let anybody in.
+//! Each change records its author and is authorized here against the author's rights at the change's slot, so a lagging
+//! replica cannot grant access based on stale accounts.
 //!
-//! No token outlives or outranks the token that created it, its parent:
+//! No token outlives or outranks the token that created it (its parent):
 //!
 //! * Its expiry is capped at the parent's.
 //! * Every change that deletes tokens or changes rights also deletes the [`Accounts::orphaned_tokens`].
@@ -23,15 +23,15 @@ use serde::{Deserialize, Serialize};
 use crate::database::Database;
 use crate::entry::Entry;
 
-/// How many accounts a cluster may have.
+/// Maximum number of accounts per cluster.
 const ACCOUNTS_MAX: i64 = 10_000;
-/// How many tokens an account may have, besides those of browsers.
+/// Maximum number of tokens per account, excluding browser sessions.
 const TOKENS_MAX: i64 = 100;
-/// How many logins in browsers an account may have. A further one ends the oldest.
+/// Maximum number of browser sessions per account. A new login beyond this revokes the oldest session.
 const SESSIONS_MAX: i64 = 20;
 const PASSWORD_HINT: &str = "authenticate with your password: HTTP Basic, or d3bctl --as NAME with D3B_PASSWORD";
 
-/// Applies a change to the accounts. The result counts the tokens that it has ended.
+/// Applies an account or token change. The result's `rows_affected` is the number of revoked tokens.
 pub(crate) fn change(
     catalogue: &Database,
     entry: Entry<'_>,
@@ -39,21 +39,24 @@ pub(crate) fn change(
 ) -> Result<Vec<StatementResult>, OperationError> {
     check_author(catalogue, entry.author, change)?;
     check_credential(catalogue, entry, change)?;
-    let mut ended = 0;
+    let mut revoked_count = 0;
     match change {
         AccessChange::CreateAccount { name, password, rights } => {
             if rights_of(catalogue, name)?.is_some() {
-                return refuse(Code::Exists, format!("there is an account {name} already"));
+                return reject(Code::Exists, format!("account {name} already exists"));
             }
             let count = count(catalogue, "/*d3b*/SELECT count(*) FROM sqlite_d3b_accounts", [])?;
             if count == 0 && !rights.include_everywhere(Role::Admin) {
                 let rejection = Rejection::new(Code::BadRequest, "the first account must be an admin of all databases");
                 return Err(rejection
-                    .with_hint("it switches access control on, and creates the other accounts")
+                    .with_hint("creating it enables access control, and only an admin can create further accounts")
                     .into());
             }
             if count >= ACCOUNTS_MAX {
-                return refuse(Code::TooLarge, format!("a cluster has at most {ACCOUNTS_MAX} accounts"));
+                return reject(
+                    Code::TooLarge,
+                    format!("account limit reached: a cluster can have at most {ACCOUNTS_MAX} accounts"),
+                );
             }
             let account = Account {
                 password: password.clone(),
@@ -63,7 +66,7 @@ pub(crate) fn change(
             };
             insert_account(catalogue, name, &account)?;
         }
-        AccessChange::ChangeAccount { name, password, kept, rights } => {
+        AccessChange::ChangeAccount { name, password, keep_tokens: kept, rights } => {
             existing(catalogue, name)?;
             if let Some(rights) = rights {
                 if !rights.include_everywhere(Role::Admin) {
@@ -75,37 +78,37 @@ pub(crate) fn change(
             if let Some(password) = password {
                 let sql = "/*d3b*/UPDATE sqlite_d3b_accounts SET password = ? WHERE name = ?";
                 catalogue.own(sql)?.execute([&password.0, name.as_str()])?;
-                // Others may have known the old password, and made tokens with it.
+                // The old password may have been compromised and used to create tokens.
                 let ids: Vec<String> = catalogue
                     .own("/*d3b*/SELECT id FROM sqlite_d3b_tokens WHERE account = ?")?
                     .query_map([name.as_str()], |row| row.get(0))?
                     .collect::<rusqlite::Result<_>>()?;
                 for id in ids.iter().filter(|id| !kept.contains(id)) {
-                    ended += delete_token(catalogue, id)?;
+                    revoked_count += delete_token(catalogue, id)?;
                 }
             }
-            ended += delete_orphans(catalogue, kept)?;
+            revoked_count += delete_orphans(catalogue, kept)?;
         }
         AccessChange::DeleteAccount { name } => {
             existing(catalogue, name)?;
             check_not_last_admin(catalogue, name)?;
-            ended =
+            revoked_count =
                 catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE account = ?")?.execute([name.as_str()])?;
-            // A later account with this name belongs to another person.
+            // A future account with the same name must not inherit these databases.
             disown(catalogue, name)?;
             catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_accounts WHERE name = ?")?.execute([name.as_str()])?;
-            ended += delete_orphans(catalogue, &[])?;
+            revoked_count += delete_orphans(catalogue, &[])?;
         }
         AccessChange::CreateToken(token) => create_token(catalogue, token, entry)?,
         AccessChange::DeleteToken { id, account } => {
             let sql = "/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ? AND account = ?";
             if catalogue.own(sql)?.execute([id, account.as_str()])? == 0 {
-                return refuse(Code::NotFound, format!("{account} has no token {id}"));
+                return reject(Code::NotFound, format!("token {id} not found for account {account}"));
             }
-            ended = 1 + delete_orphans(catalogue, &[])?;
+            revoked_count = 1 + delete_orphans(catalogue, &[])?;
         }
     }
-    Ok(vec![StatementResult { rows_affected: ended as u64, ..StatementResult::default() }])
+    Ok(vec![StatementResult { rows_affected: revoked_count as u64, ..StatementResult::default() }])
 }
 
 fn create_token(catalogue: &Database, token: &NewToken, entry: Entry<'_>) -> Result<(), OperationError> {
@@ -120,14 +123,17 @@ fn create_token(catalogue: &Database, token: &NewToken, entry: Entry<'_>) -> Res
         catalogue.own(sql)?.execute([token.account.as_str()])?;
         delete_orphans(catalogue, &[])?;
     } else if !token.is_session && count >= TOKENS_MAX {
-        let rejection = Rejection::new(Code::TooLarge, format!("an account has at most {TOKENS_MAX} tokens"));
-        return Err(rejection.with_hint("delete those that are not used any more").into());
+        let rejection = Rejection::new(
+            Code::TooLarge,
+            format!("token limit reached: an account can have at most {TOKENS_MAX} tokens"),
+        );
+        return Err(rejection.with_hint("delete unused tokens").into());
     }
     let creator = proof_of(entry);
     let new = NewToken { expires_ms: creator.cap_expiry(token.expires_ms), ..token.clone() };
     let parent = creator.token_id().map(str::to_owned);
     if !insert_token(catalogue, &Token { new, created_ms: entry.time_ms, slot: entry.slot, parent })? {
-        return refuse(Code::Exists, format!("there is a token {} already", token.id));
+        return reject(Code::Exists, format!("token {} already exists", token.id));
     }
     Ok(())
 }
@@ -152,7 +158,7 @@ fn delete_token(catalogue: &Database, id: &str) -> rusqlite::Result<usize> {
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_tokens WHERE id = ?")?.execute([id])
 }
 
-/// Deletes the [`Accounts::orphaned_tokens`] and returns their number. Refuses if the client has asked to keep one of them.
+/// Deletes the [`Accounts::orphaned_tokens`] and returns their count. Fails if the client asked to keep one of them.
 fn delete_orphans(catalogue: &Database, kept: &[String]) -> Result<usize, OperationError> {
     let accounts = load(|sql| catalogue.own(sql))?;
     let orphans = accounts.orphaned_tokens();
@@ -209,7 +215,7 @@ fn proof_of(entry: Entry<'_>) -> &Proof {
     entry.author.map_or(&Proof::None, |author| &author.proof)
 }
 
-/// Refuses a change with which a token would gain access beyond its own lifetime.
+/// Rejects a change that would give a token access beyond its own lifetime.
 fn check_credential(catalogue: &Database, entry: Entry<'_>, change: &AccessChange) -> Result<(), OperationError> {
     match change {
         AccessChange::CreateAccount { .. } => check_not_expiring(entry, "create an account"),
@@ -240,12 +246,12 @@ fn check_not_expiring(entry: Entry<'_>, action: &str) -> Result<(), OperationErr
     Err(Rejection::new(Code::Forbidden, detail).with_hint(PASSWORD_HINT).into())
 }
 
-/// Why an entry is refused.
+/// Why an entry failed authorization at apply time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Refusal {
-    /// The account, or what has proved that the request comes from it, is not valid any more.
+    /// The account or its credential is no longer valid.
     Unknown,
-    /// The account has lost the role that the operation needs.
+    /// The account no longer has the role that the operation requires.
     Forbidden,
 }
 
@@ -256,14 +262,17 @@ impl From<Refusal> for Rejection {
                 Code::Unauthorized,
                 "the account, its password or its token was changed or deleted before the request took effect",
             ),
-            Refusal::Forbidden => (Code::Forbidden, "the account has lost its right to do this before it took effect"),
+            Refusal::Forbidden => (
+                Code::Forbidden,
+                "permission denied: the account lost the required role before the request took effect",
+            ),
         };
         Rejection::new(code, detail).with_hint("nothing was changed")
     }
 }
 
-/// Whether the author of an entry has lost the right to it. Looks at the account, at what has proved that it sent the request,
-/// and at its role. The rules for owners and for changes of the accounts are checked when the entry is executed.
+/// Reauthorizes an entry by checking its author's account, credential and role. Ownership and account-change rules are
+/// checked later, when the entry is executed.
 pub(crate) fn refusal(
     catalogue: &Database,
     author: Option<&Author>,
@@ -287,20 +296,20 @@ pub(crate) fn refusal(
             catalogue.own(sql)?.exists([id, name.as_str()])?
         }
     };
-    let may = match operation {
-        // They have rules of their own, see `check_author` and `check_admin`.
+    let is_allowed = match operation {
+        // Authorized separately, by `check_author` and `check_admin`.
         Operation::Access(_) | Operation::Sink(_) => true,
         _ if operation.may_concern_any() => rights.include_everywhere(Role::Admin),
         _ => rights.include(Role::Writer, &operation.subject()),
     };
-    Ok(match (is_valid, may) {
+    Ok(match (is_valid, is_allowed) {
         (false, _) => Some(Refusal::Unknown),
         (true, false) => Some(Refusal::Forbidden),
         (true, true) => None,
     })
 }
 
-/// Checks that the author of a change may make it. Accounts may change their own passwords and tokens.
+/// Authorizes an account change. Any account may change its own password and tokens.
 fn check_author(catalogue: &Database, author: Option<&Author>, change: &AccessChange) -> Result<(), OperationError> {
     let own = match change {
         AccessChange::ChangeAccount { name, rights: None, .. } => Some(name),
@@ -315,15 +324,15 @@ fn check_author(catalogue: &Database, author: Option<&Author>, change: &AccessCh
     if is_own { Ok(()) } else { check_admin(catalogue, author) }
 }
 
-/// Checks that an author is an admin of all databases.
+/// Checks that the author is an admin of all databases.
 pub(crate) fn check_admin(catalogue: &Database, author: Option<&Author>) -> Result<(), OperationError> {
     if author_rights(catalogue, author)?.include_everywhere(Role::Admin) {
         return Ok(());
     }
-    refuse(Code::Forbidden, "only an admin of all databases may do this")
+    reject(Code::Forbidden, "permission denied: only an admin of all databases may do this")
 }
 
-/// Checks that the author of a change may replace or drop an existing database: its owner and its admins may.
+/// Checks that the author may replace or drop an existing database, which requires being its owner or an admin of it.
 pub(crate) fn check_may_replace(
     catalogue: &Database,
     author: Option<&Author>,
@@ -334,11 +343,11 @@ pub(crate) fn check_may_replace(
     if is_owner || author_rights(catalogue, author)?.include(Role::Admin, db) {
         return Ok(());
     }
-    refuse(Code::Forbidden, format!("only the owner of {db} and its admins may replace or drop it"))
+    reject(Code::Forbidden, format!("permission denied: only the owner or an admin of {db} may replace or drop it"))
 }
 
-/// The owner of an uploaded database. If the upload names no owner, it stays that of the replaced database. A new database
-/// then belongs to the account that uploads it.
+/// Returns the owner of an uploaded database. If the upload names no owner, a replaced database keeps its owner and a
+/// new database belongs to the uploading account.
 pub(crate) fn owner_after(author: Option<&Author>, named: &str, before: Option<&str>) -> String {
     match account_of(author) {
         Some(account) if named.is_empty() => {
@@ -355,21 +364,23 @@ fn account_of(author: Option<&Author>) -> Option<&AccountName> {
     }
 }
 
-/// Whether the cluster has accounts, so that access is controlled.
+/// Whether access control is enabled, that is, at least one account exists.
 pub(crate) fn has_accounts(catalogue: &Database) -> rusqlite::Result<bool> {
     catalogue.own("/*d3b*/SELECT 1 FROM sqlite_d3b_accounts")?.exists([])
 }
 
-/// The rights that an author has now. Without accounts, everybody has all.
+/// Returns the author's current rights. While no accounts exist, every client is an admin.
 fn author_rights(catalogue: &Database, author: Option<&Author>) -> Result<Rights, OperationError> {
     match author.map(|author| &author.identity) {
         Some(Identity::Operator) => Ok(Rights::ADMIN),
         Some(Identity::Account(name)) => match rights_of(catalogue, name)? {
             Some(rights) => Ok(rights),
-            None => refuse(Code::Unauthorized, format!("there is no account {name} any more")),
+            None => reject(Code::Unauthorized, format!("account {name} no longer exists")),
         },
         Some(Identity::Anyone) | None if !has_accounts(catalogue)? => Ok(Rights::ADMIN),
-        Some(Identity::Anyone) | None => refuse(Code::Unauthorized, "this cluster has accounts now"),
+        Some(Identity::Anyone) | None => {
+            reject(Code::Unauthorized, "authentication required: access control has been enabled on this cluster")
+        }
     }
 }
 
@@ -383,11 +394,11 @@ fn rights_of(catalogue: &Database, name: &AccountName) -> rusqlite::Result<Optio
 fn existing(catalogue: &Database, name: &AccountName) -> Result<Rights, OperationError> {
     match rights_of(catalogue, name)? {
         Some(rights) => Ok(rights),
-        None => refuse(Code::NotFound, format!("there is no account {name}")),
+        None => reject(Code::NotFound, format!("account {name} does not exist")),
     }
 }
 
-/// Refuses a change that would leave the cluster without an admin, because only admins manage accounts and members.
+/// Rejects a change that would remove the last admin, because only admins can manage accounts and membership.
 fn check_not_last_admin(catalogue: &Database, name: &AccountName) -> Result<(), OperationError> {
     let sql = "/*d3b*/SELECT rights FROM sqlite_d3b_accounts WHERE name <> ?";
     let mut statement = catalogue.own(sql)?;
@@ -397,26 +408,26 @@ fn check_not_last_admin(catalogue: &Database, name: &AccountName) -> Result<(), 
             return Ok(());
         }
     }
-    refuse(Code::Precondition, format!("{name} is the last admin of all databases"))
+    reject(Code::Precondition, format!("{name} is the last admin of all databases"))
 }
 
 fn count(catalogue: &Database, sql: &str, arguments: impl rusqlite::Params) -> rusqlite::Result<i64> {
     catalogue.own(sql)?.query_row(arguments, |row| row.get(0))
 }
 
-fn refuse<T>(code: Code, detail: impl Into<String>) -> Result<T, OperationError> {
+fn reject<T>(code: Code, detail: impl Into<String>) -> Result<T, OperationError> {
     Err(Rejection::new(code, detail).into())
 }
 
-/// Describes a change for the fingerprint of the catalogue.
+/// Describes a change for the catalogue fingerprint.
 pub(crate) fn describe(change: &AccessChange) -> String {
     format!("access {}", Digest::of(&encode(change)))
 }
 
-/// Copies the accounts of a backup's catalogue, with their tokens. The backup's databases are in the catalogue already.
+/// Copies accounts and tokens from a backup's catalogue. The backup's databases must already be in the catalogue.
 ///
-/// An account that exists here gains nothing from one with the same name in the backup, and lends it nothing: that account
-/// and its tokens are skipped. So are browser sessions, expired tokens, and descendants of skipped tokens.
+/// If an account name exists in both, neither account gains the other's access: the backup's account and its tokens are
+/// skipped. Browser sessions, expired tokens and descendants of skipped tokens are skipped too.
 pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     let backup = load(|sql| from.prepare_cached(sql)).map_err(|error| match sqlite_error(&error) {
         Some(cause) if cause.code != rusqlite::ErrorCode::Unknown => OperationError::Failed(error),
@@ -430,32 +441,30 @@ pub(crate) fn restore(from: &Connection, to: &Database, entry: Entry<'_>) -> Res
             disown(to, name)?;
         }
     }
-    let revived: BTreeMap<_, _> =
+    let restored: BTreeMap<_, _> =
         backup.by_name.iter().filter(|(name, _)| !existing.by_name.contains_key(name)).collect();
-    for (name, account) in &revived {
+    for (name, account) in &restored {
         check_not_expiring(entry, "restore accounts")?;
         insert_account(to, name, &Account { slot: entry.slot, ..(*account).clone() })?;
     }
     let tokens: BTreeMap<_, _> = backup.tokens.values().map(|token| (&token.new.id, token)).collect();
     for token in tokens.into_values() {
         let new = &token.new;
-        if revived.contains_key(&new.account) && !new.is_session && !new.proof().has_expired(entry.time_ms) {
+        if restored.contains_key(&new.account) && !new.is_session && !new.proof().has_expired(entry.time_ms) {
             insert_token(to, &Token { slot: entry.slot, ..token.clone() })?;
         }
     }
     delete_orphans(to, &[]).map(drop)
 }
 
-/// Reads the name of an account.
 fn name_of(row: &Row<'_>, column: usize) -> rusqlite::Result<AccountName> {
     AccountName::new(row.get::<_, String>(column)?).map_err(|error| broken(column, error))
 }
 
 pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("it is made of what postcard can write")
+    postcard::to_allocvec(value).expect("serializing to a Vec cannot fail")
 }
 
-/// Reads the rights of an account.
 fn rights_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Rights> {
     postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| broken(column, error))
 }

@@ -1,10 +1,12 @@
-//! Executes an entry on the catalogue. Only rows change here, so that no other database waits long: files are built afterwards, by
-//! a [`FileTask`](super::file_task::FileTask). The exception is a cluster restore, which needs a cluster without databases.
+//! Executes an entry on the catalogue.
+//!
+//! Only rows change here, so other databases are not blocked for long; files are built afterwards by a
+//! [`FileTask`](super::file_task::FileTask). The exception is a cluster restore, which requires an empty cluster.
 
 use std::path::{Path, PathBuf};
 
 use d3b::api::ByteSize;
-use d3b::{Answer, BlobReference, CatalogueChange, Code, DatabaseName, Operation, Outcome, Rejection};
+use d3b::{BlobReference, CatalogueChange, Code, DatabaseName, Operation, OperationResult, Outcome, Rejection};
 use d3b_sqlite::error::OperationError;
 
 use super::restore::{Gathered, LocalBackup};
@@ -15,10 +17,10 @@ use crate::database::apply::{self, Conclusion, Execution};
 use crate::entry::Entry;
 use crate::error::{ApplyError, InstallError};
 
-/// The free space that a new database needs, in bytes.
+/// Free space required to create a database, in bytes.
 const NEW_DATABASE_BYTES: u64 = 256 << 10;
 
-/// What a job of the catalogue must know of the engine, and what it tells the engine.
+/// Engine state that is lent to a catalogue job and returned when the job ends.
 pub(crate) struct CatalogueWork {
     directory: PathBuf,
     pub revoked: Revoked,
@@ -64,22 +66,22 @@ impl CatalogueWork {
         manifest: BlobReference,
         blobs: &dyn Blobs,
     ) -> Result<Execution, ApplyError> {
-        let answer = Answer::Catalogue { id: catalogue.id, name: DatabaseName::catalogue(), replaced: false };
+        let result = OperationResult::Catalogue { id: catalogue.id, name: DatabaseName::catalogue(), replaced: false };
         let change = format!("restore {}", manifest.digest);
         let backup = match LocalBackup::gather(catalogue, manifest, blobs)? {
             Gathered::Missing(blob) => return Ok(Execution::NeedsBlob(blob)),
-            Gathered::Refused(rejection) => return conclude(catalogue, entry, Err(rejection.into()), &change),
+            Gathered::Rejected(rejection) => return conclude(catalogue, entry, Err(rejection.into()), &change),
             Gathered::Complete(backup) => backup,
         };
         let (from, names) = backup.open()?;
-        // The commit after this entry releases it.
+        // Released by the commit that follows this entry.
         catalogue.run_own("/*d3b*/SAVEPOINT d3b_change")?;
-        let made = match apply::atomically(catalogue, entry, false, |to| super::restore(to, &from, &names, entry)) {
-            Ok(made) => made,
+        let new_ids = match apply::atomically(catalogue, entry, false, |to| super::restore(to, &from, &names, entry)) {
+            Ok(new_ids) => new_ids,
             Err(error) => return conclude(catalogue, entry, Err(error), &change),
         };
-        let Err(error) = backup.install(&self.directory, entry.slot, &made) else {
-            return conclude(catalogue, entry, Ok(answer), &change);
+        let Err(error) = backup.install(&self.directory, entry.slot, &new_ids) else {
+            return conclude(catalogue, entry, Ok(result), &change);
         };
         catalogue.recorder.discard();
         catalogue.keys_expire_at = None;
@@ -98,31 +100,33 @@ impl CatalogueWork {
     }
 }
 
-/// Creates, replaces or drops a database in the rows of the catalogue.
+/// Updates the catalogue rows to create, replace or drop a database.
 fn change_rows(catalogue: &mut Database, entry: Entry<'_>, change: &CatalogueChange) -> Result<Execution, ApplyError> {
     // Replacing or dropping a database frees space, so only a new database is checked against the write budget.
-    let answer = apply::atomically(catalogue, Entry { budget: None, ..entry }, false, |catalogue| {
+    let result = apply::atomically(catalogue, Entry { budget: None, ..entry }, false, |catalogue| {
         let changed = super::change(catalogue, entry, change)?;
         if let Some(budget) = entry.budget.filter(|it| changed.replaced.is_none() && it.bytes < NEW_DATABASE_BYTES) {
             let detail = format!("not enough free space for a new database: the disks have {}", ByteSize(budget.bytes));
             return Err(Rejection::new(Code::DiskFull, detail).with_hint("free some space, or drop a database").into());
         }
         Ok(match changed.result {
-            Some(result) => Answer::Results(vec![result]),
-            None => Answer::Catalogue { id: changed.id, name: changed.name, replaced: changed.replaced.is_some() },
+            Some(result) => OperationResult::Results(vec![result]),
+            None => {
+                OperationResult::Catalogue { id: changed.id, name: changed.name, replaced: changed.replaced.is_some() }
+            }
         })
     });
-    conclude(catalogue, entry, answer, "")
+    conclude(catalogue, entry, result, "")
 }
 
 fn conclude(
     catalogue: &mut Database,
     entry: Entry<'_>,
-    answer: Result<Answer, OperationError>,
+    result: Result<OperationResult, OperationError>,
     change: &str,
 ) -> Result<Execution, ApplyError> {
-    let outcome: Outcome = match answer {
-        Ok(answer) => Ok(answer),
+    let outcome: Outcome = match result {
+        Ok(result) => Ok(result),
         Err(OperationError::Rejected(rejection)) if catalogue.has_ended() => return Ok(Execution::Ended(rejection)),
         Err(OperationError::Rejected(rejection)) => Err(rejection),
         Err(OperationError::Failed(error)) => return Err(error.into()),

@@ -1,13 +1,14 @@
-//! The slow half of a catalogue change: building the file of a new database, or saving the idempotency keys of a dropped one.
+//! The slow half of a catalogue change: building the file of a new database, or saving the idempotency keys of a
+//! dropped one.
 //!
-//! The catalogue decides the outcome of a change from its own rows and commits it at once. The file work then runs as a
-//! [`FileTask`] in a queue of its own, after the previous database with that name has applied its entries. So only requests for
-//! that name wait for it. The client gets its response when the task has finished.
+//! The catalogue decides the outcome of a change from its own rows and commits it immediately. The file work then runs
+//! as a [`FileTask`] in a separate queue, after the previous database with that name has applied its entries, so only
+//! requests for that name are blocked. The client receives its response when the task has finished.
 //!
-//! If building a file crashes every replica, the cluster voids the entry although the catalogue has committed it. The new
-//! database then keeps the contents of the one that it replaces, or stays empty.
+//! If building a file crashes every replica, the cluster voids the entry even though the catalogue has committed it.
+//! The new database then keeps the contents of the one it replaces, or stays empty.
 //!
-//! Tasks are idempotent, and are derived from the catalogue's history, so recovery simply runs them again.
+//! Tasks are idempotent and derived from the catalogue's history, so recovery simply runs them again.
 
 use std::path::Path;
 
@@ -40,8 +41,8 @@ pub(crate) enum TaskKind {
     Drop(Option<Box<KeyExport>>),
 }
 
-/// What a database leaves to the next one with its name: idempotency keys, and after a replacement also media and the change
-/// feed setting.
+/// State that the next database with the same name inherits: idempotency keys and, after a replacement, media and the
+/// change feed setting.
 #[derive(Debug, Clone)]
 pub(crate) struct Inheritance {
     pub source: InheritanceSource,
@@ -50,14 +51,14 @@ pub(crate) struct Inheritance {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum InheritanceSource {
-    /// The catalogue's keys of dropped databases.
+    /// The keys of dropped databases that are stored in the catalogue.
     DroppedKeys,
     Database(DatabaseId),
-    /// The previous database is unusable on this replica, for this reason.
+    /// The previous database is unusable on this replica, for the given reason.
     Lost(String),
 }
 
-/// How far a job has brought a task.
+/// The state of a task after a job has run one step.
 pub(crate) enum TaskProgress {
     Finished,
     /// The uploaded file must be fetched from a peer first.
@@ -98,7 +99,7 @@ impl FileTask {
                     KeyExport::empty(ExportStatus::Discarded, entry)
                 }
                 _ if self.is_voided => KeyExport::empty(ExportStatus::Discarded, entry),
-                (_, InheritanceSource::Lost(problem)) => return Err(unusable_source(problem)),
+                (_, InheritanceSource::Lost(reason)) => return Err(unusable_source(reason)),
                 (_, InheritanceSource::DroppedKeys) => KeyExport::new(None, &self.inheritance.unapplied, entry)?,
                 (_, InheritanceSource::Database(source)) => {
                     KeyExport::new(Some(open(watermarks, *source)?), &self.inheritance.unapplied, entry)?
@@ -110,7 +111,7 @@ impl FileTask {
         Ok(TaskProgress::HasKeys)
     }
 
-    /// The export of a drop, once it has started.
+    /// The key export of a drop, once it has started.
     pub fn export(&mut self) -> Option<&mut KeyExport> {
         match &mut self.kind {
             TaskKind::Drop(export) => export.as_deref_mut(),
@@ -130,8 +131,8 @@ impl FileTask {
         if install::is_installed(directory, id)? {
             return Ok(TaskProgress::Finished);
         }
-        if let InheritanceSource::Lost(problem) = &self.inheritance.source {
-            return Err(unusable_source(problem));
+        if let InheritanceSource::Lost(reason) = &self.inheritance.source {
+            return Err(unusable_source(reason));
         }
         let from = match self.inheritance.source {
             InheritanceSource::Database(source) => open(watermarks, source)?,
@@ -172,7 +173,7 @@ impl FileTask {
         })
     }
 
-    /// `from` is a connection to the source of the inheritance.
+    /// `from` is a connection to the database being inherited from.
     fn inherit(&self, from: &Connection, entry: Entry<'_>, to: &Connection) -> rusqlite::Result<()> {
         if self.inheritance.source == InheritanceSource::DroppedKeys {
             inheritance::copy_dropped_keys(from, &self.name, to, entry)?;
@@ -189,11 +190,11 @@ fn open(watermarks: &Watermarks, id: DatabaseId) -> Result<Connection, InstallEr
     match watermarks.open_reader(id) {
         Ok((connection, ..)) => Ok(connection),
         Err(DatabaseError::Failed(error)) => Err(InstallError::Sqlite(error)),
-        Err(DatabaseError::Corrupt(problem)) => Err(unusable_source(&problem)),
+        Err(DatabaseError::Corrupt(reason)) => Err(unusable_source(&reason)),
     }
 }
 
 /// Without the keys, this replica could execute a retried request that its peers recognize as a duplicate.
-fn unusable_source(problem: &str) -> InstallError {
-    InstallError::Unusable(format!("the previous database with this name is unreadable: {problem}"))
+fn unusable_source(reason: &str) -> InstallError {
+    InstallError::Unusable(format!("the previous database with this name is unreadable: {reason}"))
 }

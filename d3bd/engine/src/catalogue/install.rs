@@ -1,7 +1,7 @@
-//! Creates database files. Each file is completed under a temporary name and then moved to its place in one step.
+//! Creates database files atomically: each file is built under a temporary name and then renamed into place.
 //!
-//! So a file under a database's name is always complete. When an entry is applied again after a crash, the file is
-//! either missing, or as the entry left it, perhaps with later entries applied to it.
+//! A file under its final name is therefore always complete. When an entry is reapplied after a crash, the file is
+//! either missing or as the entry left it, possibly with later entries applied.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -22,33 +22,34 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, changes, requests};
 use crate::error::InstallError;
 
-/// After how many bytes a copy is synced. One long sync at the end would delay the syncs of the log.
+/// Copies are synced every this many bytes. One large sync at the end would delay log syncs.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// A file of at least this size, in bytes, is deleted by a thread of its own. File systems need about a second for a gigabyte.
-const DELETED_ASIDE: u64 = 64 << 20;
+/// Files of at least this size, in bytes, are deleted on a background thread. Deletion takes about one second per
+/// gigabyte.
+const BACKGROUND_DELETE_BYTES_MIN: u64 = 64 << 20;
 
-/// Takes the paths of files that one thread deletes in turn.
+/// Queue of paths for the background deletion thread.
 static DELETIONS: LazyLock<Sender<PathBuf>> = LazyLock::new(|| {
     let (paths, inbox) = channel::<PathBuf>();
     let delete = move || {
         for path in inbox {
             if let Err(error) = fs::remove_file(&path) {
-                tracing::warn!(path = %path.display(), %error, "a deleted file keeps its space until the next start");
+                tracing::warn!(path = %path.display(), %error, "background file deletion failed; the space is reclaimed at the next restart");
             }
         }
     };
-    // Without the thread there is no receiver, and every `send` fails.
+    // If the spawn fails, the receiver is dropped and every `send` fails.
     let _ = std::thread::Builder::new().name("d3bd-delete".to_owned()).spawn(delete);
     paths
 });
 
 impl InstallError {
-    /// Converts the error of a check that an entry made of the file `image`.
+    /// Converts an error from checking the file `image` at apply time.
     pub fn of_check(error: CheckError, image: &Path) -> InstallError {
         match error {
-            CheckError::Refused(rejection) => InstallError::Rejected(rejection),
-            CheckError::GivenUp => InstallError::Io(image.to_owned(), io::ErrorKind::TimedOut.into()),
+            CheckError::Rejected(rejection) => InstallError::Rejected(rejection),
+            CheckError::TimedOut => InstallError::Io(image.to_owned(), io::ErrorKind::TimedOut.into()),
             CheckError::Io(error) => InstallError::Io(image.to_owned(), error),
             CheckError::Sqlite(error) => InstallError::Sqlite(error),
         }
@@ -61,16 +62,16 @@ impl From<rusqlite::Error> for InstallError {
     }
 }
 
-/// A database that an entry creates.
+/// Describes a database file to create.
 #[derive(Clone, Copy)]
 pub(crate) struct Plan<'a> {
     pub directory: &'a Path,
     pub id: DatabaseId,
-    /// The slot of the entry.
+    /// Slot of the entry that creates the database.
     pub created: Slot,
     /// The uploaded file and its path; `None` for an empty database.
     pub image: Option<(BlobReference, &'a Path)>,
-    /// Copies into the new file what it inherits from earlier databases with its name.
+    /// Copies inherited state from earlier databases with the same name into the new file.
     pub inherit: &'a dyn Fn(&Connection) -> rusqlite::Result<()>,
 }
 
@@ -91,7 +92,7 @@ impl Plan<'_> {
     }
 }
 
-/// Creates a database from its file in a backup, unless the file exists. The entry at `created` restores the backup.
+/// Creates a database from its backup file, unless it already exists. `created` is the slot of the restore entry.
 pub(crate) fn install_copy(
     directory: &Path,
     id: DatabaseId,
@@ -104,7 +105,8 @@ pub(crate) fn install_copy(
     })
 }
 
-/// Creates a database with the contents of the one that it replaces, unless the file exists. `copy_pages` writes a copy of that one.
+/// Creates a database with the same contents as the one it replaces, unless it already exists. `copy_pages` writes the
+/// copy.
 pub(crate) fn install_unchanged(
     directory: &Path,
     id: DatabaseId,
@@ -121,11 +123,12 @@ pub(crate) fn install_unchanged(
     })
 }
 
-/// Checks that a database's file in a backup can be restored: that every replica will accept it, and can write to it. May change
-/// the file, but not what is in it.
+/// Checks that a database file from a backup can be restored: every replica will accept it and be able to write to it.
+/// May modify the file's bytes, but not its logical contents.
 ///
 /// # Errors
-/// See [`CheckError`].
+///
+/// Returns [`CheckError::Rejected`] if the file cannot be restored, and another variant on a local failure.
 pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
     check_copy(path, id)?;
     let (connection, guard) = connection::open_unfinished(path)?;
@@ -136,7 +139,8 @@ pub fn check_restorable(path: &Path, id: DatabaseId) -> Result<(), CheckError> {
     Ok(())
 }
 
-/// Turns a database of another log into one that this log created. The keys in it were executed in the other log.
+/// Adopts a database from another log as if this log had created it. Its idempotency keys are marked as belonging to
+/// the earlier log.
 fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fingerprint) -> rusqlite::Result<()> {
     connection.execute(
         "UPDATE sqlite_d3b_state SET database = ?1, created = ?2, slot = ?2, fingerprint = ?3",
@@ -144,7 +148,7 @@ fn adopt(connection: &Connection, id: DatabaseId, created: Slot, fingerprint: Fi
     )?;
     connection.execute("UPDATE sqlite_d3b_requests SET slot = slot - ?", [requests::EARLIER_LOG])?;
     connection.execute("UPDATE sqlite_d3b_media SET slot = ?", [created.0])?;
-    // The backup may come from another release of SQLite.
+    // The backup may have been written by a different SQLite version.
     indexes::rebuild(connection)?;
     changes::restart(connection, created)
 }
@@ -160,8 +164,8 @@ pub(crate) fn install_catalogue(directory: &Path) -> Result<(), InstallError> {
     })
 }
 
-/// Whether a database's file exists. If so, its name is durable when this returns: an earlier attempt may have failed right after
-/// the rename.
+/// Whether a database's file exists. If it does, the directory is synced first, because an earlier attempt may have
+/// failed right after the rename.
 pub(crate) fn is_installed(directory: &Path, id: DatabaseId) -> Result<bool, InstallError> {
     let path = database::path(directory, id);
     let exists = path.try_exists().map_err(|error| InstallError::Io(path, error))?;
@@ -171,7 +175,7 @@ pub(crate) fn is_installed(directory: &Path, id: DatabaseId) -> Result<bool, Ins
     Ok(exists)
 }
 
-/// Builds a database's file under a temporary name and moves it to its place, durably, unless the file exists.
+/// Builds a database file under a temporary name and durably renames it into place, unless it already exists.
 fn install(
     directory: &Path,
     id: DatabaseId,
@@ -188,7 +192,7 @@ fn install(
     };
     remove(&building).map_err(io(&building))?;
     if let Err(error) = build(&building) {
-        // If this fails too, the next start removes the file.
+        // If this fails too, the file is removed at the next startup.
         let _ = remove(&building);
         return Err(error);
     }
@@ -199,23 +203,23 @@ fn install(
     sync_directory(directory).map_err(io(directory))
 }
 
-/// Removes the incomplete files that an earlier process left.
+/// Removes incomplete files left by an earlier process.
 pub(crate) fn clean(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.to_string_lossy();
         if [".tmp", ".tmp-journal", ".tmp-wal", ".tmp-shm", ".tmp-sums"].iter().any(|end| name.ends_with(end)) {
-            // The thread that deletes files may have been faster.
+            // The background deletion thread may have removed it already.
             allow_missing(fs::remove_file(&path))?;
         }
     }
     Ok(())
 }
 
-/// Removes a database's file and the files that SQLite keeps beside it. The file itself goes first, because it must not be
-/// opened without the others.
+/// Removes a database file and its sidecar files. The main file goes first, because it must never be opened without
+/// them.
 ///
-/// They only get other names, and are deleted later. Deleting the files of a thousand databases takes seconds.
+/// The files are only renamed here and deleted in the background: deleting a thousand databases takes seconds.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     for (suffix, aside) in
         [("", "old.tmp"), ("-journal", "journal.tmp"), ("-wal", "wal.tmp"), ("-shm", "shm.tmp"), ("-sums", "sums.tmp")]
@@ -228,18 +232,19 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes a file, if it exists. A large one only gets the name `aside`, and is deleted later. If the process ends before
-/// that, its next start must delete the file.
+/// Deletes a file if it exists. A large file is renamed to `aside` and deleted in the background. If the process exits
+/// first, the caller must delete `aside` at the next startup.
 ///
 /// # Errors
-/// The directory cannot be written.
+///
+/// Fails if the file cannot be renamed or removed.
 pub fn delete_file(path: &Path, aside: &Path) -> io::Result<()> {
     allow_missing(fs::metadata(path).and_then(|metadata| {
-        if metadata.len() < DELETED_ASIDE { fs::remove_file(path) } else { set_aside(path, aside) }
+        if metadata.len() < BACKGROUND_DELETE_BYTES_MIN { fs::remove_file(path) } else { set_aside(path, aside) }
     }))
 }
 
-/// Gives a file another name, under which it is deleted later.
+/// Renames a file and queues it for background deletion.
 fn set_aside(path: &Path, aside: &Path) -> io::Result<()> {
     fs::rename(path, aside)?;
     DELETIONS.send(aside.to_owned()).or_else(|_| fs::remove_file(aside))
@@ -249,7 +254,7 @@ fn allow_missing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// The fingerprint of a new database. It depends on the file that the database was created from.
+/// The initial fingerprint of a new database, derived from the file it was created from.
 fn first_fingerprint(image: Option<BlobReference>) -> Fingerprint {
     let mut hasher = Hasher::new();
     hasher.update(b"d3b fingerprint v1\0");
@@ -260,9 +265,9 @@ fn first_fingerprint(image: Option<BlobReference>) -> Fingerprint {
     Fingerprint(*bytes.first_chunk().expect("a SHA-256 digest has 32 bytes"))
 }
 
-/// Copies an uploaded file. `io::copy` shares the blocks of the original, if the file system can do that.
+/// Copies an uploaded file. `io::copy` uses a reflink if the file system supports it.
 ///
-/// The copy is compared with the digest, so that damage on one disk cannot change the outcome of an entry.
+/// The copy is verified against the digest, so corruption on one disk cannot change an entry's outcome.
 fn copy((blob, from): (BlobReference, &Path), to: &Path) -> Result<(), InstallError> {
     let copy = || {
         let mut source = File::open(from)?;
@@ -278,8 +283,8 @@ fn copy((blob, from): (BlobReference, &Path), to: &Path) -> Result<(), InstallEr
     })
 }
 
-/// Writes to the copy of an uploaded file. It is rejected if that fails because of its content: damage that the check
-/// did not find, tables with reserved names, or rows that violate a unique index.
+/// Writes to the copy of an uploaded file. Rejects the upload if the write fails because of its contents: corruption
+/// that validation missed, tables with reserved names, or rows that violate a unique index.
 fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
     write(path, work).map_err(|error| match error {
         InstallError::Sqlite(error) => InstallError::of_check(error.into(), path),
@@ -287,8 +292,8 @@ fn write_image(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<(
     })
 }
 
-/// Writes to a file that is not in use yet, or creates it. Then marks it as a database in WAL mode. So SQLite has nothing to
-/// convert when the database is first opened.
+/// Writes to (or creates) a file that is not in use yet, then marks it as WAL mode so that SQLite has nothing to
+/// convert on first open.
 fn write(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> Result<(), InstallError> {
     let (connection, guard) = connection::open_unfinished(path)?;
     guard.set(Mode::Internal);
@@ -299,7 +304,7 @@ fn write(path: &Path, work: impl FnOnce(&Connection) -> rusqlite::Result<()>) ->
     connection.close().map_err(|(_, error)| InstallError::Sqlite(error))?;
     let log = log_path(path);
     if log.exists() {
-        let error = io::Error::other("the write-ahead log of an uploaded file could not be folded into it");
+        let error = io::Error::other("could not checkpoint the WAL of an uploaded file");
         return Err(InstallError::Io(log, error));
     }
     connection::set_wal_mode(path).map_err(|error| InstallError::Io(path.to_owned(), error))

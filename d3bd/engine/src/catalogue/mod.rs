@@ -1,10 +1,11 @@
-//! The catalogue: which databases exist, and which database had which name at which slot.
+//! The catalogue: which databases exist, and which database had which name at each slot.
 //!
-//! The catalogue is itself a database, called `schemas`, and exists in every cluster from the start. Users can read its
-//! tables `users` and `tables`. Only the operations of this module write `tables`. Clients of the original API
-//! keep their accounts in `users`, which d3b itself does not use. The catalogue also has the history of
-//! names: after a crash it may be ahead of another database, and an entry that is applied again must find the database
-//! that had its name at the entry's slot.
+//! The catalogue is itself a database, named `schemas`, and exists in every cluster from the start. Users can read its
+//! `users` and `tables` tables. Only this module writes `tables`. Clients of the original API store their accounts in
+//! `users`, which d3b itself does not use.
+//!
+//! The catalogue also keeps a name history. After a crash it may be ahead of another database, and a reapplied entry
+//! must resolve to the database that had the name at the entry's slot.
 
 pub(crate) mod access;
 pub(crate) mod change;
@@ -33,21 +34,21 @@ use crate::database::{Database, create_reserved};
 use crate::database::{requests, statement};
 use crate::entry::Entry;
 
-/// The tables of the catalogue, in addition to d3b's own tables in every database.
+/// The catalogue's tables, in addition to the internal tables that every database has.
 ///
-/// * `sqlite_d3b_history` says which database had which name. `from_slot` is the slot that created the database,
-///   `until_slot` the slot that dropped or replaced it, or NULL while it exists. The row of a dropped database is removed
-///   after its file. UNIQUE constraints make the indexes, because SQLite refuses CREATE INDEX on tables whose names begin
-///   with `sqlite_`.
-/// * `sqlite_d3b_mark`: everything up to `slot` is durable in every database.
-/// * `sqlite_d3b_serials`: what [`crate::catalogue::serials`] knew when the mark was written, in one row.
-/// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are damaged. `slot` is the durable mark
-///   at the time they were fenced.
+/// * `sqlite_d3b_history` maps names to databases over time. `from_slot` is the slot that created the database;
+///   `until_slot` is the slot that dropped or replaced it, or NULL while it exists. A dropped database's row is removed
+///   after its file. Indexes are declared as UNIQUE constraints, because SQLite rejects CREATE INDEX on tables whose
+///   names start with `sqlite_`.
+/// * `sqlite_d3b_mark`: the durable mark. Every database is durable up to `slot`.
+/// * `sqlite_d3b_serials`: one row with the state of [`crate::catalogue::serials`] when the durable mark was written.
+/// * `sqlite_d3b_fenced`: databases that this replica does not serve because their files are corrupt. `slot` is the
+///   durable mark at the time they were fenced.
 /// * `sqlite_d3b_watermarks`: the durable state of each database on this replica, see [`crate::database::watermarks`].
 /// * `sqlite_d3b_dropped_requests`: the idempotency keys of dropped databases, see [`crate::database::inheritance`].
 /// * `sqlite_d3b_poisoned`: entries that this replica has promised never to apply, see [`crate::schedule::failure`].
 /// * `sqlite_d3b_accounts` and `sqlite_d3b_tokens`: see [`crate::catalogue::access`].
-/// * `sqlite_d3b_revoked`: see [`crate::catalogue::revoked`], in one row.
+/// * `sqlite_d3b_revoked`: one row, see [`crate::catalogue::revoked`].
 const TABLES: &str = "
     CREATE TABLE users(
         username TEXT NOT NULL UNIQUE,
@@ -129,29 +130,28 @@ const TABLES: &str = "
     );
 ";
 
-/// Whether a definition is one of [`TABLES`], [`sinks::TABLE`], or the empty one of an automatic index.
+/// Whether `sql` defines one of [`TABLES`] or [`sinks::TABLE`], or is empty (an automatic index).
 pub(crate) fn is_own(sql: &str) -> bool {
     sql.is_empty() || sql == sinks::TABLE || TABLES.split(';').any(|made| made.trim() == sql)
 }
 
-/// A change whose rows are written.
+/// The result of applying a change to the catalogue rows.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Changed {
     /// The database that was created or dropped.
     pub id: DatabaseId,
     pub name: DatabaseName,
-    /// The database that had the name before.
+    /// The database that previously had the name.
     pub replaced: Option<DatabaseId>,
     /// The result of a raw client's statement.
     pub result: Option<StatementResult>,
 }
 
-/// Creates the catalogue's tables.
 pub(crate) fn create_tables(connection: &Connection) -> rusqlite::Result<()> {
     create_reserved(connection, TABLES)
 }
 
-/// The database that had a name at the slot of an entry.
+/// Resolves a name to the database that had it at slot `at`.
 pub(crate) fn resolve(
     catalogue: &Database,
     name: &DatabaseName,
@@ -168,7 +168,8 @@ pub(crate) fn resolve(
         .optional()
 }
 
-/// The slots between which a database has its name. Both bounds are excluded: they are the slots of the changes.
+/// The slot range in which a database has its name. Both bounds are exclusive, because they are the slots of the
+/// catalogue changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Lifetime {
     /// The slot that created the database.
@@ -183,13 +184,13 @@ impl Lifetime {
     }
 }
 
-/// The database that the entry at a slot has replaced or dropped.
+/// Returns the database that the entry at `slot` replaced or dropped.
 pub(crate) fn ended_at(catalogue: &Database, slot: Slot) -> rusqlite::Result<Option<(DatabaseId, DatabaseName)>> {
     let sql = "/*d3b*/SELECT id, name FROM sqlite_d3b_history WHERE until_slot = ?";
     catalogue.own(sql)?.query_row([slot.0], id_and_name).optional()
 }
 
-/// The database that the operation at a slot has created. A cluster restore does not count.
+/// Returns the database that the operation at `slot` created. Cluster restores are not considered.
 pub(crate) fn created_by(
     catalogue: &Database,
     slot: Slot,
@@ -213,7 +214,7 @@ fn id_and_name(row: &rusqlite::Row<'_>) -> rusqlite::Result<(DatabaseId, Databas
     Ok((id_of(row, 0)?, name))
 }
 
-/// The database that has the name now.
+/// Returns the database that currently has the name.
 fn live(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<DatabaseId>> {
     catalogue
         .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE name = ? AND until_slot IS NULL")?
@@ -221,7 +222,7 @@ fn live(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<Da
         .optional()
 }
 
-/// The text that a row of `tables` has as owner.
+/// Returns the `owner` column of a database's row in `tables`.
 fn owner_of(catalogue: &Database, name: &DatabaseName) -> rusqlite::Result<Option<String>> {
     let mut statement = catalogue.own("/*d3b*/SELECT owner FROM tables WHERE name = ?")?;
     Ok(statement.query_row([name.as_str()], |row| row.get(0)).optional()?.flatten())
@@ -233,7 +234,7 @@ pub(crate) fn id_of(row: &rusqlite::Row<'_>, column: usize) -> rusqlite::Result<
     })
 }
 
-/// Applies a change to the rows of the catalogue.
+/// Applies a change to the catalogue rows.
 pub(crate) fn change(
     catalogue: &mut Database,
     entry: Entry<'_>,
@@ -246,7 +247,7 @@ pub(crate) fn change(
             check_reserved(name)?;
             let replaced = live(catalogue, name)?;
             if !matches!(change, CatalogueChange::Upload { mode: InsertMode::Replace, .. }) && replaced.is_some() {
-                return Err(Rejection::new(Code::Exists, format!("there is a database {name} already"))
+                return Err(Rejection::new(Code::Exists, format!("database {name} already exists"))
                     .with_hint("replace it explicitly, or choose another name")
                     .into());
             }
@@ -260,7 +261,7 @@ pub(crate) fn change(
             catalogue
                 .own("/*d3b*/INSERT INTO tables(id, owner, name, fileid) VALUES(?, ?, ?, ?)")?
                 .execute(params![id.to_string(), owner, name.as_str(), file_id.as_str()])?;
-            record_made(catalogue, name, id, replaced, slot)?;
+            record_created(catalogue, name, id, replaced, slot)?;
             Ok(Changed { id, name: name.clone(), replaced, result: None })
         }
         CatalogueChange::Delete { name, .. } => {
@@ -277,14 +278,13 @@ pub(crate) fn change(
         CatalogueChange::RawUpload { statement, file_id, .. } => raw_upload(catalogue, statement, file_id, entry),
         CatalogueChange::RawDelete { statement, file_id } => raw_delete(catalogue, statement, file_id, entry),
         CatalogueChange::Restore { .. } => {
-            Err(Rejection::new(Code::Internal, "a backup is not restored by a change of rows").into())
+            Err(Rejection::new(Code::Internal, "a cluster restore cannot be applied as a row change").into())
         }
     }
 }
 
-/// The refusal of an operation on a database that does not exist.
 pub(crate) fn not_found(name: &DatabaseName) -> Rejection {
-    Rejection::new(Code::DatabaseNotFound, format!("there is no database {name}"))
+    Rejection::new(Code::DatabaseNotFound, format!("database {name} does not exist"))
 }
 
 fn check_reserved(name: &DatabaseName) -> Result<(), Rejection> {
@@ -294,13 +294,13 @@ fn check_reserved(name: &DatabaseName) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Derives the id of a new database. The slot is part of it, because a raw client may use a file id again after a
-/// deletion, and any client an expired key.
+/// Derives the ID of a new database. The slot is included because a raw client may reuse a file ID after a deletion,
+/// and any client may reuse an expired idempotency key.
 fn new_id(name: &DatabaseName, unique: &str, slot: Slot) -> DatabaseId {
     DatabaseId::derive(name, &format!("{unique}\0{slot}"))
 }
 
-fn record_made(
+fn record_created(
     catalogue: &Database,
     name: &DatabaseName,
     id: DatabaseId,
@@ -323,8 +323,8 @@ fn record_dropped(catalogue: &Database, id: DatabaseId, slot: Slot) -> rusqlite:
         .map(|_| ())
 }
 
-/// Refuses a catalogue that has a database or a user. Dropped databases do not count, because each replica removes
-/// their rows at a different slot.
+/// Fails if the catalogue has any database or user. Dropped databases are ignored, because each replica removes their
+/// rows at a different slot.
 pub(crate) fn check_empty(catalogue: &Database) -> Result<(), OperationError> {
     let sql = "/*d3b*/SELECT (SELECT count(*) FROM tables), (SELECT count(*) FROM users)";
     let (tables, users) =
@@ -333,11 +333,11 @@ pub(crate) fn check_empty(catalogue: &Database) -> Result<(), OperationError> {
         return Ok(());
     }
     let detail = format!("this cluster is not empty: it has {tables} databases and {users} users");
-    Err(Rejection::new(Code::Exists, detail).with_hint("a backup is restored into a new cluster").into())
+    Err(Rejection::new(Code::Exists, detail).with_hint("restore the backup into a new, empty cluster").into())
 }
 
-/// Copies the rows of a backup's catalogue. `files` are the databases in the backup, by their old ids. Returns the old
-/// and new id of each database.
+/// Copies the rows of a backup's catalogue. `files` lists the backup's databases by their old IDs. Returns a map from
+/// old to new IDs.
 pub(crate) fn restore(
     catalogue: &mut Database,
     from: &Connection,
@@ -347,7 +347,7 @@ pub(crate) fn restore(
     let unique = entry.keyed.key.as_str();
     let slot = entry.slot;
     check_empty(catalogue)?;
-    let foreign = |detail: String| Rejection::new(Code::BadRequest, detail);
+    let invalid_backup = |detail: String| Rejection::new(Code::BadRequest, detail);
     let value = |row: &rusqlite::Row<'_>, column| row.get::<_, rusqlite::types::Value>(column);
     let mut users = from.prepare("SELECT username, email, password, created FROM users ORDER BY rowid")?;
     let mut rows = users.query([])?;
@@ -364,11 +364,11 @@ pub(crate) fn restore(
         let name = row.get::<_, String>(1);
         let name = name.ok().and_then(|name| DatabaseName::new(name).ok());
         let (Ok(old), Some(name)) = (old, name) else {
-            return Err(foreign("d3b did not write a row of the backup's catalogue".to_owned()).into());
+            return Err(invalid_backup("the backup's catalogue contains a malformed row".to_owned()).into());
         };
         check_reserved(&name)?;
         if files.get(&old) != Some(&name) {
-            return Err(foreign(format!("the backup has no file of the database {name}")).into());
+            return Err(invalid_backup(format!("the backup is missing the file for database {name}")).into());
         }
         let id = new_id(&name, unique, slot);
         let sql = "/*d3b*/INSERT INTO tables(id, owner, name, fileid, created) VALUES(?, ?, ?, ?, ?)";
@@ -376,11 +376,13 @@ pub(crate) fn restore(
         let file_id = value(row, 3)?;
         let created = value(row, 4)?;
         catalogue.own(sql)?.execute(params![id.to_string(), owner, name.as_str(), file_id, created])?;
-        record_made(catalogue, &name, id, None, slot)?;
+        record_created(catalogue, &name, id, None, slot)?;
         made.insert(old, id);
     }
     if made.len() != files.len() {
-        return Err(foreign("the backup has a file of a database that its catalogue does not know".to_owned()).into());
+        return Err(
+            invalid_backup("the backup contains a database file that is not in its catalogue".to_owned()).into()
+        );
     }
     requests::restore(from, catalogue)?;
     access::restore(from, catalogue, entry)?;
@@ -388,16 +390,13 @@ pub(crate) fn restore(
     Ok(made)
 }
 
-/// The refusal of a raw client's statement that does not change exactly one row.
-fn raw_rule(what: &str, file_id: &FileId, problem: &str) -> OperationError {
+/// Builds the rejection for a raw client's statement that does not change exactly one row.
+fn raw_rule(what: &str, file_id: &FileId, reason: &str) -> OperationError {
     Rejection::new(
         Code::BadRequest,
-        format!(
-            "the statement must {what} exactly one row of tables, with the fileid {:?}: {problem}",
-            file_id.as_str()
-        ),
+        format!("the statement must {what} exactly one row of tables, with fileid {:?}: {reason}", file_id.as_str()),
     )
-    .with_hint("nothing was done")
+    .with_hint("nothing was changed")
     .into()
 }
 
@@ -412,28 +411,28 @@ fn raw_upload(
     entry: Entry<'_>,
 ) -> Result<Changed, OperationError> {
     let slot = entry.slot;
-    let broken = |problem: &str| raw_rule("insert", file_id, problem);
+    let broken = |reason: &str| raw_rule("insert", file_id, reason);
     let before = row_count(catalogue)?;
     let mut budget = result_bytes_max();
     let result = statement::run(catalogue, statement, Mode::WholeRows, &mut budget)?;
     if result.rows_affected != 1 {
-        return Err(broken(&format!("it changed {}", result.rows_affected)));
+        return Err(broken(&format!("it changed {} rows", result.rows_affected)));
     }
     let row = catalogue
         .own("/*d3b*/SELECT name, fileid FROM tables WHERE rowid = ? AND typeof(name) = 'text' AND typeof(fileid) = 'text'")?
         .query_row([result.counters.last_insert_rowid], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))
         .optional()?;
     let Some((name, found)) = row else {
-        return Err(broken("it inserted no text for name or fileid"));
+        return Err(broken("the inserted name or fileid is not text"));
     };
     if found != file_id.as_str() {
-        return Err(broken(&format!("it inserted {found:?}")));
+        return Err(broken(&format!("it inserted fileid {found:?}")));
     }
     let name = DatabaseName::new(name).map_err(|error| Rejection::new(Code::BadRequest, error.to_string()))?;
     check_reserved(&name)?;
     let replaced = live(catalogue, &name)?;
     if replaced.is_some() {
-        // The statement has overwritten the name of the owner.
+        // The statement has overwritten the previous owner.
         access::check_may_replace(catalogue, entry.author, &name, None)?;
     }
     // REPLACE removes rows without counting them. Only the row with the same name may be removed.
@@ -444,7 +443,7 @@ fn raw_upload(
     catalogue
         .own("/*d3b*/UPDATE tables SET id = ? WHERE rowid = ?")?
         .execute(params![id.to_string(), result.counters.last_insert_rowid])?;
-    record_made(catalogue, &name, id, replaced, slot)?;
+    record_created(catalogue, &name, id, replaced, slot)?;
     Ok(Changed { id, name, replaced, result: Some(result) })
 }
 
@@ -455,7 +454,7 @@ fn raw_delete(
     entry: Entry<'_>,
 ) -> Result<Changed, OperationError> {
     let slot = entry.slot;
-    let broken = |problem: &str| raw_rule("delete", file_id, problem);
+    let broken = |reason: &str| raw_rule("delete", file_id, reason);
     let names = |catalogue: &Database| -> rusqlite::Result<Vec<(String, Option<String>)>> {
         catalogue
             .own("/*d3b*/SELECT name, owner FROM tables WHERE fileid = ? ORDER BY name")?
@@ -466,11 +465,11 @@ fn raw_delete(
     let mut budget = result_bytes_max();
     let result = statement::run(catalogue, statement, Mode::WholeRows, &mut budget)?;
     if result.rows_affected != 1 {
-        return Err(broken(&format!("it changed {}", result.rows_affected)));
+        return Err(broken(&format!("it changed {} rows", result.rows_affected)));
     }
     let after = names(catalogue)?;
     let Some((name, owner)) = before.into_iter().find(|row| !after.contains(row)) else {
-        return Err(broken("it deleted another one"));
+        return Err(broken("it deleted a different row"));
     };
     let name = DatabaseName::new(name).map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
     access::check_may_replace(catalogue, entry.author, &name, owner.as_deref())?;
@@ -499,7 +498,7 @@ pub(crate) fn serials(catalogue: &Database) -> rusqlite::Result<Serials> {
     )
 }
 
-/// What was stored by [`set_revoked`].
+/// Loads the state stored by [`set_revoked`].
 pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
     let mut statement = catalogue.own("/*d3b*/SELECT changed, refused FROM sqlite_d3b_revoked")?;
     let stored = statement.query_row([], |row| {
@@ -511,14 +510,14 @@ pub(crate) fn revoked(catalogue: &Database) -> rusqlite::Result<Revoked> {
     Ok(stored.optional()?.unwrap_or_default())
 }
 
-/// Stores the last change of the accounts, and which entries were refused, in the open transaction.
+/// Stores the slot of the last account change and the rejected entries, in the open transaction.
 pub(crate) fn set_revoked(catalogue: &Database, revoked: &Revoked) -> rusqlite::Result<()> {
-    let refused = postcard::to_allocvec(&revoked.refused).expect("numbers are what postcard can write");
+    let refused = postcard::to_allocvec(&revoked.refused).expect("serializing to a Vec cannot fail");
     let sql = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_revoked(id, changed, refused) VALUES(1, ?, ?)";
     catalogue.own(sql)?.execute(params![revoked.changed.0, refused]).map(|_| ())
 }
 
-/// Moves the durable mark, in the open transaction.
+/// Advances the durable mark, in the open transaction.
 pub(crate) fn set_mark(catalogue: &Database, slot: Slot, serials: &Serials, revoked: &Revoked) -> rusqlite::Result<()> {
     set_revoked(catalogue, revoked)?;
     catalogue.own("/*d3b*/UPDATE sqlite_d3b_mark SET slot = ?")?.execute([slot.0])?;
@@ -527,7 +526,7 @@ pub(crate) fn set_mark(catalogue: &Database, slot: Slot, serials: &Serials, revo
 
 pub(crate) const SET_SERIALS: &str = "/*d3b*/INSERT OR REPLACE INTO sqlite_d3b_serials(id, executed) VALUES(1, ?)";
 
-/// The databases that this replica does not serve, with their damage.
+/// Returns the databases that this replica has fenced, each with the reason.
 pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, String)>> {
     catalogue
         .own("/*d3b*/SELECT id, detail FROM sqlite_d3b_fenced")?
@@ -535,15 +534,16 @@ pub(crate) fn fenced(catalogue: &Database) -> rusqlite::Result<Vec<(DatabaseId, 
         .collect()
 }
 
-/// The durable mark at the time a database was fenced, if the fence is stored. Its later entries were not applied.
+/// Returns the durable mark at the time a database was fenced, if the fence is stored. Its later entries were not
+/// applied.
 pub(crate) fn fenced_at(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<Option<Slot>> {
     let sql = "/*d3b*/SELECT slot FROM sqlite_d3b_fenced WHERE id = ?";
     catalogue.own(sql)?.query_row([id.to_string()], |row| row.get(0).map(Slot)).optional()
 }
 
-/// Stores which databases this replica does not serve, in the open transaction. `slot` is the durable mark before the transaction.
+/// Stores the set of fenced databases, in the open transaction. `slot` is the durable mark before the transaction.
 pub(crate) fn set_fenced(catalogue: &Database, slot: Slot, all: &BTreeMap<DatabaseId, String>) -> rusqlite::Result<()> {
-    for (id, _) in fenced(catalogue)?.iter().filter(|(id, problem)| all.get(id) != Some(problem)) {
+    for (id, _) in fenced(catalogue)?.iter().filter(|(id, reason)| all.get(id) != Some(reason)) {
         catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()])?;
     }
     let mut insert =
@@ -559,7 +559,7 @@ pub(crate) fn poisoned(catalogue: &Database) -> rusqlite::Result<Vec<(Slot, Data
         .collect()
 }
 
-/// Stores what [`poisoned`] returns, in the open transaction.
+/// Replaces the stored [`poisoned`] entries, in the open transaction.
 pub(crate) fn set_poisoned(
     catalogue: &Database,
     mut all: impl Iterator<Item = (Slot, DatabaseId)>,
@@ -569,13 +569,13 @@ pub(crate) fn set_poisoned(
     all.try_for_each(|(slot, id)| insert.execute(params![slot.0, id.to_string()]).map(drop))
 }
 
-/// The existing databases that were created up to a slot.
+/// Returns the existing databases that were created at or before `slot`.
 pub(crate) fn live_since(catalogue: &Database, slot: Slot) -> rusqlite::Result<Vec<DatabaseId>> {
     let sql = "/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NULL AND from_slot <= ?";
     catalogue.own(sql)?.query_map([slot.0], |row| id_of(row, 0))?.collect()
 }
 
-/// The databases that were dropped or replaced after one slot, up to another.
+/// Returns the databases that were dropped or replaced in the slot range `(after, upto]`.
 pub(crate) fn ended_between(
     catalogue: &Database,
     after: Slot,
@@ -598,7 +598,7 @@ pub(crate) fn live_name(catalogue: &Database, id: DatabaseId) -> rusqlite::Resul
     Ok(name.and_then(|name| DatabaseName::new(name).ok()))
 }
 
-/// Up to `limit` databases that were dropped or replaced up to a slot, and whose files may still exist.
+/// Returns up to `limit` databases that were dropped or replaced at or before `upto` and whose files may still exist.
 pub(crate) fn dropped(catalogue: &Database, upto: Slot, limit: usize) -> rusqlite::Result<Vec<DatabaseId>> {
     catalogue
         .own("/*d3b*/SELECT id FROM sqlite_d3b_history WHERE until_slot IS NOT NULL AND until_slot <= ? LIMIT ?")?
@@ -606,8 +606,8 @@ pub(crate) fn dropped(catalogue: &Database, upto: Slot, limit: usize) -> rusqlit
         .collect()
 }
 
-/// The databases that a snapshot at a slot contains, with their names. One that was created or dropped after the slot is left out
-/// if it has no file: the log either builds it, or drops it.
+/// Returns the IDs and names of the databases in a snapshot at `slot`. A database created or dropped after that slot is
+/// omitted if it has no file, because the log will either build or drop it.
 pub(crate) fn in_snapshot(
     connection: &Connection,
     slot: Slot,
@@ -633,15 +633,15 @@ pub(crate) fn leave_out(copy: &Connection, id: DatabaseId) -> rusqlite::Result<(
     copy.execute("DELETE FROM sqlite_d3b_history WHERE id = ?", [id.to_string()]).map(|_| ())
 }
 
-/// Removes a dropped database whose files are deleted, in the open transaction.
+/// Removes the rows of a dropped database whose files have been deleted, in the open transaction.
 pub(crate) fn forget(catalogue: &Database, id: DatabaseId) -> rusqlite::Result<()> {
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_history WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_watermarks WHERE id = ?")?.execute([id.to_string()])?;
     catalogue.own("/*d3b*/DELETE FROM sqlite_d3b_fenced WHERE id = ?")?.execute([id.to_string()]).map(|_| ())
 }
 
-/// The next `limit` existing databases after one of them, in the order of ids. With `created_after`, only those that were
-/// created after that slot.
+/// Returns the next `limit` existing databases after `after`, in ID order. With `created_after`, only those created
+/// after that slot.
 pub(crate) fn live_ids_after(
     catalogue: &Database,
     created_after: Option<Slot>,

@@ -1,8 +1,8 @@
-//! Restores a backup into an empty cluster, in one entry.
+//! Restores a backup into an empty cluster, in a single entry.
 //!
-//! The databases get new ids that depend on the entry's key and slot, like those of uploads. So if a file with such an
-//! id exists, this entry has created it before a crash, and it is kept. A database that was restored and dropped before
-//! has another id.
+//! As with uploads, the databases get new IDs derived from the entry's key and slot. If a file with such an ID already
+//! exists, this entry created it before a crash, and it is kept. A database that was restored and dropped earlier has a
+//! different ID.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,48 +25,48 @@ use crate::error::{ApplyError, InstallError};
 pub(super) struct LocalBackup {
     manifest: RestoreManifest,
     catalogue: PathBuf,
-    /// By the old ids.
+    /// Keyed by the old IDs.
     databases: BTreeMap<DatabaseId, (BlobReference, PathBuf)>,
 }
 
 pub(super) enum Gathered {
     Complete(LocalBackup),
     Missing(BlobReference),
-    Refused(Rejection),
+    Rejected(Rejection),
 }
 
 impl LocalBackup {
-    /// Finds and checks the files of a backup. If the catalogue is not empty, they are not even fetched.
+    /// Locates and checks the backup's files. Nothing is fetched unless the catalogue is empty.
     pub fn gather(catalogue: &Database, manifest: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, ApplyError> {
         match super::check_empty(catalogue) {
             Ok(()) => gather(manifest, blobs),
-            Err(OperationError::Rejected(rejection)) => Ok(Gathered::Refused(rejection)),
+            Err(OperationError::Rejected(rejection)) => Ok(Gathered::Rejected(rejection)),
             Err(OperationError::Failed(error)) => Err(error.into()),
         }
     }
 
-    /// Opens the catalogue of the backup. Also returns the names of its databases, by their old ids.
+    /// Opens the backup's catalogue. Also returns the database names, keyed by their old IDs.
     pub fn open(&self) -> rusqlite::Result<(Connection, BTreeMap<DatabaseId, DatabaseName>)> {
         let names = self.manifest.databases.iter().map(|database| (database.id, database.name.clone())).collect();
         Ok((open_immutable(&self.catalogue)?, names))
     }
 
-    /// Creates the files of all databases, or none. `made` has the new id for each old one.
+    /// Creates the files of all databases, or of none. `new_ids` maps old IDs to new IDs.
     pub fn install(
         &self,
         directory: &Path,
         slot: Slot,
-        made: &BTreeMap<DatabaseId, DatabaseId>,
+        new_ids: &BTreeMap<DatabaseId, DatabaseId>,
     ) -> Result<(), ApplyError> {
-        for (old, id) in made {
+        for (old, id) in new_ids {
             let Some((blob, path)) = self.databases.get(old) else {
-                return Err(ApplyError::Internal("a database of a backup has no file".to_owned()));
+                return Err(ApplyError::Internal("a database in the backup has no file".to_owned()));
             };
             let Err(error) = install::install_copy(directory, *id, slot, (*blob, path)) else {
                 continue;
             };
             if let InstallError::Rejected(_) = error {
-                for id in made.values() {
+                for id in new_ids.values() {
                     let path = database::path(directory, *id);
                     install::remove(&path).map_err(|source| ApplyError::Install(InstallError::Io(path, source)))?;
                 }
@@ -77,12 +77,12 @@ impl LocalBackup {
     }
 }
 
-/// Reads the manifest, and finds the files on this replica.
+/// Reads the manifest and locates its files on this replica.
 fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, ApplyError> {
     let Some(path) = blobs.path(&reference.digest) else { return Ok(Gathered::Missing(reference)) };
-    let refused = |detail: String| Ok(Gathered::Refused(Rejection::new(Code::BadRequest, detail)));
+    let rejected = |detail: String| Ok(Gathered::Rejected(Rejection::new(Code::BadRequest, detail)));
     if reference.size > BYTES_MAX {
-        return refused(format!("the list of a backup's files has {} bytes", reference.size));
+        return rejected(format!("the backup manifest is too large: {} bytes", reference.size));
     }
     let bytes = std::fs::read(&path).map_err(|error| ApplyError::Install(InstallError::Io(path, error)))?;
     if Digest::of(&bytes) != reference.digest {
@@ -91,7 +91,7 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
     }
     let manifest = match RestoreManifest::decode(&bytes) {
         Ok(manifest) => manifest,
-        Err(error) => return refused(error.to_string()),
+        Err(error) => return rejected(error.to_string()),
     };
     let mut paths = Vec::new();
     for file in manifest.files() {
@@ -102,14 +102,15 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
     }
     let all = paths.clone();
     let mut paths = paths.into_iter();
-    let (_, catalogue) = paths.next().expect("the catalogue is the first of the files");
+    let (_, catalogue) = paths.next().expect("the catalogue is the first file in the manifest");
     let databases: BTreeMap<_, _> = manifest.databases.iter().map(|database| database.id).zip(paths).collect();
     if databases.len() != manifest.databases.len() || databases.contains_key(&DatabaseId::catalogue()) {
-        return refused("the list of a backup's files names a database twice".to_owned());
+        return rejected("the backup manifest lists a database twice".to_owned());
     }
     let backup = LocalBackup { manifest, catalogue, databases };
     let checked = check(&backup);
-    // Local corruption must not decide the outcome. If all is accepted, only the catalogue is read without a later digest check.
+    // Local corruption must not decide the outcome. If the checks pass, only the catalogue is used without a later
+    // digest check.
     for (file, path) in all.iter().take(if checked.is_ok() { 1 } else { all.len() }) {
         let failed = |error| ApplyError::Install(InstallError::Io(path.clone(), error));
         if digest_of(path).map_err(failed)? != file.digest {
@@ -118,7 +119,7 @@ fn gather(reference: BlobReference, blobs: &dyn Blobs) -> Result<Gathered, Apply
         }
     }
     match checked {
-        Err(InstallError::Rejected(rejection)) => Ok(Gathered::Refused(rejection)),
+        Err(InstallError::Rejected(rejection)) => Ok(Gathered::Rejected(rejection)),
         checked => checked.map(|()| Gathered::Complete(backup)).map_err(ApplyError::Install),
     }
 }
@@ -133,19 +134,20 @@ fn digest_of(path: &Path) -> io::Result<Digest> {
     Ok(hasher.finish())
 }
 
-/// Checks all files before one is installed.
+/// Checks all files before any is installed.
 fn check(backup: &LocalBackup) -> Result<(), InstallError> {
-    let about = |name: &DatabaseName, error, path: &Path| match InstallError::of_check(error, path) {
+    let for_database = |name: &DatabaseName, error, path: &Path| match InstallError::of_check(error, path) {
         InstallError::Rejected(rejection) => InstallError::Rejected(Rejection {
-            detail: format!("the backup's file of {name} cannot be used: {}", rejection.detail),
+            detail: format!("invalid backup file for database {name}: {}", rejection.detail),
             ..rejection
         }),
         local => local,
     };
-    check_catalogue(&backup.catalogue).map_err(|error| about(&DatabaseName::catalogue(), error, &backup.catalogue))?;
+    check_catalogue(&backup.catalogue)
+        .map_err(|error| for_database(&DatabaseName::catalogue(), error, &backup.catalogue))?;
     for restored in &backup.manifest.databases {
         let Some((_, path)) = backup.databases.get(&restored.id) else { continue };
-        check_copy(path, restored.id).map_err(|error| about(&restored.name, error, path))?;
+        check_copy(path, restored.id).map_err(|error| for_database(&restored.name, error, path))?;
     }
     Ok(())
 }

@@ -1,11 +1,12 @@
-//! Refuses entries whose authors have lost their rights since a replica has let them in.
+//! Rejects entries whose authors lost their rights after a replica admitted the request.
 //!
-//! A replica that is behind the log checks requests by old accounts. So each entry says which change of the accounts was the
-//! last one that the replica knew. The engine compares that with the last change before the entry. Only if they differ, it
-//! looks up the rights of the author.
+//! A lagging replica authorizes requests against stale accounts, so each entry records the last account change that the
+//! admitting replica had applied. The engine compares it with the last account change before the entry, and looks up
+//! the author's rights only if they differ.
 //!
-//! After a crash the catalogue may be ahead of other databases. Their entries must then be judged as before, but only the
-//! newest accounts are there. So each change of the accounts stores which entries before it were refused.
+//! After a crash the catalogue may be ahead of other databases. Their entries must get the same verdict as before, but
+//! only the latest accounts are available. Each account change therefore also stores which earlier entries were
+//! rejected.
 
 use std::collections::BTreeMap;
 
@@ -15,28 +16,28 @@ use crate::catalogue::access::{self, Refusal};
 use crate::database::Database;
 use crate::entry::Entry;
 
-/// How many refusals up to the durable mark are remembered, for the replay of a single database.
+/// Number of rejections at or below the durable mark that are retained for single-database replay.
 const REFUSALS_KEPT: usize = 1024;
 
-/// What the engine knows of changes to the accounts.
+/// Authorization state that the engine tracks across account changes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Revoked {
-    /// The last slot that has changed the accounts.
+    /// Slot of the last account change.
     pub changed: Slot,
-    /// The entries that were refused: all after the durable mark, and the last ones before it.
+    /// Rejected entries: all of those after the durable mark, and the most recent ones before it.
     pub refused: BTreeMap<Slot, Refusal>,
 }
 
 impl Revoked {
-    /// Decides whether the author of an entry may still do it. The catalogue has applied all changes of the accounts before
-    /// the entry.
+    /// Decides whether an entry's author is still authorized. The catalogue must have applied all earlier account
+    /// changes.
     pub fn judge(&mut self, catalogue: &Database, entry: Entry<'_>) -> rusqlite::Result<Option<Refusal>> {
         let Entry { slot, time_ms, author, keyed, .. } = entry;
         if author.is_some_and(|author| author.proof.has_expired(time_ms)) {
             return Ok(Some(Refusal::Unknown));
         }
         if slot <= self.changed {
-            // The entry was judged before a crash.
+            // The verdict was decided before a crash.
             return Ok(self.refused.get(&slot).copied());
         }
         if author.map_or(Slot::ZERO, |author| author.checked_at) >= self.changed {
@@ -49,25 +50,25 @@ impl Revoked {
         Ok(refusal)
     }
 
-    /// What [`Revoked::judge`] decided for an earlier entry.
+    /// Returns the verdict of [`Revoked::judge`] for an earlier entry.
     pub fn recall(&self, entry: Entry<'_>) -> Option<Refusal> {
         let has_expired = entry.author.is_some_and(|author| author.proof.has_expired(entry.time_ms));
         if has_expired { Some(Refusal::Unknown) } else { self.refused.get(&entry.slot).copied() }
     }
 
-    /// Whether [`Revoked::recall`] is right for all entries after a slot.
+    /// Whether [`Revoked::recall`] is accurate for all entries after `slot`.
     pub fn knows_after(&self, slot: Slot) -> bool {
         self.refused.len() < REFUSALS_KEPT || self.refused.keys().next().is_some_and(|oldest| *oldest <= slot)
     }
 
-    /// Forgets all but the last [`REFUSALS_KEPT`] refusals up to the new durable mark.
+    /// Discards all but the last [`REFUSALS_KEPT`] rejections at or below the new durable mark.
     pub fn forget(&mut self, mark: Slot) {
         if let Some((&oldest, _)) = self.refused.range(..=mark).nth_back(REFUSALS_KEPT - 1) {
             self.refused = self.refused.split_off(&oldest);
         }
     }
 
-    /// Forgets the entries after a slot, because the log will have others there.
+    /// Discards the verdicts after `last`, because those slots will be reused for other entries.
     pub fn end_log_at(&mut self, last: Slot) {
         self.changed = self.changed.min(last);
         self.refused.split_off(&last.next());

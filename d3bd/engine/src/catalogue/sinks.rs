@@ -1,6 +1,6 @@
-//! The sinks of the cluster, in a table of the catalogue.
+//! The cluster's sinks (webhook subscriptions), stored in a catalogue table.
 //!
-//! The first sink creates the table. Until then, the catalogue is one that builds without sinks can use.
+//! The table is created with the first sink. Until then, the catalogue stays compatible with builds that have no sinks.
 
 use d3b::sink::{SINKS_EXECUTION, SINKS_MAX, SinkChange, SinkProgress, SinkTarget};
 use d3b::{Code, Counters, DatabaseName, Digest, Rejection, Slot, StatementResult};
@@ -13,8 +13,8 @@ use super::access::{self, encode};
 use crate::database::{Database, create_reserved};
 use crate::entry::Entry;
 
-/// `dropped` is the slot that has dropped the database; while it is NULL, a database has the name `db`. `next` repeats that of
-/// `progress`.
+/// `dropped` is the slot that dropped the database; while it is NULL, a database named `db` exists. `next` duplicates
+/// the field of the same name in `progress`.
 pub(crate) const TABLE: &str = "CREATE TABLE sqlite_d3b_sinks(
         id INTEGER PRIMARY KEY,
         db TEXT NOT NULL,
@@ -25,10 +25,9 @@ pub(crate) const TABLE: &str = "CREATE TABLE sqlite_d3b_sinks(
         progress BLOB NOT NULL
     )";
 
-/// Returns a row if a catalogue has the table.
+/// Returns a row if the catalogue has the sinks table.
 pub(crate) const FIND_TABLE: &str = "/*d3b*/SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_d3b_sinks'";
 
-/// Applies a change to the sinks.
 pub(crate) fn change(
     catalogue: &mut Database,
     entry: Entry<'_>,
@@ -41,7 +40,7 @@ pub(crate) fn change(
             super::live(catalogue, db)?.ok_or_else(|| super::not_found(db))?;
             check_new(catalogue, db, target)?;
             let progress = SinkProgress { next: entry.slot.next(), ..SinkProgress::default() };
-            insert(catalogue, entry.slot, (db, target), false, &progress)?
+            insert(catalogue, entry.slot, db, target, false, &progress)?
         }
         SinkChange::Remove { id } => {
             let sql = "/*d3b*/DELETE FROM sqlite_d3b_sinks WHERE id = ?";
@@ -65,12 +64,12 @@ pub(crate) fn change(
     Ok(vec![StatementResult { counters, ..StatementResult::default() }])
 }
 
-/// Describes a change for the fingerprint of the catalogue.
+/// Describes a change for the catalogue fingerprint.
 pub(crate) fn describe(change: &SinkChange) -> String {
     format!("sink {}", Digest::of(&encode(change)))
 }
 
-/// Notes in the sinks of a database that it was dropped.
+/// Marks a database's sinks with the slot at which it was dropped.
 pub(crate) fn note_dropped(catalogue: &Database, db: &DatabaseName, slot: Slot) -> rusqlite::Result<()> {
     if catalogue.own(FIND_TABLE)?.exists([])? {
         let sql = "/*d3b*/UPDATE sqlite_d3b_sinks SET dropped = ? WHERE db = ? AND dropped IS NULL";
@@ -79,36 +78,35 @@ pub(crate) fn note_dropped(catalogue: &Database, db: &DatabaseName, slot: Slot) 
     Ok(())
 }
 
-/// Copies the sinks of the databases that an entry has restored. They are paused, because the cluster may be a copy for a trial.
-/// They begin before the first change that a database keeps, so their receivers are told of a gap.
+/// Copies the sinks of the restored databases. They start paused, because the cluster may be a test copy. Their
+/// position is before the first retained change, so receivers are notified of a gap.
 pub(crate) fn restore(from: &Connection, to: &mut Database, entry: Entry<'_>) -> Result<(), OperationError> {
     if !from.prepare(FIND_TABLE)?.exists([])? {
         return Ok(());
     }
-    let refusal = |detail: &str| Rejection::new(Code::NotADatabase, detail);
+    let invalid_backup = |detail: &str| Rejection::new(Code::NotADatabase, detail);
     if entry.execution < SINKS_EXECUTION {
-        // A build without sinks refuses this catalogue with the same code.
-        return Err(refusal("the backup has sinks, which need a newer d3bd on every replica").into());
+        // A build without sinks rejects this catalogue with the same code.
+        return Err(invalid_backup("the backup has sinks, which need a newer d3bd on every replica").into());
     }
     create_table(to)?;
-    let progress =
-        SinkProgress { problem: Some("it was restored from a backup".to_owned()), ..SinkProgress::default() };
+    let progress = SinkProgress { problem: Some("restored from a backup".to_owned()), ..SinkProgress::default() };
     let mut select = from.prepare("SELECT db, target FROM sqlite_d3b_sinks WHERE dropped IS NULL ORDER BY id")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
         let db = row.get::<_, String>(0).ok().and_then(|name| DatabaseName::new(name).ok());
         let (Some(db), Ok(target)) = (db, decode(row, 1)) else {
-            return Err(refusal("d3b did not write a sink in the backup's catalogue").into());
+            return Err(invalid_backup("the backup's catalogue contains a malformed sink").into());
         };
-        // A backup leaves out a database that is damaged.
+        // Backups omit corrupt databases.
         if super::live(to, &db)?.is_some() {
-            insert(to, entry.slot, (&db, &target), true, &progress)?;
+            insert(to, entry.slot, &db, &target, true, &progress)?;
         }
     }
     Ok(())
 }
 
-/// Reads the column `target` or `progress`.
+/// Decodes the `target` or `progress` column.
 pub(crate) fn decode<T: DeserializeOwned>(row: &Row<'_>, column: usize) -> rusqlite::Result<T> {
     postcard::from_bytes(row.get_ref(column)?.as_blob()?).map_err(|error| access::broken(column, error))
 }
@@ -122,7 +120,7 @@ fn create_table(catalogue: &mut Database) -> rusqlite::Result<()> {
     create_reserved(connection, TABLE)
 }
 
-/// Refuses a sink that would send the same changes to the same receiver as another one.
+/// Rejects a sink that duplicates an existing one: same changes, same receiver.
 fn check_new(catalogue: &Database, db: &DatabaseName, target: &SinkTarget) -> Result<(), OperationError> {
     let mut select =
         catalogue.own("/*d3b*/SELECT id, target FROM sqlite_d3b_sinks WHERE db = ? AND dropped IS NULL")?;
@@ -130,26 +128,28 @@ fn check_new(catalogue: &Database, db: &DatabaseName, target: &SinkTarget) -> Re
     while let Some(row) = rows.next()? {
         let (id, other): (u64, SinkTarget) = (row.get(0)?, decode(row, 1)?);
         if other == *target {
-            let detail = format!("the sink {id} sends these changes of {db} to that URL already");
-            return Err(Rejection::new(Code::Exists, detail).with_hint("d3bctl sink list shows it").into());
+            let detail = format!("sink {id} already sends these changes of {db} to that URL");
+            return Err(Rejection::new(Code::Exists, detail).with_hint("run d3bctl sink list to see it").into());
         }
     }
     Ok(())
 }
 
-/// Adds a row, and returns its id. That is the slot if possible, so that a removed sink does not leave its id to another one.
+/// Inserts a sink and returns its ID. The ID is the slot where possible, so IDs of removed sinks are not reused.
 fn insert(
     catalogue: &Database,
     slot: Slot,
-    (db, target): (&DatabaseName, &SinkTarget),
+    db: &DatabaseName,
+    target: &SinkTarget,
     is_paused: bool,
     progress: &SinkProgress,
 ) -> Result<u64, OperationError> {
     let sql = "/*d3b*/SELECT count(*), coalesce(max(id), 0) FROM sqlite_d3b_sinks";
     let (count, last): (u64, u64) = catalogue.own(sql)?.query_row([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     if count >= SINKS_MAX {
-        let rejection = Rejection::new(Code::TooLarge, format!("a cluster has at most {SINKS_MAX} sinks"));
-        return Err(rejection.with_hint("remove those that are not used any more").into());
+        let rejection =
+            Rejection::new(Code::TooLarge, format!("sink limit reached: a cluster can have at most {SINKS_MAX} sinks"));
+        return Err(rejection.with_hint("remove unused sinks").into());
     }
     let id = slot.0.max(last + 1);
     let sql = "/*d3b*/INSERT INTO sqlite_d3b_sinks(id, db, target, is_paused, next, progress) VALUES(?, ?, ?, ?, ?, ?)";
@@ -164,11 +164,11 @@ fn insert(
     Ok(id)
 }
 
-/// Returns the id if a statement has changed the row of that sink.
+/// Returns `id`, or `not-found` if the statement changed no row.
 fn found(id: u64, changed_rows: usize) -> Result<u64, Rejection> {
     if changed_rows == 0 {
-        return Err(Rejection::new(Code::NotFound, format!("there is no sink {id}"))
-            .with_hint("d3bctl sink list shows the ids"));
+        return Err(Rejection::new(Code::NotFound, format!("sink {id} does not exist"))
+            .with_hint("run d3bctl sink list to see the sink IDs"));
     }
     Ok(id)
 }

@@ -1,4 +1,4 @@
-//! Collects the rows that an operation changes, for programs that follow the changes of a database.
+//! Collects the rows that an operation changes, for change data capture.
 
 use d3b::Value;
 use d3b_sqlite::error::OperationError;
@@ -6,63 +6,65 @@ use d3b_sqlite::reservation::Reservation;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of values and names that are kept for one entry. If it has changed more, no row is kept.
+/// Maximum size of the values and names captured for one entry, in bytes. Beyond that, none of its rows are captured.
 const ENTRY_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 
 /// The same limit with overhead included. It bounds the memory of the writer and of each reader.
 const ENTRY_MEMORY_MAX: usize = 4 * ENTRY_BYTES_MAX;
 
-/// The memory of a value or name without its bytes. Not `size_of`, because all replicas must keep the same changes.
+/// Memory overhead per value or name. Not `size_of`, because all replicas must capture the same changes.
 const VALUE_OVERHEAD: usize = 32;
 
-/// The memory of a changed row or table without its values or names.
+/// Memory overhead per changed row or table.
 const ROW_OVERHEAD: usize = 128;
 
-/// What an entry has changed in a database.
+/// The changes that one entry made to a database.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Changes {
-    /// The tables whose rows were changed. A table is here twice if its columns changed in between.
+    /// The tables whose rows changed. A table appears again if its columns changed within the entry.
     pub tables: Vec<ChangedTable>,
-    /// In the order of the changes.
+    /// In execution order.
     pub rows: Vec<ChangedRow>,
-    /// Whether the schema has changed.
+    /// Whether the schema changed.
     pub schema: bool,
-    /// Whether the rows are left out, because there are too many.
+    /// Whether the rows were omitted because they exceed the size limit.
     pub left_out: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ChangedTable {
     pub name: String,
-    /// `None` for a column whose values SQLite computes when it reads them.
+    /// Column names; `None` for a virtual generated column.
     pub columns: Vec<Option<String>>,
 }
 
-/// A row before and after a change. An inserted row has only `new`, a deleted one only `old`.
+/// A row before and after a change. An inserted row has only `new`, a deleted row only `old`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ChangedRow {
-    /// The place of its table in [`Changes::tables`].
+    /// Index into [`Changes::tables`].
     pub table: usize,
     pub old: Option<Vec<Value>>,
     pub new: Option<Vec<Value>>,
-    /// The rowids of `old` and `new`; `None` if an older release has kept the row.
+    /// The rowids of `old` and `new`; `None` if an older d3b version captured the row.
     #[serde(skip)]
     pub rowids: Option<[i64; 2]>,
 }
 
 impl Changes {
-    /// Returns the bytes that are stored, and how many of them count. The rowids come last and do not count, so older releases
-    /// read the bytes and keep as many changes.
+    /// Returns the encoded bytes and how many of them count toward retention. The rowids are appended last and not
+    /// counted, so older versions can decode the bytes and retain the same changes.
     pub(crate) fn encode(&self) -> (Vec<u8>, usize) {
-        let bytes = postcard::to_allocvec(self).expect("changes are made of what postcard can write");
-        let (counted, rowids): (_, Vec<_>) = (bytes.len(), self.rows.iter().filter_map(|row| row.rowids).collect());
-        (postcard::to_extend(&rowids, bytes).expect("postcard can write integers"), counted)
+        let bytes = postcard::to_allocvec(self).expect("serializing to a Vec cannot fail");
+        let counted = bytes.len();
+        let rowids: Vec<_> = self.rows.iter().filter_map(|row| row.rowids).collect();
+        (postcard::to_extend(&rowids, bytes).expect("serializing to a Vec cannot fail"), counted)
     }
 
-    /// Decodes row by row, and charges `memory` on the way: an empty value is one byte here and 32 in memory.
+    /// Decodes row by row, charging `memory` incrementally: an empty value takes one byte encoded but 32 in memory.
     ///
     /// # Errors
-    /// `overloaded`, or the bytes are corrupt.
+    ///
+    /// Returns `overloaded` if the memory budget is exhausted, or a failure if the bytes are corrupt.
     pub(crate) fn decode(mut bytes: &[u8], memory: &mut Reservation) -> Result<Changes, OperationError> {
         memory.grow(bytes.len())?;
         let mut changes = Changes::default();
@@ -91,23 +93,23 @@ fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> rusqlite::Result<T> {
     Ok(value)
 }
 
-/// The changes of an operation that is under way.
+/// Accumulates the changes of the running operation.
 #[derive(Debug, Default)]
 pub(crate) struct Collector {
     changes: Changes,
-    /// The bytes of all values and names so far, including those that were rolled back.
+    /// Total size of all values and names so far, including rolled-back ones.
     bytes: usize,
     /// Their overhead, in bytes.
     overhead: usize,
-    /// The tables from here on have the columns of the current schema.
+    /// Index of the first table entry that reflects the current schema.
     current: usize,
     /// The savepoints of an interactive transaction, each with the number of changes before it.
     savepoints: Vec<(String, usize)>,
 }
 
 impl Collector {
-    /// Charges for one row or table with `count` values or names of `bytes` in total. Returns whether it may be kept. Past a
-    /// limit, drops everything.
+    /// Charges for one row or table with `count` values or names totalling `bytes`. Returns whether it may be captured.
+    /// Once a limit is exceeded, discards everything.
     fn charge(&mut self, count: usize, bytes: usize) -> bool {
         self.bytes += bytes;
         self.overhead += ROW_OVERHEAD + count * VALUE_OVERHEAD;
@@ -118,8 +120,8 @@ impl Collector {
         !self.changes.left_out
     }
 
-    /// Adds a changed row with `count` values of `bytes` in total. `copy` returns its old and new values, and is only called
-    /// once they are charged.
+    /// Adds a changed row with `count` values totalling `bytes`. `copy` returns the old and new values, and is called
+    /// only after the charge succeeds.
     pub fn add(
         &mut self,
         table: &str,
@@ -163,18 +165,18 @@ impl Collector {
         }
     }
 
-    /// The schema has changed, so the same tables may have other columns from now on.
+    /// Records a schema change, after which the same tables may have different columns.
     pub fn schema_changed(&mut self) {
         self.changes.schema = true;
         self.current = self.changes.tables.len();
     }
 
-    /// How many changes there are. [`Collector::return_to`] takes it.
+    /// The number of changes so far, for use with [`Collector::return_to`].
     pub fn count(&self) -> usize {
         self.changes.rows.len()
     }
 
-    /// Drops the changes after the first `count`, because they were rolled back.
+    /// Discards the changes after the first `count`, because they were rolled back.
     pub fn return_to(&mut self, count: usize) {
         self.changes.rows.truncate(count);
     }
@@ -193,7 +195,7 @@ impl Collector {
         if let Some(at) = self.find_savepoint(name) {
             self.return_to(self.savepoints[at].1);
             self.savepoints.truncate(at + 1);
-            // This may have brought back older columns.
+            // The rollback may have restored an older schema.
             self.current = self.changes.tables.len();
         }
     }
@@ -202,8 +204,7 @@ impl Collector {
         self.savepoints.iter().rposition(|(known, _)| known.eq_ignore_ascii_case(name))
     }
 
-    /// The changes, if there are any. Those of tables that have no columns are left out: a table that was dropped, or one
-    /// in which a virtual table keeps its data.
+    /// Returns the changes, if any. Omits tables without known columns: dropped tables and shadow tables.
     pub fn finish(self) -> Option<Changes> {
         let mut changes = self.changes;
         let tables = &changes.tables;

@@ -1,4 +1,4 @@
-//! The files of all databases: which exist, and how they become durable.
+//! Database files on disk: listing, syncing and WAL checkpoints.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -17,24 +17,25 @@ use crate::database;
 use crate::database::watermarks::Watermarks;
 use crate::error::{Fatal, file_failed};
 
-/// The slow part of a checkpoint, between [`Engine::begin_checkpoint`](crate::Engine::begin_checkpoint) and its end.
+/// The slow part of a checkpoint, which runs between [`Engine::begin_checkpoint`](crate::Engine::begin_checkpoint) and
+/// [`Engine::end_checkpoint`](crate::Engine::end_checkpoint).
 #[derive(Debug)]
-#[must_use = "the engine must see a failure: a second sync may succeed although bytes are lost"]
+#[must_use = "pass it back to the engine: after a failed fsync, a second one may succeed although data was lost"]
 pub struct Checkpoint {
     pub(crate) number: u64,
-    /// Every database was committed up to this slot at the beginning.
+    /// Every database was committed up to this slot when the checkpoint started.
     pub(crate) slot: Slot,
     pub(crate) directory: PathBuf,
     /// The databases to sync, and whether each is open for writing.
     pub(crate) databases: Vec<(DatabaseId, bool)>,
     /// `None` until it has run.
     pub(crate) synced: Option<Result<(), Fatal>>,
-    /// The databases whose sync has failed.
+    /// The databases whose sync failed.
     pub(crate) unsynced: Vec<DatabaseId>,
 }
 
 impl Checkpoint {
-    /// Syncs the write-ahead logs, and folds long ones into their databases. Later calls do nothing.
+    /// Syncs the WALs and checkpoints the large ones. Later calls do nothing.
     pub fn run(&mut self) {
         self.synced = self.synced.take().or_else(|| Some(self.sync()));
     }
@@ -43,7 +44,7 @@ impl Checkpoint {
         for &(id, is_open) in &self.databases {
             let path = database::path(&self.directory, id);
             if let Err(error) = sync_database(&path, is_open) {
-                tracing::error!(database = %id, %error, "database could not be synced to disk");
+                tracing::error!(database = %id, %error, "failed to sync database to disk");
                 self.unsynced.push(id);
             }
         }
@@ -51,31 +52,33 @@ impl Checkpoint {
     }
 }
 
-/// Syncs a database's WAL, and checkpoints it if it is long. Only a failed sync is an error: the data is safe in the WAL.
+/// Syncs a database's WAL, and checkpoints it if it is large. Only a failed sync is an error: the data is safe in the
+/// WAL.
 fn sync_database(path: &Path, is_open: bool) -> io::Result<()> {
     sync_log(path)?;
     if is_log_long(path, is_open)
-        && let Err(error) = fold_beside(path, is_open)
+        && let Err(error) = checkpoint_wal(path, is_open)
     {
         tracing::warn!(path = %path.display(), %error, "background WAL checkpoint failed");
     }
     if vfs::take_sync_failed() { Err(io::Error::other("fsync failed during a WAL checkpoint")) } else { Ok(()) }
 }
 
-/// Verifies the checksums of all pages of a database, and describes the first mismatch. Other errors are left to its next use.
+/// Verifies the checksum of every page in a database and describes the first mismatch. Other errors surface when the
+/// database is next used.
 pub fn find_corruption(path: &Path) -> Option<String> {
     let read = connection::open_reader(path).and_then(|(connection, guard)| {
         guard.set(Mode::Internal);
         checksum::read_all_pages(&connection)
     });
-    // The reports have the details. Those about other databases are repeated by their next read.
+    // The reports have the details. Reports for other databases can be dropped, because their next read repeats them.
     let reports = checksum::take_corrupt(path.parent()?);
     let report = reports.into_iter().find(|report| report.path.file_name() == path.file_name());
     let error = read.err().filter(is_checksum_mismatch)?;
     Some(report.map_or_else(|| describe(&error), |report| report.problem))
 }
 
-/// [`find_corruption`] for the catalogue in a directory of databases.
+/// Runs [`find_corruption`] on the catalogue in `directory`.
 pub fn find_catalogue_corruption(directory: &Path) -> Option<String> {
     find_corruption(&database::path(directory, DatabaseId::catalogue()))
 }
@@ -86,7 +89,7 @@ pub fn checkpoint_all(directory: &Path, deadline: Instant) {
     let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
     for file in files.take_while(|_| Instant::now() < deadline).map(|file| file.path()) {
         if file.extension().is_some_and(|extension| extension == "sqlite3-wal")
-            && let Err(error) = fold_beside(&file.with_extension("sqlite3"), false)
+            && let Err(error) = checkpoint_wal(&file.with_extension("sqlite3"), false)
         {
             tracing::warn!(path = %file.display(), %error, "final WAL checkpoint failed");
         }
@@ -98,16 +101,20 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// The answer of this replica for a fenced database.
+/// The error that this replica returns for a fenced database.
 pub(crate) fn fenced_rejection(problem: &str) -> Rejection {
     Rejection::new(Code::DatabaseFenced, format!("the database is out of service on this replica: {problem}"))
-        .with_hint("try another replica; if none serves it, level=stale may read what is intact; see d3b-recovery(7)")
+        .with_hint(
+            "try another replica; if none serves it, level=stale may still read the intact data; see \
+             d3b-recovery(7)",
+        )
 }
 
-/// Those of some databases that have no file.
+/// Filters `databases` down to those that have no file.
 ///
 /// # Errors
-/// The directory cannot be listed.
+///
+/// Fails if the directory cannot be listed.
 pub(crate) fn without_file(directory: &Path, mut databases: Vec<DatabaseId>) -> io::Result<Vec<DatabaseId>> {
     let files =
         std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<HashSet<PathBuf>>>()?;
@@ -115,21 +122,22 @@ pub(crate) fn without_file(directory: &Path, mut databases: Vec<DatabaseId>) -> 
     Ok(databases)
 }
 
-/// How many databases [`newest_slot`] reads at most. A process that was killed may have left any number of them with a log.
+/// Maximum number of databases that [`newest_slot`] reads. A killed process may leave any number of non-empty WALs.
 const NEWEST_READ_MAX: usize = 64;
 
-/// The highest applied slot in the databases that were written last. A file that cannot be read is skipped: its next
-/// use reports the damage.
+/// Returns the highest applied slot among the most recently written databases. Unreadable files are skipped; their next
+/// use reports the corruption.
 ///
 /// # Errors
-/// The directory cannot be listed.
+///
+/// Fails if the directory cannot be listed.
 pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Result<Slot> {
     let mut written = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let id = name.strip_suffix(".sqlite3-wal").and_then(|id| id.parse::<Digest>().ok()).map(DatabaseId);
-        // A database with an empty write-ahead log is durable, so its slot is not above the durable mark.
+        // A database with an empty WAL is durable, so its slot is not above the durable mark.
         if let Some(id) = id
             && let Ok(metadata) = entry.metadata()
             && metadata.len() > 0
@@ -145,32 +153,32 @@ pub(crate) fn newest_slot(directory: &Path, watermarks: &Watermarks) -> io::Resu
     Ok(slots.max().unwrap_or(Slot::ZERO))
 }
 
-/// Folds a database's write-ahead log into it, on a separate connection. A database that is busy, damaged or gone is
-/// skipped: its next use reports the damage.
+/// Checkpoints a database's WAL on a separate connection. A busy, corrupt or deleted database is skipped; its next use
+/// reports any corruption.
 ///
-/// The log of a database that is not open is emptied too. The next connection would append to the part that is already
-/// folded in, so the log would grow with every use. Emptying it takes the lock of the writer, but only briefly:
-/// everything is folded in and synced before, and no reader is waited for. The log of an open database is left to its
+/// If the database is not open, the WAL is also truncated. Otherwise the next connection would append after the
+/// checkpointed frames, and the WAL would grow with every use. Truncation takes the write lock only briefly: all frames
+/// are already checkpointed and synced, and it does not wait for readers. The WAL of an open database is left to its
 /// writer.
-pub(crate) fn fold_beside(path: &Path, is_open: bool) -> rusqlite::Result<()> {
-    let fold = || -> rusqlite::Result<()> {
+pub(crate) fn checkpoint_wal(path: &Path, is_open: bool) -> rusqlite::Result<()> {
+    let checkpoint = || -> rusqlite::Result<()> {
         let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE;
         let connection = rusqlite::Connection::open_with_flags_and_vfs(path, flags, vfs::VFS)?;
         connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()))?;
         if !is_open {
-            // The engine may have opened the database meanwhile.
+            // The engine may have opened the database in the meantime.
             connection.busy_timeout(Duration::ZERO)?;
             connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?;
         }
-        // The file may have been dropped meanwhile, and closing the connection must not create it again.
+        // The database may have been dropped concurrently, and closing the connection must not recreate its file.
         connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         Ok(())
     };
-    match fold() {
-        // On a full disk everything is still safe in the log.
+    match checkpoint() {
+        // On a full disk, the data is still safe in the WAL.
         Err(error) if path.exists() && !is_corruption(&error) && !is_busy(&error) && !is_full(&error) => Err(error),
         Err(error) => {
-            tracing::debug!(path = %path.display(), %error, "a write-ahead log could not be folded ahead");
+            tracing::debug!(path = %path.display(), %error, "background WAL checkpoint skipped");
             Ok(())
         }
         Ok(()) => Ok(()),
@@ -181,20 +189,22 @@ fn is_busy(error: &rusqlite::Error) -> bool {
     sqlite_error(error).is_some_and(|error| matches!(error.code, ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked))
 }
 
-/// A shorter write-ahead log is not folded into its database: that would take longer than many small writes. The second
-/// one is for databases that are not open, of which there may be very many.
-const FOLDED_BYTES_MIN: (u64, u64) = (1 << 20, 64 << 10);
+/// Smaller WALs are not checkpointed, because a checkpoint costs more than many small writes.
+const OPEN_WAL_BYTES_MIN: u64 = 1 << 20;
 
-/// Whether a write-ahead log is worth folding into its database. The logs of databases that are not open take about as
-/// much of the disk as the databases at most.
+/// The same threshold for closed databases, of which there may be very many.
+const CLOSED_WAL_BYTES_MIN: u64 = 64 << 10;
+
+/// Whether a WAL is large enough to checkpoint. The WALs of closed databases take at most about as much disk space as
+/// the databases themselves.
 pub(crate) fn is_log_long(path: &Path, is_open: bool) -> bool {
     let length = |path: &Path| std::fs::metadata(path).map_or(0, |file| file.len());
     let log = length(&log_path(path));
-    if is_open { log >= FOLDED_BYTES_MIN.0 } else { log >= FOLDED_BYTES_MIN.1 && log >= length(path) }
+    if is_open { log >= OPEN_WAL_BYTES_MIN } else { log >= CLOSED_WAL_BYTES_MIN && log >= length(path) }
 }
 
-/// Makes the commits in a database's write-ahead log durable. Without a log everything is in the file: SQLite syncs the
-/// file before it removes or restarts the log.
+/// Makes the commits in a database's WAL durable. If there is no WAL, everything is in the main file, which SQLite
+/// syncs before it removes or restarts the WAL.
 pub(crate) fn sync_log(path: &Path) -> io::Result<()> {
     match File::open(log_path(path)) {
         Ok(file) => file.sync_data(),

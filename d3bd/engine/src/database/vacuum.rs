@@ -1,13 +1,13 @@
-//! VACUUM gives the free pages of a database back to the disk.
+//! VACUUM: returns a database's free pages to the file system.
 //!
-//! SQLite's own VACUUM commits by itself, so a crash could part it from its entry. It also renumbers rows. So d3b writes a compact
-//! copy with `VACUUM INTO`, which keeps rowids, and concludes the entry in the copy. Then one transaction replaces all pages of
-//! the database with those of the copy. Readers go on meanwhile.
+//! SQLite's own VACUUM commits on its own, so a crash could separate it from its entry, and it renumbers rows. d3b
+//! instead writes a compact copy with `VACUUM INTO`, which preserves rowids, and concludes the entry in the copy. A
+//! single transaction then replaces all pages of the database with those of the copy. Readers are not blocked.
 
 use std::path::{Path, PathBuf};
 
 use d3b::api::ByteSize;
-use d3b::{Answer, Code, DatabaseId, Operation, Rejection, StatementResult};
+use d3b::{Code, DatabaseId, Operation, OperationResult, Rejection, StatementResult};
 use d3b_sqlite::error::{OperationError, is_full};
 use d3b_sqlite::rejection::rejection;
 use d3b_sqlite::{checksum, connection};
@@ -19,10 +19,11 @@ use crate::database::apply::{self, Conclusion};
 use crate::entry::Entry;
 use crate::error::DatabaseError;
 
-/// The most bytes of rows and index entries. A slow disk must copy them twice before the replica gives up on the entry.
+/// Maximum size of rows and index entries, in bytes. A slow disk must be able to copy them twice within the apply
+/// timeout.
 const ROW_BYTES_MAX: u64 = 4 << 30;
 
-/// Whether the operation of a database is a VACUUM, and nothing else.
+/// Whether an operation is a lone VACUUM on a user database.
 pub(crate) fn is_asked(id: DatabaseId, operation: &Operation) -> bool {
     let Operation::Sql { statements, media: None, .. } = operation else { return false };
     matches!(&statements[..], [only] if d3b::sql::is_vacuum(&only.sql)) && id != DatabaseId::catalogue()
@@ -33,7 +34,7 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     if let Some(conclusion) = apply::conclude_by_key(database, entry)? {
         return Ok(conclusion);
     }
-    assert_eq!(database.state, database.committed, "the earlier entries are committed");
+    assert_eq!(database.state, database.committed, "earlier entries must be committed before VACUUM");
     database.run_own("/*d3b*/ROLLBACK")?;
     database.in_transaction = false;
     let file = CompactFile(path.with_extension("vacuum.tmp"));
@@ -46,18 +47,18 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     match check_size(database, entry).and_then(|()| write_copy(database, &file.0)) {
         Ok(()) => {}
         Err(OperationError::Failed(error)) => return Err(error.into()),
-        Err(OperationError::Rejected(refusal)) => {
+        Err(OperationError::Rejected(rejected)) => {
             database.begin()?;
-            return Ok(apply::conclude(database, entry, Err(refusal), "")?);
+            return Ok(apply::conclude(database, entry, Err(rejected), "")?);
         }
     }
     let (connection, guard) = connection::open_unfinished(&file.0)?;
     let mut copy = Database::with(connection, guard, database.id)?;
     copy.begin()?;
-    // The objects of the schema have a new order.
+    // VACUUM reorders the schema objects.
     copy.touched_schema = true;
     let result = StatementResult { counters: entry.counters, ..StatementResult::default() };
-    let conclusion = apply::conclude(&mut copy, entry, Ok(Answer::Results(vec![result])), "")?;
+    let conclusion = apply::conclude(&mut copy, entry, Ok(OperationResult::Results(vec![result])), "")?;
     copy.commit()?;
     checksum::check(&database.connection)?;
     if Backup::new(&copy.connection, &mut database.connection)?.step(-1)? != StepResult::Done {
@@ -66,37 +67,44 @@ pub(crate) fn execute(database: &mut Database, entry: Entry<'_>, path: &Path) ->
     database.committed = copy.state;
     drop((copy, file));
     database.forget_transaction()?;
-    // This shortens the file. Later writes wait meanwhile, so it gives up soon if an older read needs the pages.
+    // This shrinks the file. It blocks later writes, so it times out quickly if an older reader still needs the pages.
     database.connection.busy_timeout(connection::BUSY_MAX / 10)?;
-    let folded = database.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |_| Ok(()));
+    let checkpointed = database.own("/*d3b*/PRAGMA wal_checkpoint(TRUNCATE)")?.query_row([], |_| Ok(()));
     database.connection.busy_timeout(connection::BUSY_MAX)?;
-    match folded {
+    match checkpointed {
         Err(error) if !is_full(&error) => return Err(error.into()),
         Ok(()) | Err(_) => super::check_syncs()?,
     }
     Ok(conclusion)
 }
 
-/// Refuses a database whose copies may not fit. It counts rows and not pages, because pages may differ between replicas.
+/// Rejects a VACUUM whose copies may not fit. Measures rows rather than pages, because page layout may differ between
+/// replicas.
 fn check_size(database: &Database, entry: Entry<'_>) -> Result<(), OperationError> {
     let sql =
         "/*d3b*/SELECT payload + 16 * ncell FROM temp.dbstat('main') WHERE payload > 0 AND name <> 'sqlite_schema'";
-    let mut pages = database.own(sql).map_err(|error| refusal(error, database))?;
+    let mut pages = database.own(sql).map_err(|error| classify_error(error, database))?;
     let mut bytes = 0;
     for page in pages.query_map([], |row| row.get::<_, u64>(0))? {
         bytes += page?;
         if bytes > ROW_BYTES_MAX {
-            let detail = format!("VACUUM copies at most {} of rows and indexes", ByteSize(ROW_BYTES_MAX));
-            let hint = "new rows use the free pages; or download the file, VACUUM it, and upload it again";
+            let detail = format!("VACUUM is limited to {} of rows and indexes", ByteSize(ROW_BYTES_MAX));
+            let hint = "new rows will reuse the free pages; or download the file, VACUUM it, and upload it again";
             return Err(Rejection::new(Code::TooLarge, detail).with_hint(hint).into());
         }
     }
     let Some(budget) = entry.budget else { return Ok(()) };
-    // Pages may be half empty. They stand in the copy and in the write-ahead log.
+    // Pages may be half empty, and each is written to both the copy and the WAL.
     let needed = 2 * budget.database.min(2 * bytes);
     if needed > budget.bytes {
-        let detail = format!("VACUUM needs {}, and the disks have {} left", ByteSize(needed), ByteSize(budget.bytes));
-        return Err(Rejection::new(Code::DiskFull, detail).with_hint("delete more rows first, or make room").into());
+        let detail = format!(
+            "VACUUM needs {} of free space, but only {} is available",
+            ByteSize(needed),
+            ByteSize(budget.bytes)
+        );
+        return Err(Rejection::new(Code::DiskFull, detail)
+            .with_hint("delete more rows first, or free some disk space")
+            .into());
     }
     Ok(())
 }
@@ -106,25 +114,25 @@ fn write_copy(database: &Database, to: &Path) -> Result<(), OperationError> {
     database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 1)?;
     let written = vacuum.execute([to.to_string_lossy()]);
     database.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
-    written.map(drop).map_err(|error| refusal(error, database))
+    written.map(drop).map_err(|error| classify_error(error, database))
 }
 
-/// An error of SQL follows from the schema, for example a missing collation. All others are failures of this replica.
-fn refusal(error: rusqlite::Error, database: &Database) -> OperationError {
+/// SQL errors are determined by the schema, for example a missing collation. All other errors are local failures.
+fn classify_error(error: rusqlite::Error, database: &Database) -> OperationError {
     if is_full(&error) {
         return error.into();
     }
     match rejection(error, &database.guard) {
         Err(error) => error.into(),
-        // The text may name the copy, and SQLite chooses that name at random.
-        Ok(refusal) if refusal.detail.contains("vacuum_") => {
+        // The message may contain the copy's schema name, which SQLite chooses at random.
+        Ok(rejected) if rejected.detail.contains("vacuum_") => {
             Rejection::new(Code::SqlError, "SQLite cannot copy the schema of this database").into()
         }
-        Ok(refusal) => Rejection { offset: None, ..refusal }.into(),
+        Ok(rejected) => Rejection { offset: None, ..rejected }.into(),
     }
 }
 
-/// Deletes the compact copy. After a crash the next start does it.
+/// Deletes the compact copy on drop. After a crash, it is deleted at the next startup.
 struct CompactFile(PathBuf);
 
 impl Drop for CompactFile {

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use d3b::{DatabaseId, Slot};
-use d3b_sqlite::connection;
 use d3b_sqlite::guard::{Guard, Mode};
+use d3b_sqlite::{checksum, connection};
 use foldhash::HashMap;
 use rusqlite::{Connection, OptionalExtension, params};
 
@@ -30,14 +30,14 @@ const CACHED_MAX: usize = 32 * 1024;
 const REGRESSED: &str = "its file has lost committed entries";
 
 /// Whether a database was fenced because its file has regressed.
-pub(crate) fn is_regression(problem: &str) -> bool {
-    problem.starts_with(REGRESSED)
+pub(crate) fn is_regression(reason: &str) -> bool {
+    reason.starts_with(REGRESSED)
 }
 
-/// Whether a replay may heal a database that was fenced for this reason. Corruption in the WAL leaves the main file as an older
-/// state. A replay must not end any other fence, because it would reproduce whatever is wrong.
-pub(crate) fn is_replayable(problem: &str) -> bool {
-    [REGRESSED, "checksum mismatch", "the WAL has lost"].iter().any(|prefix| problem.starts_with(prefix))
+/// Whether a replay may repair a database that was fenced for this reason. WAL corruption leaves the main file in an
+/// older, valid state. A replay must not lift any other fence, because it would reproduce the fault.
+pub(crate) fn is_replayable(reason: &str) -> bool {
+    [REGRESSED, checksum::MISMATCH_PREFIX, checksum::WAL_LOSS_PREFIX].iter().any(|prefix| reason.starts_with(prefix))
 }
 
 /// A committed state of a database.
@@ -71,7 +71,7 @@ struct Table {
     syncing: BTreeMap<DatabaseId, Watermark>,
     /// Durable states, to be stored with the next durable mark.
     synced: BTreeMap<DatabaseId, Watermark>,
-    /// Databases that failed a check since the engine last asked.
+    /// Databases that failed a check since the last [`Watermarks::take_regressed`].
     regressed: BTreeSet<DatabaseId>,
 }
 
@@ -129,7 +129,7 @@ impl Watermarks {
         )))
     }
 
-    /// The watermark of a database; `None` if nothing is known about it.
+    /// The watermark of a database, or `None` if it has none.
     pub fn get(&self, id: DatabaseId) -> rusqlite::Result<Option<Watermark>> {
         let known = |table: &Table| table.unsaved.get(&id).copied().map(Some).or(table.cached.get(&id).copied());
         if let Some(known) = known(&self.lock()) {
@@ -193,13 +193,13 @@ impl Watermarks {
         std::mem::take(&mut self.lock().regressed)
     }
 
-    /// A checkpoint is about to sync these databases.
+    /// Records that a checkpoint is about to sync these databases.
     pub fn begin_sync(&self, databases: impl Iterator<Item = DatabaseId>) {
         let mut table = self.lock();
         table.syncing = databases.filter_map(|id| Some((id, *table.unsaved.get(&id)?))).collect();
     }
 
-    /// The checkpoint has synced all of them except `failed`.
+    /// Records that the checkpoint has synced all of them except `failed`.
     pub fn end_sync(&self, failed: &[DatabaseId]) {
         let Table { syncing, synced, .. } = &mut *self.lock();
         syncing.retain(|id, _| !failed.contains(id));

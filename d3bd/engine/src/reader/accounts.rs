@@ -1,4 +1,4 @@
-//! Reads the accounts and tokens, for the checks of requests.
+//! Reads accounts and tokens for request authentication.
 
 use std::sync::Arc;
 
@@ -11,16 +11,17 @@ use super::connection::ReadConnection;
 use crate::catalogue::access;
 
 impl Readers {
-    /// The accounts as of the latest change of the catalogue, if they are cached. Does not block.
+    /// Returns the current accounts if they are cached. Does not block.
     #[must_use]
     pub fn known_accounts(&self) -> Option<Arc<Accounts>> {
         self.shared.cache.accounts().ok()
     }
 
-    /// All accounts and tokens.
+    /// Returns all accounts and tokens.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn accounts(&self) -> Result<Arc<Accounts>, Rejection> {
         let generation = match self.shared.cache.accounts() {
             Ok(accounts) => return Ok(accounts),
@@ -33,7 +34,7 @@ impl Readers {
 }
 
 fn read(catalogue: &ReadConnection) -> rusqlite::Result<Accounts> {
-    // The statements may see different commits. The rest must be as new as this slot, or newer.
+    // The statements may see different commits. Reading the slot first ensures that the accounts are at least as new.
     let sql = "/*d3b*/SELECT changed FROM sqlite_d3b_revoked";
     let changed = catalogue.own(sql)?.query_row([], |row| row.get(0)).optional()?.map_or(Slot::ZERO, Slot);
     Ok(Accounts { changed, ..access::load(|sql| catalogue.own(sql))? })

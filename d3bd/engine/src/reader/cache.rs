@@ -1,5 +1,4 @@
-//! What readers remember instead of finding it out again: the databases behind names, the accounts, and
-//! what statements do.
+//! Read-side caches: name resolution, accounts and statement classification.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,26 +7,26 @@ use d3b::access::Accounts;
 use d3b::{DatabaseId, DatabaseName};
 use foldhash::HashMap;
 
-/// How many names are cached. When there are more, all are dropped.
+/// Capacity of the name cache. It is cleared when full.
 const NAMES_MAX: usize = 16_384;
 
-/// How many bytes of statements are cached. When there are more, all are dropped.
-const TEXT_BYTES_MAX: usize = 4 << 20;
+/// Capacity of the statement cache, in bytes. It is cleared when full.
+const CACHE_BYTES_MAX: usize = 4 << 20;
 
-/// What a cached statement costs beside its text, in bytes.
-const TEXT_OVERHEAD: usize = 128;
+/// Overhead per cached statement, in bytes.
+const STATEMENT_OVERHEAD: usize = 128;
 
-/// The longest statement that is cached, in bytes.
-const TEXT_MAX: usize = 4 << 10;
+/// Maximum length of a cached statement, in bytes.
+const SQL_BYTES_MAX: usize = 4 << 10;
 
-/// For how many more reads a statement that was slow counts as slow. Then it is tried again, because its arguments or the data
-/// may have changed.
+/// Number of reads for which a slow statement skips the non-blocking path. It is then tried again, because its
+/// arguments or the data may have changed.
 const SLOW_FOR: u8 = 32;
 
-/// What a statement does.
+/// Whether a statement reads or writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// It can be answered from a snapshot.
+    /// It can be served from a snapshot.
     Read,
     /// It must go through the log.
     Write,
@@ -36,17 +35,17 @@ pub enum Kind {
 /// Shared by all clones of [`super::Readers`].
 #[derive(Default)]
 pub(super) struct Cache {
-    /// Counts the changes of the catalogue.
+    /// Incremented on every catalogue change.
     generation: AtomicU64,
     names: Mutex<Names>,
-    /// The accounts, and the generation that they belong to.
+    /// The accounts, with the generation they were read at.
     accounts: Mutex<Option<(u64, Arc<Accounts>)>>,
     statements: Mutex<Statements>,
 }
 
 #[derive(Default)]
 struct Names {
-    /// The generation of the catalogue that `ids` belongs to.
+    /// The catalogue generation that `ids` was read at.
     generation: u64,
     ids: HashMap<DatabaseName, DatabaseId>,
 }
@@ -54,25 +53,25 @@ struct Names {
 #[derive(Default)]
 struct Statements {
     by_database: HashMap<DatabaseId, HashMap<Box<str>, Properties>>,
-    /// The length of all texts, with their overhead.
+    /// Total size of the cached SQL, including overhead.
     bytes: usize,
 }
 
 #[derive(Clone, Copy)]
 struct Properties {
     kind: Kind,
-    /// For how many more reads the statement counts as slow.
+    /// Number of remaining reads for which the statement is treated as slow.
     slow: u8,
 }
 
 impl Cache {
-    /// Invalidates all names and the accounts, because the catalogue has changed. The engine calls this before it publishes the slot of
-    /// the change.
+    /// Invalidates the names and accounts after a catalogue change. The engine calls this before it publishes the
+    /// change's slot.
     pub fn forget_names(&self) {
         self.generation.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// The database with a name, if it is cached; else the current generation, which [`Cache::set_id`] needs.
+    /// Returns the cached ID for a name or, on a miss, the current generation to pass to [`Cache::set_id`].
     pub fn id(&self, name: &DatabaseName) -> Result<DatabaseId, u64> {
         let generation = self.generation.load(Ordering::Acquire);
         let names = lock(&self.names);
@@ -80,7 +79,7 @@ impl Cache {
         known.copied().ok_or(generation)
     }
 
-    /// Caches the database with a name. `generation` was read before the catalogue was: if the catalogue has changed
+    /// Caches the ID for a name. `generation` must have been read before the catalogue; if the catalogue has changed
     /// since, the entry is ignored.
     pub fn set_id(&self, name: &DatabaseName, id: DatabaseId, generation: u64) {
         let mut names = lock(&self.names);
@@ -93,7 +92,7 @@ impl Cache {
         }
     }
 
-    /// The accounts, if they are cached; else the current generation, which [`Cache::set_accounts`] needs.
+    /// Returns the cached accounts or, on a miss, the current generation to pass to [`Cache::set_accounts`].
     pub fn accounts(&self) -> Result<Arc<Accounts>, u64> {
         let generation = self.generation.load(Ordering::Acquire);
         match &*lock(&self.accounts) {
@@ -102,7 +101,7 @@ impl Cache {
         }
     }
 
-    /// Caches the accounts. `generation` was read before the catalogue was.
+    /// Caches the accounts. `generation` must have been read before the catalogue.
     pub fn set_accounts(&self, accounts: Arc<Accounts>, generation: u64) {
         let mut cached = lock(&self.accounts);
         if cached.as_ref().is_none_or(|(known, _)| *known <= generation) {
@@ -110,7 +109,8 @@ impl Cache {
         }
     }
 
-    /// What a statement does, if it is cached. It depends on the text alone, so a change of the schema does not matter.
+    /// Returns a statement's cached classification. It depends only on the SQL text, so schema changes do not
+    /// invalidate it.
     pub fn kind(&self, id: DatabaseId, sql: &str) -> Option<Kind> {
         lock(&self.statements).by_database.get(&id)?.get(sql).map(|properties| properties.kind)
     }
@@ -119,7 +119,7 @@ impl Cache {
         self.set(id, sql, Properties { kind, slow: 0 });
     }
 
-    /// Whether a read is likely to be slow. Counts as one read.
+    /// Whether a read is likely to be slow. Each call decrements the statement's slow counter.
     pub fn is_slow(&self, id: DatabaseId, sql: &str) -> bool {
         let mut statements = lock(&self.statements);
         let known = statements.by_database.get_mut(&id).and_then(|statements| statements.get_mut(sql));
@@ -129,29 +129,29 @@ impl Cache {
         slow
     }
 
-    /// Remembers that a read was slow.
+    /// Marks a read as slow.
     pub fn set_slow(&self, id: DatabaseId, sql: &str) {
         self.set(id, sql, Properties { kind: Kind::Read, slow: SLOW_FOR });
     }
 
     fn set(&self, id: DatabaseId, sql: &str, properties: Properties) {
-        if sql.len() > TEXT_MAX {
+        if sql.len() > SQL_BYTES_MAX {
             return;
         }
         let mut statements = lock(&self.statements);
-        if statements.bytes + sql.len() + TEXT_OVERHEAD > TEXT_BYTES_MAX {
+        if statements.bytes + sql.len() + STATEMENT_OVERHEAD > CACHE_BYTES_MAX {
             *statements = Statements::default();
         }
         if statements.by_database.entry(id).or_default().insert(sql.into(), properties).is_none() {
-            statements.bytes += sql.len() + TEXT_OVERHEAD;
+            statements.bytes += sql.len() + STATEMENT_OVERHEAD;
         }
     }
 
-    /// Drops the statements of a database that is not served any more.
+    /// Evicts the statements of a database that is no longer served.
     pub fn forget_statements(&self, id: DatabaseId) {
         let mut statements = lock(&self.statements);
         if let Some(forgotten) = statements.by_database.remove(&id) {
-            statements.bytes -= forgotten.keys().map(|sql| sql.len() + TEXT_OVERHEAD).sum::<usize>();
+            statements.bytes -= forgotten.keys().map(|sql| sql.len() + STATEMENT_OVERHEAD).sum::<usize>();
         }
     }
 }
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_was_read_before_the_catalogue_changed_is_not_used() {
+    fn ignores_name_read_before_catalogue_change() {
         let cache = Cache::default();
         let (name, id) = shop();
         let before = cache.id(&name).unwrap_err();
@@ -188,16 +188,16 @@ mod tests {
     }
 
     #[test]
-    fn statements_are_bounded_and_forgotten_with_their_database() {
+    fn bounds_statements_and_evicts_them_with_their_database() {
         let cache = Cache::default();
         let (_, id) = shop();
         for n in 0..200_000 {
             cache.set_kind(id, &format!("SELECT {n}"), Kind::Read);
         }
-        assert!(lock(&cache.statements).bytes <= TEXT_BYTES_MAX);
+        assert!(lock(&cache.statements).bytes <= CACHE_BYTES_MAX);
         cache.set_slow(id, "SELECT 1");
         assert!((0..SLOW_FOR).all(|_| cache.is_slow(id, "SELECT 1")));
-        assert!(!cache.is_slow(id, "SELECT 1"), "it is tried again");
+        assert!(!cache.is_slow(id, "SELECT 1"), "the statement is tried again");
         assert_eq!(cache.kind(id, "SELECT 1"), Some(Kind::Read));
         cache.forget_statements(id);
         assert_eq!((cache.kind(id, "SELECT 1"), lock(&cache.statements).bytes), (None, 0));

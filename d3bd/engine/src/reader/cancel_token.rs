@@ -1,4 +1,4 @@
-//! Cancellation of reads, at their deadline or when their client has gone.
+//! Cancels reads at their deadline or when their client disconnects.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use d3b_sqlite::limits::ReadingClient;
 use d3b_sqlite::reservation::Reservation;
 use rusqlite::InterruptHandle;
 
-/// The deadline of a read, by which it can also be cancelled, and whose memory it uses. Clones belong to the same read.
+/// A read's deadline, cancellation flag and memory account. Clones refer to the same read.
 #[derive(Clone)]
 pub struct CancelToken {
     deadline: Instant,
@@ -36,7 +36,7 @@ impl CancelToken {
         CancelToken { deadline, client: ReadingClient::default(), shared: Arc::default() }
     }
 
-    /// Lets the read use the memory of a client.
+    /// Charges the read's memory to `client`.
     #[must_use]
     pub fn of_client(self, client: &Client) -> CancelToken {
         CancelToken { client: ReadingClient::of(client), ..self }
@@ -56,7 +56,7 @@ impl CancelToken {
         self.deadline
     }
 
-    /// Cancels the read, also if it has not begun yet.
+    /// Cancels the read, even if it has not started yet.
     pub fn cancel(&self) {
         self.shared.cancelled.store(true, Ordering::Release);
         if let Some(connection) = &*self.connection() {
@@ -64,13 +64,13 @@ impl CancelToken {
         }
     }
 
-    /// Whether the read must end: it was cancelled, or its deadline is over.
+    /// Whether the read was cancelled or its deadline has passed.
     pub(crate) fn is_cancelled(&self) -> bool {
         self.shared.cancelled.load(Ordering::Acquire) || Instant::now() >= self.deadline
     }
 
-    /// Lets [`CancelToken::cancel`] interrupt a connection until the result is dropped. After that the connection runs
-    /// other reads.
+    /// Lets [`CancelToken::cancel`] interrupt a connection until the returned guard is dropped. The connection may then
+    /// be reused for other reads.
     pub(super) fn running(&self, connection: InterruptHandle) -> Running<'_> {
         *self.connection() = Some(connection);
         Running { token: self }
@@ -81,7 +81,7 @@ impl CancelToken {
     }
 }
 
-/// A scope in which a read runs on a connection.
+/// Guard for the scope in which a read runs on a connection.
 pub(super) struct Running<'w> {
     token: &'w CancelToken,
 }

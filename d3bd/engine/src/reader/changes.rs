@@ -1,4 +1,4 @@
-//! Reads the changes of rows that a database keeps, see [`crate::database::changes`].
+//! Reads a database's change feed, see [`crate::database::changes`].
 
 use d3b::{Code, DatabaseName, Rejection, Slot};
 use d3b_sqlite::error::OperationError;
@@ -9,22 +9,22 @@ use super::connection::ReadConnection;
 use super::{CancelToken, Readers};
 use crate::database::changed_rows::Changes;
 
-/// A part of the changes that a database keeps.
+/// A page of the change feed.
 #[derive(Debug, Default)]
 pub struct ChangesPage {
-    /// In the order of slots.
+    /// In slot order.
     pub entries: Vec<ChangedEntry>,
-    /// The next page begins at this slot.
+    /// The slot at which the next page starts.
     pub next: Slot,
-    /// The memory of `entries`.
+    /// Memory reservation for `entries`.
     pub memory: Reservation,
 }
 
-/// What one entry has changed.
+/// The changes made by one entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ChangedEntry {
     pub slot: Slot,
-    /// Log time, in milliseconds since 1970.
+    /// Log time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The account that sent the write.
     pub account: Option<String>,
@@ -32,11 +32,13 @@ pub struct ChangedEntry {
 }
 
 impl Readers {
-    /// The changes of a database from a slot on. A page ends once it takes about `bytes_max` bytes of memory.
+    /// Reads a page of the change feed, starting at slot `from`. The page ends once it uses about `bytes_max` bytes of
+    /// memory.
     ///
     /// # Errors
-    /// `db-not-found`; `precondition` if the database does not keep its changes; `slot-compacted` if it does not keep those
-    /// at this slot any more; `overloaded` if the client's reads hold too much memory.
+    ///
+    /// Returns `db-not-found`; `precondition` if the change feed is disabled; `slot-compacted` if `from` is no longer
+    /// retained; or `overloaded` if the client's reads hold too much memory.
     pub fn changes(
         &self,
         db: &DatabaseName,
@@ -63,14 +65,14 @@ pub(super) fn check(
     applied: Slot,
 ) -> Result<(), OperationError> {
     let mut first = connection.own("/*d3b*/SELECT min(slot) FROM sqlite_d3b_changes")?;
-    let begins: Option<u64> = first.query_row([], |row| row.get(0))?;
-    match begins {
-        None => Err(Rejection::new(Code::Precondition, format!("the database {db} does not keep its changes"))
-            .with_hint(format!("d3bctl watch --keep {db} begins that, or PUT /v1/db/{}/changes", db.in_path()))
+    let sentinel: Option<u64> = first.query_row([], |row| row.get(0))?;
+    match sentinel {
+        None => Err(Rejection::new(Code::Precondition, format!("the change feed is not enabled for database {db}"))
+            .with_hint(format!("enable it with d3bctl watch --keep {db}, or PUT /v1/db/{}/changes", db.in_path()))
             .into()),
-        Some(begins) if from.0 <= begins => {
-            let detail = format!("the database {db} keeps its changes only from slot {} on", begins + 1);
-            let hint = format!("read the tables as they are now, and go on from slot {}", applied.next());
+        Some(sentinel) if from.0 <= sentinel => {
+            let detail = format!("the change feed of database {db} only retains changes from slot {}", sentinel + 1);
+            let hint = format!("reread the tables, then resume from slot {}", applied.next());
             Err(Rejection::new(Code::SlotCompacted, detail).with_hint(hint).into())
         }
         Some(_) => Ok(()),

@@ -61,13 +61,14 @@ impl Comparisons {
         receiver
     }
 
-    /// How many snapshots are pinned.
+    /// Number of pinned snapshots.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         Arc::strong_count(&self.permits) - 1
     }
 
-    /// Pins the committed state of a database. A comparison is best effort: a failure here is no outcome of the entry.
+    /// Pins a database's committed state. Comparisons are best effort: a failure here does not affect the entry's
+    /// outcome.
     pub(crate) fn pin(&self, watermarks: &Watermarks, id: DatabaseId) {
         let Some(subscriber) = self.subscriber.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return };
         let permit = Arc::clone(&self.permits);

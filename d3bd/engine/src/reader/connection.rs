@@ -1,4 +1,4 @@
-//! A read-only connection, which one read uses at a time.
+//! A read-only connection, used by one read at a time.
 
 use std::collections::HashMap;
 
@@ -17,13 +17,13 @@ use crate::database::fingerprint::Fingerprint;
 use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 
-/// How many prepared statements a connection caches.
+/// Capacity of each connection's prepared statement cache.
 const STATEMENTS_MAX: usize = 64;
 
-/// A read checks its deadline once in this number of steps of SQLite's virtual machine.
+/// Number of VDBE steps between deadline checks.
 pub(super) const STEPS_PER_CALL: i32 = 4_000;
 
-/// A read on a thread that must not block may take `QUICK_CALLS` times `QUICK_STEPS` steps.
+/// A non-blocking read may run `QUICK_CALLS` × `QUICK_STEPS` steps.
 const QUICK_CALLS: u32 = 4;
 const QUICK_STEPS: i32 = 1_000;
 
@@ -32,11 +32,11 @@ pub(super) struct ReadConnection {
     connection: Connection,
     guard: Guard,
     admission: Admission,
-    /// Which cached statements may run on a thread that must not block.
+    /// Tracks which cached statements may run on a thread that must not block.
     pub quick: QuickStatements,
-    /// Empty twins of tables whose shapes were read, by their CREATE TABLE.
+    /// Empty scratch copies of tables whose shapes were read, keyed by their CREATE TABLE statement.
     pub twins: HashMap<String, (Connection, Guard)>,
-    /// A value of [`ReadConnection::data_version`], and the last slot that the database had applied at that version.
+    /// A [`ReadConnection::data_version`], and the database's last applied slot at that version.
     seen: Option<(u32, Slot)>,
 }
 
@@ -49,7 +49,7 @@ impl ReadConnection {
         Ok(ReadConnection { id, connection, guard, admission, quick, twins, seen: None })
     }
 
-    /// The connection itself, with d3b's rights.
+    /// Returns the underlying connection, with internal permissions.
     pub fn connection(&self) -> &Connection {
         self.guard.set(Mode::Internal);
         &self.connection
@@ -60,25 +60,25 @@ impl ReadConnection {
         checksum::check(&self.connection)
     }
 
-    /// Prepares a statement of d3b's own, or takes it from the cache.
+    /// Prepares an internal statement, using the statement cache.
     pub fn own(&self, sql: &str) -> rusqlite::Result<CachedStatement<'_>> {
         debug_assert!(sql.starts_with(OWN), "{sql}");
         self.guard.set(Mode::Internal);
         self.connection.prepare_cached(sql)
     }
 
-    /// Takes a user's read from the cache.
+    /// Returns a user's read statement from the cache.
     pub fn cached(&self, sql: &str) -> rusqlite::Result<(CachedStatement<'_>, &Guard)> {
         self.guard.set(Mode::Read);
         Ok((self.connection.prepare_cached(sql)?, &self.guard))
     }
 
-    /// Borrows at once what a user's statement needs.
+    /// Splits the borrow into the parts needed to run a user statement.
     pub fn parts(&mut self) -> (&Connection, &Guard, &mut Admission, &mut QuickStatements) {
         (&self.connection, &self.guard, &mut self.admission, &mut self.quick)
     }
 
-    /// Prepares a user's statement in order to inspect it.
+    /// Prepares a user statement for inspection.
     pub fn prepare<T>(
         &mut self,
         sql: &str,
@@ -96,15 +96,15 @@ impl ReadConnection {
         token: &CancelToken,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, OperationError> {
-        // The progress handler runs between steps. The interrupt handle also ends a long step, if SQLite checks for
-        // interrupts in it.
+        // The progress handler only runs between steps. The interrupt handle also aborts a long step, if SQLite checks
+        // for interrupts during it.
         let running = token.running(self.connection.get_interrupt_handle());
         let handler = token.clone();
-        let must_end = move || {
+        let should_interrupt = move || {
             limits::pause_in_tests();
             handler.is_cancelled()
         };
-        self.connection.progress_handler(STEPS_PER_CALL, Some(must_end))?;
+        self.connection.progress_handler(STEPS_PER_CALL, Some(should_interrupt))?;
         let limited = Limited::read(&self.connection, token.deadline(), token.client());
         let result = read(self);
         drop(limited);
@@ -113,15 +113,15 @@ impl ReadConnection {
         result
     }
 
-    /// Runs a read on a thread that must not block: with few steps, small values, and prepared statements only. The
-    /// outer `None` means that the connection must not be used again.
+    /// Runs a read on a thread that must not block: few steps, small values, and already prepared statements only. An
+    /// outer `None` means that the connection must be discarded.
     pub fn at_once<T>(
         &mut self,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Option<Option<T>> {
         let limit = |bytes| self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes).ok();
         let before = limit(VALUE_BYTES_MAX)?;
-        // A cached statement counts its steps over all its runs, so the first call may come after any number of steps.
+        // A cached statement counts steps across all its runs, so the first call may come after any number of steps.
         let mut calls = 0;
         let exhausted = move || {
             calls += 1;
@@ -136,7 +136,7 @@ impl ReadConnection {
         (self.connection.is_autocommit() && self.check().is_ok()).then(|| result.ok())
     }
 
-    /// Runs a read in one transaction, so that it sees the database as of one moment.
+    /// Runs `read` in a single transaction, so it sees a consistent snapshot.
     pub fn snapshot<T>(
         &mut self,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
@@ -144,15 +144,15 @@ impl ReadConnection {
         self.own("/*d3b*/BEGIN")?.execute([])?;
         let result = read(self);
         self.connection.progress_handler(0, None::<fn() -> bool>)?;
-        // SQLite ends the transaction by itself where memory runs out.
+        // SQLite rolls back automatically when it runs out of memory.
         if !self.connection.is_autocommit() {
             self.own("/*d3b*/COMMIT")?.execute([])?;
         }
         result
     }
 
-    /// The last slot that the database had applied for the statement that has just ended; `None` if it has changed since.
-    /// Mostly this needs no statement, and never one transaction around both.
+    /// Returns the last applied slot that the previous statement saw, or `None` if the database has changed since. This
+    /// usually needs no query, and never an enclosing transaction.
     pub fn slot_of_last_read(&mut self) -> rusqlite::Result<Option<Slot>> {
         let version = self.data_version();
         if self.seen.is_none_or(|(seen, _)| seen != version) {
@@ -162,20 +162,20 @@ impl ReadConnection {
         Ok(self.seen.filter(|(seen, _)| *seen == version).map(|(_, slot)| slot))
     }
 
-    /// A number that changes when a statement begins to read, and finds that the database has changed.
+    /// A counter that changes when a statement starts reading and finds that the database has changed.
     fn data_version(&self) -> u32 {
         let mut version = 0_u32;
-        // SAFETY: the handle is that of an open connection, and SQLite writes an unsigned integer.
+        // SAFETY: the handle belongs to an open connection, and SQLite writes an unsigned integer.
         let code = unsafe {
             let handle = self.connection.handle();
             let main = std::ptr::null();
             ffi::sqlite3_file_control(handle, main, ffi::SQLITE_FCNTL_DATA_VERSION, (&raw mut version).cast())
         };
-        debug_assert_eq!(code, ffi::SQLITE_OK, "SQLite itself answers this");
+        debug_assert_eq!(code, ffi::SQLITE_OK, "SQLITE_FCNTL_DATA_VERSION is handled by SQLite itself and cannot fail");
         version
     }
 
-    /// The last slot that the database has applied, and its fingerprint after it.
+    /// The database's last applied slot and its fingerprint at that slot.
     pub fn state(&self) -> rusqlite::Result<(Slot, Fingerprint)> {
         self.own("/*d3b*/SELECT slot, fingerprint FROM sqlite_d3b_state")?
             .query_row([], |row| Ok((Slot(row.get(0)?), row.get(1)?)))

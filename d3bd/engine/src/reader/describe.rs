@@ -1,4 +1,4 @@
-//! What d3b knows about databases: the catalogue, schemas, media files, and the outcomes of requests.
+//! Database metadata: the catalogue, schemas, media files and stored request outcomes.
 
 use d3b::api::{DatabaseInfo, DatabaseList, MediaInfo, MediaList, Schema, SchemaObject};
 use d3b::{Code, DatabaseId, DatabaseName, Digest, FileId, IdempotencyKey, Outcome, Rejection, Slot};
@@ -14,19 +14,19 @@ use crate::catalogue::not_found;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::{self, requests};
 
-/// The longest page of a list of media files.
+/// Maximum page size for media listings.
 const MEDIA_PAGE_MAX: u32 = 1_000;
 
-/// Selects databases for a list. The default is all of them.
+/// Filter and pagination for a database listing. The default selects all databases.
 #[derive(Debug, Clone, Default)]
 pub struct DatabasePage {
-    /// The list begins after this name.
+    /// The listing starts after this name.
     pub after: String,
-    /// A part that the names must have. ASCII letters match in upper and lower case.
+    /// A substring that names must contain. Matching is ASCII case-insensitive.
     pub find: String,
-    /// The largest number of databases.
+    /// Maximum number of databases.
     pub limit: Option<u32>,
-    /// If there are names here, the others are left out.
+    /// If not empty, only these databases are listed.
     pub only: Vec<DatabaseName>,
 }
 
@@ -34,16 +34,16 @@ pub struct DatabasePage {
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredRequest {
     pub key: IdempotencyKey,
-    /// The slot of its execution.
+    /// The slot at which it was executed.
     pub slot: Slot,
-    /// The log time of its execution, in milliseconds since 1970.
+    /// Log time of its execution, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The digest of the request.
     pub request: Digest,
     pub outcome: Outcome,
 }
 
-/// Reads what d3b itself knows about databases: their tables, media files and idempotency keys.
+/// Reads database metadata: tables, media files and idempotency keys.
 #[derive(Debug)]
 pub struct Describer<'r>(pub(super) &'r Readers);
 
@@ -53,10 +53,11 @@ impl Readers {
         Describer(self)
     }
 
-    /// The ids of all databases, with the catalogue.
+    /// Returns the IDs of all databases, including the catalogue.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn ids(&self) -> Result<Vec<DatabaseId>, Rejection> {
         let live = self.on_catalogue(|catalogue| {
             catalogue
@@ -90,12 +91,13 @@ impl Describer<'_> {
         Some((name, self.0.watermarks.get(id).ok()??.slot))
     }
 
-    /// The databases that a page selects, ordered by name. Only those are opened that have changed lately.
+    /// Lists the selected databases, ordered by name. Only recently changed databases are opened.
     ///
     /// # Errors
-    /// The catalogue cannot be read; `request-timeout` if it is cancelled.
+    ///
+    /// Fails if the catalogue cannot be read, or with `request-timeout` if cancelled.
     pub fn databases(&self, page: &DatabasePage, token: &CancelToken) -> Result<DatabaseList, Rejection> {
-        // SQLite takes a negative limit as none.
+        // SQLite treats a negative limit as unlimited.
         let limit = page.limit.map_or(-1, |limit| i64::from(limit) + 1);
         let only: Vec<&str> = page.only.iter().map(DatabaseName::as_str).collect();
         let only = serde_json::json!(only).to_string();
@@ -131,17 +133,18 @@ impl Describer<'_> {
                     databases.extend(self.0.resolve(&name)?.map(|_| info));
                 }
                 Err(rejection) if rejection.code == Code::Overloaded => return Err(rejection),
-                // A database that cannot be read is listed with what the catalogue knows.
+                // An unreadable database is listed with its catalogue metadata only.
                 Err(_) => databases.push(info),
             }
         }
         Ok(DatabaseList { databases, next })
     }
 
-    /// The slot that created the database which has a name now.
+    /// Returns the slot that created the database currently named `db`.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn created(&self, db: &str) -> Result<Option<Slot>, Rejection> {
         self.0.on_catalogue(|catalogue| {
             catalogue
@@ -154,7 +157,8 @@ impl Describer<'_> {
     /// Describes one database.
     ///
     /// # Errors
-    /// `db-not-found`, or it cannot be read.
+    ///
+    /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn database(&self, db: &DatabaseName) -> Result<DatabaseInfo, Rejection> {
         let id = self.0.existing(db)?;
         let info = self.0.on_catalogue(|catalogue| {
@@ -173,10 +177,11 @@ impl Describer<'_> {
         Ok(DatabaseInfo { complaint, ..info })
     }
 
-    /// What the schema of a database needs of the program that made it, see [`DatabaseInfo::missing`].
+    /// Lists the application-defined features that a database's schema depends on, see [`DatabaseInfo::missing`].
     ///
     /// # Errors
-    /// `db-not-found`, or it cannot be read.
+    ///
+    /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn missing(&self, db: &DatabaseName, token: &CancelToken) -> Result<Vec<String>, Rejection> {
         let id = self.0.existing(db)?;
         self.0.on_database(id, token.deadline(), |_| {
@@ -186,10 +191,11 @@ impl Describer<'_> {
         })
     }
 
-    /// The schema of a database, without d3b's own tables.
+    /// Returns a database's schema, excluding d3b's internal tables.
     ///
     /// # Errors
-    /// `db-not-found`, or it cannot be read.
+    ///
+    /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn schema(&self, db: &DatabaseName) -> Result<Schema, Rejection> {
         self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
             let sql = "/*d3b*/SELECT type, name, tbl_name, sql FROM sqlite_schema \
@@ -202,10 +208,11 @@ impl Describer<'_> {
         })
     }
 
-    /// One media file of a database, with the digest of its blob.
+    /// Returns a media file's metadata and blob digest.
     ///
     /// # Errors
-    /// `db-not-found`, or it cannot be read.
+    ///
+    /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn media(&self, db: &DatabaseName, file_id: &FileId) -> Result<Option<(MediaInfo, Digest)>, Rejection> {
         self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
             let sql = "/*d3b*/SELECT file_id, sha256, size, type, slot FROM sqlite_d3b_media WHERE file_id = ?";
@@ -213,10 +220,11 @@ impl Describer<'_> {
         })
     }
 
-    /// The next media files of a database after one of them, ordered by id.
+    /// Lists a database's media files after the ID `after`, in ID order.
     ///
     /// # Errors
-    /// `db-not-found`, or it cannot be read.
+    ///
+    /// Fails with `db-not-found`, or if the database cannot be read.
     pub fn media_list(&self, db: &DatabaseName, after: Option<&str>, limit: u32) -> Result<MediaList, Rejection> {
         let limit = limit.clamp(1, MEDIA_PAGE_MAX);
         self.0.on_database(self.0.existing(db)?, deadline(), |connection| {
@@ -233,11 +241,12 @@ impl Describer<'_> {
         })
     }
 
-    /// The stored request with a key that was used on a database. If the database did not exist then, the catalogue has
-    /// it.
+    /// Looks up the stored request for an idempotency key. If the database did not exist when the key was used, the
+    /// request is in the catalogue.
     ///
     /// # Errors
-    /// A database cannot be read.
+    ///
+    /// Fails if a database cannot be read.
     pub fn request(&self, db: &DatabaseName, key: &IdempotencyKey) -> Result<Option<StoredRequest>, Rejection> {
         self.find_request(db, |connection| {
             let sql = "/*d3b*/SELECT slot, time_ms, request, answer FROM sqlite_d3b_requests WHERE key = ?";
@@ -246,22 +255,23 @@ impl Describer<'_> {
                 Ok((slot, row.get(1)?, Digest(row.get(2)?), row.get::<_, Vec<u8>>(3)?))
             };
             let found = connection.own(sql)?.query_row([key.as_str()], row).optional()?;
-            let Some((slot, time_ms, request, answer)) = found else { return Ok(None) };
-            let (about, outcome) = requests::decode_answer(&answer, slot)
+            let Some((slot, time_ms, request, stored)) = found else { return Ok(None) };
+            let (subject, outcome) = requests::decode_answer(&stored, slot)
                 .map_err(|error| Rejection::new(Code::Internal, error.to_string()))?;
-            // The catalogue also has the requests about other databases.
-            if !db.is_catalogue() && about.is_some_and(|about| about != *db) {
+            // The catalogue also stores requests for other databases.
+            if !db.is_catalogue() && subject.is_some_and(|subject| subject != *db) {
                 return Ok(None);
             }
             Ok(Some(StoredRequest { key: key.clone(), slot, time_ms, request, outcome }))
         })
     }
 
-    /// The code of the outcome at a slot and the database's fingerprint after it. `None` if the slot is not one of the last
-    /// ones, and no idempotency key is stored for it.
+    /// Returns the outcome code at a slot and the database's fingerprint after it, or `None` if the slot is not recent
+    /// and has no stored idempotency key.
     ///
     /// # Errors
-    /// A database cannot be read.
+    ///
+    /// Fails if a database cannot be read.
     pub fn outcome_at(&self, db: &DatabaseName, slot: Slot) -> Result<Option<(String, Fingerprint)>, Rejection> {
         if let Some((code, fingerprint)) = self.0.shared.outcomes.at(slot) {
             return Ok(Some((code.to_owned(), fingerprint)));
@@ -288,7 +298,7 @@ impl Describer<'_> {
     }
 }
 
-/// What the catalogue knows about a database.
+/// Builds a [`DatabaseInfo`] from catalogue metadata only.
 fn new_info(name: String, id: String, owner: String, created: String) -> DatabaseInfo {
     DatabaseInfo {
         name,
@@ -304,7 +314,7 @@ fn new_info(name: String, id: String, owner: String, created: String) -> Databas
     }
 }
 
-/// Reads a row with name, id, owner and created.
+/// Reads a row with the columns name, id, owner and created.
 fn info_of(row: &Row<'_>) -> rusqlite::Result<DatabaseInfo> {
     let text = |column| Ok::<_, rusqlite::Error>(row.get::<_, Option<String>>(column)?.unwrap_or_default());
     Ok(new_info(row.get(0)?, text(1)?, text(2)?, row.get(3)?))

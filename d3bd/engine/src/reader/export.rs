@@ -1,4 +1,4 @@
-//! Copies databases for users.
+//! Exports databases for download.
 
 use std::io;
 use std::path::Path;
@@ -14,13 +14,14 @@ use rusqlite::backup::{Backup, StepResult};
 use super::cancel_token::CancelToken;
 use super::pool::timed_out;
 
-/// After how many pages the copy checks whether it is cancelled.
+/// Number of pages copied between cancellation checks.
 const PAGES_PER_STEP: i32 = 1_024;
 
-/// Copies a database as of one moment, and removes d3b's own tables from the copy. Returns the names of the suspended indexes.
+/// Copies a consistent snapshot of a database and removes d3b's internal tables from the copy. Returns the names of the
+/// suspended indexes.
 pub(super) fn copy(source: &Connection, to: &Path, token: &CancelToken) -> Result<Vec<String>, OperationError> {
     vfs::register();
-    // In a transaction the source does not change, so SQLite never has to restart the copy.
+    // Inside a transaction the source cannot change, so SQLite never restarts the backup.
     source.execute_batch("BEGIN; SELECT 1 FROM sqlite_schema")?;
     let copied = copy_pages(source, to, token);
     source.execute_batch("COMMIT")?;
@@ -33,17 +34,17 @@ pub(super) fn copy(source: &Connection, to: &Path, token: &CancelToken) -> Resul
         let suspended = indexes::suspend(&copy)?;
         copy.close().map(|()| suspended).map_err(|(_, error)| error)
     };
-    let suspended = finish().map_err(|error| if token.is_cancelled() { timed_out() } else { unwritten(&error) })?;
-    erase_free_pages(to).map_err(|error| unwritten_file(&error))?;
+    let suspended = finish().map_err(|error| if token.is_cancelled() { timed_out() } else { write_failed(&error) })?;
+    erase_free_pages(to).map_err(|error| file_write_failed(&error))?;
     Ok(suspended)
 }
 
 fn copy_pages(source: &Connection, to: &Path, token: &CancelToken) -> Result<Connection, OperationError> {
     let flags = rusqlite::OpenFlags::default();
-    let mut target = Connection::open_with_flags_and_vfs(to, flags, vfs::VFS).map_err(|error| unwritten(&error))?;
+    let mut target = Connection::open_with_flags_and_vfs(to, flags, vfs::VFS).map_err(|error| write_failed(&error))?;
     let backup = Backup::new(source, &mut target)?;
     loop {
-        match backup.step(PAGES_PER_STEP).map_err(|error| unwritten(&error))? {
+        match backup.step(PAGES_PER_STEP).map_err(|error| write_failed(&error))? {
             StepResult::Done => break,
             _ if token.is_cancelled() => return Err(timed_out().into()),
             _ => {}
@@ -53,12 +54,12 @@ fn copy_pages(source: &Connection, to: &Path, token: &CancelToken) -> Result<Con
     Ok(target)
 }
 
-/// Removes d3b's own tables and overwrites their pages, which have the keys and answers of other clients.
+/// Drops d3b's internal tables and overwrites their pages, which contain other clients' idempotency keys and results.
 fn strip(copy: &Connection) -> rusqlite::Result<()> {
     copy.execute_batch(
         "PRAGMA journal_mode=DELETE; PRAGMA synchronous=OFF; PRAGMA secure_delete=ON; PRAGMA foreign_keys=OFF; BEGIN",
     )?;
-    // Of the tables with reserved names, SQLite only drops those whose names begin with `sqlite_stat`.
+    // The only reserved tables that SQLite allows to be dropped are those whose names start with `sqlite_stat`.
     let version: i64 = copy.query_row("PRAGMA schema_version", [], |row| row.get(0))?;
     copy.execute_batch(&format!(
         "PRAGMA writable_schema=ON;
@@ -80,10 +81,11 @@ fn strip(copy: &Connection) -> rusqlite::Result<()> {
     copy.execute_batch("COMMIT")
 }
 
-/// Overwrites the free pages of a file. They may contain expired answers, which the user must not see.
+/// Zeroes a file's free pages, which may contain expired results that the user must not see.
 ///
-/// The header of the file has the number of the first trunk page, and the count of free pages. A trunk page has the
-/// number of the next trunk page, the count of its leaves, and their numbers.
+/// The database header stores the first trunk page and the free page count. Each trunk page stores the next trunk page,
+/// its leaf count, and the leaf page numbers. See the [freelist
+/// format](https://www.sqlite.org/fileformat2.html#the_freelist).
 fn erase_free_pages(path: &Path) -> io::Result<()> {
     let file = VerifiedFile::open(path)?;
     let number = |bytes: &[u8], at: usize| -> io::Result<u64> {
@@ -93,19 +95,19 @@ fn erase_free_pages(path: &Path) -> io::Result<()> {
     let page_size = file.page_bytes();
     let mut header = vec![0; page_size];
     file.read_pages(&mut header, 0)?;
-    let place =
+    let offset_of =
         |page: u64| Ok::<u64, io::Error>(page.checked_sub(1).ok_or(io::ErrorKind::InvalidData)? * page_size as u64);
     let mut next = number(&header, 32)?;
     let mut left = number(&header, 36)?;
     let mut trunk = vec![0; page_size];
     let zeros = vec![0; page_size];
     while next != 0 && left > 0 {
-        let at = place(next)?;
+        let at = offset_of(next)?;
         file.read_pages(&mut trunk, at)?;
         let leaves = number(&trunk, 4)?;
         let mut end = 8;
         for _ in 0..leaves {
-            file.write_page(&zeros, place(number(&trunk, end)?)?)?;
+            file.write_page(&zeros, offset_of(number(&trunk, end)?)?)?;
             end += 4;
         }
         trunk[end..].fill(0);
@@ -116,13 +118,13 @@ fn erase_free_pages(path: &Path) -> io::Result<()> {
     file.flush()
 }
 
-fn unwritten_file(error: &io::Error) -> Rejection {
+fn file_write_failed(error: &io::Error) -> Rejection {
     let code = if error.kind() == io::ErrorKind::StorageFull { Code::DiskFull } else { Code::Internal };
-    Rejection::new(code, format!("the copy of the database cannot be written: {error}"))
+    Rejection::new(code, format!("cannot write the database export: {error}"))
 }
 
-fn unwritten(error: &rusqlite::Error) -> Rejection {
+fn write_failed(error: &rusqlite::Error) -> Rejection {
     let full = error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull);
     let code = if full { Code::DiskFull } else { Code::Internal };
-    Rejection::new(code, format!("the copy of the database cannot be written: {error}"))
+    Rejection::new(code, format!("cannot write the database export: {error}"))
 }

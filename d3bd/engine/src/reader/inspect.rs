@@ -1,4 +1,4 @@
-//! What a statement looks like from outside, without running it.
+//! Describes a statement without running it.
 
 use d3b::{DatabaseName, Rejection};
 use d3b_sqlite::error::OperationError;
@@ -12,9 +12,9 @@ use super::{CancelToken, Readers, query};
 /// The parameters and columns of a statement.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Inspection {
-    /// The name of each parameter, with its sign; `None` for `?`.
+    /// The name of each parameter, including its prefix character; `None` for `?`.
     pub parameters: Vec<Option<String>>,
-    /// The name and the declared type of each column of the result.
+    /// The name and declared type of each result column.
     pub columns: Vec<(String, Option<String>)>,
     pub is_explain: bool,
     pub is_readonly: bool,
@@ -37,10 +37,11 @@ impl Inspection {
 }
 
 impl Readers {
-    /// Inspects a statement.
+    /// Returns a statement's parameters and result columns.
     ///
     /// # Errors
-    /// The statement is wrong or not allowed, or the database does not exist.
+    ///
+    /// Fails if the statement is invalid or not allowed, or the database does not exist.
     pub fn inspect(&self, db: &DatabaseName, sql: &str, token: &CancelToken) -> Result<Inspection, Rejection> {
         let id = self.existing(db)?;
         self.on_database(id, token.deadline(), |connection| {

@@ -1,14 +1,14 @@
-//! Reads beside the engine: from snapshots of the databases, on any thread.
+//! Snapshot reads, which run on any thread concurrently with the engine.
 //!
-//! A read never waits for a write, and never delays one. It sees its database as of some applied slot. A caller that
-//! needs a certain slot waits until [`CommitProgress::ask`] is true for it.
+//! Reads and writes never block each other. A read sees its database as of some applied slot. A caller that needs a
+//! particular slot waits until [`CommitProgress::ask`] returns true for it.
 //!
-//! * `query` runs users' statements, `describe` reads what d3b knows about databases, `accounts` who may use them,
-//!   `changes` which rows entries have changed, and `outcomes` how the last entries ended. `export` copies a database for
-//!   a user.
-//! * `summaries` keeps what a list shows of each database.
-//! * [`shape`] reads the rows of which clients keep live copies.
-//! * `pool` has the connections, each a `connection::ReadConnection`.
+//! * `query` runs user statements, and `export` copies a database for download.
+//! * `describe`, `accounts`, `changes` and `outcomes` read metadata, accounts, the change feed and recent outcomes.
+//! * `summaries` caches the per-database details shown in listings.
+//! * [`shape`] reads the row subsets that subscribers keep in sync.
+//! * [`overlay`] runs interactive transactions on a private copy-on-write view.
+//! * `pool` manages the read connections.
 //! * `quick` decides which statements may run on threads that must not block.
 
 mod accounts;
@@ -40,7 +40,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use d3b::api::Complaint;
+use d3b::api::IntegrityWarning;
 use d3b::entry::Applied;
 use d3b::{DatabaseId, DatabaseName, Rejection, RowSink, Slot, Statement, StatementResult};
 use d3b_sqlite::error::OperationError;
@@ -72,16 +72,16 @@ pub use sinks::{SinkPage, SinkReader};
 /// How long a read without a deadline waits for a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a check or a copy waits for the entries of a database.
+/// How long a check or copy waits for a database's entries to commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many databases may wait for a check out of turn.
+/// Maximum number of databases queued for a priority scrub.
 const SUSPECTS_MAX: usize = 64;
 
-/// The largest result of a read on a thread that must not block, in bytes of values.
+/// Maximum result size of a non-blocking read, in bytes of values.
 const QUICK_BYTES: u64 = 64 << 10;
 
-/// Reads the databases of an engine. Clones share their connections. All calls may block, unless they say otherwise.
+/// Read access to an engine's databases. Clones share a connection pool. Calls may block unless documented otherwise.
 #[derive(Clone)]
 pub struct Readers {
     shared: Arc<ReadersState>,
@@ -96,7 +96,7 @@ struct ReadersState {
     outcomes: LastOutcomes,
     summaries: Summaries,
     complaints: Mutex<Complaints>,
-    /// The databases that the scrubber checks out of turn, each once.
+    /// Databases queued for a priority scrub, without duplicates.
     suspects: Mutex<VecDeque<DatabaseId>>,
 }
 
@@ -106,7 +106,7 @@ impl std::fmt::Debug for Readers {
     }
 }
 
-/// What the engine tells its readers.
+/// Notifications from the engine.
 impl Readers {
     pub(crate) fn new(directory: &Path, connections_max: usize) -> Readers {
         let pool = Pool::new(directory, connections_max);
@@ -128,26 +128,26 @@ impl Readers {
         }
     }
 
-    /// Adds the results of entries. Called before their slots are published.
+    /// Records entry outcomes. Called before their slots are published.
     pub(crate) fn add_outcomes(&self, results: &[Applied]) {
         self.shared.outcomes.add(results);
     }
 
-    /// The catalogue has changed. Called before the slot of the change is published.
+    /// Invalidates caches after a catalogue change. Called before the change's slot is published.
     pub(crate) fn forget_names(&self) {
         self.shared.cache.forget_names();
         self.shared.summaries.set_catalogue_changed();
     }
 
-    /// The engine has stopped serving a damaged database.
-    pub(crate) fn fence(&self, id: DatabaseId, problem: &str) {
-        self.shared.pool.fence(id, problem);
+    /// Stops serving reads from a corrupt database.
+    pub(crate) fn fence(&self, id: DatabaseId, reason: &str) {
+        self.shared.pool.fence(id, reason);
         self.complaints().set(id, None);
         self.shared.cache.forget_statements(id);
         self.shared.summaries.forget(id);
     }
 
-    /// The engine has removed a dropped database.
+    /// Discards all state for a dropped database.
     pub(crate) fn forget(&self, id: DatabaseId) {
         self.shared.pool.forget(id);
         self.complaints().set(id, None);
@@ -155,7 +155,7 @@ impl Readers {
         self.shared.summaries.forget(id);
     }
 
-    /// Closes connections that were idle for too long.
+    /// Closes connections that have been idle for too long.
     pub(crate) fn close_stale(&self) {
         self.shared.pool.close_stale();
     }
@@ -171,38 +171,39 @@ impl Readers {
         &self.shared.progress
     }
 
-    /// Waits until an existing database has committed its entries up to a slot. Returns its name; `None` if that takes too long.
+    /// Waits until an existing database has committed its entries up to `slot`. Returns its name, or `None` on timeout.
     pub(crate) fn wait_committed(&self, id: DatabaseId, slot: Slot) -> Option<DatabaseName> {
         let name = DatabaseName::new(self.name_of(id).ok()??).ok()?;
         self.progress().wait(Demand::All(Some(&name)), slot, Instant::now() + COMMIT_TIMEOUT).then_some(name)
     }
 
-    /// The damage of a database that this replica does not serve.
+    /// Returns the reason if this replica has fenced the database.
     pub(crate) fn fenced(&self, id: DatabaseId) -> Option<String> {
         self.shared.pool.fenced(id)
     }
 
-    /// Lets clients read what is left of a database that is not served, because it is damaged on every replica. The caller
-    /// ensures that they accept old data, see [`Readers::check_served`].
+    /// Allows reads of the intact parts of a fenced database, for when it is corrupt on every replica. The caller must
+    /// ensure that clients accept stale data, see [`Readers::check_served`].
     pub fn serve_remains(&self, id: DatabaseId) {
         self.shared.pool.serve_remains(id);
     }
 
-    /// Makes every read fail that needs the catalogue.
-    pub fn refuse_catalogue(&self, problem: &str) {
-        self.fence(DatabaseId::catalogue(), problem);
+    /// Makes every read that needs the catalogue fail.
+    pub fn refuse_catalogue(&self, reason: &str) {
+        self.fence(DatabaseId::catalogue(), reason);
     }
 
     /// Checks that this replica serves a database, if it exists.
     ///
     /// # Errors
-    /// `database-fenced`, or the catalogue cannot be read.
+    ///
+    /// Fails with `database-fenced`, or if the catalogue cannot be read.
     pub fn check_served(&self, db: &DatabaseName) -> Result<(), Rejection> {
-        let problem = self.resolve(db)?.and_then(|id| self.fenced(id));
-        problem.map_or(Ok(()), |problem| Err(fenced_rejection(&problem)))
+        let reason = self.resolve(db)?.and_then(|id| self.fenced(id));
+        reason.map_or(Ok(()), |reason| Err(fenced_rejection(&reason)))
     }
 
-    /// Has the scrubber check a database out of turn: a read has met damage in it, here or on another replica.
+    /// Queues a database for a priority scrub, because a read found corruption in it on this or another replica.
     pub fn suspect(&self, id: DatabaseId) {
         let mut suspects = self.shared.suspects.lock().unwrap_or_else(PoisonError::into_inner);
         if suspects.len() < SUSPECTS_MAX && !suspects.contains(&id) {
@@ -215,33 +216,34 @@ impl Readers {
         self.shared.suspects.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 
-    /// When a database was last found damaged.
+    /// When corruption was last detected in any database.
     #[must_use]
     pub fn corrupt_at(&self) -> Option<Instant> {
         self.shared.pool.fenced_at()
     }
 
-    /// The databases that this replica does not serve, with the damage of their files.
+    /// The databases that this replica has fenced, each with the reason.
     #[must_use]
     pub fn corrupt(&self) -> BTreeMap<DatabaseId, String> {
         self.shared.pool.all_fenced()
     }
 
-    /// What the scrubber has found in databases that are served.
+    /// The scrubber's integrity warnings for databases that are in service.
     pub(crate) fn complaints(&self) -> MutexGuard<'_, Complaints> {
         self.shared.complaints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What SQLite finds wrong with databases that are served, by their names.
+    /// Integrity warnings for databases that are in service, by database name.
     #[must_use]
-    pub fn all_complaints(&self) -> BTreeMap<String, Complaint> {
+    pub fn all_complaints(&self) -> BTreeMap<String, IntegrityWarning> {
         self.complaints().by_name()
     }
 
-    /// The database that has a name now.
+    /// Resolves a name to the database that currently has it.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn resolve(&self, name: &DatabaseName) -> Result<Option<DatabaseId>, Rejection> {
         if name.is_catalogue() {
             return Ok(Some(DatabaseId::catalogue()));
@@ -257,7 +259,7 @@ impl Readers {
             let read = |row: &rusqlite::Row<'_>| Ok((id_of(row, 0)?, Slot(row.get(1)?), row.get::<_, Option<u64>>(2)?));
             catalogue.own(sql)?.query_map([name.as_str()], read)?.collect::<rusqlite::Result<Vec<_>>>()
         })?;
-        // Until the file of a replacement is built, reads see the database that it replaces.
+        // Until a replacement's file is built, reads see the database that it replaces.
         let mut replaced_at = None;
         for (id, from, until) in history {
             if until != replaced_at {
@@ -274,34 +276,37 @@ impl Readers {
         Ok(None)
     }
 
-    /// The database that has a name now, if that is cached. Does not block.
+    /// Resolves a name from the cache only. Does not block.
     #[must_use]
     pub fn known_id(&self, db: &DatabaseName) -> Option<DatabaseId> {
         if db.is_catalogue() { Some(DatabaseId::catalogue()) } else { self.shared.cache.id(db).ok() }
     }
 
-    /// The length of a database's write-ahead log in bytes; 0 if the database is not known here. Does not wait.
+    /// The size of a database's WAL in bytes, or 0 if its name is not cached. Does not block.
     #[must_use]
     pub fn log_bytes(&self, db: &DatabaseName) -> u64 {
         let log = self.known_id(db).map(|id| log_path(&database::path(self.directory(), id)));
         log.and_then(|log| log.metadata().ok()).map_or(0, |log| log.len())
     }
 
-    /// Folds a database's write-ahead log into the database, as far as reads and transactions allow. When all of it is folded
-    /// in, the next write starts the log over.
+    /// Checkpoints a database's WAL as far as open reads and transactions allow. After a complete checkpoint, the next
+    /// write restarts the WAL.
     ///
     /// # Errors
-    /// The database cannot be written.
+    ///
+    /// Fails if the database does not exist or cannot be written.
     pub fn fold_log(&self, db: &DatabaseName) -> Result<(), Rejection> {
         let id = self.existing(db)?;
-        files::fold_beside(&database::path(self.directory(), id), true).map_err(|error| failed(&error))
+        files::checkpoint_wal(&database::path(self.directory(), id), true).map_err(|error| failed(&error))
     }
 
-    /// Whether a statement reads or writes, without running it. Does not look for errors in what begins like a write: the
-    /// engine finds them, and a connection for each database that is written would take time and memory.
+    /// Classifies a statement as a read or a write without running it. Statements that start like a write are not
+    /// validated: the engine does that, and opening a read connection for every written database would cost time and
+    /// memory.
     ///
     /// # Errors
-    /// The statement is wrong or not allowed, or the database does not exist.
+    ///
+    /// Fails if the statement is invalid or not allowed, or the database does not exist.
     pub fn classify(&self, db: &DatabaseName, sql: &str, token: &CancelToken) -> Result<Kind, Rejection> {
         let id = self.existing(db)?;
         if text::writes_rows(sql) {
@@ -318,19 +323,20 @@ impl Readers {
         Ok(kind)
     }
 
-    /// What [`Readers::classify`] returns, if that needs no connection. Does not block.
+    /// Like [`Readers::classify`], if no connection is needed. Does not block.
     #[must_use]
     pub fn known_kind(&self, db: &DatabaseName, sql: &str) -> Option<Kind> {
         let id = self.known_id(db)?;
         if text::writes_rows(sql) { Some(Kind::Write) } else { self.shared.cache.kind(id, sql) }
     }
 
-    /// Runs a read, and passes its rows to the sink as they come. Returns a slot up to which the read saw all effects
-    /// on the database.
+    /// Runs a read and streams its rows to `sink`. Returns a slot up to which the read saw all of the database's
+    /// writes.
     ///
     /// # Errors
-    /// The statement cannot be run; `request-timeout` if it is cancelled; `too-large` if the result exceeds
-    /// `result_bytes_max`, or the sink is closed.
+    ///
+    /// Fails if the statement cannot be run; with `request-timeout` if cancelled; or with `too-large` if the result
+    /// exceeds `result_bytes_max` or the sink is closed.
     pub fn query(
         &self,
         db: &DatabaseName,
@@ -347,10 +353,11 @@ impl Readers {
         })
     }
 
-    /// Runs reads that see the same state of a database. Returns their results, and a slot as [`Readers::query`] does.
+    /// Runs several reads on the same snapshot. Returns their results, and a slot as for [`Readers::query`].
     ///
     /// # Errors
-    /// Those of [`Readers::query`].
+    ///
+    /// Same as [`Readers::query`].
     pub fn batch(
         &self,
         db: &DatabaseName,
@@ -365,9 +372,9 @@ impl Readers {
         })
     }
 
-    /// Like [`Readers::query`], but does not block. It only runs statements that certainly take microseconds: they are
-    /// prepared, and `quick` knows their programs. Returns `None` if it has not run the read to its end. Then the rows
-    /// in the sink are invalid, and the caller uses [`Readers::query`].
+    /// Like [`Readers::query`], but does not block. Only runs statements that are guaranteed to take microseconds: they
+    /// are already prepared, and `quick` has analyzed their programs. Returns `None` if the read did not complete; the
+    /// caller must then discard the rows in the sink and fall back to [`Readers::query`].
     #[must_use]
     pub fn query_now(&self, db: &DatabaseName, statement: &Statement, sink: &mut dyn RowSink) -> Option<Slot> {
         let applied = self.progress().committed(db);
@@ -377,33 +384,34 @@ impl Readers {
         }
         let mut lease = self.shared.pool.take_idle(id)?;
         let connection = lease.connection();
-        let answer = if connection.quick.get(&statement.sql).is_some() {
-            let answer =
+        let result = if connection.quick.get(&statement.sql).is_some() {
+            let result =
                 connection.at_once(|connection| query::query_quick(connection, statement, QUICK_BYTES, sink))?;
-            if answer.is_none() {
+            if result.is_none() {
                 self.shared.cache.set_slow(id, &statement.sql);
             }
-            answer.flatten().map(|slot| slot.max(applied))
+            result.flatten().map(|slot| slot.max(applied))
         } else {
             None
         };
         lease.give_back();
-        answer
+        result
     }
 
-    /// Copies a database to a file for a user: as of one moment, without d3b's own tables, with a header for rollback
-    /// mode, and with no other file beside it. Rowids stay the same. Returns the indexes that are
-    /// [suspended](d3b_sqlite::indexes) in the copy.
+    /// Exports a consistent snapshot of a database to a standalone file in rollback journal mode, without d3b's
+    /// internal tables. Rowids are preserved. Returns the indexes that are [suspended](d3b_sqlite::indexes) in the
+    /// copy.
     ///
     /// # Errors
-    /// `db-not-found`; `request-timeout` if it is cancelled; `disk-full`, or the copy cannot be written.
+    ///
+    /// Fails with `db-not-found`, `request-timeout` if cancelled, or `disk-full`, or if the copy cannot be written.
     pub fn export(&self, db: &DatabaseName, to: &Path, token: &CancelToken) -> Result<Vec<String>, Rejection> {
         self.on_database(self.existing(db)?, token.deadline(), |connection| {
             export::copy(connection.connection(), to, token)
         })
     }
 
-    /// The database that has a name now, or `db-not-found`.
+    /// Like [`Readers::resolve`], but fails with `db-not-found`.
     pub(crate) fn existing(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
         self.resolve(db)?.ok_or_else(|| not_found(db))
     }
@@ -412,32 +420,32 @@ impl Readers {
         self.on_database(DatabaseId::catalogue(), deadline(), |connection| Ok(read(connection)?))
     }
 
-    /// Runs a read that has a connection for itself.
+    /// Runs `read` with exclusive use of a connection.
     fn on_database<T>(
         &self,
         id: DatabaseId,
         deadline: Instant,
         read: impl FnOnce(&mut ReadConnection) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {
-        let note = |rejection: &Rejection| {
+        let report_corruption = |rejection: &Rejection| {
             if rejection.code == d3b::Code::DatabaseFenced && self.fenced(id).is_none() {
                 self.suspect(id);
             }
         };
-        let mut lease = self.shared.pool.take(id, deadline).inspect_err(note)?;
+        let mut lease = self.shared.pool.take(id, deadline).inspect_err(report_corruption)?;
         let result = read(lease.connection());
         let result = match lease.connection().check().map_err(OperationError::Failed).and(result) {
             Ok(value) => Ok(value),
             Err(OperationError::Rejected(rejection)) => Err(rejection),
-            // The lease closes the connection.
-            Err(OperationError::Failed(error)) => return Err(pool::failed(&error)).inspect_err(note),
+            // Dropping the lease closes the connection.
+            Err(OperationError::Failed(error)) => return Err(pool::failed(&error)).inspect_err(report_corruption),
         };
         lease.give_back();
         result
     }
 }
 
-/// The deadline of a read that the caller gave none.
+/// The default deadline for reads that have none.
 fn deadline() -> Instant {
     Instant::now() + CONNECTION_TIMEOUT
 }

@@ -1,5 +1,5 @@
-//! The outcomes of the last entries, for people who look at the log. Databases store outcomes only under idempotency keys,
-//! and not every write has one.
+//! Outcomes of recent entries, for log inspection. Databases store outcomes only under idempotency keys, and not every
+//! write has one.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,10 +10,10 @@ use d3b::entry::Applied;
 use crate::database::fingerprint::Fingerprint;
 use crate::database::requests;
 
-/// How many outcomes are kept.
+/// Number of outcomes retained.
 const OUTCOMES_MAX: usize = 16_384;
 
-/// The code of each outcome, and the fingerprint of the database after it.
+/// The outcome code and resulting database fingerprint, by slot.
 #[derive(Default)]
 pub(super) struct LastOutcomes(Mutex<BTreeMap<Slot, (&'static str, Fingerprint)>>);
 

@@ -1,4 +1,4 @@
-//! The connections of all reads. Idle connections stay open for the next read, and their number is bounded.
+//! A bounded pool of read connections. Idle connections stay open for reuse.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -16,16 +16,16 @@ use crate::database::files::fenced_rejection;
 use crate::database::watermarks::Watermarks;
 use crate::error::DatabaseError;
 
-/// How long an idle connection stays open.
+/// Idle timeout.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// Reads look for such connections at most this often.
+/// Minimum interval between sweeps for expired idle connections.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Pool {
     directory: PathBuf,
     pub watermarks: Arc<Watermarks>,
-    /// How many connections may be open, idle ones included. Each has three files open.
+    /// Maximum number of open connections, including idle ones. Each holds three file descriptors.
     connections_max: usize,
     state: Mutex<PoolState>,
     /// Notified when a connection becomes idle or is closed.
@@ -33,17 +33,17 @@ pub(super) struct Pool {
 }
 
 struct PoolState {
-    /// Idle connections, for each database the longest idle one first.
+    /// Idle connections by database, least recently used first.
     idle: HashMap<DatabaseId, Vec<Idle>>,
-    /// How many connections are open, in use or idle.
+    /// Number of open connections, in use or idle.
     open: usize,
-    /// Databases that this replica does not serve, with the damage of their files.
+    /// Fenced databases, each with the reason.
     fenced: BTreeMap<DatabaseId, String>,
-    /// When the last one of them was found damaged.
+    /// When a database was last fenced.
     fenced_at: Option<Instant>,
-    /// Those of them of which clients can read what is left, see [`Readers::serve_remains`](super::Readers::serve_remains).
+    /// Fenced databases whose intact parts may be read, see [`Readers::serve_remains`](super::Readers::serve_remains).
     remains: HashSet<DatabaseId>,
-    /// When a read last looked for connections that were idle for too long.
+    /// Time of the last sweep for expired idle connections.
     closed_at: Instant,
 }
 
@@ -74,10 +74,10 @@ impl Pool {
         &self.directory
     }
 
-    /// Stops serving a damaged database.
-    pub fn fence(&self, id: DatabaseId, problem: &str) {
+    /// Stops serving a corrupt database.
+    pub fn fence(&self, id: DatabaseId, reason: &str) {
         let mut state = self.lock();
-        state.fenced.insert(id, problem.to_owned());
+        state.fenced.insert(id, reason.to_owned());
         state.fenced_at = Some(Instant::now());
         state.remains.remove(&id);
         state.close_all(id);
@@ -112,7 +112,7 @@ impl Pool {
         self.freed.notify_all();
     }
 
-    /// Closes connections that were idle for too long. Reads do so too, if there are any.
+    /// Closes expired idle connections. Reads also do this when they return their connection.
     pub fn close_stale(&self) {
         self.lock().close_stale(Instant::now());
     }
@@ -121,34 +121,34 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes an idle connection or opens one. Waits until the deadline if all connections are in use.
+    /// Takes an idle connection or opens a new one. If all connections are in use, waits until the deadline.
     pub fn take(&self, id: DatabaseId, deadline: Instant) -> Result<Lease<'_>, Rejection> {
         let mut state = self.lock();
         loop {
-            if let Some(problem) = state.fenced.get(&id).filter(|_| !state.remains.contains(&id)) {
-                return Err(fenced_rejection(problem));
+            if let Some(reason) = state.fenced.get(&id).filter(|_| !state.remains.contains(&id)) {
+                return Err(fenced_rejection(reason));
             }
             if let Some(idle) = state.idle.get_mut(&id).and_then(Vec::pop) {
-                return Ok(Lease { pool: self, connection: Some(idle.connection), kept: false });
+                return Ok(Lease { pool: self, connection: Some(idle.connection), is_returned: false });
             }
-            if state.open < self.connections_max || state.close_idlest() {
+            if state.open < self.connections_max || state.close_least_recently_used() {
                 break;
             }
             let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else {
-                return Err(Rejection::new(Code::Overloaded, "too many reads are under way"));
+                return Err(Rejection::new(Code::Overloaded, "too many concurrent reads"));
             };
             state = self.freed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
         }
         state.open += 1;
         drop(state);
-        // From here on the lease gives the place back.
-        let mut lease = Lease { pool: self, connection: None, kept: false };
+        // From here on, dropping the lease releases the pool slot.
+        let mut lease = Lease { pool: self, connection: None, is_returned: false };
         let path = database::path(&self.directory, id);
         if !path.exists() {
-            return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped just now"));
+            return Err(Rejection::new(Code::DatabaseNotFound, "the database was dropped concurrently"));
         }
         lease.connection = Some(ReadConnection::open(&self.watermarks, id).map_err(|error| match error {
-            DatabaseError::Corrupt(problem) => fenced_rejection(&problem),
+            DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
             DatabaseError::Failed(error) => failed(&error),
         })?);
         Ok(lease)
@@ -161,7 +161,7 @@ impl Pool {
             return None;
         }
         let idle = state.idle.get_mut(&id).and_then(Vec::pop)?;
-        Some(Lease { pool: self, connection: Some(idle.connection), kept: false })
+        Some(Lease { pool: self, connection: Some(idle.connection), is_returned: false })
     }
 }
 
@@ -171,10 +171,10 @@ impl PoolState {
         self.open -= self.idle.remove(&id).map_or(0, |idle| idle.len());
     }
 
-    /// Closes the connection that was idle longest; `false` if all are in use.
-    fn close_idlest(&mut self) -> bool {
-        let idlest = self.idle.iter().filter_map(|(id, idle)| Some((idle.first()?.since, *id))).min();
-        let Some((_, id)) = idlest else { return false };
+    /// Closes the least recently used idle connection. Returns false if all are in use.
+    fn close_least_recently_used(&mut self) -> bool {
+        let oldest = self.idle.iter().filter_map(|(id, idle)| Some((idle.first()?.since, *id))).min();
+        let Some((_, id)) = oldest else { return false };
         if let Some(idle) = self.idle.get_mut(&id) {
             idle.remove(0);
             self.open -= 1;
@@ -194,21 +194,21 @@ impl PoolState {
     }
 }
 
-/// A connection that one read has for itself. It is closed when the lease is dropped, unless it is given back.
+/// Exclusive use of a connection. Dropping the lease closes the connection, unless it was returned to the pool.
 pub(super) struct Lease<'p> {
     pool: &'p Pool,
-    /// `None` until it is open, and after it was given back.
+    /// `None` until it is opened, and after it is returned.
     connection: Option<ReadConnection>,
-    /// Whether it was given back.
-    kept: bool,
+    /// Whether the connection was returned to the pool.
+    is_returned: bool,
 }
 
 impl Lease<'_> {
     pub fn connection(&mut self) -> &mut ReadConnection {
-        self.connection.as_mut().expect("a lease is returned with an open connection, and given back by value")
+        self.connection.as_mut().expect("a lease has a connection until it is consumed")
     }
 
-    /// Keeps the connection for the next read.
+    /// Returns the connection to the pool.
     pub fn give_back(mut self) {
         let Some(connection) = self.connection.take() else { return };
         let now = Instant::now();
@@ -222,7 +222,7 @@ impl Lease<'_> {
         } else {
             state.idle.entry(connection.id).or_default().push(Idle { since: now, connection });
         }
-        self.kept = true;
+        self.is_returned = true;
         drop(state);
         self.pool.freed.notify_one();
     }
@@ -230,17 +230,17 @@ impl Lease<'_> {
 
 impl Drop for Lease<'_> {
     fn drop(&mut self) {
-        if self.kept {
+        if self.is_returned {
             return;
         }
-        // The connection is closed before another one may take its place.
+        // Close the connection before releasing its pool slot.
         drop(self.connection.take());
         self.pool.lock().open -= 1;
         self.pool.freed.notify_one();
     }
 }
 
-/// The answer to a client whose read failed on this replica.
+/// Converts a local read failure into the error for the client.
 pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
     let code = match sqlite_error(error).map(|error| error.code) {
         _ if is_corruption(error) => return fenced_rejection(&describe(error)),
@@ -248,17 +248,16 @@ pub(crate) fn failed(error: &rusqlite::Error) -> Rejection {
         Some(ErrorCode::DatabaseBusy) => Code::Overloaded,
         Some(ErrorCode::OperationInterrupted) => return timed_out(),
         Some(ErrorCode::SystemIoFailure | ErrorCode::CannotOpen | ErrorCode::OutOfMemory) => {
-            let text = format!("the database cannot be read here: {error}");
-            return Rejection::new(Code::NotReady, text).with_hint("ask another replica");
+            let text = format!("this replica cannot read the database: {error}");
+            return Rejection::new(Code::NotReady, text).with_hint("try another replica");
         }
         _ => Code::Internal,
     };
-    Rejection::new(code, format!("the database cannot be read: {error}"))
+    Rejection::new(code, format!("cannot read the database: {error}"))
 }
 
-/// The answer to a client whose read took too long.
+/// The error for a read that timed out.
 #[must_use]
 pub fn timed_out() -> Rejection {
-    Rejection::new(Code::RequestTimeout, "the read did not come to its end within its timeout")
-        .with_hint("allow more time, or ask for less")
+    Rejection::new(Code::RequestTimeout, "the read timed out").with_hint("increase the timeout, or query less data")
 }

@@ -1,4 +1,5 @@
-//! How far each database is committed. Every read that needs a certain state waits for [`CommitProgress::ask`] to be true.
+//! Tracks how far each database is committed. A read that needs a particular state waits until [`CommitProgress::ask`]
+//! returns true.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -7,56 +8,56 @@ use std::time::Instant;
 use d3b::{DatabaseId, DatabaseName, Slot};
 use foldhash::HashMap;
 
-/// What the engine and its readers tell each other. No call blocks, unless it says so.
+/// State shared between the engine and its readers. Calls do not block unless documented otherwise.
 #[derive(Default)]
 pub struct CommitProgress {
-    /// The last entry that the engine has taken. No database is ahead of it.
+    /// Slot of the last queued entry. No database is ahead of it.
     queued: AtomicU64,
     /// A copy of [`Overview::committed`], so that most reads need no lock.
     committed: AtomicU64,
     lags: Mutex<Lags>,
     published: Condvar,
-    /// Called when a read asks for work that was put off.
+    /// Called when a read requests deferred work.
     on_asked: OnceLock<Box<dyn Fn() + Send + Sync>>,
     on_entry: OnceLock<OnEntry>,
 }
 
-/// Is told the database and the slot of each entry that the engine takes.
+/// Called with the database and slot of each entry that the engine queues.
 type OnEntry = Box<dyn Fn(&DatabaseName, Slot) + Send + Sync>;
 
-/// What a read needs of the entries up to some slot.
+/// Which entries up to some slot a read must see.
 #[derive(Debug, Clone, Copy)]
 pub enum Demand<'a> {
-    /// The changes of accounts and tokens.
+    /// Account and token changes.
     Accounts,
-    /// All entries for a database, or for every database.
+    /// All entries for one database, or for every database if `None`.
     All(Option<&'a DatabaseName>),
-    /// The same, except for those that take long and were not answered.
+    /// Like `All`, except for slow entries that have not been acknowledged.
     Quick(Option<&'a DatabaseName>),
 }
 
-/// How far all databases are.
+/// Commit progress across all databases.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Overview {
     /// The lags cover the entries up to this slot.
     pub reported: Slot,
     /// Every database is committed up to this slot.
     pub committed: Slot,
-    /// The same without the databases under repair.
+    /// Like `committed`, ignoring databases under repair.
     pub served: Slot,
-    /// The same without all databases that take long.
+    /// Like `committed`, ignoring all slow databases.
     pub soon: Slot,
-    /// Whether the queues of the engine are long.
+    /// Whether the engine's queues are long enough for backpressure.
     pub is_crowded: bool,
 }
 
-/// A database with entries that are not committed.
+/// The state of a database that has uncommitted entries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lag {
     committed: Slot,
-    /// The last entry with a result, if the next one takes long.
+    /// The last entry with a result, if the next one is slow.
     slow_after: Option<Slot>,
-    /// Whether a read has asked for the entries.
+    /// Whether a read has requested the entries.
     is_asked: bool,
 }
 
@@ -67,23 +68,23 @@ pub(crate) struct Lags {
     by_name: HashMap<DatabaseName, Vec<(DatabaseId, Lag)>>,
     /// How far the catalogue is committed, if it lags.
     catalogue: Option<Slot>,
-    /// For each name, the last entry in the queue of the catalogue that concerns it.
+    /// For each name, the last entry in the catalogue's queue that affects it.
     in_catalogue: HashMap<DatabaseName, Slot>,
-    /// The databases for which reads have asked since the engine last looked.
+    /// The databases that reads have requested since the engine last polled.
     asked: Vec<DatabaseId>,
-    /// Reads have asked for all databases up to this slot.
+    /// Reads have requested all databases up to this slot.
     asked_all: Slot,
-    /// How many threads wait.
+    /// Number of waiting threads.
     blocked: usize,
 }
 
 impl CommitProgress {
-    /// The last entry that the engine has taken. A later read that waits for it sees at least what any read has seen by now.
+    /// Slot of the last queued entry. A read that waits for this slot sees at least as much as any earlier read.
     pub fn queued(&self) -> Slot {
         Slot(self.queued.load(Ordering::Acquire))
     }
 
-    /// The last entry that the engine has reported on. No answer of this replica was for a later one.
+    /// The last slot that the engine has published. This replica has not responded for any later entry.
     pub fn reported(&self) -> Slot {
         self.lock().overview.reported
     }
@@ -93,20 +94,22 @@ impl CommitProgress {
         Slot(self.committed.load(Ordering::Acquire))
     }
 
-    /// A read of a database that begins now sees every entry up to this slot.
+    /// A read of `db` that starts now sees every entry up to this slot.
     pub fn committed(&self, db: &DatabaseName) -> Slot {
         self.lock().committed(db)
     }
 
-    /// Whether a read that begins now sees what it demands of the entries up to a slot. If not, asks the engine for them. The
-    /// caller asks again after each [`Engine::publish`](crate::Engine::publish).
+    /// Whether a read that starts now sees the demanded entries up to `slot`. If not, requests them from the engine.
+    /// The caller should retry after each [`Engine::publish`](crate::Engine::publish).
     pub fn ask(&self, demand: Demand<'_>, slot: Slot) -> bool {
         self.committed_everywhere() >= slot || self.ask_locked(&mut self.lock(), demand, slot)
     }
 
-    /// Blocks until [`CommitProgress::ask`] is true. Returns false at the deadline, or if no thread would do the work.
+    /// Blocks until [`CommitProgress::ask`] returns true. Returns false at the deadline, or if no thread is driving the
+    /// engine.
     pub(crate) fn wait(&self, demand: Demand<'_>, slot: Slot, deadline: Instant) -> bool {
-        let (mut lags, mut is_met) = (self.lock(), false);
+        let mut lags = self.lock();
+        let mut is_met = false;
         lags.blocked += 1;
         let left = deadline.saturating_duration_since(Instant::now());
         let waited = self.published.wait_timeout_while(lags, left, |lags| {
@@ -125,7 +128,7 @@ impl CommitProgress {
         if let Some(db) = db {
             is_met &= is_quick || lags.committed(db) >= slot;
             for (id, lag) in lags.by_name.get_mut(db).into_iter().flatten().filter(|(_, lag)| lag.committed < slot) {
-                is_met &= lag.slow_after.is_some_and(|answered| answered <= lag.committed);
+                is_met &= lag.slow_after.is_some_and(|acknowledged| acknowledged <= lag.committed);
                 if !std::mem::replace(&mut lag.is_asked, true) {
                     lags.asked.push(*id);
                 }
@@ -140,21 +143,21 @@ impl CommitProgress {
         is_met
     }
 
-    /// Whether a database takes long while the queues are long. Writes to it should wait before they are proposed, or else all
-    /// databases would wait in the end.
+    /// Whether writes to a database need backpressure: it is slow and the queues are long. They should wait before
+    /// being proposed, or they would eventually stall all databases.
     pub fn is_crowded(&self, db: &DatabaseName) -> bool {
         let lags = self.lock();
         let is_slow = |lags: &Vec<(DatabaseId, Lag)>| lags.iter().any(|(_, lag)| lag.slow_after.is_some());
         lags.overview.is_crowded && (lags.by_name.get(db).is_some_and(is_slow) || lags.in_catalogue.contains_key(db))
     }
 
-    /// Sets the callback that runs when a read asks for work. The owner of the engine then calls
+    /// Sets the callback that runs when a read requests work. The engine's owner should then call
     /// [`Engine::next_job`](crate::Engine::next_job). The callback must not block.
     pub fn set_on_asked(&self, on_asked: impl Fn() + Send + Sync + 'static) {
         self.on_asked.get_or_init(|| Box::new(on_asked));
     }
 
-    /// Sets the callback that learns the database and the slot of each entry, before that is applied. It must not block.
+    /// Sets the callback that receives each entry's database and slot before the entry is applied. It must not block.
     pub fn set_on_entry(&self, on_entry: impl Fn(&DatabaseName, Slot) + Send + Sync + 'static) {
         self.on_entry.get_or_init(|| Box::new(on_entry));
     }
@@ -167,17 +170,17 @@ impl CommitProgress {
         self.queued.store(slot.0, Ordering::Release);
     }
 
-    /// Notes that an entry in the queue of the catalogue concerns a name.
+    /// Records that an entry in the catalogue's queue affects the name `db`.
     pub(crate) fn set_in_catalogue(&self, db: DatabaseName, slot: Slot) {
         self.lock().in_catalogue.insert(db, slot);
     }
 
-    /// The last entry that was noted for a name. The catalogue may have applied it since.
+    /// The last such entry for a name. The catalogue may have applied it since.
     pub(crate) fn last_in_catalogue(&self, db: &DatabaseName) -> Option<Slot> {
         self.lock().in_catalogue.get(db).copied()
     }
 
-    /// The databases for which reads have asked, and the slot up to which they have asked for all.
+    /// Takes the databases that reads have requested, and the slot up to which all databases were requested.
     pub(crate) fn take_asked(&self) -> (Vec<DatabaseId>, Slot) {
         let mut lags = self.lock();
         (std::mem::take(&mut lags.asked), lags.asked_all)
@@ -185,7 +188,7 @@ impl CommitProgress {
 
     pub(crate) fn publish(&self, overview: Overview, update: impl FnOnce(&mut Lags)) {
         let mut lags = self.lock();
-        debug_assert!(lags.overview.committed <= overview.committed, "what is committed stays committed");
+        debug_assert!(lags.overview.committed <= overview.committed, "the committed slot must not decrease");
         update(&mut lags);
         lags.overview = overview;
         self.committed.store(overview.committed.0, Ordering::Release);
@@ -206,7 +209,7 @@ impl Lag {
 }
 
 impl Lags {
-    /// Sets the lag of a database; `None` if it has committed all its entries.
+    /// Sets a database's lag, or clears it if all its entries are committed.
     pub fn set(&mut self, db: &DatabaseName, id: DatabaseId, mut lag: Option<Lag>) {
         if db.is_catalogue() {
             self.catalogue = lag.map(|lag| lag.committed);
@@ -217,7 +220,7 @@ impl Lags {
         };
         let before = lags.iter().position(|(known, _)| *known == id).map(|at| lags.swap_remove(at).1);
         if let (Some(lag), Some(before)) = (&mut lag, before) {
-            // A question holds until the next commit.
+            // A request stays pending until the next commit.
             lag.is_asked = before.is_asked && before.committed == lag.committed;
         }
         lags.extend(lag.map(|lag| (id, lag)));

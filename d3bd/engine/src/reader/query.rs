@@ -1,4 +1,4 @@
-//! Users' statements on a read-only connection.
+//! Runs user statements on a read-only connection.
 
 use d3b::pragma::Pragma;
 use d3b::{Code, Rejection, RowSink, SinkClosed, Slot, Statement, StatementResult, ValueRef};
@@ -16,15 +16,15 @@ use super::pool::timed_out;
 use super::quick::{ProgramKind, ResultColumns, analyse};
 use crate::database::statement::{VALUE_OVERHEAD, value_overhead};
 
-/// How often a quick read runs, if a write commits each time before its slot is known.
+/// Maximum attempts for a quick read. It is retried if a write commits before its slot is known.
 const QUICK_TRIES: usize = 3;
 
 /// Whether a statement reads or writes, according to the current schema.
 pub(super) fn classify(connection: &mut ReadConnection, sql: &str) -> Result<Kind, OperationError> {
     match classify_by_cached_schema(connection, sql) {
         Err(OperationError::Rejected(_)) => {
-            // Another connection may have changed the schema. SQLite always notices that when it runs a statement, but
-            // rarely when it prepares one.
+            // Another connection may have changed the schema. SQLite always detects that when it runs a statement, but
+            // rarely when it only prepares one.
             connection.state()?;
             classify_by_cached_schema(connection, sql)
         }
@@ -33,7 +33,7 @@ pub(super) fn classify(connection: &mut ReadConnection, sql: &str) -> Result<Kin
 }
 
 fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &str) -> Result<Kind, OperationError> {
-    // SQLite calls DROP TRIGGER IF EXISTS read-only if there is no such trigger.
+    // SQLite reports DROP TRIGGER IF EXISTS as read-only if the trigger does not exist.
     let changes_schema = text::changes_schema(sql);
     let reads =
         |statement: &rusqlite::Statement<'_>| !changes_schema && (statement.readonly() || statement.is_explain() != 0);
@@ -43,7 +43,7 @@ fn classify_by_cached_schema(connection: &mut ReadConnection, sql: &str) -> Resu
         Err(rejection) if rejection.code != Code::StatementDenied => return Err(rejection.into()),
         Err(_) => {}
     }
-    // A statement that is denied as a read may be allowed as a write. If not, this rejection has the better reason.
+    // A statement that is denied as a read may be allowed as a write. If not, this rejection is the more accurate one.
     match connection.prepare(sql, Mode::Write, |_| ())? {
         Ok(()) => Ok(Kind::Write),
         Err(rejection) => Err(rejection.into()),
@@ -60,7 +60,7 @@ pub(super) fn query(
 ) -> Result<Slot, OperationError> {
     connection.snapshot(|connection| {
         let slot = connection.state()?.0;
-        // SQLite's own number belongs to one connection. The slot changes with every write, on whichever replica a client asks.
+        // SQLite's own value is per connection. The slot changes with every write and is comparable across replicas.
         let version = Pragma::parse(&statement.sql).filter(|pragma| pragma.name == "data_version");
         let version =
             version.map(|_| Statement { sql: format!("SELECT {} AS data_version", slot.0), ..statement.clone() });
@@ -95,7 +95,7 @@ pub(super) fn batch(
 struct BatchSink {
     results: Vec<StatementResult>,
     memory: Reservation,
-    /// Why the sink has closed.
+    /// Why the sink was closed.
     refusal: Option<OperationError>,
 }
 
@@ -129,12 +129,12 @@ impl RowSink for BatchSink {
     }
 }
 
-/// The rights of a text on a read-only connection. EXPLAIN of a write only reads.
+/// The authorizer mode for a statement on a read-only connection. EXPLAIN of a write is still a read.
 pub(super) fn mode(sql: &str) -> Mode {
     if text::first_word(sql).eq_ignore_ascii_case("EXPLAIN") { Mode::Write } else { Mode::Read }
 }
 
-/// Runs a statement that is known to be quick, as it was prepared. Returns the last slot that its snapshot had applied.
+/// Runs a statement that is known to be quick, without re-preparing it. Returns the last slot applied to its snapshot.
 pub(super) fn query_quick(
     connection: &mut ReadConnection,
     statement: &Statement,
@@ -170,7 +170,7 @@ fn run(
     let known = quick.take(&statement.sql);
     let mut prepared = admission.prepare(connection, guard, &statement.sql)?;
     arguments::bind(&mut prepared, &statement.arguments, guard)?;
-    // SQLite may prepare the statement again in its first step, so the columns are only known after it.
+    // SQLite may re-prepare the statement in its first step, so the columns are only known after that.
     let mut columns = None;
     send_rows(&mut prepared, guard, result_bytes_max, sink, |prepared, sink| {
         send_columns(columns.insert(ResultColumns::of(prepared)), sink)
@@ -179,10 +179,10 @@ fn run(
         send_columns(columns.insert(ResultColumns::of(&prepared)), sink)?;
     }
     if let (Prepared::Cached(prepared), Some(columns)) = (prepared, columns) {
-        // A statement that SQLite has prepared again may have another program.
+        // A re-prepared statement may have a different program.
         let is_same = prepared.reset_status(StatementStatus::RePrepare) == 0;
         guard.set(Mode::Internal);
-        // The rows are sent, so the read does not fail if this is interrupted.
+        // The rows have been sent, so an interrupt here does not fail the read.
         if let Some(kind) = known.filter(|_| is_same).or_else(|| analyse(connection, &statement.sql).ok()) {
             quick.insert(&statement.sql, kind, columns);
         }
@@ -190,7 +190,7 @@ fn run(
     Ok(())
 }
 
-/// Runs a statement to its end. Calls `begin` before the first row.
+/// Runs a statement to completion. Calls `begin` before the first row.
 fn send_rows(
     prepared: &mut rusqlite::Statement<'_>,
     guard: &Guard,
@@ -199,7 +199,7 @@ fn send_rows(
     begin: impl FnOnce(&rusqlite::Statement<'_>, &mut dyn RowSink) -> Result<(), OperationError>,
 ) -> Result<(), OperationError> {
     prepared.reset_status(StatementStatus::VmStep);
-    // Earlier comparisons on this thread do not concern these rows.
+    // Clear the flag left by earlier comparisons on this thread.
     let _ = missing::check_comparisons();
     let mut rows = prepared.raw_query();
     let mut begin = Some(begin);
@@ -236,7 +236,7 @@ pub(super) fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
         rusqlite::types::ValueRef::Null => ValueRef::Null,
         rusqlite::types::ValueRef::Integer(integer) => ValueRef::Integer(integer),
         rusqlite::types::ValueRef::Real(real) => ValueRef::Real(real),
-        // The first check is several times faster than the second.
+        // `from_utf8` is several times faster than `from_utf8_lossy`.
         rusqlite::types::ValueRef::Text(bytes) => {
             ValueRef::Text(str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into))
         }
@@ -244,7 +244,7 @@ pub(super) fn value(value: rusqlite::types::ValueRef<'_>) -> ValueRef<'_> {
     }
 }
 
-/// What an error of SQLite means for a read.
+/// Converts a SQLite error from a read.
 pub(super) fn failure(error: rusqlite::Error, guard: &Guard) -> OperationError {
     if is_interrupt(&error) {
         return timed_out().into();
@@ -258,6 +258,6 @@ fn is_interrupt(error: &rusqlite::Error) -> bool {
 
 fn too_large(bound: u64) -> OperationError {
     Rejection::new(Code::TooLarge, format!("the result is larger than {bound} bytes"))
-        .with_hint("ask for fewer rows, or for a streamed format")
+        .with_hint("select fewer rows, or use a streaming format")
         .into()
 }

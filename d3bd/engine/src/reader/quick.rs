@@ -1,19 +1,19 @@
-//! Finds the statements that certainly take microseconds. They may run on threads that serve peers and clients.
+//! Identifies statements that are guaranteed to take microseconds, and may therefore run on network threads.
 //!
-//! A limit of steps of SQLite's virtual machine is not enough, because one step can count a whole table, search a text,
-//! or run a module. So a statement is quick only if every instruction of its program takes constant time on small
-//! values.
+//! A VDBE step limit is not enough, because a single step can count a whole table, search a string or call a module. A
+//! statement is quick only if every [opcode](https://www.sqlite.org/opcode.html) in its program takes constant time on
+//! small values.
 
 use foldhash::HashMap;
 use rusqlite::{Column, Connection, Statement};
 
-/// The largest value that a quick read may use, in bytes.
+/// Maximum value size in a quick read, in bytes.
 pub(super) const VALUE_BYTES_MAX: i32 = 16 << 10;
 
-/// How many statements of a connection are remembered. When there are more, all are dropped.
-const TEXTS_MAX: usize = 256;
+/// Maximum number of analyzed statements per connection. The map is cleared when full.
+const STATEMENTS_MAX: usize = 256;
 
-/// The instructions that take constant time, or a time proportional to a value.
+/// Opcodes that take constant time, or time proportional to a value's size.
 const INSTRUCTIONS: &str = "\
     Add AddImm Affinity AggFinal And BeginSubrtn BitAnd BitNot BitOr Blob Cast Close CollSeq Column Compare Concat \
     Copy DecrJumpZero DeferredSeek Delete Divide ElseEq EndCoroutine Eq Explain Filter FilterAdd FinishSeek Found Ge \
@@ -25,10 +25,10 @@ const INSTRUCTIONS: &str = "\
     SeekHit SeekLE SeekLT SeekRowid SeekScan Sequence ShiftLeft ShiftRight SoftNull Sort SorterData SorterInsert \
     SorterNext SorterOpen SorterSort String String8 Subtract Transaction Variable Yield ZeroOrNull";
 
-/// The functions that do so too.
+/// Functions with the same property.
 const FUNCTIONS: &str = "abs avg count length lower max min round sum total typeof upper";
 
-/// The names of the columns of a result, and their declared types.
+/// The names and declared types of a result's columns.
 #[derive(Debug)]
 pub(super) struct ResultColumns {
     pub names: Vec<String>,
@@ -44,36 +44,36 @@ impl ResultColumns {
     }
 }
 
-/// What the program of a statement tells.
+/// Classification of a statement's VDBE program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProgramKind {
     Slow,
     Quick,
-    /// It is quick, and never opens the database. So it does not notice if a view that it uses has changed.
+    /// Quick, and never opens the database, so it would not notice that a view it uses has changed.
     Constant,
 }
 
-/// What is known of the cached statements of a connection.
+/// Analysis results for a connection's cached statements.
 #[derive(Debug, Default)]
 pub(super) struct QuickStatements {
-    /// By the trimmed text, as in the cache of prepared statements. Invariant: SQLite has not prepared a statement anew since it
-    /// was put here.
+    /// Keyed by trimmed SQL, like the prepared statement cache. Invariant: SQLite has not re-prepared a statement since
+    /// it was inserted here.
     known: HashMap<Box<str>, (ProgramKind, ResultColumns)>,
 }
 
 impl QuickStatements {
-    /// A statement that is known to be quick.
+    /// Returns the statement's analysis if it is known to be quick.
     pub fn get(&self, sql: &str) -> Option<&(ProgramKind, ResultColumns)> {
         self.known.get(sql.trim()).filter(|(kind, _)| *kind != ProgramKind::Slow)
     }
 
-    /// Takes a statement out before SQLite may prepare it anew.
+    /// Removes a statement before SQLite may re-prepare it.
     pub fn take(&mut self, sql: &str) -> Option<ProgramKind> {
         self.known.remove(sql.trim()).map(|(kind, _)| kind)
     }
 
     pub fn insert(&mut self, sql: &str, kind: ProgramKind, columns: ResultColumns) {
-        if self.known.len() >= TEXTS_MAX {
+        if self.known.len() >= STATEMENTS_MAX {
             self.known.clear();
         }
         self.known.insert(sql.trim().into(), (kind, columns));

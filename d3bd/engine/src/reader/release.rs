@@ -1,13 +1,13 @@
-//! What an update of SQLite needs of the files: indexes that fit the new release, and the chains that replicas compare.
+//! Support for SQLite upgrades: rebuilds version-dependent indexes, and reads the fingerprints that replicas compare.
 //!
-//! SQLite computes the expression of an index again when it deletes a row. So an index must fit the release of the process that
-//! opens the file, whichever release counts in the cluster.
+//! SQLite re-evaluates an index expression when it deletes a row. An index must therefore match the SQLite version of
+//! the process that opens the file, regardless of the cluster's active SQLite version.
 
 use std::io;
 use std::path::Path;
 
-use d3b::entry::ChainRead;
-use d3b::{DatabaseId, Release};
+use d3b::entry::FingerprintRead;
+use d3b::{DatabaseId, SqliteVersion};
 use d3b_sqlite::connection;
 use d3b_sqlite::error::is_corruption;
 use d3b_sqlite::guard::Mode;
@@ -15,31 +15,34 @@ use d3b_sqlite::guard::Mode;
 use crate::database;
 use crate::reader::{Demand, Readers};
 
-/// The release of the bundled SQLite.
+/// The version of the bundled SQLite.
 #[must_use]
-pub fn own() -> Release {
-    Release(rusqlite::version_number().unsigned_abs() + d3b_sqlite::functions::math::releases_ahead())
+pub fn own() -> SqliteVersion {
+    SqliteVersion(rusqlite::version_number().unsigned_abs() + d3b_sqlite::functions::math::releases_ahead())
 }
 
-/// Makes the computed indexes of a database anew, durably. It must not be open. A damaged file is left to its repair.
+/// Durably rebuilds a database's computed indexes. The database must not be open. A corrupt file is skipped and left
+/// for repair.
 ///
 /// # Errors
-/// The disk fails, or the rows violate a unique index with the values of this release.
+///
+/// Fails on an I/O error, or if the values computed by this SQLite version violate a unique index.
 pub fn reindex_file(path: &Path) -> io::Result<()> {
-    let made = connection::open_writer(path).and_then(|(connection, guard)| {
+    let rebuilt = connection::open_writer(path).and_then(|(connection, guard)| {
         guard.set(Mode::Internal);
         d3b_sqlite::indexes::rebuild(&connection)?;
         connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
     });
-    made.or_else(|error| if is_corruption(&error) { Ok(()) } else { Err(error) }).map_err(|error| {
-        io::Error::other(format!("SQLite {} cannot make the indexes of {}: {error}", own(), path.display()))
+    rebuilt.or_else(|error| if is_corruption(&error) { Ok(()) } else { Err(error) }).map_err(|error| {
+        io::Error::other(format!("SQLite {} cannot rebuild the indexes of {}: {error}", own(), path.display()))
     })
 }
 
 /// Calls [`reindex_file`] for each database in a directory.
 ///
 /// # Errors
-/// Those of that function.
+///
+/// Fails if the directory cannot be listed, or as [`reindex_file`] does.
 pub fn reindex_all(directory: &Path) -> io::Result<()> {
     let ids = if directory.exists() { with_file(directory)? } else { Vec::new() };
     ids.into_iter().try_for_each(|id| reindex_file(&database::path(directory, id)))
@@ -55,10 +58,10 @@ fn with_file(directory: &Path) -> io::Result<Vec<DatabaseId>> {
 }
 
 impl Readers {
-    /// The chains of some databases, or of all. They cover every entry that the engine has reported. `None` if the directory
-    /// cannot be read. Also asks the engine for all deferred entries.
+    /// Reads the fingerprints of the given databases, or of all if `None`. They cover every entry that the engine has
+    /// published. Returns `None` if the directory cannot be read. Also requests a flush of all deferred entries.
     #[must_use]
-    pub fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, ChainRead)>> {
+    pub fn chains(&self, databases: Option<Vec<DatabaseId>>) -> Option<Vec<(DatabaseId, FingerprintRead)>> {
         let slot = self.progress().reported();
         self.progress().ask(Demand::All(None), slot);
         let read = |id: DatabaseId| {
@@ -67,13 +70,13 @@ impl Readers {
                 return None;
             }
             if !path.try_exists().ok()? {
-                return Some(ChainRead::Gone);
+                return Some(FingerprintRead::Gone);
             }
             self.wait_committed(id, slot)?;
             let (_, _, state) = self.watermarks.open_reader(id).ok()?;
-            Some(ChainRead::After(state.slot, state.fingerprint.0))
+            Some(FingerprintRead::After(state.slot, state.fingerprint.0))
         };
         let ids = databases.or_else(|| with_file(self.directory()).ok())?;
-        Some(ids.into_iter().map(|id| (id, read(id).unwrap_or(ChainRead::Unserved))).collect())
+        Some(ids.into_iter().map(|id| (id, read(id).unwrap_or(FingerprintRead::Unserved))).collect())
     }
 }

@@ -1,10 +1,10 @@
-//! Scrubbing: reads a database from end to end, to find out whether the disk still returns what was written.
+//! Scrubbing: reads a whole database to verify that the disk still returns what was written.
 //!
-//! SQLite detects a broken structure of the file, but not a changed value in a row. So scrubbing also computes a digest
-//! of all rows. After the same slot it is the same on every replica.
+//! SQLite detects structural corruption, but not a changed value in a row. Scrubbing therefore also computes a digest
+//! of all rows, which must match on every replica at the same slot.
 //!
-//! SQLite also complains about contents that users have caused, such as a full-text index that lags behind its table. Such
-//! a complaint is only reported: the digest tells whether the disk is to blame.
+//! SQLite also reports inconsistencies that users can cause, such as a full-text index that is out of sync with its
+//! table. Those are only warnings: the digest determines whether the disk is at fault.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -25,47 +25,47 @@ use crate::database::watermarks::is_regression;
 use crate::error::DatabaseError;
 use crate::reader::{PinnedSnapshot, Readers};
 
-/// After how many steps of SQLite's virtual machine the scrubber asks its [`ScrubPace`] whether to go on.
+/// Number of VDBE steps between calls to the [`ScrubPace`].
 const STEPS_PER_CALL: i32 = 4_000;
 
-/// How many problems SQLite may report.
-const PROBLEMS_MAX: usize = 100;
+/// Error limit for `PRAGMA quick_check`.
+const FINDINGS_MAX: usize = 100;
 
-/// How many bytes a row counts at least.
+/// Minimum number of bytes charged per row.
 const ROW_BYTES_MIN: u64 = 16;
 
-/// Controls how fast a database is read.
+/// Rate limiter for scrubbing.
 pub trait ScrubPace: Send + Sync {
-    /// Called after `bytes` more were read. May block; `false` ends the scrubbing.
+    /// Called after another `bytes` have been read. May block; returning `false` cancels the scrub.
     fn read(&self, bytes: u64) -> bool;
 }
 
 /// The result of scrubbing a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scrubbed {
-    /// All rows can be read.
+    /// All rows are readable.
     Sound {
-        /// The last slot that the database has applied.
+        /// The database's last applied slot.
         slot: Slot,
         /// The database's fingerprint after that slot.
         chain: Fingerprint,
-        /// A digest of the schema and all rows, without d3b's own tables except for the media.
+        /// A digest of the schema and all rows. Of d3b's internal tables, only the media table is included.
         digest: [u8; 16],
     },
-    /// The structure of the file is broken, or a row cannot be read. SQL cannot do that, so another replica may have the
-    /// database whole.
+    /// The file structure is corrupt or a row is unreadable. SQL cannot cause that, so another replica may have an
+    /// intact copy.
     Broken {
-        /// The last slot that the database has applied, if that can be read.
+        /// The database's last applied slot, if readable.
         slot: Slot,
         problem: String,
     },
-    /// The database was dropped or cannot be read now, or the pace has ended the scrubbing.
+    /// The database was dropped or is temporarily unreadable, or the scrub was cancelled.
     Unread(String),
 }
 
 impl Readers {
-    /// Scrubs a database, as of one moment. Uses a new connection, because the caches of others say nothing about the
-    /// disk. SQLite cannot restart the database's write-ahead log meanwhile.
+    /// Scrubs a consistent snapshot of a database. Uses a new connection, because cached pages would hide the state of
+    /// the disk. SQLite cannot restart the database's WAL during the scrub.
     #[must_use]
     pub fn scrub(&self, id: DatabaseId, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
         let path = database::path(self.directory(), id);
@@ -73,13 +73,14 @@ impl Readers {
             return Scrubbed::Unread("it was dropped".to_owned());
         }
         if self.fenced(id).is_some() {
-            return Scrubbed::Unread("it is not served".to_owned());
+            return Scrubbed::Unread("it is out of service".to_owned());
         }
-        // Replicas can only compare the same slot. If the database is busy, its older state is still checked.
+        // Replicas can only compare digests at the same slot. If the database is busy, its older state is still
+        // checked.
         self.wait_committed(id, self.progress().reported());
         match PinnedSnapshot::open(&self.watermarks, id) {
             Ok(snapshot) => snapshot.scrub(self, pace),
-            // The engine fences it without a verdict of the driver.
+            // The engine fences it without waiting for the driver's verdict.
             Err(DatabaseError::Corrupt(problem)) if is_regression(&problem) => Scrubbed::Unread(problem),
             Err(DatabaseError::Corrupt(problem)) => {
                 let problem = complaint::shorten(&problem);
@@ -92,9 +93,9 @@ impl Readers {
 }
 
 fn set_complaint(readers: &Readers, id: DatabaseId, found: Option<(Cause, String)>) {
-    // The catalogue names the database. If it cannot be read, the next round tries again.
+    // The name comes from the catalogue. If that is unreadable, the next round retries.
     let name = found.as_ref().and_then(|_| readers.name_of(id).ok().flatten());
-    let complaint = found.map(|(cause, problem)| complaint::describe((cause, &problem)));
+    let complaint = found.map(|(cause, problem)| complaint::describe(cause, &problem));
     readers.complaints().set(id, name.zip(complaint));
 }
 
@@ -104,26 +105,26 @@ impl PinnedSnapshot {
     pub fn scrub(mut self, readers: &Readers, pace: &Arc<dyn ScrubPace>) -> Scrubbed {
         let id = self.database;
         let slot = self.slot;
-        let complained = Cell::new(None);
+        let finding = Cell::new(None);
         let mut read = || -> rusqlite::Result<Scrubbed> {
             let connection = &mut self.connection;
-            let goes_on = Arc::clone(pace);
-            connection.progress_handler(STEPS_PER_CALL, Some(move || !goes_on.read(0)))?;
+            let handler_pace = Arc::clone(pace);
+            connection.progress_handler(STEPS_PER_CALL, Some(move || !handler_pace.read(0)))?;
             let chain = connection.query_row("SELECT fingerprint FROM sqlite_d3b_state", [], |row| row.get(0))?;
-            match complaint::find(connection, &format!("PRAGMA quick_check({PROBLEMS_MAX})"), &[])? {
+            match complaint::find(connection, &format!("PRAGMA quick_check({FINDINGS_MAX})"), &[])? {
                 Some((cause @ (Cause::Index | Cause::Structure), problem)) => {
-                    complained.set(Some((cause, problem.clone())));
+                    finding.set(Some((cause, problem.clone())));
                     return Ok(Scrubbed::Broken { slot, problem });
                 }
-                found => complained.set(found),
+                found => finding.set(found),
             }
-            // The check does not read free pages, but a backup does.
+            // `quick_check` does not read free pages, but a backup does.
             if connection.query_row("PRAGMA freelist_count", [], |row| row.get::<_, u32>(0))? > 0 {
                 checksum::read_all_pages(connection)?;
             }
             Ok(match digest(connection, &mut |bytes| pace.read(bytes))? {
                 Some(digest) => Scrubbed::Sound { slot, chain, digest },
-                None => Scrubbed::Unread("reading was ended".to_owned()),
+                None => Scrubbed::Unread("the scrub was cancelled".to_owned()),
             })
         };
         let scrubbed = read().unwrap_or_else(|error| {
@@ -140,12 +141,12 @@ impl PinnedSnapshot {
         };
         if readers.corrupt_at().is_some_and(|fenced| fenced >= self.pinned_at) {
             // The result may describe a file that a repair has replaced since.
-            return Scrubbed::Unread("a database was fenced meanwhile".to_owned());
+            return Scrubbed::Unread("a database was fenced during the scrub".to_owned());
         }
         match &scrubbed {
-            Scrubbed::Sound { .. } => set_complaint(readers, id, complained.take()),
+            Scrubbed::Sound { .. } => set_complaint(readers, id, finding.take()),
             Scrubbed::Broken { problem, .. } => {
-                let known = complained.take().filter(|(cause, _)| *cause >= Cause::Index);
+                let known = finding.take().filter(|(cause, _)| *cause >= Cause::Index);
                 let found = known.unwrap_or_else(|| (Cause::Structure, problem.clone()));
                 set_complaint(readers, id, Some(found));
             }
@@ -155,11 +156,11 @@ impl PinnedSnapshot {
     }
 }
 
-/// The digest of the schema and all rows, table by table, each in the order of its keys; `None` if the pace has ended
-/// it. Leaves out the idempotency keys, and the tables of the catalogue that describe this replica alone.
+/// Hashes the schema and all rows, table by table in key order. Returns `None` if `pace` cancels it. Excludes the
+/// idempotency keys and the catalogue's replica-local tables.
 pub(super) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool) -> rusqlite::Result<Option<[u8; 16]>> {
     let mut hasher = Xxh3::new();
-    // The rows of a virtual table are in ordinary tables beside it.
+    // A virtual table's rows are covered through its shadow tables.
     let sql = "SELECT s.name, coalesce(s.sql, ''), t.wr FROM sqlite_schema AS s \
                JOIN temp.pragma_table_list AS t ON t.schema = 'main' AND t.name = s.name \
                WHERE s.type = 'table' AND s.rootpage > 0 \
@@ -168,8 +169,8 @@ pub(super) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool)
     let tables: Vec<(String, String, bool)> =
         connection.prepare(sql)?.query_map([], table)?.collect::<rusqlite::Result<_>>()?;
     for (name, definition, without_rowid) in tables {
-        fold_typed(&mut hasher, b't', name.as_bytes());
-        fold_typed(&mut hasher, b'd', definition.as_bytes());
+        hash_typed(&mut hasher, b't', name.as_bytes());
+        hash_typed(&mut hasher, b'd', definition.as_bytes());
         let rowid = if without_rowid { None } else { rowid_name(connection, &name)? };
         let rowid = rowid.map_or_else(String::new, |rowid| format!("{rowid}, "));
         let select = format!("SELECT {rowid}* FROM main.{} NOT INDEXED", quoted_name(&name));
@@ -180,7 +181,7 @@ pub(super) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool)
         while let Some(row) = rows.next()? {
             let mut bytes = ROW_BYTES_MIN;
             for column in 0..width {
-                bytes += fold(&mut hasher, row.get_ref(column)?);
+                bytes += hash_value(&mut hasher, row.get_ref(column)?);
             }
             if !pace(bytes) {
                 return Ok(None);
@@ -190,18 +191,18 @@ pub(super) fn digest(connection: &Connection, pace: &mut dyn FnMut(u64) -> bool)
     Ok(Some(hasher.digest128().to_be_bytes()))
 }
 
-/// Adds a value to the digest, with its type. Returns its length in bytes.
-fn fold(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
+/// Hashes a value with its type, and returns its size in bytes.
+fn hash_value(hasher: &mut Xxh3, value: ValueRef<'_>) -> u64 {
     match value {
-        ValueRef::Null => fold_typed(hasher, b'n', &[]),
-        ValueRef::Integer(integer) => fold_typed(hasher, b'i', &integer.to_le_bytes()),
-        ValueRef::Real(real) => fold_typed(hasher, b'r', &real.to_bits().to_le_bytes()),
-        ValueRef::Text(text) => fold_typed(hasher, b's', text),
-        ValueRef::Blob(blob) => fold_typed(hasher, b'b', blob),
+        ValueRef::Null => hash_typed(hasher, b'n', &[]),
+        ValueRef::Integer(integer) => hash_typed(hasher, b'i', &integer.to_le_bytes()),
+        ValueRef::Real(real) => hash_typed(hasher, b'r', &real.to_bits().to_le_bytes()),
+        ValueRef::Text(text) => hash_typed(hasher, b's', text),
+        ValueRef::Blob(blob) => hash_typed(hasher, b'b', blob),
     }
 }
 
-fn fold_typed(hasher: &mut Xxh3, kind: u8, bytes: &[u8]) -> u64 {
+fn hash_typed(hasher: &mut Xxh3, kind: u8, bytes: &[u8]) -> u64 {
     hasher.update(&[kind]);
     fold_bytes(hasher, bytes)
 }

@@ -1,4 +1,4 @@
-//! Reads the sinks, and the changes that they have yet to send.
+//! Reads the sinks and their undelivered changes.
 
 use d3b::sink::{SinkBacklog, SinkSource, StoredSink};
 use d3b::{DatabaseId, DatabaseName, Rejection, Slot};
@@ -16,20 +16,21 @@ use crate::catalogue::{id_of, not_found};
 /// The next changes for a sink.
 #[derive(Debug)]
 pub struct SinkPage {
-    /// If the database does not keep all changes that the sink has yet to send: the slot after which it does.
+    /// Set if some undelivered changes are no longer retained: the slot after which the change feed is complete.
     pub gap: Option<Slot>,
     pub page: ChangesPage,
 }
 
-/// Reads for sinks.
+/// Read access for sinks.
 #[derive(Debug, Clone, Copy)]
 pub struct SinkReader<'r>(pub &'r Readers);
 
 impl SinkReader<'_> {
-    /// All sinks, ordered by id.
+    /// Returns all sinks, ordered by ID.
     ///
     /// # Errors
-    /// The catalogue cannot be read.
+    ///
+    /// Fails if the catalogue cannot be read.
     pub fn all(self) -> Result<Vec<StoredSink>, Rejection> {
         self.0.on_catalogue(|catalogue| {
             if !catalogue.own(FIND_TABLE)?.exists([])? {
@@ -43,42 +44,42 @@ impl SinkReader<'_> {
         })
     }
 
-    /// The changes of a database from a slot on, or from the first one that it keeps. A page ends after about `bytes_max` bytes.
+    /// Reads a page of the change feed, starting at `from` or at the first retained change. The page ends after about
+    /// `bytes_max` bytes.
     ///
     /// # Errors
-    /// `db-not-found` if the name does not mean that database any more; `precondition` if it does not keep its changes.
-    pub fn page(
-        self,
-        source: (&DatabaseName, DatabaseId),
-        from: Slot,
-        bytes_max: usize,
-    ) -> Result<SinkPage, Rejection> {
-        let committed = self.0.progress().committed(source.0);
-        self.on_kept_changes(source, from, |connection, first| {
+    ///
+    /// Returns `db-not-found` if `db` no longer refers to database `id`, or `precondition` if its change feed is
+    /// disabled.
+    pub fn page(self, db: &DatabaseName, id: DatabaseId, from: Slot, bytes_max: usize) -> Result<SinkPage, Rejection> {
+        let committed = self.0.progress().committed(db);
+        self.with_change_feed(db, id, from, |connection, first| {
             let page =
                 read(connection, first, connection.state()?.0.max(committed), bytes_max, Reservation::default())?;
             Ok(SinkPage { gap: (first > from).then(|| first.previous()), page })
         })
     }
 
-    /// Measures the changes that a database keeps from a slot on. It reads two rows, however many there are.
+    /// Measures the retained changes starting at `from`. Reads only two rows, regardless of the backlog size.
     ///
     /// # Errors
-    /// As [`Self::page`].
-    pub fn backlog(self, source: (&DatabaseName, DatabaseId), from: Slot) -> Result<SinkBacklog, Rejection> {
+    ///
+    /// Same as [`Self::page`].
+    pub fn backlog(self, db: &DatabaseName, id: DatabaseId, from: Slot) -> Result<SinkBacklog, Rejection> {
         let sql = "/*d3b*/SELECT (SELECT total FROM sqlite_d3b_changes ORDER BY slot DESC LIMIT 1) \
                    - (SELECT total FROM sqlite_d3b_changes WHERE slot < ?1 ORDER BY slot DESC LIMIT 1), time_ms \
                    FROM sqlite_d3b_changes WHERE slot >= ?1 ORDER BY slot LIMIT 1";
         let backlog = |row: &Row<'_>| Ok(SinkBacklog { bytes: row.get(0)?, since_ms: row.get(1)? });
-        self.on_kept_changes(source, from, |connection, first| {
+        self.with_change_feed(db, id, from, |connection, first| {
             Ok(connection.own(sql)?.query_row([first.0], backlog).optional()?.unwrap_or_default())
         })
     }
 
-    /// Runs a read on a snapshot of a database. It gets the first slot from `from` on whose changes are kept.
-    fn on_kept_changes<T>(
+    /// Runs `read` on a snapshot of a database, passing the first retained slot at or after `from`.
+    fn with_change_feed<T>(
         self,
-        (db, id): (&DatabaseName, DatabaseId),
+        db: &DatabaseName,
+        id: DatabaseId,
         from: Slot,
         read: impl FnOnce(&ReadConnection, Slot) -> Result<T, OperationError>,
     ) -> Result<T, Rejection> {

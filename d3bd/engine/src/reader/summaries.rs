@@ -1,7 +1,7 @@
-//! What a list shows of each database, kept in memory. Without it a list would open thousands of files.
+//! In-memory cache of the per-database details in listings. Without it, a listing would open thousands of files.
 //!
-//! The engine drops a summary when it has worked on the database. The next list reads it again, unless
-//! [`Describer::read_summaries`] has done so in the background.
+//! The engine invalidates a summary when it commits to the database. The next listing reloads it, unless
+//! [`Describer::read_summaries`] has already done so in the background.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use super::connection::ReadConnection;
 use super::{Describer, deadline};
 use crate::database::fingerprint::Fingerprint;
 
-/// What a database itself knows of [`DatabaseInfo`].
+/// The fields of [`DatabaseInfo`] that are read from the database itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct DatabaseSummary {
     /// In bytes.
@@ -42,7 +42,7 @@ impl DatabaseSummary {
     }
 }
 
-/// Has one item for each database at most.
+/// Holds at most one item per database.
 #[derive(Default)]
 pub(super) struct Summaries(Mutex<SummariesState>);
 
@@ -51,9 +51,9 @@ pub(super) struct Summaries(Mutex<SummariesState>);
 struct SummariesState {
     known: HashMap<DatabaseId, DatabaseSummary>,
     outdated: HashMap<DatabaseId, LastChange>,
-    /// The number of the newest [`LastChange`].
+    /// Sequence number of the newest [`LastChange`].
     changes: u64,
-    /// Whether the databases were noted since the catalogue has changed.
+    /// Whether the databases have been enumerated since the last catalogue change.
     has_all_databases: bool,
 }
 
@@ -74,7 +74,7 @@ impl Summaries {
         state.outdated.remove(&id);
     }
 
-    /// The summary of a database; or else its last change, which [`Summaries::set`] needs.
+    /// Returns the cached summary or, on a miss, the last change to pass to [`Summaries::set`].
     fn get(&self, id: DatabaseId) -> Result<DatabaseSummary, LastChange> {
         let mut state = self.lock();
         if let Some(known) = state.known.get(&id) {
@@ -84,7 +84,8 @@ impl Summaries {
         Err(change.unwrap_or_else(|| state.set_changed(id)))
     }
 
-    /// Keeps what was read after a change, unless the database has changed again. `None` if it could not be read.
+    /// Caches a summary that was read after the change `after`, unless the database has changed again. `summary` is
+    /// `None` if the read failed.
     fn set(&self, id: DatabaseId, after: LastChange, summary: Option<DatabaseSummary>) {
         let mut state = self.lock();
         if state.outdated.get(&id) == Some(&after) {
@@ -109,36 +110,37 @@ impl SummariesState {
 }
 
 impl Describer<'_> {
-    /// Drops the summary of a database that has committed entries. The engine calls this before it publishes their slots.
+    /// Invalidates a database's summary after a commit. The engine calls this before it publishes the slots.
     pub(crate) fn set_changed(&self, id: DatabaseId) {
         self.0.shared.summaries.lock().set_changed(id);
     }
 
-    /// The summary of a database, from memory if it is there.
+    /// Returns a database's summary, from the cache if possible.
     pub(super) fn summary(&self, id: DatabaseId) -> Result<DatabaseSummary, Rejection> {
         let shared = &self.0.shared;
         shared.summaries.get(id).or_else(|change| {
             let read = self.0.on_database(id, deadline(), DatabaseSummary::read);
-            // This closes the connection. Thousands of them would push those of busy databases out of the pool.
+            // Close the connection: thousands of these would evict the connections of busy databases from the pool.
             drop(shared.pool.take_idle(id));
             shared.summaries.set(id, change, read.as_ref().ok().copied());
             read
         })
     }
 
-    /// Reads summaries before a list needs them: those of at most `count_max` databases that have not changed for the time
-    /// `quiet`. Returns how many databases it has opened.
+    /// Prefetches the summaries of up to `count_max` databases that have been unchanged for `quiet`. Returns the number
+    /// of databases opened.
     pub fn read_summaries(&self, quiet: Duration, count_max: usize) -> usize {
         let summaries = &self.0.shared.summaries;
         let has_all_databases = std::mem::replace(&mut summaries.lock().has_all_databases, true);
         if !has_all_databases {
             for id in self.0.ids().unwrap_or_default() {
-                // This notes a new database as outdated.
+                // This marks a new database as outdated.
                 let _ = summaries.get(id);
             }
         }
         let due: Vec<DatabaseId> = {
-            let (state, now) = (summaries.lock(), Instant::now());
+            let state = summaries.lock();
+            let now = Instant::now();
             let is_due = |id, change: &LastChange| id != DatabaseId::catalogue() && now - change.at >= quiet;
             state
                 .outdated
@@ -149,7 +151,7 @@ impl Describer<'_> {
                 .collect()
         };
         for id in &due {
-            // The next list reports an error.
+            // The next listing reports any error.
             let _ = self.summary(*id);
         }
         due.len()
@@ -161,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_that_was_read_before_a_change_is_not_kept() {
+    fn discards_summary_read_before_a_change() {
         let summaries = Summaries::default();
         let id = DatabaseId::catalogue();
         let summary = DatabaseSummary { size: 1, slot: Slot(1), fingerprint: Fingerprint([0; 16]), media: 0 };

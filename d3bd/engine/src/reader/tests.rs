@@ -1,4 +1,4 @@
-//! Reads of databases that are being written, and exports.
+//! Tests of concurrent reads and exports.
 
 use std::fs;
 
@@ -8,16 +8,16 @@ use super::*;
 use crate::tests::check_upload;
 use crate::tests::{Lab, create, delete, file_id, made, name, results, sql, statement, upload, with_media};
 
-/// A sink that stores all rows, or closes after some.
+/// A sink that collects all rows, or closes after `rows_max`.
 #[derive(Default)]
-struct KeptRows {
+struct CollectedRows {
     names: Vec<String>,
     types: Vec<String>,
     rows: Vec<Vec<Value>>,
     rows_max: Option<usize>,
 }
 
-impl RowSink for KeptRows {
+impl RowSink for CollectedRows {
     fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed> {
         self.names = names.to_vec();
         self.types = types.to_vec();
@@ -45,40 +45,40 @@ fn shop() -> (Lab, Readers) {
     (lab, readers)
 }
 
-fn query(readers: &Readers, text: &str) -> Result<(Slot, KeptRows), Rejection> {
-    let mut kept = KeptRows::default();
-    let slot = readers.query(&name("shop"), &statement(text, vec![]), &soon(), None, &mut kept)?;
-    Ok((slot, kept))
+fn query(readers: &Readers, text: &str) -> Result<(Slot, CollectedRows), Rejection> {
+    let mut collected = CollectedRows::default();
+    let slot = readers.query(&name("shop"), &statement(text, vec![]), &soon(), None, &mut collected)?;
+    Ok((slot, collected))
 }
 
 #[test]
-fn a_read_sees_what_was_applied() {
+fn read_sees_applied_entries() {
     let (mut lab, readers) = shop();
-    let (slot, kept) = query(&readers, "SELECT id, x FROM t ORDER BY id").unwrap();
+    let (slot, collected) = query(&readers, "SELECT id, x FROM t ORDER BY id").unwrap();
     assert_eq!(slot, Slot(3));
     assert_eq!(readers.progress().queued(), Slot(3));
     assert_eq!(
-        (kept.names, kept.types),
+        (collected.names, collected.types),
         (vec!["id".to_owned(), "x".to_owned()], vec!["INTEGER".to_owned(), "TEXT".to_owned()])
     );
-    assert_eq!(kept.rows.len(), 3);
+    assert_eq!(collected.rows.len(), 3);
     results(&lab.one(sql("shop", &["ALTER TABLE t ADD COLUMN y", "DELETE FROM t WHERE id > 1"])));
     for _ in 0..3 {
-        let (slot, kept) = query(&readers, "SELECT * FROM t").unwrap();
+        let (slot, collected) = query(&readers, "SELECT * FROM t").unwrap();
         assert_eq!(slot, Slot(4));
-        assert_eq!(kept.names, ["id", "x", "y"]);
-        assert_eq!(kept.rows, [[Value::Integer(1), Value::Text("a".to_owned()), Value::Null]]);
+        assert_eq!(collected.names, ["id", "x", "y"]);
+        assert_eq!(collected.rows, [[Value::Integer(1), Value::Text("a".to_owned()), Value::Null]]);
     }
-    let (_, kept) = query(&readers, "SELECT x FROM t WHERE 0").unwrap();
-    assert_eq!(kept.names, ["x"]);
+    let (_, collected) = query(&readers, "SELECT x FROM t WHERE 0").unwrap();
+    assert_eq!(collected.names, ["x"]);
 }
 
 #[test]
-fn a_read_that_needs_too_much_memory_is_refused() {
+fn rejects_read_over_memory_limit() {
     let (_lab, readers) = shop();
     let text = format!("SELECT length({})", ["hex(randomblob(200000))"; 12].join(" || '' || "));
     assert_eq!(query(&readers, &text).map(|_| ()).unwrap_err().code, Code::TooLarge);
-    assert_eq!(query(&readers, "SELECT * FROM t").unwrap().1.rows.len(), 3, "the connection is as before");
+    assert_eq!(query(&readers, "SELECT * FROM t").unwrap().1.rows.len(), 3, "the connection is still usable");
 }
 
 #[test]
@@ -88,12 +88,12 @@ fn cached_statements_follow_the_schema() {
         assert_eq!(query(&readers, "SELECT * FROM t").unwrap().1.names.len(), 2);
     }
     results(&lab.one(sql("shop", &["ALTER TABLE t ADD COLUMN y"])));
-    let kept = query(&readers, "SELECT * FROM t").unwrap().1;
-    assert_eq!((kept.names.len(), kept.rows[0].len()), (3, 3));
+    let collected = query(&readers, "SELECT * FROM t").unwrap().1;
+    assert_eq!((collected.names.len(), collected.rows[0].len()), (3, 3));
 }
 
 #[test]
-fn a_statement_is_prepared_against_the_schema_that_another_connection_has_changed() {
+fn classify_sees_schema_change_from_another_connection() {
     let (mut lab, readers) = shop();
     for (change, next) in [
         ("ALTER TABLE t ADD COLUMN y", "ALTER TABLE t RENAME COLUMN y TO z"),
@@ -104,7 +104,7 @@ fn a_statement_is_prepared_against_the_schema_that_another_connection_has_change
         ("DROP TRIGGER copies", "CREATE TRIGGER copies AFTER DELETE ON u BEGIN DELETE FROM t; END"),
         ("DROP TABLE u", "CREATE VIEW u AS SELECT 1"),
     ] {
-        // The idle connection has read the schema before the change.
+        // The idle connection loads the schema before the change.
         query(&readers, "SELECT count(*) FROM t").unwrap();
         results(&lab.one(sql("shop", &[change])));
         assert_eq!(readers.classify(&name("shop"), next, &soon()), Ok(Kind::Write), "{next} after {change}");
@@ -112,7 +112,7 @@ fn a_statement_is_prepared_against_the_schema_that_another_connection_has_change
 }
 
 #[test]
-fn a_change_of_the_schema_is_a_write_even_without_effect() {
+fn no_op_ddl_is_classified_as_write() {
     let (mut lab, readers) = shop();
     let create = "CREATE TRIGGER IF NOT EXISTS keeps AFTER INSERT ON t BEGIN SELECT 1; END";
     let drop = "DROP TRIGGER IF EXISTS keeps";
@@ -167,25 +167,29 @@ fn statements_are_classified() {
 }
 
 #[test]
-fn a_read_writes_nothing_and_ends_in_time() {
+fn read_cannot_write_and_times_out() {
     let (_lab, readers) = shop();
     assert_eq!(query(&readers, "DELETE FROM t").err().unwrap().code, Code::StatementDenied);
     let long =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000000) SELECT i FROM n WHERE i < 0";
-    let mut kept = KeptRows::default();
+    let mut collected = CollectedRows::default();
     let started = Instant::now();
     let soon = CancelToken::until(started + Duration::from_millis(50));
-    let result = readers.query(&name("shop"), &statement(long, vec![]), &soon, None, &mut kept);
+    let result = readers.query(&name("shop"), &statement(long, vec![]), &soon, None, &mut collected);
     assert_eq!(result.unwrap_err().code, Code::RequestTimeout);
-    assert_eq!(query(&readers, "SELECT count(*) FROM t").unwrap().1.rows, [[Value::Integer(3)]], "it recovers");
+    assert_eq!(
+        query(&readers, "SELECT count(*) FROM t").unwrap().1.rows,
+        [[Value::Integer(3)]],
+        "the connection is still usable"
+    );
 }
 
 #[test]
-fn a_cancelled_read_ends_and_the_next_one_is_not_touched() {
+fn cancellation_does_not_affect_the_next_read() {
     let (_lab, readers) = shop();
     let long = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000000) SELECT i FROM n";
     let token = soon();
-    // The first row cancels the read, so the read is certainly running.
+    // Cancels on the first row, when the read is guaranteed to be running.
     struct Cancels(CancelToken);
     impl RowSink for Cancels {
         fn columns(&mut self, _: &[String], _: &[String]) -> Result<(), SinkClosed> {
@@ -203,13 +207,13 @@ fn a_cancelled_read_ends_and_the_next_one_is_not_touched() {
 }
 
 /// Runs a cached statement without blocking.
-fn now(readers: &Readers, text: &str, arguments: Vec<Value>) -> Option<Vec<Vec<Value>>> {
+fn query_non_blocking(readers: &Readers, text: &str, arguments: Vec<Value>) -> Option<Vec<Vec<Value>>> {
     let statement = statement(text, arguments);
     for _ in 0..2 {
-        readers.query(&name("shop"), &statement, &soon(), None, &mut KeptRows::default()).unwrap();
+        readers.query(&name("shop"), &statement, &soon(), None, &mut CollectedRows::default()).unwrap();
     }
-    let mut kept = KeptRows::default();
-    readers.query_now(&name("shop"), &statement, &mut kept).map(|_| kept.rows)
+    let mut collected = CollectedRows::default();
+    readers.query_now(&name("shop"), &statement, &mut collected).map(|_| collected.rows)
 }
 
 #[test]
@@ -226,13 +230,16 @@ fn only_quick_statements_run_without_blocking() {
     let point = "SELECT x FROM t WHERE id = ?";
     assert!(
         readers
-            .query_now(&name("shop"), &statement(point, vec![Value::Integer(2)]), &mut KeptRows::default())
+            .query_now(&name("shop"), &statement(point, vec![Value::Integer(2)]), &mut CollectedRows::default())
             .is_none()
     );
     let b = vec![vec![Value::Text("b".to_owned())]];
-    assert_eq!(now(&readers, point, vec![Value::Integer(2)]), Some(b.clone()));
-    assert!(now(&readers, "SELECT id, upper(x) FROM t WHERE x > 'a' ORDER BY x DESC LIMIT 10", vec![]).is_some());
-    assert!(now(&readers, "SELECT x FROM large WHERE id = 2", vec![]).is_some());
+    assert_eq!(query_non_blocking(&readers, point, vec![Value::Integer(2)]), Some(b.clone()));
+    assert!(
+        query_non_blocking(&readers, "SELECT id, upper(x) FROM t WHERE x > 'a' ORDER BY x DESC LIMIT 10", vec![])
+            .is_some()
+    );
+    assert!(query_non_blocking(&readers, "SELECT x FROM large WHERE id = 2", vec![]).is_some());
     for costly in [
         "SELECT count(*) FROM t",
         "SELECT instr(x, 'a') FROM t",
@@ -243,46 +250,46 @@ fn only_quick_statements_run_without_blocking() {
         "SELECT x FROM large WHERE id = 1",
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 9999) SELECT i FROM n WHERE i = 0",
     ] {
-        assert_eq!(now(&readers, costly, vec![]), None, "{costly}");
+        assert_eq!(query_non_blocking(&readers, costly, vec![]), None, "{costly}");
     }
-    // After a change of the schema the statement must be prepared again, and that could take long.
+    // After a schema change the statement must be re-prepared, which could be slow.
     results(&lab.one(sql("shop", &["ALTER TABLE t ADD COLUMN y"])));
     let again = statement(point, vec![Value::Integer(2)]);
-    assert!(readers.query_now(&name("shop"), &again, &mut KeptRows::default()).is_none());
+    assert!(readers.query_now(&name("shop"), &again, &mut CollectedRows::default()).is_none());
 }
 
 #[test]
-fn a_quick_read_tells_the_slot_that_it_saw() {
+fn quick_read_returns_its_snapshot_slot() {
     let (mut lab, readers) = shop();
     let text = "SELECT x FROM t WHERE id = 1";
-    now(&readers, text, vec![]).unwrap();
+    query_non_blocking(&readers, text, vec![]).unwrap();
     for value in ["one", "two"] {
         let slot = lab.one(sql("shop", &[&format!("UPDATE t SET x = '{value}'")])).slot;
         let mut lease = readers.shared.pool.take_idle(readers.known_id(&name("shop")).unwrap()).unwrap();
         for _ in 0..2 {
-            let mut kept = KeptRows::default();
-            let found = query::query_quick(lease.connection(), &statement(text, vec![]), 100, &mut kept).unwrap();
-            assert_eq!((found, kept.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
+            let mut collected = CollectedRows::default();
+            let found = query::query_quick(lease.connection(), &statement(text, vec![]), 100, &mut collected).unwrap();
+            assert_eq!((found, collected.rows), (Some(slot), vec![vec![Value::Text(value.to_owned())]]));
         }
         lease.give_back();
     }
 }
 
 #[test]
-fn a_quick_read_never_has_an_old_schema() {
+fn quick_read_never_uses_stale_schema() {
     let (mut lab, readers) = shop();
     let at_once = |text| {
-        let mut kept = KeptRows::default();
-        readers.query_now(&name("shop"), &statement(text, vec![]), &mut kept).map(|_| kept.names)
+        let mut collected = CollectedRows::default();
+        readers.query_now(&name("shop"), &statement(text, vec![]), &mut collected).map(|_| collected.names)
     };
-    // SQLite has one prepared statement for both texts.
+    // Both strings share one prepared statement.
     let plain = "SELECT * FROM t";
     let padded = "SELECT * FROM t ";
-    assert!(now(&readers, plain, vec![]).and(now(&readers, padded, vec![])).is_some());
+    assert!(query_non_blocking(&readers, plain, vec![]).and(query_non_blocking(&readers, padded, vec![])).is_some());
     results(&lab.one(sql("shop", &["ALTER TABLE t ADD y", "CREATE VIEW v AS SELECT * FROM (SELECT 1 AS old)"])));
-    assert!(now(&readers, plain, vec![]).is_some());
+    assert!(query_non_blocking(&readers, plain, vec![]).is_some());
     assert_eq!(at_once(padded).unwrap(), ["id", "x", "y"]);
-    assert!(now(&readers, "SELECT * FROM v", vec![]).is_some());
+    assert!(query_non_blocking(&readers, "SELECT * FROM v", vec![]).is_some());
     results(&lab.one(sql("shop", &["DROP VIEW v", "CREATE VIEW v AS SELECT 2 AS new"])));
     assert_eq!(at_once("SELECT * FROM v"), None);
 }
@@ -292,15 +299,15 @@ fn results_are_bounded() {
     let (_lab, readers) = shop();
     let many =
         statement("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n", vec![]);
-    let mut kept = KeptRows::default();
-    let result = readers.query(&name("shop"), &many, &soon(), Some(100), &mut kept);
+    let mut collected = CollectedRows::default();
+    let result = readers.query(&name("shop"), &many, &soon(), Some(100), &mut collected);
     assert_eq!(result.unwrap_err().code, Code::TooLarge);
-    let mut kept = KeptRows { rows_max: Some(10), ..KeptRows::default() };
-    assert!(readers.query(&name("shop"), &many, &soon(), None, &mut kept).is_err());
-    assert_eq!(kept.rows.len(), 10);
-    let mut kept = KeptRows::default();
+    let mut collected = CollectedRows { rows_max: Some(10), ..CollectedRows::default() };
+    assert!(readers.query(&name("shop"), &many, &soon(), None, &mut collected).is_err());
+    assert_eq!(collected.rows.len(), 10);
+    let mut collected = CollectedRows::default();
     let arguments = Statement { arguments: Arguments::Positional(vec![]), ..statement("SELECT ?", vec![]) };
-    let result = readers.query(&name("shop"), &arguments, &soon(), None, &mut kept);
+    let result = readers.query(&name("shop"), &arguments, &soon(), None, &mut collected);
     assert_eq!(result.unwrap_err().code, Code::BadRequest);
 }
 
@@ -334,15 +341,15 @@ fn databases_are_listed_and_described() {
 }
 
 #[test]
-fn a_list_opens_only_databases_that_have_changed() {
+fn listing_opens_only_changed_databases() {
     let (mut lab, readers) = shop();
     let (closed, _) = made(&lab.one(create("closed")));
     let list = || readers.describe().databases(&DatabasePage::default(), &soon()).unwrap().databases;
-    assert_eq!(readers.describe().read_summaries(Duration::from_secs(3_600), 10), 0, "all have changed lately");
+    assert_eq!(readers.describe().read_summaries(Duration::from_secs(3_600), 10), 0, "all databases changed recently");
     let opened = [1, 10, 10].map(|count_max| readers.describe().read_summaries(Duration::ZERO, count_max));
     assert_eq!(opened, [1, 1, 0]);
 
-    // A list that opened this database would not find it.
+    // If the listing opened this database, it would fail to find it.
     fs::remove_file(database::path(readers.directory(), closed)).unwrap();
     let before = list();
     assert_eq!(before.iter().map(|info| info.name.as_str()).collect::<Vec<_>>(), ["closed", "shop"]);
@@ -350,7 +357,7 @@ fn a_list_opens_only_databases_that_have_changed() {
     let after = list();
     assert_eq!(after, [before[0].clone(), readers.describe().database(&name("shop")).unwrap()]);
     assert!(after[1].slot == written.slot.0 && after[1].size > before[1].size, "{after:?}");
-    assert_eq!(readers.describe().read_summaries(Duration::ZERO, 10), 0, "the list has kept what it has read");
+    assert_eq!(readers.describe().read_summaries(Duration::ZERO, 10), 0, "the listing cached the summaries");
 }
 
 #[test]
@@ -393,7 +400,7 @@ fn requests_and_outcomes_are_found() {
 }
 
 #[test]
-fn a_dropped_database_is_gone_for_readers() {
+fn reads_fail_after_database_is_dropped() {
     let (mut lab, readers) = shop();
     query(&readers, "SELECT 1").unwrap();
     made(&lab.one(delete("shop")));
@@ -403,7 +410,7 @@ fn a_dropped_database_is_gone_for_readers() {
 }
 
 #[test]
-fn an_export_is_an_ordinary_database() {
+fn export_is_a_plain_sqlite_database() {
     let (mut lab, readers) = shop();
     results(&lab.one(sql("shop", &["DELETE FROM t WHERE id = 2"])));
     let to = lab.directory.path().join("export.sqlite3");
@@ -417,7 +424,7 @@ fn an_export_is_an_ordinary_database() {
     assert_eq!(rows, "1a,3c");
     drop(connection);
     let bytes = fs::read(&to).unwrap();
-    assert!(!bytes.windows(4).any(|window| window == b"d3b_"), "no trace of d3b's own tables");
+    assert!(!bytes.windows(4).any(|window| window == b"d3b_"), "no trace of d3b's internal tables");
     let blob = lab.blob(&bytes);
     made(&lab.one(upload("copy", Some(blob), InsertMode::CreateOnly)));
     let past = CancelToken::until(Instant::now());
@@ -426,7 +433,7 @@ fn an_export_is_an_ordinary_database() {
 }
 
 #[test]
-fn an_export_has_no_expired_answers() {
+fn export_contains_no_expired_results() {
     let (mut lab, readers) = shop();
     let secret = "only for Ann";
     for _ in 0..12 {
@@ -452,10 +459,10 @@ fn many_threads_read_while_the_engine_writes() {
             scope.spawn(|| {
                 let mut last = 0;
                 while last < 60 {
-                    let kept = query(&readers, "SELECT count(*), max(id) FROM t").unwrap().1;
-                    let [Value::Integer(count), _] = kept.rows[0][..] else { panic!("{:?}", kept.rows) };
-                    assert!(count >= last, "a later read sees at least as much");
-                    assert_eq!(count % 3, 0, "an operation is seen whole or not at all");
+                    let collected = query(&readers, "SELECT count(*), max(id) FROM t").unwrap().1;
+                    let [Value::Integer(count), _] = collected.rows[0][..] else { panic!("{:?}", collected.rows) };
+                    assert!(count >= last, "reads are monotonic");
+                    assert_eq!(count % 3, 0, "operations are atomic");
                     last = count;
                 }
             });

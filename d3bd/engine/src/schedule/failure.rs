@@ -22,14 +22,14 @@ use crate::error::FailureKind;
 #[derive(Debug)]
 pub(crate) struct FailureHistory {
     pub kind: FailureKind,
-    /// The message of the last failure.
-    pub problem: String,
+    /// The last failure's error message.
+    pub message: String,
     pub attempts: u32,
     /// The entry that the last failure was attributed to.
     entry: Option<Slot>,
-    /// Whether the failure before it was attributed to the same entry, and was of the same kind.
+    /// Whether the previous failure had the same entry and kind.
     is_repeated: bool,
-    /// `None` while the database is retried without a pause.
+    /// `None` while the database is retried without backoff.
     backoff: Option<RoomRetry>,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    /// Records a failure of the database with the file `path`.
+    /// Records a failure of the database stored at `path`.
     pub(super) fn record(&mut self, id: DatabaseId, failure: &JobFailure, path: PathBuf) -> &FailureHistory {
         let kind = failure.error.kind();
         let last = self.by_database.remove(&id);
@@ -84,12 +84,12 @@ impl Failures {
         let is_repeated = last.as_ref().is_some_and(|last| last.entry == failure.entry && last.kind == kind);
         let is_persistent = !kind.is_retried_at_once(attempts);
         let backoff = is_persistent.then(|| RoomRetry::after(last.and_then(|last| last.backoff), path));
-        let problem = failure.error.to_string();
-        let history = FailureHistory { kind, problem, attempts, entry: failure.entry, is_repeated, backoff };
+        let message = failure.error.to_string();
+        let history = FailureHistory { kind, message, attempts, entry: failure.entry, is_repeated, backoff };
         self.by_database.entry(id).or_insert(history)
     }
 
-    /// Tells a new job about the earlier failures of its database.
+    /// Passes a database's failure state to its new job.
     pub fn prepare(&mut self, job: &mut Job) {
         job.failures = self.by_database.get(&job.id).map_or(0, |history| history.attempts);
         if let Some(is_flushing) = self.unsynced.get_mut(&job.id) {
@@ -106,7 +106,7 @@ impl Failures {
                 entry.voided = true;
                 follows_void = true;
             }
-            // An operator may void an acknowledged entry, which changes the effects from there on.
+            // An operator may void an acknowledged entry, which changes the effects of all later ones.
             entry.effect.take_if(|_| follows_void);
         }
     }

@@ -1,4 +1,4 @@
-//! All that the engine has in memory for one database.
+//! The engine's in-memory state for one database.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,72 +16,73 @@ use crate::database::fingerprint::Fingerprint;
 use crate::entry::Entry;
 use crate::reader::progress::Lag;
 
-/// About how much memory a queued entry takes beside its encoded command, in bytes.
+/// Approximate memory overhead per queued entry, in bytes.
 const ENTRY_OVERHEAD: usize = 512;
 
-/// No work is put off for a longer command, in bytes.
+/// Larger commands, in bytes, are always applied eagerly.
 const PLAIN_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Default)]
 pub(crate) struct DatabaseRecord {
-    /// The name under which readers ask for the database; `None` until its first entry.
+    /// The name by which readers request the database; `None` until its first entry.
     pub name: Option<DatabaseName>,
     pub state: RecordState,
-    /// While a job is out, this only has the entries that came since.
+    /// While a job is running, this holds only the entries that arrived since it started.
     pub backlog: Backlog,
     /// The last entry that has a result.
     pub applied: Slot,
-    /// About how much memory the entries take, with those of the job, in bytes.
+    /// Approximate memory used by the entries, including those lent to the job, in bytes.
     pub bytes: usize,
     /// Whether the record needs a job as soon as it is idle.
     pub is_due: bool,
-    /// Whether a read or the catalogue waits for the next job to commit.
+    /// Whether a read or the catalogue is waiting for the next job to commit.
     pub must_commit: bool,
-    /// Whether its job takes long. The job then ends after the current entry.
+    /// Whether its job is slow. A slow job ends after the current entry.
     pub is_slow: Arc<AtomicBool>,
     /// Interrupts its job.
     pub slice: Arc<TimeSlice>,
-    /// Until this log time in milliseconds, no work is put off.
+    /// Entries are applied eagerly until this log time, in milliseconds.
     pub eager_until_ms: u64,
-    /// The number of its last job among those of all databases.
+    /// Global sequence number of its last job, for LRU ordering.
     pub used: u64,
-    /// Whether it has changed since readers were last told.
+    /// Whether it has changed since the last publish.
     pub is_changed: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum RecordState {
-    /// Nothing is due. Entries may be deferred, and a transaction may be open.
+    /// No job is needed. Entries may be deferred, and a transaction may be open.
     #[default]
     Idle,
-    /// It waits for a thread.
+    /// Waiting for a thread.
     Ready,
-    /// A job has its backlog, which begins with the entry `first`. `extends` says that it adds entries to an open transaction.
+    /// A job holds its backlog, which starts at the entry `first`. `extends` is set if the job adds entries to an open
+    /// transaction.
     Running { first: Option<Slot>, extends: bool },
-    /// Its last job failed, and the backoff has not ended.
+    /// Its last job failed, and the backoff has not expired.
     Suspended,
-    /// Its file task waits for the engine, see [`super::handover`].
+    /// Its file task is waiting for the engine, see [`super::handover`].
     Waiting,
     /// It failed while it was being replaced or dropped. Its entries are discarded when that has finished.
     Abandoned,
-    /// It waits for a copy from another replica, which must contain every entry up to `after`.
+    /// Waiting for a copy from another replica, which must contain every entry up to `after`.
     Repairing { after: Slot },
-    /// It waits for the file of its first entry.
+    /// Waiting for the blob of its first entry.
     WithoutFile(BlobReference),
 }
 
-/// The entries of a database that are not committed, and the connection that applies them.
+/// A database's uncommitted entries, and the connection that applies them.
 #[derive(Default)]
 pub(crate) struct Backlog {
     pub database: Option<Box<Database>>,
-    /// In the order of slots.
+    /// In slot order.
     pub entries: VecDeque<Box<QueuedEntry>>,
-    /// How many of the first entries are in the open transaction. They are kept, because SQLite may roll it back.
+    /// Number of leading entries that are in the open transaction. They are retained because SQLite may roll it back.
     pub executed: usize,
 }
 
 impl DatabaseRecord {
-    /// The first entry that is not committed.
+    /// The first uncommitted entry.
     pub fn first(&self) -> Option<Slot> {
         let lent = if let RecordState::Running { first, .. } = self.state { first } else { None };
         lent.or_else(|| Some(self.backlog.entries.front()?.slot))
@@ -110,7 +111,8 @@ impl DatabaseRecord {
         }
     }
 
-    /// A long entry must not hide the answered ones in its transaction from readers. Only for them it is rolled back, once.
+    /// Marks the job as slow. A slow entry must not hide the acknowledged entries in its transaction from readers, so
+    /// if there are any, the job is rolled back once to commit them first.
     pub fn set_slow(&mut self) {
         if let RecordState::Running { extends: true, .. } = self.state {
             self.slice.end();
@@ -122,26 +124,26 @@ impl DatabaseRecord {
         now_ms < self.eager_until_ms || self.must_commit || self.takes_long()
     }
 
-    /// What readers must know; `None` if all entries are committed.
+    /// The lag to publish to readers; `None` if all entries are committed.
     pub fn lag(&self) -> Option<Lag> {
         Some(Lag::new(self.first()?.previous(), self.takes_long().then_some(self.applied)))
     }
 
     pub fn push(&mut self, entry: Box<QueuedEntry>) {
         let last = self.backlog.entries.back().map_or(self.applied, |last| last.slot);
-        assert!(last < entry.slot, "a database gets the entry {} after {last}", entry.slot);
+        assert!(last < entry.slot, "entry {} queued out of order, after {last}", entry.slot);
         self.bytes += entry.bytes;
         self.backlog.entries.push_back(entry);
     }
 
-    /// Takes out the first entry of a record without a job and without a transaction.
+    /// Removes the first entry. The record must have no job and no open transaction.
     pub fn pop(&mut self) -> Option<Box<QueuedEntry>> {
         self.backlog.entries.pop_front().inspect(|entry| self.bytes -= entry.bytes)
     }
 
-    /// Gives the backlog to a job.
+    /// Lends the backlog to a job.
     pub fn lend(&mut self) -> Backlog {
-        assert!(matches!(self.state, RecordState::Idle | RecordState::Ready), "one job at a time");
+        assert!(matches!(self.state, RecordState::Idle | RecordState::Ready), "a database runs only one job at a time");
         let extends = self.backlog.executed > 0 && self.backlog.waiting() > 0;
         self.slice.begin(None);
         self.state = RecordState::Running { first: self.first(), extends };
@@ -171,15 +173,19 @@ impl DatabaseRecord {
     pub fn check(&self) {
         let Backlog { database, entries, executed } = &self.backlog;
         let is_open = database.as_ref().is_some_and(|database| database.in_transaction());
-        debug_assert_eq!(is_open, *executed > 0, "the open transaction has the executed entries");
-        debug_assert!(*executed <= entries.len(), "executed entries are kept");
-        debug_assert!(!self.is_running() || database.is_none(), "a job has the connection");
-        debug_assert_eq!(self.first().is_some(), self.bytes > 0, "the entries are counted");
+        debug_assert_eq!(is_open, *executed > 0, "a transaction is open exactly if entries have been executed");
+        debug_assert!(*executed <= entries.len(), "executed entries stay queued until they commit");
+        debug_assert!(!self.is_running() || database.is_none(), "a running job owns the connection");
+        debug_assert_eq!(
+            self.first().is_some(),
+            self.bytes > 0,
+            "the byte count is nonzero exactly if entries are queued"
+        );
     }
 }
 
 impl Backlog {
-    /// How many entries are not executed.
+    /// Number of entries that have not been executed yet.
     pub fn waiting(&self) -> usize {
         self.entries.len() - self.executed
     }
@@ -190,7 +196,7 @@ impl Backlog {
     }
 }
 
-/// An entry in a queue. It owns its command.
+/// A queued entry, which owns its command.
 pub(crate) struct QueuedEntry {
     pub slot: Slot,
     pub time_ms: u64,
@@ -201,20 +207,20 @@ pub(crate) struct QueuedEntry {
     pub voided: bool,
     /// Whether this replica has promised not to execute it.
     pub is_poisoned: bool,
-    /// Set if it stands for the file work of a catalogue change that is already committed.
+    /// Set if this entry represents the file work of an already committed catalogue change.
     pub task: Option<Box<FileTask>>,
     pub command: Command,
-    /// About how much memory it takes, in bytes.
+    /// Approximate memory size, in bytes.
     pub bytes: usize,
-    /// Whether it is short, and only reads and writes rows. Only the work of such entries is put off.
+    /// Whether it is small and contains only DML and queries. Only such entries may be deferred or left uncommitted.
     pub is_plain: bool,
-    /// The database that its name means; `None` if there is no such database, or if that is not known yet.
+    /// The database that its name resolves to; `None` if it does not exist or is not resolved yet.
     pub database: Option<DatabaseId>,
-    /// Why its author may not do it any more.
+    /// Set if its author is no longer authorized.
     pub refusal: Option<Refusal>,
-    /// The rejection for which SQLite has rolled back the whole transaction.
+    /// The rejection that caused SQLite to roll back the whole transaction.
     pub rollback: Option<Box<Rejection>>,
-    /// The fingerprint after it, once it has a result. A repetition must give the same.
+    /// The fingerprint after this entry, once it has a result. Re-execution must reproduce it.
     pub effect: Option<Fingerprint>,
 }
 

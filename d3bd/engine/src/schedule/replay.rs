@@ -67,7 +67,7 @@ pub enum ReplayError {
 impl From<DatabaseError> for ReplayError {
     fn from(error: DatabaseError) -> ReplayError {
         match error {
-            DatabaseError::Corrupt(problem) => ReplayError::Corrupt(problem),
+            DatabaseError::Corrupt(reason) => ReplayError::Corrupt(reason),
             DatabaseError::Failed(error) => ReplayError::Sqlite(error),
         }
     }
@@ -83,7 +83,7 @@ pub struct Replay {
     scratch: PathBuf,
     last: Slot,
     watermark: Watermark,
-    /// Entries after this slot may concern the database although the watermark does not cover them.
+    /// Entries after this slot may affect the database even though the watermark does not cover them.
     unverified_after: Slot,
     is_verified: bool,
     serials: Serials,
@@ -107,7 +107,7 @@ impl Replay {
         router: &Router,
         scheduler: &Scheduler,
     ) -> rusqlite::Result<Option<Replay>> {
-        // An entry that waits in the catalogue's queue may yet give the name to another database.
+        // An entry in the catalogue's queue may still reassign the name to another database.
         if scheduler.record(DatabaseId::catalogue()).is_some_and(|record| record.first().is_some()) {
             return Ok(None);
         }
@@ -142,7 +142,8 @@ impl Replay {
     /// Copies what is left of the database. `log_base` is the first slot in the log. Returns the first slot to apply.
     ///
     /// # Errors
-    /// Needed entries are no longer in the log, or the file cannot be copied.
+    ///
+    /// Fails if required entries are no longer in the log, or the file cannot be copied.
     pub fn start(&mut self, log_base: Slot, pace: Pace<'_>) -> Result<Slot, ReplayError> {
         let after = self.unverified_after;
         if log_base > after.next() || !self.serials.knows_after(after) || !self.revoked.knows_after(after) {
@@ -179,13 +180,15 @@ impl Replay {
         Ok(slot.next().max(log_base))
     }
 
-    /// Applies those of the next entries of the log that concern the database.
+    /// Applies the next log entries, skipping those for other databases.
     ///
     /// # Errors
-    /// An entry cannot be applied.
+    ///
+    /// Fails if an entry cannot be applied.
     ///
     /// # Panics
-    /// The replay is finished.
+    ///
+    /// Panics if the replay has already finished.
     pub fn apply<'a>(
         &mut self,
         entries: impl IntoIterator<Item = ChosenEntry<'a>>,
@@ -212,17 +215,18 @@ impl Replay {
             let at_watermark = results.iter().find(|applied| applied.slot == self.watermark.slot);
             self.is_verified |= at_watermark.is_some_and(|it| it.fingerprint == Some(self.watermark.fingerprint.0));
         }
-        if let Some(problem) = scheduler.fenced.get(&self.id) {
-            return Err(ReplayError::Corrupt(problem.clone()));
+        if let Some(reason) = scheduler.fenced.get(&self.id) {
+            return Err(ReplayError::Corrupt(reason.clone()));
         }
         let committed = scheduler.committed(last, |_, _| true);
         if committed < last { Err(ReplayError::Incomplete(committed.next())) } else { Ok(()) }
     }
 
-    /// Makes the copy durable, and returns its path. The path is valid until the replay is dropped.
+    /// Makes the copy durable and returns its path, which is valid until the replay is dropped.
     ///
     /// # Errors
-    /// The replay has not reproduced the watermark, or the copy cannot be written.
+    ///
+    /// Fails if the replay did not reproduce the watermark, or the copy cannot be written.
     pub fn finish(&mut self) -> Result<PathBuf, ReplayError> {
         if !self.is_verified {
             return Err(ReplayError::Mismatch(self.watermark.slot));
@@ -246,8 +250,8 @@ impl Replay {
 impl Drop for Replay {
     fn drop(&mut self) {
         self.scheduler = None;
-        // Without the original, the copy is all there is, and the next start moves it into place. That start also removes
-        // whatever cannot be removed now.
+        // If the original is gone, the copy is all that is left, and the next startup moves it into place. Startup also
+        // removes anything that cannot be removed now.
         if self.original.exists() || !database::path(&self.scratch, self.id).with_extension(FINISHED).exists() {
             let _ = fs::remove_dir_all(&self.scratch);
         }

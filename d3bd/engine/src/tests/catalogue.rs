@@ -119,7 +119,7 @@ fn an_upload_that_bypassed_its_check_only_affects_its_own_database() {
     let reserved = database_file("PRAGMA writable_schema=ON; CREATE TABLE sqlite_d3b_state(x)");
     for bytes in [&b"this is not a database, and never was one"[..], &reserved] {
         let blob = lab.blob(bytes);
-        assert!(matches!(check_upload(&lab.files.0[&blob.digest], &soon()), Err(crate::CheckError::Refused(_))));
+        assert!(matches!(check_upload(&lab.files.0[&blob.digest], &soon()), Err(crate::CheckError::Rejected(_))));
         check_code(&lab.one(upload("shop", Some(blob), InsertMode::Replace)), Code::DatabaseFenced);
         check_code(&lab.one(sql("shop", &["SELECT 1"])), Code::DatabaseFenced);
         results(&lab.one(sql("other", &["SELECT 1"])));

@@ -115,7 +115,7 @@ fn changes_that_a_transaction_has_undone_are_left_out() {
         for text in [text, "INSERT INTO t(x) VALUES(NULL)"] {
             let answered = branch.run(
                 statement(text, vec![]),
-                d3b::Shown::ALL,
+                d3b::ResultParts::ALL,
                 StepStamp { time_ms: 1, seed: 2 },
                 std::time::Duration::from_secs(60),
             );
@@ -162,7 +162,7 @@ fn columns_are_named_as_they_were() {
     ] {
         let answered = branch.run(
             statement(text, vec![]),
-            d3b::Shown::ALL,
+            d3b::ResultParts::ALL,
             StepStamp { time_ms: 1, seed: 2 },
             std::time::Duration::from_secs(60),
         );

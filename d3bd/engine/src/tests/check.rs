@@ -87,7 +87,7 @@ fn the_check_of_an_upload_can_be_cancelled() {
     fs::write(&path, file).unwrap();
     check_upload(&path, &soon()).unwrap();
     let error = check_upload(&path, &CancelToken::until(Instant::now())).unwrap_err();
-    assert!(matches!(error, CheckError::GivenUp), "{error}");
+    assert!(matches!(error, CheckError::TimedOut), "{error}");
 }
 
 /// A database file in which some bytes are replaced.

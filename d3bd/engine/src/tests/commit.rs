@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use d3b::script::ScriptText;
-use d3b::{Counters, Shown};
+use d3b::{Counters, ResultParts};
 use rusqlite::Connection;
 
 use super::*;
@@ -39,7 +39,7 @@ fn branch(lab: &mut Lab, statements: &[&str]) -> Branch {
     let mut branch = lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
     for text in statements {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
-        let answered = branch.run(statement(text, vec![]), Shown::ALL, stamp, Duration::from_secs(60));
+        let answered = branch.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60));
         assert!(answered.open, "{text}: {answered:?}");
     }
     branch

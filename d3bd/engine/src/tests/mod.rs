@@ -50,9 +50,9 @@ use std::path::{Path, PathBuf};
 
 use d3b::entry::{Applied, ChosenEntry, WriteBudget};
 use d3b::{
-    Answer, Arguments, BlobReference, CatalogueChange, Code, Command, DatabaseId, DatabaseName, Digest, Expectation,
-    FileId, IdempotencyKey, InsertMode, KeyedOperation, MediaChange, Operation, Origin, Rejection, ReplicaId, Serial,
-    Slot, Statement, StatementResult, Ticket, Value, command,
+    Arguments, BlobReference, CatalogueChange, Code, Command, DatabaseId, DatabaseName, Digest, Expectation, FileId,
+    IdempotencyKey, InsertMode, KeyedOperation, MediaChange, Operation, OperationResult, Origin, Rejection, ReplicaId,
+    Serial, Slot, Statement, StatementResult, Ticket, Value, command,
 };
 use tempfile::TempDir;
 
@@ -515,7 +515,7 @@ pub(crate) fn delete(database: &str) -> Operation {
 #[track_caller]
 pub(crate) fn results(applied: &Applied) -> Vec<StatementResult> {
     match &applied.outcome {
-        Some(Ok(Answer::Results(results))) => results.clone(),
+        Some(Ok(OperationResult::Results(results))) => results.clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -523,7 +523,7 @@ pub(crate) fn results(applied: &Applied) -> Vec<StatementResult> {
 #[track_caller]
 pub(crate) fn made(applied: &Applied) -> (DatabaseId, bool) {
     match &applied.outcome {
-        Some(Ok(Answer::Catalogue { id, replaced, .. })) => (*id, *replaced),
+        Some(Ok(OperationResult::Catalogue { id, replaced, .. })) => (*id, *replaced),
         other => panic!("{other:?}"),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use d3b::{Counters, Shown};
+use d3b::{Counters, ResultParts};
 
 use super::*;
 use crate::reader::overlay::StepStamp;
@@ -23,7 +23,7 @@ fn a_commit_that_read_the_schema_succeeds_on_a_replica_with_other_page_numbers()
     let mut branch = lab.engine().readers().branch(&name("shop"), true, Counters::default(), EXECUTION).unwrap();
     for text in ["SELECT * FROM sqlite_master", "INSERT INTO t(x) VALUES('paid')"] {
         let stamp = StepStamp { time_ms: 1, seed: 2 };
-        branch.run(statement(text, vec![]), Shown::ALL, stamp, Duration::from_secs(60)).result.unwrap();
+        branch.run(statement(text, vec![]), ResultParts::ALL, stamp, Duration::from_secs(60)).result.unwrap();
     }
     lab.one(sql("shop", &["INSERT INTO later VALUES(1)"]));
     results(&lab.one(Operation::Transaction(branch.into_transaction())));

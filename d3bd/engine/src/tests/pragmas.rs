@@ -12,13 +12,13 @@ fn the_table_and_its_page_have_every_pragma() {
     assert_eq!(PRAGMAS.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" "), known);
     for (name, rule) in PRAGMAS {
         let kind = match rule {
-            PragmaRule::Answered => "| answered |",
-            PragmaRule::Local => "| answered outside",
-            PragmaRule::Stored => "| stored",
-            PragmaRule::Fixed => "| answered; setting",
-            PragmaRule::Switch => "| holds",
-            PragmaRule::Setting(_) | PragmaRule::Command(_) => "| accepted",
-            PragmaRule::Only(..) | PragmaRule::Refused(_) => "| refused",
+            PragmaRule::Deterministic => "| Supported |",
+            PragmaRule::Local => "| Supported outside",
+            PragmaRule::Stored => "| Stored",
+            PragmaRule::Fixed => "| Read-only",
+            PragmaRule::Switch => "| Applies",
+            PragmaRule::Setting(_) | PragmaRule::Command(_) => "| Ignored",
+            PragmaRule::Only(..) | PragmaRule::Denied(_) => "| Rejected",
         };
         let mut page = include_str!("../../../../docs/reference/sql.md").lines();
         assert!(page.any(|line| line.starts_with(kind) && line.contains(&format!("`{name}"))), "{name}");
@@ -40,7 +40,7 @@ fn substitutes_have_the_columns_of_sqlite() {
 #[test]
 fn pragmas_are_answered_and_leave_nothing_behind() {
     let mut lab = shop();
-    let asked = PRAGMAS.iter().filter(|(_, rule)| !matches!(rule, PragmaRule::Refused(_)));
+    let asked = PRAGMAS.iter().filter(|(_, rule)| !matches!(rule, PragmaRule::Denied(_)));
     play(&mut lab, &asked.map(|(name, _)| format!("PRAGMA {name}\n")).collect::<String>());
     play(
         &mut lab,

@@ -68,7 +68,7 @@ fn by_root(lab: &mut Lab, change: AccessChange) {
 }
 
 fn change(password: Option<&str>, rights: Option<Rights>) -> AccessChange {
-    AccessChange::ChangeAccount { name: account("ann"), password: password.map(hash), kept: Vec::new(), rights }
+    AccessChange::ChangeAccount { name: account("ann"), password: password.map(hash), keep_tokens: Vec::new(), rights }
 }
 
 #[test]
@@ -161,8 +161,12 @@ fn a_new_password_ends_all_tokens_but_those_that_are_kept() {
     ] {
         let mut lab = guarded();
         let kept = kept.into_iter().map(str::to_owned).collect();
-        let change =
-            AccessChange::ChangeAccount { name: account("ann"), password: Some(hash("new")), kept, rights: None };
+        let change = AccessChange::ChangeAccount {
+            name: account("ann"),
+            password: Some(hash("new")),
+            keep_tokens: kept,
+            rights: None,
+        };
         let known = lab.last();
         lab.append_by(author, proof, known, Operation::Access(change));
         assert_eq!(results(&lab.catch_up(1)[0])[0].rows_affected, ended);

@@ -24,7 +24,7 @@ fn page(lab: &mut Lab) -> SinkPage {
     let sink = sinks(lab).remove(0);
     let id = lab.id("shop");
     assert_eq!(sink.source, SinkSource::Database(id));
-    SinkReader(&lab.engine().readers()).page((&sink.db, id), sink.progress.next, usize::MAX).unwrap()
+    SinkReader(&lab.engine().readers()).page(&sink.db, id, sink.progress.next, usize::MAX).unwrap()
 }
 
 /// A lab with a sink of the database `shop`, and the id of the sink.
@@ -61,7 +61,7 @@ fn the_backlog_is_bounded_and_what_falls_out_is_a_gap() {
     let (mut lab, _) = shop_with_sink();
     let from = sinks(&mut lab)[0].progress.next;
     let id = lab.id("shop");
-    let backlog = |lab: &mut Lab| SinkReader(&lab.engine().readers()).backlog((&name("shop"), id), from).unwrap();
+    let backlog = |lab: &mut Lab| SinkReader(&lab.engine().readers()).backlog(&name("shop"), id, from).unwrap();
     assert_eq!(backlog(&mut lab), Default::default());
     let insert = || sql("shop", &["INSERT INTO t(x) VALUES(randomblob(10000))"]);
     lab.one(insert());

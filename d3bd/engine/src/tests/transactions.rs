@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use d3b::{Counters, Rejection, Shown, Ticket, Transaction};
+use d3b::{Counters, Rejection, ResultParts, Ticket, Transaction};
 
 use super::*;
 use crate::reader::overlay::{Answered, Branch, StepStamp};
@@ -16,7 +16,7 @@ fn begin(lab: &mut Lab) -> Branch {
 }
 
 fn run(branch: &mut Branch, sql: &str) -> Answered {
-    branch.run(statement(sql, vec![]), Shown::ALL, MOMENT, TIME_MAX)
+    branch.run(statement(sql, vec![]), ResultParts::ALL, MOMENT, TIME_MAX)
 }
 
 #[track_caller]
@@ -35,7 +35,7 @@ fn commit(lab: &mut Lab, branch: Branch) -> Applied {
 
 #[track_caller]
 fn check_committed(applied: &Applied) {
-    assert_eq!(applied.outcome, Some(Ok(Answer::Results(vec![]))));
+    assert_eq!(applied.outcome, Some(Ok(OperationResult::Results(vec![]))));
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn what_an_error_says_counts_as_seen() {
                 check_code(&commit(&mut lab, branch), Code::Conflict);
             } else {
                 results(&lab.one(sql("shop", &["CREATE TABLE other(x)", "DROP TABLE other"])));
-                assert_eq!(commit(&mut lab, branch).outcome, Some(Ok(Answer::Results(vec![]))), "{seen:?}");
+                assert_eq!(commit(&mut lab, branch).outcome, Some(Ok(OperationResult::Results(vec![]))), "{seen:?}");
             }
         }
     }
@@ -133,27 +133,27 @@ fn what_an_error_says_counts_as_seen() {
 fn what_was_not_sent_may_change() {
     let mut lab = shop();
     lab.one(sql("shop", &["INSERT INTO t(x) VALUES(1)", "CREATE INDEX i ON t(x)"]));
-    let [names, rows] = [(true, false), (false, true)].map(|(summary, rows)| Shown { rows, summary });
+    let [names, rows] = [(true, false), (false, true)].map(|(summary, rows)| ResultParts { rows, summary });
     for (text, meanwhile, shown, commits) in [
-        ("INSERT INTO t(x) VALUES('mine')", "INSERT INTO t(x) VALUES(2)", Shown::ALL, false),
+        ("INSERT INTO t(x) VALUES('mine')", "INSERT INTO t(x) VALUES(2)", ResultParts::ALL, false),
         ("INSERT INTO t(x) VALUES('mine')", "INSERT INTO t(x) VALUES(3)", rows, true),
         ("INSERT INTO t(x) VALUES('mine') RETURNING id", "INSERT INTO t(x) VALUES(4)", rows, false),
         ("UPDATE t SET x = -x", "INSERT INTO t(x) VALUES(5)", names, false),
-        ("UPDATE t SET x = -x", "INSERT INTO t(x) VALUES(6)", Shown::NOTHING, true),
+        ("UPDATE t SET x = -x", "INSERT INTO t(x) VALUES(6)", ResultParts::NOTHING, true),
         ("SELECT * FROM t", "INSERT INTO t(x) VALUES(7)", names, true),
         ("SELECT * FROM t", "ALTER TABLE t ADD COLUMN y", names, false),
         ("SELECT x FROM t", "INSERT INTO t(x) VALUES(8)", rows, false),
-        ("EXPLAIN QUERY PLAN SELECT x FROM t WHERE x = 1", "DROP INDEX i", Shown::ALL, true),
+        ("EXPLAIN QUERY PLAN SELECT x FROM t WHERE x = 1", "DROP INDEX i", ResultParts::ALL, true),
     ] {
         let mut branch = begin(&mut lab);
         // Each answer with a summary repeats the last rowid.
-        for (text, shown) in [(text, shown), ("CREATE TABLE made(x)", Shown::NOTHING)] {
+        for (text, shown) in [(text, shown), ("CREATE TABLE made(x)", ResultParts::NOTHING)] {
             branch.run(statement(text, vec![]), shown, MOMENT, TIME_MAX).result.unwrap();
         }
         results(&lab.one(sql("shop", &[meanwhile])));
         let committed = commit(&mut lab, branch);
         assert_eq!(
-            committed.outcome == Some(Ok(Answer::Results(vec![]))),
+            committed.outcome == Some(Ok(OperationResult::Results(vec![]))),
             commits,
             "{text}, {meanwhile}: {committed:?}"
         );
@@ -189,7 +189,7 @@ fn no_time_after_that_of_the_commit_is_stored() {
     let mut early = |text: &str| {
         let mut branch = begin(&mut lab);
         let moment = StepStamp { time_ms: lab.clock_ms + year_ms, seed: 7 };
-        branch.run(statement(text, vec![]), Shown::ALL, moment, TIME_MAX).result.unwrap();
+        branch.run(statement(text, vec![]), ResultParts::ALL, moment, TIME_MAX).result.unwrap();
         run(&mut branch, "INSERT INTO t(x) SELECT 'later ' || strftime('%Y')").result.unwrap();
         // Otherwise what was read needs no check.
         lab.one(sql("shop", &["CREATE TABLE IF NOT EXISTS other(x)"]));
@@ -361,7 +361,7 @@ fn a_branch_is_bounded() {
     drop(branch);
     let mut branch = begin(&mut lab);
     let endless = "WITH RECURSIVE s(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM s) SELECT count(*) FROM s";
-    let answered = branch.run(statement(endless, vec![]), Shown::ALL, MOMENT, Duration::from_millis(20));
+    let answered = branch.run(statement(endless, vec![]), ResultParts::ALL, MOMENT, Duration::from_millis(20));
     assert_eq!(refusal(answered).code, Code::RequestTimeout);
 }
 

@@ -100,7 +100,7 @@ fn a_regressed_file_serves_nothing() {
         let copied = readers.copy_database(id, Slot::ZERO, &to, &mut |_| Ok(()));
         assert!(matches!(copied, Err(SnapshotError::Corrupt { .. })), "{copied:?}");
         assert!(matches!(readers.scrub(id, &(std::sync::Arc::new(Unpaced) as _)), Scrubbed::Unread(_)));
-        assert_eq!(readers.chains(Some(vec![id])), Some(vec![(id, d3b::entry::ChainRead::Unserved)]));
+        assert_eq!(readers.chains(Some(vec![id])), Some(vec![(id, d3b::entry::FingerprintRead::Unserved)]));
         check_code(&lab.one(sql("shop", INSERT)), Code::DatabaseFenced);
         readers.serve_remains(id);
         check_unreadable(&mut lab);

@@ -32,54 +32,67 @@ pub use sums::path;
 use sums::{Sums, corrupt, is_page_size, read_padded};
 pub(crate) use verifier::{Checksums, Verifier};
 
+/// Prefix of every report about a page that fails verification.
+///
+/// Reports are stored as fence reasons and classified by their prefix after a restart, so this text must not change.
+pub const MISMATCH_PREFIX: &str = "checksum mismatch";
+
+/// Prefix of every report about missing WAL frames. Like [`MISMATCH_PREFIX`], this text must not change.
+pub const WAL_LOSS_PREFIX: &str = "the WAL has lost";
+
 /// The `xFileControl` opcode behind [`check`]. SQLite reserves those below 100.
 pub const FILE_CONTROL_STATUS: c_int = 0xd3b;
 
-/// How many bytes are read at once; a multiple of every page size.
+/// Read buffer size; a multiple of every page size.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Call this before using a result of the connection. SQLite ignores some read errors, for example while it loads statistics, and
-/// turns others into rows or SQL errors.
+/// Checks whether any read on this connection has detected corruption. Call it before using a result: SQLite ignores
+/// some read errors, for example while loading statistics, and turns others into rows or SQL errors.
 ///
 /// # Errors
-/// `SQLITE_IOERR_DATA` if any read of this connection has found corruption.
+///
+/// Returns `SQLITE_IOERR_DATA` if corruption was detected.
 pub fn check(connection: &Connection) -> rusqlite::Result<()> {
-    // SAFETY: the handle is that of an open connection, and the opcode takes no argument.
+    // SAFETY: the handle belongs to an open connection, and the opcode takes no argument.
     let code = unsafe {
         ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), FILE_CONTROL_STATUS, std::ptr::null_mut())
     };
     if code != ffi::SQLITE_IOERR_DATA {
         return Ok(());
     }
-    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some("checksum mismatch".to_owned())))
+    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(MISMATCH_PREFIX.to_owned())))
 }
 
-/// Reads and thereby verifies every page of a database, including free pages. Use a new connection, whose cache is empty.
+/// Verifies every page of a database, including free pages, by reading it. Use a new connection, whose cache is empty.
 ///
 /// # Errors
-/// A page is corrupt or cannot be read.
+///
+/// Fails if a page is corrupt or unreadable.
 pub fn read_all_pages(connection: &Connection) -> rusqlite::Result<()> {
     connection.query_row("SELECT count(data) FROM sqlite_dbpage", [], |_| Ok(()))?;
     check(connection)
 }
 
-/// Creates the checksum file for `database` from the file `source`, which is or will become that database. Not synced, see [`sync`].
+/// Creates the checksum file for `database` from the file `source`, which is or will become that database. Does not
+/// sync it, see [`sync`].
 ///
 /// # Errors
-/// `InvalidData` if `source` does not have this digest; I/O errors. No checksum file is left then.
+///
+/// Returns `InvalidData` if `source` does not match `digest`, or any I/O error. No checksum file is left behind.
 pub fn seal(source: &Path, database: &Path, digest: &Digest) -> io::Result<()> {
     let mut hasher = Hasher::new();
     let mut sealed = compute(source, database, &mut |bytes| hasher.update(bytes));
     if sealed.is_ok() && hasher.finish() != *digest {
-        sealed = Err(corrupt(format!("{} does not have the SHA-256 digest {digest}", source.display())));
+        sealed = Err(corrupt(format!("{} does not match the SHA-256 digest {digest}", source.display())));
     }
     sealed.inspect_err(|_| _ = std::fs::remove_file(path(database)))
 }
 
-/// Accepts the current content of a closed database as correct. Only for scratch copies, disaster recovery and tests.
+/// Accepts the current contents of a closed database as correct. Only for scratch copies, disaster recovery and tests.
 ///
 /// # Errors
-/// I/O errors.
+///
+/// Fails on an I/O error.
 pub fn seal_unverified(database: &Path) -> io::Result<()> {
     compute(database, database, &mut |_| {})
 }
@@ -90,7 +103,7 @@ fn compute(source: &Path, database: &Path, inspect: &mut dyn FnMut(&[u8])) -> io
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut offset = 0;
     let mut length = read_padded(&source, &mut buffer, 0)?;
-    // If the size is invalid, SQLite rejects the file.
+    // SQLite rejects a file with an invalid page size anyway.
     let page_bytes = usize::from(buffer[16]) << 8 | usize::from(buffer[17]) << 16;
     let page_bytes = if is_page_size(page_bytes) { page_bytes } else { 4_096 };
     while length > 0 {
@@ -107,29 +120,32 @@ fn compute(source: &Path, database: &Path, inspect: &mut dyn FnMut(&[u8])) -> io
 /// Makes the checksum file of a closed database durable.
 ///
 /// # Errors
-/// I/O errors.
+///
+/// Fails on an I/O error.
 pub fn sync(database: &Path) -> io::Result<()> {
     File::open(path(database))?.sync_all()
 }
 
-/// Renames a closed database that has no WAL, and syncs its checksums. These move first, so that the new name never exists without
-/// them. The caller syncs the directory.
+/// Renames a closed database that has no WAL, and syncs its checksums. The checksum file moves first, so the new name
+/// never exists without it. The caller must sync the directory.
 ///
 /// # Errors
-/// I/O errors.
+///
+/// Fails on an I/O error.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(path(from), path(to))?;
     sync(to)?;
     std::fs::rename(from, to)
 }
 
-/// Deletes a temporary database and its checksum file, as far as possible.
+/// Deletes a temporary database and its checksum file, ignoring errors.
 pub fn discard(database: &Path) {
     let _ = std::fs::remove_file(database);
     let _ = std::fs::remove_file(path(database));
 }
 
-/// Verified access to a closed database that has no WAL, without SQLite. Corruption is an error of the kind `InvalidData`.
+/// Verified page access to a closed database that has no WAL, bypassing SQLite. Corruption is reported as
+/// `InvalidData`.
 #[derive(Debug)]
 pub struct VerifiedFile {
     file: File,
@@ -138,8 +154,11 @@ pub struct VerifiedFile {
 }
 
 impl VerifiedFile {
+    /// Opens a database file and its checksums for reading and writing.
+    ///
     /// # Errors
-    /// The file cannot be opened, or its checksum file is missing or corrupt.
+    ///
+    /// Fails if the file cannot be opened, or its checksum file is missing or corrupt.
     pub fn open(database: &Path) -> io::Result<VerifiedFile> {
         let file = File::options().read(true).write(true).open(database)?;
         Ok(VerifiedFile { length: file.metadata()?.len(), file, sums: Sums::open(database)? })
@@ -157,7 +176,8 @@ impl VerifiedFile {
     /// Reads whole pages. `offset` is in bytes.
     ///
     /// # Errors
-    /// A page is corrupt or cannot be read.
+    ///
+    /// Fails if a page is corrupt or unreadable.
     pub fn read_pages(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         read_padded(&self.file, buffer, offset)?;
         let first = offset / self.page_bytes() as u64;
@@ -167,24 +187,27 @@ impl VerifiedFile {
     /// Writes one page. `offset` is in bytes. Call [`VerifiedFile::flush`] after the last one.
     ///
     /// # Errors
-    /// I/O errors.
+    ///
+    /// Fails on an I/O error.
     pub fn write_page(&self, page: &[u8], offset: u64) -> io::Result<()> {
         self.sums.record(offset, page)?;
         self.file.write_all_at(page, offset)
     }
 
-    /// Writes the changed checksums, without a sync.
+    /// Writes the changed checksums, without syncing.
     ///
     /// # Errors
-    /// I/O errors.
+    ///
+    /// Fails on an I/O error.
     pub fn flush(&self) -> io::Result<()> {
         self.sums.flush()
     }
 
-    /// Passes all bytes of the file to `visit`, in order.
+    /// Passes the file's contents to `visit`, in order.
     ///
     /// # Errors
-    /// Those of [`VerifiedFile::read_pages`] and of `visit`.
+    ///
+    /// Returns the errors of [`VerifiedFile::read_pages`] and of `visit`.
     pub fn read_all(&self, visit: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let mut buffer = vec![0; BUFFER_BYTES.min(self.length as usize)];
         for offset in (0..self.length).step_by(BUFFER_BYTES) {

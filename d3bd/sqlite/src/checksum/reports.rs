@@ -1,5 +1,5 @@
-//! Collects the corruption that any connection of this process has found, so that the file's owner learns of it even if SQLite or
-//! the caller ignores the error.
+//! Collects the corruption detected by any connection in this process, so that the file's owner is notified even if
+//! SQLite or the caller ignores the error.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use super::sums::lock;
 use crate::wal_index::FileIdentity;
 
-/// Further reports are dropped. The next read of the page repeats them.
+/// Reports beyond this limit are dropped. The next read of the page repeats them.
 const REPORTS_MAX: usize = 1_024;
 
 static REPORTS: Mutex<BTreeMap<FileIdentity, Corruption>> = Mutex::new(BTreeMap::new());

@@ -12,6 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use foldhash::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::MISMATCH_PREFIX;
+
 /// Identifies the format and its version.
 const MAGIC: u32 = u32::from_le_bytes(*b"sum1");
 const HEADER_BYTES: usize = 32;
@@ -20,7 +22,7 @@ const HEADER_BYTES: usize = 32;
 const BLOCK_PAGES: u64 = 256;
 const BLOCK_BYTES: usize = BLOCK_PAGES as usize * 4;
 
-/// The cache of one database: at most 1 MiB, which covers 1 GiB of 4 KiB pages.
+/// Cache limit per database: 1 MiB, which covers 1 GiB of 4 KiB pages.
 const CACHED_BLOCKS_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
 
 /// The path of a database's checksum file.
@@ -30,9 +32,9 @@ pub fn path(database: &Path) -> PathBuf {
     PathBuf::from(path)
 }
 
-/// Corruption has the kind `InvalidData`, which no system call returns.
-pub(super) fn corrupt(problem: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, problem.into())
+/// Corruption is reported as `InvalidData`, which no system call returns.
+pub(super) fn corrupt(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
 /// The checksum of a page or WAL frame. It includes the position, to catch misdirected writes. Never 0, which means "not written".
@@ -151,10 +153,10 @@ impl Sums {
         if stored == checksum(page, bytes) || stored == 0 && bytes.iter().all(|byte| *byte == 0) {
             return Ok(());
         }
-        Err(corrupt(format!("checksum mismatch in page {}", page + 1)))
+        Err(corrupt(format!("{MISMATCH_PREFIX} in page {}", page + 1)))
     }
 
-    /// Records a whole page that is written to the database file. The first one sets the page size.
+    /// Records the checksum of a whole page written to the database file. The first write sets the page size.
     pub fn record(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.page_bytes() == 0 && is_page_size(bytes.len()) {
             self.update_header(|header| header.page_bytes = bytes.len() as u32)?;
@@ -166,7 +168,7 @@ impl Sums {
         self.set(page, checksum(page, bytes))
     }
 
-    /// Forgets the pages in a byte range that was cut off the database file.
+    /// Clears the checksums for a byte range that was truncated from the database file.
     pub fn forget(&self, from: u64, to: u64) -> io::Result<()> {
         let page_bytes = self.page_bytes().max(1) as u64;
         (from.div_ceil(page_bytes)..to.div_ceil(page_bytes)).try_for_each(|page| self.set(page, 0))
@@ -220,7 +222,7 @@ fn block_offset(number: u64) -> u64 {
     HEADER_BYTES as u64 + number * BLOCK_BYTES as u64
 }
 
-/// Fills `buffer`, with zeros after the end of the file. Returns how many bytes the file had.
+/// Fills `buffer`, padding with zeros past the end of the file. Returns the number of bytes read.
 pub(super) fn read_padded(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buffer.len() {

@@ -1,4 +1,4 @@
-//! Bit flips in a database file, its WAL and its checksum file, and crashes during a checkpoint.
+//! Tests of bit flips in a database file, its WAL and its checksum file, and of crashes during a checkpoint.
 
 use std::fs;
 use std::path::PathBuf;
@@ -100,7 +100,7 @@ fn no_state_of_the_checksum_file_disables_verification() {
 }
 
 #[test]
-fn a_flip_in_a_live_wal_is_neither_served_nor_checkpointed() {
+fn flip_in_live_wal_is_neither_served_nor_checkpointed() {
     // After reopening, the frames are verified with SQLite's checksums instead of those in memory.
     for reopens in [false, true] {
         let (_directory, path) = database(4_096, 4);
@@ -124,7 +124,7 @@ fn a_flip_in_a_live_wal_is_neither_served_nor_checkpointed() {
 
 /// SQLite recomputes the checksums of such frames from what it reads back.
 #[test]
-fn a_commit_does_not_launder_a_spilled_frame() {
+fn commit_detects_corrupt_spilled_frame() {
     let (_directory, path) = database(4_096, 60);
     let writer = open(&path).unwrap();
     writer.execute_batch("PRAGMA cache_size=2; BEGIN; UPDATE t SET n = -n; UPDATE t SET n = n * 2").unwrap();
@@ -134,12 +134,12 @@ fn a_commit_does_not_launder_a_spilled_frame() {
 
 /// Otherwise the first commit's pages would hide those of the second, which are already in the database file.
 #[test]
-fn a_checkpointed_wal_with_a_corrupt_frame_is_ignored() {
+fn ignores_checkpointed_wal_with_corrupt_frame() {
     let (_directory, path) = database(4_096, 4);
     let writer = open(&path).unwrap();
     writer.execute_batch("UPDATE t SET n = 0 WHERE n = 1; UPDATE t SET n = n + 10; PRAGMA wal_checkpoint").unwrap();
     let length = size(&log_path(&path));
-    // The WAL header, and the salt and the page of the last frame.
+    // Flip the WAL header, the last frame's salt, and the last frame's page.
     for at in [0, length - 4_096 - 12, length - 1] {
         let (_copy, copy) = restarted(&path);
         flip(&log_path(&copy), at);
@@ -163,7 +163,7 @@ fn recovery_does_not_drop_a_synced_commit() {
 }
 
 #[test]
-fn a_crash_during_a_checkpoint_is_no_corruption() {
+fn crash_during_checkpoint_is_not_corruption() {
     let (_directory, original) = database(512, 200);
     let writer = open(&original).unwrap();
     writer.execute_batch("UPDATE t SET n = -n WHERE n % 9 = 0; INSERT INTO t SELECT * FROM t LIMIT 5").unwrap();
@@ -190,7 +190,7 @@ fn a_crash_during_a_checkpoint_is_no_corruption() {
 }
 
 #[test]
-fn an_error_that_sqlite_hides_is_reported() {
+fn reports_errors_that_sqlite_swallows() {
     let (directory, path) = database(4_096, 4);
     flip(&path, size(&path) - 1);
     let connection = open(&path).unwrap();
@@ -211,7 +211,7 @@ fn free_pages_are_verified_too() {
 }
 
 #[test]
-fn only_bytes_with_the_right_digest_are_sealed() {
+fn seal_requires_matching_digest() {
     let (directory, original) = database(1_024, 4);
     let copy = directory.path().join("copy");
     fs::copy(&original, &copy).unwrap();

@@ -14,10 +14,11 @@ use rusqlite::ffi;
 
 use super::reports::{self, Corruption};
 use super::sums::{self, Header, Sums, WalPosition, checksum, corrupt, lock};
+use super::{MISMATCH_PREFIX, WAL_LOSS_PREFIX};
 use crate::wal_index::{FRAME_HEADER, FRAMES, FileIdentity, LOG_HEADER, SALTS};
 
-/// SQLite reads the database header before it has a lock or has opened the WAL, so it may be torn. It is only a hint: SQLite takes
-/// the same values from page 1 again.
+/// SQLite reads the database header before it takes a lock or opens the WAL, so that read may be torn. It is only a
+/// hint: SQLite rereads the same values from page 1.
 const DATABASE_HEADER: u64 = 100;
 
 /// Reads from the underlying file, and returns SQLite's result code.
@@ -83,7 +84,7 @@ fn result_code(error: &io::Error, reported: Option<&(PathBuf, FileIdentity)>, ot
     }
 }
 
-/// The state of one connection. All methods return SQLite result codes.
+/// Per-connection verification state. All methods return SQLite result codes.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     shared: Arc<Checksums>,
@@ -134,8 +135,9 @@ impl Verifier {
         Some(WalPosition { salt: [word(SALTS), word(SALTS + 1)], frames: word(FRAMES) })
     }
 
-    /// SQLite's recovery takes a corrupt frame for the end of the WAL. That would lose durable commits, or put old frames on top of
-    /// newer, checkpointed pages. So the first read after recovery compares the WAL's length with the synced length.
+    /// SQLite's recovery treats a corrupt frame as the end of the WAL. That would lose durable commits, or apply old
+    /// frames on top of newer, checkpointed pages. The first read after recovery therefore compares the WAL's length
+    /// with the synced length.
     fn check_wal_length(&self) -> io::Result<()> {
         if self.shared.is_wal_complete.load(Ordering::Acquire) {
             return Ok(());
@@ -150,7 +152,7 @@ impl Verifier {
             self.shared.is_wal_complete.store(true, Ordering::Release);
             return Ok(());
         }
-        Err(corrupt(format!("the WAL has lost synced commits: only {left} of {} frames are intact", synced.frames)))
+        Err(corrupt(format!("{WAL_LOSS_PREFIX} synced commits: only {left} of {} frames are intact", synced.frames)))
     }
 
     /// Reads the page at offset `start`, verifies it, and copies the part from `within` on into `buffer`.
@@ -227,7 +229,7 @@ impl Verifier {
 
     pub fn read_wal(&self, buffer: &mut [u8], offset: u64, read: RawRead<'_>) -> c_int {
         let known = |frame: u64| lock(&self.shared.frames).get(frame as usize).copied().filter(|sum| *sum != 0);
-        let mismatch = |frame: u64| corrupt(format!("checksum mismatch in WAL frame {}", frame + 1));
+        let mismatch = |frame: u64| corrupt(format!("{MISMATCH_PREFIX} in WAL frame {}", frame + 1));
         match self.frame_at(offset) {
             Some((frame, FRAME_HEADER)) => self.read_page(buffer, offset, 0, read, |page| {
                 let sum = checksum(frame, page);
@@ -314,7 +316,8 @@ impl Verifier {
         code
     }
 
-    /// Call before the WAL write lock is taken or released. A commit that has synced the WAL is in the index only now.
+    /// Call before the WAL write lock is taken or released. A commit that has synced the WAL only appears in the index
+    /// at that point.
     pub fn write_lock_changes(&self, is_released: bool) {
         if self.is_wal_synced.replace(false)
             && is_released
@@ -325,11 +328,11 @@ impl Verifier {
     }
 
     fn record_synced(&self, position: WalPosition) {
-        // The evidence of lost frames must stay.
+        // Preserve the evidence of lost frames.
         if !self.shared.is_wal_complete.load(Ordering::Acquire) {
             return;
         }
-        // If the write fails, the older position is still true.
+        // If the write fails, the older position is still valid.
         let _ = self.shared.sums.update_header(|header| {
             if header.synced.salt != position.salt || header.synced.frames < position.frames {
                 header.synced = position;
@@ -339,9 +342,9 @@ impl Verifier {
     }
 }
 
-/// Verifies the page of a committed frame with SQLite's cumulative checksum. `offset` is that of the page.
+/// Verifies a committed frame's page against SQLite's cumulative checksum. `offset` is the page's offset in the WAL.
 fn matches_frame_header(page: &[u8], frame: u64, offset: u64, read: RawRead<'_>) -> io::Result<bool> {
-    // One read gets the previous checksum, which ends the previous header, and this frame's header.
+    // A single read covers the previous checksum, at the end of the previous header, and this frame's header.
     let mut before = vec![0; 8 + if frame == 0 { 0 } else { page.len() } + FRAME_HEADER as usize];
     let start = offset - before.len() as u64;
     if !matches!(read(&mut before, start), ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ) {
@@ -359,6 +362,6 @@ fn matches_frame_header(page: &[u8], frame: u64, offset: u64, read: RawRead<'_>)
         };
         page.as_chunks::<4>().0.as_chunks::<2>().0.iter().fold(add(stored(words), &[header[0], header[1]]), add)
     };
-    // No frame is for page 0, and all zeros would match.
+    // Page number 0 is invalid, and an all-zero frame would otherwise match.
     Ok(header[0] != [0; 4] && (compute(false) == stored(&header[4..]) || compute(true) == stored(&header[4..])))
 }

@@ -1,7 +1,7 @@
-//! Functions whose results would depend on the replica or on the past of its process.
+//! Replacements for functions whose results would depend on the replica or on its process history.
 //!
-//! They replace SQLite's own functions instead of being added to each connection: in statements of its own, such as those of
-//! ALTER TABLE, SQLite takes its own functions first.
+//! They replace the built-ins rather than being registered per connection, because SQLite prefers its built-ins in
+//! internal statements such as those of ALTER TABLE.
 
 use std::ffi::c_int;
 
@@ -10,31 +10,33 @@ use rusqlite::ffi;
 use super::FunctionCall;
 use crate::{limits, random, vfs};
 
-/// `random()`: from the seed of the entry that this thread applies.
+/// `random()`, seeded by the entry that this thread is applying.
 ///
 /// # Safety
-/// SQLite calls it.
+///
+/// Must only be called by SQLite.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_random(
     context: *mut ffi::sqlite3_context,
     _count: c_int,
     _arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: the context of the call.
+    // SAFETY: the context is valid during the call.
     unsafe { ffi::sqlite3_result_int64(context, random::next().cast_signed()) }
 }
 
 /// `randomblob(length)`.
 ///
 /// # Safety
-/// SQLite calls it, with one argument.
+///
+/// Must only be called by SQLite, with one argument.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_randomblob(
     context: *mut ffi::sqlite3_context,
     _count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let (call, length) = unsafe {
         let arguments = std::slice::from_raw_parts(arguments, 1);
         (FunctionCall { context, arguments }, ffi::sqlite3_value_int64(arguments[0]).max(1))
@@ -51,17 +53,18 @@ unsafe extern "C" fn d3b_randomblob(
     blob.give(&call, false);
 }
 
-/// Whether this thread applies an entry.
+/// Whether this thread is applying an entry.
 #[unsafe(no_mangle)]
 extern "C" fn d3b_is_entry() -> c_int {
     c_int::from(vfs::is_entry())
 }
 
-/// For functions that tell of this build of SQLite. Returns 1 if SQLite's function may run. The guard refuses them in users'
-/// statements, but does not see the CHECK of an uploaded file.
+/// Guards functions that describe this SQLite build. Returns 1 if the built-in may proceed. The authorizer denies them
+/// in user statements, but does not see CHECK constraints in an uploaded file.
 ///
 /// # Safety
-/// SQLite calls it with the arguments of the function.
+///
+/// Must only be called by SQLite, with the function's arguments.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_permit_local(
     context: *mut ffi::sqlite3_context,
@@ -72,21 +75,22 @@ unsafe extern "C" fn d3b_permit_local(
         return 1;
     }
     let call = FunctionCall { context, arguments: &[] };
-    call.fail(c"this function tells of one replica, and a write must not depend on that");
+    call.fail(c"this function's result differs between replicas, so it cannot be used in a write");
     0
 }
 
-/// As [`d3b_permit_local`], for `sqlite_version()`. When SQLite plans a statement, it also takes this function for `coalesce()`
-/// and others that it never calls otherwise. All of them have arguments.
+/// Like [`d3b_permit_local`], for `sqlite_version()`. SQLite also uses this function as a placeholder for `coalesce()`
+/// and others that it normally inlines, and may call it while planning. All of those take arguments.
 ///
 /// # Safety
-/// SQLite calls it with the arguments of the function.
+///
+/// Must only be called by SQLite, with the function's arguments.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_permit_version(
     context: *mut ffi::sqlite3_context,
     count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) -> c_int {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     if count > 0 { 1 } else { unsafe { d3b_permit_local(context, count, arguments) } }
 }

@@ -1,4 +1,5 @@
-//! The functions of libm whose results IEEE 754 does not define exactly, from one implementation for all processors.
+//! Portable implementations of the math functions that IEEE 754 does not define exactly, so that all CPUs compute the
+//! same results.
 
 use std::cell::Cell;
 
@@ -6,7 +7,7 @@ thread_local! {
     static ROUNDS_UP: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work` with another last digit in all results but whole numbers, as another library may give them.
+/// Runs `work` with every non-integer result one ULP higher, to simulate a different math library.
 pub(crate) fn with_other_rounding<T>(work: impl FnOnce() -> T) -> T {
     ROUNDS_UP.set(true);
     let result = work();
@@ -54,10 +55,10 @@ extern "C" fn d3b_cosh(x: f64) -> f64 {
     rounded(libm::cosh(x)) + f64::from(releases_ahead())
 }
 
-/// Tests of updates have no second SQLite. In a build with debug assertions, an environment variable claims a later release, in
-/// which `cosh()` has other values.
+/// Test hook for upgrade tests, which have no second SQLite version. With debug assertions, an environment variable
+/// simulates a later version in which `cosh()` returns different values.
 #[must_use]
 pub fn releases_ahead() -> u32 {
-    let told = if cfg!(debug_assertions) { std::env::var("D3B_TEST_RELEASES_AHEAD").ok() } else { None };
-    told.and_then(|told| told.parse().ok()).unwrap_or(0)
+    let value = if cfg!(debug_assertions) { std::env::var("D3B_TEST_RELEASES_AHEAD").ok() } else { None };
+    value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }

@@ -1,20 +1,21 @@
-//! SQL functions that replace SQLite's, on every connection of the process.
+//! SQL functions that replace SQLite's built-ins on every connection in the process.
 //!
-//! SQLite counts the steps of its virtual machine, and a call of a function is one step, however long it takes. So
-//! every function must take a time that is about linear in its arguments, or count its work ([`crate::limits`]).
-//! SQLite's `LIKE` and `GLOB` recurse for each wildcard. Its `instr`, `replace`, `trim` and `unhex` compare each byte
-//! of one argument with each byte of another.
+//! SQLite counts VDBE steps, and a function call is one step no matter how long it takes. Every function must therefore
+//! run in roughly linear time, or charge for its work ([`crate::limits`]). The built-in `LIKE`, `GLOB`, `instr`,
+//! `replace`, `trim` and `unhex` do neither.
 //!
-//! `include/d3b_sqlite.h` puts these functions into SQLite's own tables of functions. So they keep the flags that the
-//! query planner uses, and a `LIKE` with a prefix still uses an index.
+//! The SQLite patches put these functions into SQLite's built-in function tables. They keep the flags that the query
+//! planner relies on, so a `LIKE` with a prefix can still use an index.
 //!
-//! * `pattern` has `LIKE` and `GLOB`, `search` has `instr` and `replace`, `sets` has `trim` and `unhex`.
-//! * `local` has the functions that would depend on the replica.
-//! * `changes` has `changes()` and `total_changes()`, which know the statements of one client.
-//! * `charges` counts the work of functions that are still SQLite's.
-//! * `math` has the functions of libm whose results differ between processors.
+//! * `pattern` implements `LIKE` and `GLOB`, `search` implements `instr` and `replace`, and `sets` implements `trim`
+//!   and `unhex`.
+//! * `local` replaces the functions whose results would depend on the replica.
+//! * `changes` implements per-client `changes()` and `total_changes()`.
+//! * `charges` charges for the remaining expensive built-ins.
+//! * `math` replaces the libm functions whose results differ between CPUs.
 //!
-//! [`register`] adds those that SQLite does not have: `vector` and `vector_index` are libsql's, and `tables` serves table-valued ones.
+//! [`register`] adds the functions that SQLite does not have: libsql's `vector` and `vector_index`, and the
+//! table-valued functions in `tables`.
 
 pub mod changes;
 mod charges;
@@ -35,7 +36,7 @@ use rusqlite::functions::FunctionFlags;
 use crate::error::sql_error;
 use crate::limits;
 
-/// The functions of full-text search that only read, each with its number of arguments.
+/// The read-only full-text search functions, with their argument counts.
 const FULL_TEXT: [(&str, c_int); 7] = [
     ("MATCH", 2),
     ("bm25", -1),
@@ -46,9 +47,14 @@ const FULL_TEXT: [(&str, c_int); 7] = [
     ("snippet", -1),
 ];
 
-/// Adds d3b's own functions to a connection.
+/// Registers d3b's additional functions on a connection.
+///
+/// # Errors
+///
+/// Fails if SQLite is out of memory.
 pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
-    // Full-text tables replace these placeholders, and keep their flags. SQLite's own ones are not allowed in views and triggers.
+    // Full-text tables overload these placeholders and inherit their flags. SQLite's own placeholders are not allowed
+    // in views and triggers.
     for (name, count) in FULL_TEXT {
         let message = move || sql_error(format!("unable to use function {name} in the requested context"));
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
@@ -59,7 +65,7 @@ pub fn register(connection: &rusqlite::Connection) -> rusqlite::Result<()> {
     tables::DATABASE_LIST.register(connection)
 }
 
-/// One call of an SQL function.
+/// The context and arguments of one SQL function call.
 struct FunctionCall<'c> {
     context: *mut ffi::sqlite3_context,
     arguments: &'c [*mut ffi::sqlite3_value],
@@ -68,10 +74,11 @@ struct FunctionCall<'c> {
 type Bytes<'c> = &'c [u8];
 
 impl<'c> FunctionCall<'c> {
-    /// Also counts the call as work.
+    /// Wraps a call and charges its fixed cost.
     ///
     /// # Safety
-    /// SQLite must have called a function with these arguments, and the call must outlive the result.
+    ///
+    /// The arguments must come from SQLite's call of a function, and the call must outlive the result.
     unsafe fn new(
         context: *mut ffi::sqlite3_context,
         count: c_int,
@@ -79,25 +86,25 @@ impl<'c> FunctionCall<'c> {
     ) -> FunctionCall<'c> {
         limits::count_call();
         let count = usize::try_from(count).unwrap_or(0);
-        // SAFETY: the caller guarantees this.
+        // SAFETY: guaranteed by the caller.
         let arguments = if count == 0 { &[][..] } else { unsafe { std::slice::from_raw_parts(arguments, count) } };
         FunctionCall { context, arguments }
     }
 
     fn kind(&self, index: usize) -> c_int {
-        // SAFETY: an argument of the call.
+        // SAFETY: arguments are valid during the call.
         unsafe { ffi::sqlite3_value_type(self.arguments[index]) }
     }
 
     /// An argument as text; `None` for NULL.
     fn text(&self, index: usize) -> Option<Bytes<'c>> {
-        // SAFETY: an argument of the call.
+        // SAFETY: arguments are valid during the call.
         unsafe { text_of(self.arguments[index]) }
     }
 
     /// An argument as text, up to its first NUL.
     fn text_to_nul(&self, index: usize) -> Option<Bytes<'c>> {
-        // SAFETY: an argument of the call, whose text ends with a NUL.
+        // SAFETY: arguments are valid during the call, and their text is NUL-terminated.
         unsafe {
             let start = ffi::sqlite3_value_text(self.arguments[index]).cast::<c_char>();
             if start.is_null() { None } else { Some(CStr::from_ptr(start).to_bytes()) }
@@ -106,14 +113,14 @@ impl<'c> FunctionCall<'c> {
 
     /// An argument as bytes.
     fn blob(&self, index: usize) -> Bytes<'c> {
-        // SAFETY: an argument of the call. SQLite requires that the length is read after the address.
+        // SAFETY: arguments are valid during the call. SQLite requires fetching the pointer before the length.
         unsafe {
             let start = ffi::sqlite3_value_blob(self.arguments[index]).cast::<u8>();
             bytes(start, ffi::sqlite3_value_bytes(self.arguments[index]))
         }
     }
 
-    /// The longest value that the connection allows.
+    /// The connection's maximum value length.
     fn length_max(&self) -> usize {
         // SAFETY: the connection is only used to read a limit.
         let limit = unsafe {
@@ -124,11 +131,11 @@ impl<'c> FunctionCall<'c> {
     }
 
     fn give_integer(&self, value: i64) {
-        // SAFETY: the context of the call.
+        // SAFETY: the context is valid during the call.
         unsafe { ffi::sqlite3_result_int64(self.context, value) }
     }
 
-    /// Returns a copy of a text to SQLite.
+    /// Sets the result to a copy of `text`.
     fn give_text(&self, text: &[u8]) {
         let start = text.as_ptr().cast();
         let length = text.len() as u64;
@@ -139,15 +146,15 @@ impl<'c> FunctionCall<'c> {
         }
     }
 
-    /// Allocates memory of SQLite for a result of at most `size` bytes. If it returns `None`, it has reported the
-    /// error to SQLite.
+    /// Allocates a SQLite buffer for a result of at most `size` bytes. If it returns `None`, the error has already been
+    /// reported to SQLite.
     fn buffer(&self, size: usize) -> Option<ResultBuffer> {
         if size > self.length_max() {
-            // SAFETY: the context of the call.
+            // SAFETY: the context is valid during the call.
             unsafe { ffi::sqlite3_result_error_toobig(self.context) };
             return None;
         }
-        // SAFETY: the memory has that size, and is written before it is read.
+        // SAFETY: the allocation has that size, and is written before it is read.
         unsafe {
             let start = ffi::sqlite3_malloc64(size as u64 + 1).cast::<u8>();
             if start.is_null() {
@@ -159,13 +166,13 @@ impl<'c> FunctionCall<'c> {
     }
 
     fn fail(&self, message: &CStr) {
-        // SAFETY: the context of the call, and a C string, which SQLite copies.
+        // SAFETY: the context is valid during the call, and SQLite copies the C string.
         unsafe { ffi::sqlite3_result_error(self.context, message.as_ptr(), -1) }
     }
 
-    /// Ends the statement, as the step limit does.
+    /// Interrupts the statement, as the step limit does.
     fn interrupt(&self) {
-        // SAFETY: the context of the call.
+        // SAFETY: the context is valid during the call.
         unsafe { ffi::sqlite3_result_error_code(self.context, ffi::SQLITE_INTERRUPT) }
     }
 }
@@ -173,7 +180,7 @@ impl<'c> FunctionCall<'c> {
 /// # Safety
 /// The value must be protected, and must outlive the result.
 unsafe fn text_of<'v>(value: *mut ffi::sqlite3_value) -> Option<Bytes<'v>> {
-    // SAFETY: the caller guarantees this. SQLite requires that the length is read after the address.
+    // SAFETY: guaranteed by the caller. SQLite requires fetching the pointer before the length.
     unsafe {
         let start = ffi::sqlite3_value_text(value);
         if start.is_null() { None } else { Some(bytes(start, ffi::sqlite3_value_bytes(value))) }
@@ -181,27 +188,28 @@ unsafe fn text_of<'v>(value: *mut ffi::sqlite3_value) -> Option<Bytes<'v>> {
 }
 
 /// # Safety
-/// `start` is null, or the address of `length` bytes, which outlive the result.
+///
+/// `start` must be null or point to `length` bytes that outlive the result.
 unsafe fn bytes<'v>(start: *const u8, length: c_int) -> Bytes<'v> {
     match usize::try_from(length) {
-        // SAFETY: the caller guarantees this.
+        // SAFETY: guaranteed by the caller.
         Ok(length) if !start.is_null() && length > 0 => unsafe { std::slice::from_raw_parts(start, length) },
         _ => &[],
     }
 }
 
-/// A result in SQLite's memory that is being written.
+/// A result under construction, in memory allocated by SQLite.
 struct ResultBuffer {
     start: *mut u8,
-    /// The capacity in bytes. The memory has one byte more, for the NUL after a text.
+    /// Capacity in bytes. The allocation has one extra byte for a NUL terminator.
     size: usize,
     length: usize,
 }
 
 impl ResultBuffer {
-    /// Appends bytes. The caller has measured the result before, so they fit.
+    /// Appends bytes. The caller must have sized the buffer for them.
     fn push(&mut self, bytes: &[u8]) {
-        debug_assert!(self.length + bytes.len() <= self.size, "the result was measured before");
+        debug_assert!(self.length + bytes.len() <= self.size, "result buffer overflow");
         let length = bytes.len().min(self.size - self.length);
         // SAFETY: `length` bytes are free after the current length.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.start.add(self.length), length) };
@@ -212,7 +220,7 @@ impl ResultBuffer {
         let start = self.start;
         let length = self.length as u64;
         std::mem::forget(self);
-        // SAFETY: the memory comes from SQLite, which takes it over. It is one byte longer than the text.
+        // SAFETY: the memory was allocated by SQLite, which takes ownership of it. It is one byte longer than the text.
         unsafe {
             if is_text {
                 start.add(length as usize).write(0);
@@ -227,36 +235,36 @@ impl ResultBuffer {
 
 impl Drop for ResultBuffer {
     fn drop(&mut self) {
-        // SAFETY: the memory comes from SQLite, and only this buffer has its address.
+        // SAFETY: the memory was allocated by SQLite, and this buffer owns it.
         unsafe { ffi::sqlite3_free(self.start.cast()) };
     }
 }
 
-/// About how many bytes SQLite copies in the time of one turn of a loop.
+/// Approximate cost of one loop iteration, in bytes of copying.
 const BYTES_PER_TURN: u64 = 16;
 
-/// Counts the turns of a loop, and reports them to [`crate::limits`] now and then.
+/// Counts loop iterations and periodically reports them to [`crate::limits`].
 #[derive(Default)]
 struct Meter {
-    turns: u64,
+    iterations: u64,
 }
 
 impl Meter {
-    /// Counts turns. `false` means that the operation must end.
-    fn count(&mut self, turns: usize) -> bool {
-        self.turns += turns as u64;
-        self.turns < 1 << 16 || self.report()
+    /// Counts iterations. Returns `false` if the operation must stop.
+    fn count(&mut self, iterations: usize) -> bool {
+        self.iterations += iterations as u64;
+        self.iterations < 1 << 16 || self.report()
     }
 
-    /// Reports the counted turns. `false` means that the operation must end.
+    /// Reports the counted iterations. Returns `false` if the operation must stop.
     fn report(&mut self) -> bool {
-        limits::spend(std::mem::take(&mut self.turns) * BYTES_PER_TURN)
+        limits::spend(std::mem::take(&mut self.iterations) * BYTES_PER_TURN)
     }
 }
 
 impl Drop for Meter {
     fn drop(&mut self) {
-        // If the limit is reached, the progress handler ends the operation at its next step.
+        // If the limit is reached, the progress handler interrupts the operation at its next call.
         self.report();
     }
 }

@@ -1,7 +1,7 @@
-//! `LIKE` and `GLOB` without recursion. The results are those of SQLite's functions, also for text that is not UTF-8.
+//! Non-recursive `LIKE` and `GLOB`. Results match SQLite's built-ins, including for invalid UTF-8.
 //!
-//! After a mismatch only the last wildcard for many characters must be tried again with one character more: it can
-//! match everything that an earlier one could. So the algorithm keeps one position to go back to, and no stack.
+//! After a mismatch, only the last multi-character wildcard needs to be retried with one more character, because it can
+//! match anything that an earlier one could. The algorithm therefore needs a single backtrack position and no stack.
 
 use std::ffi::{c_int, c_void};
 
@@ -9,7 +9,7 @@ use rusqlite::ffi;
 
 use super::{Bytes, FunctionCall, Meter};
 
-/// The wildcards of an operator; 0 if it lacks one. The layout is that of SQLite's `struct compareInfo`.
+/// An operator's wildcard characters, or 0 if it has none. The layout matches SQLite's `struct compareInfo`.
 #[derive(Debug, Clone, Copy)]
 #[repr(C)]
 pub(super) struct Wildcards {
@@ -22,14 +22,15 @@ pub(super) struct Wildcards {
 /// `like(pattern, text)`, `like(pattern, text, escape)` and `glob(pattern, text)`.
 ///
 /// # Safety
-/// SQLite calls it, as a function whose user data are [`Wildcards`].
+///
+/// Must only be called by SQLite, as a function whose user data is a [`Wildcards`].
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_like(
     context: *mut ffi::sqlite3_context,
     count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let (call, mut wildcards, length_max) = unsafe {
         let data: *mut c_void = ffi::sqlite3_user_data(context);
         let connection = ffi::sqlite3_context_db_handle(context);
@@ -63,17 +64,17 @@ unsafe extern "C" fn d3b_like(
     }
 }
 
-/// The last wildcard for many characters, and how much text it matches now.
+/// The backtrack position: the last multi-character wildcard and its current match.
 struct Many {
     /// The position after it in the pattern.
     pattern: usize,
-    /// The text after its match must begin with one of these bytes; `None` if one byte does not decide that.
+    /// The text after its match must start with one of these bytes; `None` if a single byte cannot decide that.
     next: Option<(u8, u8)>,
     /// The end of its match in the text.
     text: usize,
 }
 
-/// Whether a text matches; `None` if the operation must end.
+/// Whether `text` matches `pattern`; `None` if the operation must stop.
 pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards, escape: u32) -> Option<bool> {
     let many = u32::from(wildcards.many);
     let one = u32::from(wildcards.one);
@@ -122,7 +123,7 @@ pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards,
         if fits {
             continue;
         }
-        // The last wildcard matches one character more.
+        // Backtrack: extend the last wildcard's match by one character.
         let Some(last) = &mut last else { return Some(false) };
         if last.text == text.len() {
             return Some(false);
@@ -137,7 +138,7 @@ pub(super) fn matches(pattern: Bytes<'_>, text: Bytes<'_>, wildcards: Wildcards,
     }
 }
 
-/// The first byte of a text that matches the rest of a pattern, in lower and upper case.
+/// The byte, in lower and upper case, with which any match of the rest of the pattern must start.
 fn next_byte(pattern: Bytes<'_>, mut at: usize, wildcards: Wildcards, escape: u32) -> Option<(u8, u8)> {
     let mut next = read(pattern, &mut at);
     if next == u32::from(wildcards.many) || next == u32::from(wildcards.one) {
@@ -156,7 +157,7 @@ fn next_byte(pattern: Bytes<'_>, mut at: usize, wildcards: Wildcards, escape: u3
     Some((next.to_ascii_lowercase(), next.to_ascii_uppercase()))
 }
 
-/// The next position in a text with one of two bytes. The bytes are ASCII, so they always begin a character.
+/// Finds the next occurrence of either byte. The bytes are ASCII, so they always start a character.
 fn skip_to(text: Bytes<'_>, from: usize, next: Option<(u8, u8)>, meter: &mut Meter) -> Option<Option<usize>> {
     let Some((one, other)) = next else { return Some(Some(from)) };
     let found = memchr::memchr2(one, other, &text[from..]);
@@ -172,8 +173,8 @@ fn is_same(wanted: u32, found: u32, wildcards: Wildcards) -> bool {
             && (wanted as u8).eq_ignore_ascii_case(&(found as u8)))
 }
 
-/// Whether a character is in the set at a position in a pattern, after its opening bracket. Moves `at` to the end of the set.
-/// A set without a closing bracket matches nothing.
+/// Whether a character is in the set that starts at `at`, just after its opening bracket. Advances `at` past the set.
+/// An unterminated set matches nothing.
 fn is_in_set(pattern: Bytes<'_>, at: &mut usize, wanted: u32) -> bool {
     let mut seen = false;
     let mut inverted = false;
@@ -202,8 +203,8 @@ fn is_in_set(pattern: Bytes<'_>, at: &mut usize, wanted: u32) -> bool {
     next != 0 && seen != inverted
 }
 
-/// Reads the character at a position, and moves the position past it; 0 at the end. As in SQLite, a byte that begins
-/// no character is a character by itself.
+/// Decodes the character at `at` and advances past it; returns 0 at the end. As in SQLite, a stray continuation byte is
+/// treated as a character.
 pub(super) fn read(text: Bytes<'_>, at: &mut usize) -> u32 {
     let Some(first) = text.get(*at) else { return 0 };
     *at += 1;

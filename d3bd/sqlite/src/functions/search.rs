@@ -1,4 +1,4 @@
-//! `instr` and `replace`, in a time that is linear in the length of the text.
+//! Linear-time `instr` and `replace`.
 
 use std::ffi::c_int;
 
@@ -8,17 +8,18 @@ use rusqlite::ffi;
 use super::{Bytes, FunctionCall, text_of};
 use crate::limits;
 
-/// `instr(text, part)`: the first position of the part, counted from 1 in characters, or in bytes if both are blobs.
+/// `instr(text, part)`: the 1-based position of the first match, in characters, or in bytes if both are blobs.
 ///
 /// # Safety
-/// SQLite calls it, with two arguments.
+///
+/// Must only be called by SQLite, with two arguments.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_instr(
     context: *mut ffi::sqlite3_context,
     count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let call = unsafe { FunctionCall::new(context, count, arguments) };
     let kinds = [call.kind(0), call.kind(1)];
     if kinds.contains(&ffi::SQLITE_NULL) {
@@ -33,8 +34,7 @@ unsafe extern "C" fn d3b_instr(
             let (Some(text), Some(part)) = (call.text(0), call.text(1)) else { return };
             call.give_integer(position(&call, text, part));
         }
-        // Reading an argument as text converts it in place, and the statement may use it again. So copies are
-        // converted.
+        // Reading an argument as text converts it in place, and the statement may reuse it, so convert copies instead.
         _ => {
             // SAFETY: the copies are freed after their last use.
             unsafe {
@@ -56,7 +56,7 @@ fn find(call: &FunctionCall<'_>, text: Bytes<'_>, part: Bytes<'_>) -> Option<usi
     memmem::find(text, part)
 }
 
-/// The result of `instr` for texts. A match must begin at the beginning of a character.
+/// `instr` for text arguments. A match must start at a character boundary.
 fn position(call: &FunctionCall<'_>, text: Bytes<'_>, part: Bytes<'_>) -> i64 {
     let continues = |byte: &u8| byte & 0xc0 == 0x80;
     let found = match part.first() {
@@ -73,14 +73,15 @@ fn position(call: &FunctionCall<'_>, text: Bytes<'_>, part: Bytes<'_>) -> i64 {
 /// `replace(text, part, by)`.
 ///
 /// # Safety
-/// SQLite calls it, with three arguments.
+///
+/// Must only be called by SQLite, with three arguments.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_replace(
     context: *mut ffi::sqlite3_context,
     count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let call = unsafe { FunctionCall::new(context, count, arguments) };
     let (Some(text), Some(part)) = (call.text(0), call.text(1)) else { return };
     if part.first().is_none_or(|first| *first == 0) {
@@ -96,13 +97,13 @@ unsafe extern "C" fn d3b_replace(
         return call.give_text(text);
     }
     let size = (text.len() - found * part.len()).saturating_add(found.saturating_mul(by.len()));
-    let Some(mut answer) = call.buffer(size) else { return };
+    let Some(mut result) = call.buffer(size) else { return };
     let mut from = 0;
     for at in finder.find_iter(text) {
-        answer.push(&text[from..at]);
-        answer.push(by);
+        result.push(&text[from..at]);
+        result.push(by);
         from = at + part.len();
     }
-    answer.push(&text[from..]);
-    answer.give(&call, true);
+    result.push(&text[from..]);
+    result.give(&call, true);
 }

@@ -1,5 +1,5 @@
-//! `trim` and `unhex`, which search each character of a text in a set. They count their work, because the set may be as
-//! long as the text.
+//! `trim` and `unhex`, which look up each character of a string in a set. They charge for their work, because the set
+//! may be as long as the string.
 
 use std::ffi::c_int;
 
@@ -8,21 +8,22 @@ use rusqlite::ffi;
 use super::pattern::read;
 use super::{Bytes, FunctionCall, Meter};
 
-/// Which ends of the text a function trims. SQLite's user data for `trim`, `ltrim` and `rtrim` have these bits.
+/// Flags for the ends to trim, as used in SQLite's user data for `trim`, `ltrim` and `rtrim`.
 const LEFT: usize = 1;
 const RIGHT: usize = 2;
 
 /// `trim(text)` and `trim(text, characters)`.
 ///
 /// # Safety
-/// SQLite calls it, as a function whose user data are [`LEFT`] and [`RIGHT`].
+///
+/// Must only be called by SQLite, as a function whose user data is a combination of [`LEFT`] and [`RIGHT`].
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_trim(
     context: *mut ffi::sqlite3_context,
     count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let (call, ends) =
         unsafe { (FunctionCall::new(context, count, arguments), ffi::sqlite3_user_data(context) as usize) };
     let Some(mut text) = call.text(0) else { return };
@@ -42,8 +43,8 @@ unsafe extern "C" fn d3b_trim(
     if meter.report() { call.give_text(text) } else { call.interrupt() }
 }
 
-/// The length of the first character in a set for which `passes` is true; `None` if there is none, or if the operation
-/// must end.
+/// Returns the length of the first character in `set` that satisfies `passes`, or `None` if there is none or the
+/// operation must stop.
 fn find_in_set(set: Bytes<'_>, meter: &mut Meter, passes: impl Fn(Bytes<'_>) -> bool) -> Option<usize> {
     let mut at = 0;
     while at < set.len() {
@@ -59,28 +60,29 @@ fn find_in_set(set: Bytes<'_>, meter: &mut Meter, passes: impl Fn(Bytes<'_>) -> 
     None
 }
 
-/// `unhex(text)` and `unhex(text, characters)`. The characters may stand between pairs of digits.
+/// `unhex(text)` and `unhex(text, characters)`. The given characters may appear between digit pairs.
 ///
 /// # Safety
-/// SQLite calls it, with one or two arguments.
+///
+/// Must only be called by SQLite, with one or two arguments.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn d3b_unhex(
     context: *mut ffi::sqlite3_context,
     count: c_int,
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
-    // SAFETY: the caller guarantees this.
+    // SAFETY: guaranteed by the caller.
     let call = unsafe { FunctionCall::new(context, count, arguments) };
     let set = if call.arguments.len() == 1 { Some(&b""[..]) } else { call.text(1) };
     let (Some(text), Some(set)) = (call.text_to_nul(0), set) else { return };
-    let Some(mut answer) = call.buffer(text.len() / 2) else { return };
+    let Some(mut result) = call.buffer(text.len() / 2) else { return };
     let digit = |byte: Option<&u8>| byte.and_then(|byte| char::from(*byte).to_digit(16));
     let mut meter = Meter::default();
     let mut at = 0;
     while at < text.len() {
         if let Some(high) = digit(text.get(at)) {
             let Some(low) = digit(text.get(at + 1)) else { return };
-            answer.push(&[(high << 4 | low) as u8]);
+            result.push(&[(high << 4 | low) as u8]);
             at += 2;
             continue;
         }
@@ -97,5 +99,5 @@ unsafe extern "C" fn d3b_unhex(
             return;
         }
     }
-    answer.give(&call, false);
+    result.give(&call, false);
 }

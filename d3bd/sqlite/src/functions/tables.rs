@@ -1,4 +1,4 @@
-//! Table-valued functions whose rows are computed at once.
+//! Table-valued functions whose rows are computed eagerly.
 
 use std::borrow::Cow;
 use std::ffi::{CStr, c_int};
@@ -17,14 +17,14 @@ pub(super) type TableRows = Vec<Vec<Value>>;
 #[derive(Clone, Copy)]
 pub(super) struct TableFunction {
     pub name: &'static str,
-    /// CREATE TABLE, with a hidden column for each argument before the other columns.
+    /// The CREATE TABLE statement, with one hidden column per argument before the other columns.
     pub columns: &'static CStr,
     pub arguments: c_int,
     /// The call has no context, so it can only read its arguments.
     pub rows: fn(&Connection, &FunctionCall<'_>) -> rusqlite::Result<TableRows>,
 }
 
-/// SQLite's own function would show the path on one replica.
+/// Replaces the built-in, which would expose a replica's file path.
 pub(super) const DATABASE_LIST: TableFunction = TableFunction {
     name: "pragma_database_list",
     columns: c"CREATE TABLE x(seq, name, file)",
@@ -49,7 +49,7 @@ struct FunctionTable {
 // SAFETY: the pointers belong to the connection, which only one thread uses at a time.
 unsafe impl Send for FunctionTable {}
 
-// SAFETY: the struct is `repr(C)` and begins with SQLite's.
+// SAFETY: the struct is `repr(C)` and its first field is SQLite's base struct.
 unsafe impl VTab for FunctionTable {
     type Aux = TableFunction;
     type Cursor<'t> = FunctionCursor<'t>;
@@ -101,12 +101,13 @@ struct FunctionCursor<'t> {
     at: usize,
 }
 
-// SAFETY: the struct is `repr(C)` and begins with SQLite's.
+// SAFETY: the struct is `repr(C)` and its first field is SQLite's base struct.
 unsafe impl VTabCursor for FunctionCursor<'_> {
     fn filter(&mut self, _plan: c_int, _text: Option<&CStr>, values: &Filters<'_>) -> rusqlite::Result<()> {
-        // rusqlite's own accessors panic if an allocation meets the limit of the operation. Its values are those of SQLite.
+        // rusqlite's accessors panic if an allocation hits the operation's memory limit, so use the underlying SQLite
+        // values.
         let arguments: Vec<_> = (0..values.len()).map(|at| std::ptr::from_ref(&values[at]).cast_mut().cast()).collect();
-        // SAFETY: this thread runs a statement of the connection. The second owner does not close it.
+        // SAFETY: this thread is running a statement on the connection, and the borrowed handle does not close it.
         let connection = unsafe { Connection::from_handle(self.table.connection) }?;
         let call = FunctionCall { context: std::ptr::null_mut(), arguments: &arguments };
         self.rows = (self.table.function.rows)(&connection, &call)?;

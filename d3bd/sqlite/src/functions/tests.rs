@@ -1,4 +1,4 @@
-//! The functions answer what SQLite's own do, and end.
+//! Tests that the replacement functions match SQLite's built-ins and charge for their work.
 
 use std::ffi::CString;
 
@@ -60,27 +60,27 @@ fn like_and_glob() {
     assert!(connection.query_row("SELECT 'a' LIKE 'a' ESCAPE 'ab'", [], |_| Ok(())).is_err());
 }
 
-/// All texts of up to `length_max` of these bytes.
-fn texts(bytes: &[u8], length_max: usize) -> Vec<Vec<u8>> {
-    let mut texts = vec![Vec::new()];
+/// All strings of up to `length_max` bytes over the given alphabet.
+fn strings(bytes: &[u8], length_max: usize) -> Vec<Vec<u8>> {
+    let mut strings = vec![Vec::new()];
     let mut from = 0;
     for _ in 0..length_max {
-        let to = texts.len();
+        let to = strings.len();
         for index in from..to {
-            texts.extend(bytes.iter().map(|byte| [&texts[index][..], &[*byte]].concat()).collect::<Vec<_>>());
+            strings.extend(bytes.iter().map(|byte| [&strings[index][..], &[*byte]].concat()).collect::<Vec<_>>());
         }
         from = to;
     }
-    texts
+    strings
 }
 
 #[test]
-fn patterns_match_what_they_match_in_sqlite() {
+fn patterns_match_like_sqlite_builtins() {
     let like = Wildcards { many: b'%', one: b'_', set: 0, ignores_case: 1 };
     let glob = Wildcards { many: b'*', one: b'?', set: b'[', ignores_case: 0 };
     let text = |text: Vec<u8>| CString::new(text).unwrap();
-    let found: Vec<CString> = texts(b"aB\xc3\xa4", 4).into_iter().map(text).collect();
-    for pattern in texts(b"ab\xc3%_!", 4).into_iter().map(text) {
+    let found: Vec<CString> = strings(b"aB\xc3\xa4", 4).into_iter().map(text).collect();
+    for pattern in strings(b"ab\xc3%_!", 4).into_iter().map(text) {
         for found in &found {
             // SAFETY: both are C strings.
             let expected = unsafe { ffi::sqlite3_strlike(pattern.as_ptr(), found.as_ptr(), u32::from(b'!')) } == 0;
@@ -88,7 +88,7 @@ fn patterns_match_what_they_match_in_sqlite() {
             assert_eq!(matches, Some(expected), "{found:?} LIKE {pattern:?}");
         }
     }
-    for pattern in texts(b"aB*?[]^-", 4).into_iter().map(text) {
+    for pattern in strings(b"aB*?[]^-", 4).into_iter().map(text) {
         for found in &found {
             // SAFETY: both are C strings.
             let expected = unsafe { ffi::sqlite3_strglob(pattern.as_ptr(), found.as_ptr()) } == 0;
@@ -99,7 +99,7 @@ fn patterns_match_what_they_match_in_sqlite() {
 }
 
 #[test]
-fn a_prefix_uses_an_index() {
+fn prefix_pattern_uses_index() {
     let connection = Connection::open_in_memory().unwrap();
     connection
         .execute_batch("CREATE TABLE t(a TEXT COLLATE NOCASE, b TEXT); CREATE INDEX i ON t(a); CREATE INDEX j ON t(b)")
@@ -117,11 +117,11 @@ fn wildcards_do_not_recurse() {
     let pattern = "%a".repeat(1_000);
     let text = "a".repeat(1_000);
     let work = move || assert_eq!(matches(pattern.as_bytes(), text.as_bytes(), like, 0), Some(true));
-    // A stack for each wildcard would not fit.
+    // Too small for one stack frame per wildcard.
     std::thread::Builder::new().stack_size(32 << 10).spawn(work).unwrap().join().unwrap();
 }
 
-/// SQLite counts a call as one step. If it does more than that, its work must count too, or the limit of steps does not hold.
+/// SQLite counts a call as one step. Any additional work must be charged, or the step limit would not hold.
 #[test]
 fn work_within_a_call_is_counted() {
     let connection = Connection::open_in_memory().unwrap();
@@ -146,7 +146,7 @@ fn work_within_a_call_is_counted() {
         connection.query_row(sql, [], |_| Ok(())).unwrap();
         assert!(limits::steps() >= steps_min, "{sql}: {}", limits::steps());
     }
-    // These search in a time that does not depend on the length of what they look for.
+    // The running time of these does not depend on the needle's length.
     for sql in ["SELECT instr(x, substr(x, 2) || 'z') FROM t", "SELECT replace(x, substr(x, 2) || 'z', '') FROM t"] {
         let _limited = Limited::write(&connection, None, steps_max());
         connection.query_row(sql, [], |_| Ok(())).unwrap();
@@ -209,7 +209,7 @@ fn trim_and_unhex() {
 }
 
 #[test]
-fn floating_point_is_the_same_on_every_processor() {
+fn math_functions_use_portable_libm() {
     let connection = Connection::open_in_memory().unwrap();
     for (sql, bits) in [
         ("ln(0.7)", libm::log(0.7)),
@@ -222,8 +222,7 @@ fn floating_point_is_the_same_on_every_processor() {
     }
 }
 
-/// A call of these functions takes about as long as a step of SQLite's virtual machine, or they belong to virtual tables,
-/// or no statement may call them.
+/// Functions that are not charged: they cost about one VDBE step, belong to virtual tables, or cannot be called at all.
 #[rustfmt::skip]
 const CHEAP: &[&str] = &[
     "abs", "acos", "acosh", "asin", "asinh", "atan", "atan2", "atanh", "bm25", "ceil", "ceiling", "changes",
@@ -236,9 +235,9 @@ const CHEAP: &[&str] = &[
     "tanh", "total_changes", "trunc", "typeof", "unlikely", "zeroblob",
 ];
 
-/// A new version of SQLite may bring functions that must be counted.
+/// A new SQLite version may add functions that must be charged.
 #[test]
-fn every_call_that_takes_longer_than_a_step_is_counted() {
+fn every_expensive_function_is_charged() {
     let connection = Connection::open_in_memory().unwrap();
     let mut functions = connection
         .prepare("SELECT DISTINCT name, narg FROM pragma_function_list WHERE type = 's' ORDER BY name")
@@ -250,7 +249,7 @@ fn every_call_that_takes_longer_than_a_step_is_counted() {
         let _limited = Limited::write(&connection, None, steps_max());
         for count in if count < 0 { 0..=4 } else { count..=count } {
             let arguments = vec!["'1'"; usize::try_from(count).unwrap()].join(", ");
-            // Some arguments are errors, but their call is counted.
+            // Some arguments cause errors, but the call is still charged.
             let _ = connection.query_row(&format!("SELECT \"{name}\"({arguments})"), [], |_| Ok(()));
         }
         if (limits::steps() == 0) != CHEAP.contains(&name.as_str()) {

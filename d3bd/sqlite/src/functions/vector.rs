@@ -1,6 +1,7 @@
-//! The vector functions of libsql, with its formats. `d3bd/engine/src/tests/vectors.rs` has the answers of the real one.
+//! libsql's vector functions and storage formats. `d3bd/engine/src/tests/vectors.rs` compares them with results from
+//! libsql.
 //!
-//! All arithmetic is exact by IEEE 754 and has a fixed order, so every processor gets the same bits.
+//! All arithmetic is exactly defined by IEEE 754 and has a fixed order, so every CPU produces the same bits.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int, c_void};
@@ -11,10 +12,10 @@ use rusqlite::{Connection, ffi};
 use super::FunctionCall;
 use crate::limits;
 
-/// The most dimensions of a vector, as in libsql.
+/// Maximum number of dimensions, as in libsql.
 const DIMENSIONS_MAX: usize = 65_536;
 
-/// About how many bytes SQLite copies while a function works on one dimension, or reads one byte of a text.
+/// Approximate cost of processing one dimension or parsing one byte, in bytes of copying.
 const BYTES_PER_DIMENSION: u64 = 16;
 
 thread_local! {
@@ -22,21 +23,22 @@ thread_local! {
     pub(super) static INDEXED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The type of a vector's elements. Its number is the last byte of a blob with an odd length. Other blobs have `F32`.
+/// A vector's element type. The discriminant is stored in the last byte of an odd-length blob; even-length blobs are
+/// `F32`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Element {
     F32 = 1,
     F64 = 2,
     /// 1 for a positive value, otherwise -1.
     Bit = 3,
-    /// 256 equal steps from the least value to the greatest.
+    /// Quantized to 256 levels between the minimum and maximum value.
     F8 = 4,
     F16 = 5,
-    /// The upper half of an `F32`.
+    /// bfloat16: the upper half of an `F32`.
     B16 = 6,
 }
 
-/// Each type, with its part of the column type: `F32_BLOB(3)` or `FLOAT32(3)`.
+/// Each element type with its spelling in column types such as `F32_BLOB(3)` or `FLOAT32(3)`.
 pub(super) const ELEMENTS: [(Element, &str); 6] = [
     (Element::F32, "32"),
     (Element::F64, "64"),
@@ -57,24 +59,24 @@ pub(super) struct Vector {
 }
 
 impl Vector {
-    /// Reads an argument. A text has elements of `F32`, but keeps all digits until it is encoded.
+    /// Parses an argument. A text vector has type `F32`, but keeps full precision until it is encoded.
     pub fn of(call: &FunctionCall<'_>, index: usize) -> Result<Vector, String> {
         match call.kind(index) {
             ffi::SQLITE_TEXT => Vector::parse(call.text(index).unwrap_or_default()),
             ffi::SQLITE_BLOB => Vector::decode(call.blob(index)).ok_or_else(|| "the blob is not a vector".to_owned()),
-            _ => Err("a vector is a blob, or a text such as '[1, 2.5]'; leave out NULL with WHERE".to_owned()),
+            _ => Err("expected a blob or a string such as '[1, 2.5]'; filter out NULL with WHERE".to_owned()),
         }
         .and_then(|vector| {
             limits::spend(vector.values.len() as u64 * BYTES_PER_DIMENSION);
             let fits = vector.values.len() <= DIMENSIONS_MAX;
-            fits.then_some(vector).ok_or_else(|| format!("a vector has at most {DIMENSIONS_MAX} dimensions"))
+            fits.then_some(vector).ok_or_else(|| format!("a vector can have at most {DIMENSIONS_MAX} dimensions"))
         })
     }
 
     fn parse(text: &[u8]) -> Result<Vector, String> {
         limits::spend(text.len() as u64 * BYTES_PER_DIMENSION);
         let inner = str::from_utf8(text).ok().and_then(|text| text.trim_ascii().strip_prefix('[')?.strip_suffix(']'));
-        let inner = inner.ok_or("the text must begin with [ and end with ]")?.trim_ascii();
+        let inner = inner.ok_or("the string must start with [ and end with ]")?.trim_ascii();
         let number = |(at, text): (usize, &str)| {
             let value = text.trim_ascii().parse().ok().filter(|value: &f64| value.is_finite());
             value.ok_or_else(|| format!("invalid float at position {at}"))
@@ -116,7 +118,7 @@ impl Vector {
 
     pub fn encode(&self, element: Element) -> Result<Vec<u8>, String> {
         let singles = self.values.iter().map(|value| *value as f32);
-        // The bits of a NaN differ between processors.
+        // NaN bit patterns differ between CPUs.
         let greatest = if element == Element::F64 { f64::MAX } else { f32::MAX.into() };
         if !self.values.iter().all(|value| value.abs() <= greatest) {
             return Err("an element is too large, or is not a number".to_owned());
@@ -171,14 +173,14 @@ impl Vector {
         }
         Ok(match self.element {
             Element::Bit if is_cosine => pairs.filter(|(a, b)| a != b).count() as f32,
-            Element::Bit => return Err("vectors of bits have no l2 distance".to_owned()),
+            Element::Bit => return Err("l2 distance is not supported for bit vectors".to_owned()),
             Element::F64 => in_precision!(f64) as f32,
             Element::F32 | Element::F8 | Element::F16 | Element::B16 => in_precision!(f32) as f32,
         })
     }
 }
 
-/// Reads a binary16 of IEEE 754.
+/// Decodes an IEEE 754 binary16.
 fn from_half(bits: u16) -> f64 {
     let size = match (i32::from(bits >> 10 & 31), f64::from(bits & 1023)) {
         (0, fraction) => libm::scalbn(fraction, -24),
@@ -188,7 +190,7 @@ fn from_half(bits: u16) -> f64 {
     if bits >> 15 == 1 { -size } else { size }
 }
 
-/// The nearest binary16 of a finite number.
+/// Rounds a finite number to the nearest binary16.
 fn to_half(value: f64) -> u16 {
     let exponent = libm::ilogb(value).max(-14);
     let bits = (exponent + 14) * 1024 + libm::scalbn(value.abs(), 10 - exponent).round_ties_even() as i32;
@@ -197,7 +199,7 @@ fn to_half(value: f64) -> u16 {
 
 type VectorFunction = fn(&FunctionCall<'_>) -> Result<(), String>;
 
-/// The name of each function, and its number of arguments.
+/// Each function's name, argument count and implementation.
 static FUNCTIONS: [(&CStr, c_int, VectorFunction); 11] = [
     (c"vector", 1, |call| convert(call, Element::F32)),
     (c"vector32", 1, |call| convert(call, Element::F32)),
@@ -214,12 +216,12 @@ static FUNCTIONS: [(&CStr, c_int, VectorFunction); 11] = [
 
 pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
     unsafe extern "C" fn run(context: *mut ffi::sqlite3_context, count: c_int, values: *mut *mut ffi::sqlite3_value) {
-        // SAFETY: SQLite calls it, with the address of a function in `FUNCTIONS`.
+        // SAFETY: SQLite calls this with user data that points to a function in `FUNCTIONS`.
         let (call, function) = unsafe {
             (FunctionCall::new(context, count, values), *ffi::sqlite3_user_data(context).cast::<VectorFunction>())
         };
-        if let Err(problem) = function(&call) {
-            call.fail(&CString::new(format!("vector: {problem}")).unwrap_or_default());
+        if let Err(message) = function(&call) {
+            call.fail(&CString::new(format!("vector: {message}")).unwrap_or_default());
         } else if !limits::spend(0) {
             call.interrupt();
         }
@@ -228,7 +230,7 @@ pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
         let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_DETERMINISTIC | ffi::SQLITE_INNOCUOUS;
         let name = name.as_ptr();
         let data = std::ptr::from_ref(function).cast_mut().cast();
-        // SAFETY: an open connection, a C string, and an address that is always valid.
+        // SAFETY: the connection is open, the name is a C string, and the user data is static.
         let code = unsafe {
             ffi::sqlite3_create_function_v2(connection.handle(), name, *count, flags, data, Some(run), None, None, None)
         };
@@ -263,34 +265,34 @@ fn extract(call: &FunctionCall<'_>) -> Result<(), String> {
 
 fn distance(call: &FunctionCall<'_>, is_cosine: bool) -> Result<(), String> {
     let distance = cached(call, 0)?.distance(&*cached(call, 1)?, is_cosine)?;
-    // SAFETY: the context of the call. SQLite makes NULL of a NaN.
+    // SAFETY: the context is valid during the call. SQLite converts NaN to NULL.
     unsafe { ffi::sqlite3_result_double(call.context, distance.into()) };
     Ok(())
 }
 
-/// Reads an argument. SQLite keeps the vector of a constant text until the statement ends.
+/// Parses an argument. For a constant string, SQLite caches the parsed vector until the statement ends.
 fn cached(call: &FunctionCall<'_>, index: u8) -> Result<Rc<Vector>, String> {
     unsafe extern "C" fn free(vector: *mut c_void) {
-        // SAFETY: SQLite passes the box below, once.
+        // SAFETY: SQLite passes the box created below, exactly once.
         drop(unsafe { Box::from_raw(vector.cast::<Rc<Vector>>()) });
     }
-    // SAFETY: the context of the call. Only this function sets such data.
+    // SAFETY: the context is valid during the call, and only this function sets its auxiliary data.
     unsafe {
         if let Some(known) = ffi::sqlite3_get_auxdata(call.context, index.into()).cast::<Rc<Vector>>().as_ref() {
             limits::spend(known.values.len() as u64 * BYTES_PER_DIMENSION);
             return Ok(Rc::clone(known));
         }
         let vector = Rc::new(Vector::of(call, index.into())?);
-        // The limit of memory does not see these bytes, so large vectors are not kept.
+        // This memory is not counted toward the limit, so large vectors are not cached.
         if call.kind(index.into()) == ffi::SQLITE_TEXT && vector.values.len() <= 4_096 {
-            let kept = Box::into_raw(Box::new(Rc::clone(&vector)));
-            ffi::sqlite3_set_auxdata(call.context, index.into(), kept.cast(), Some(free));
+            let boxed = Box::into_raw(Box::new(Rc::clone(&vector)));
+            ffi::sqlite3_set_auxdata(call.context, index.into(), boxed.cast(), Some(free));
         }
         Ok(vector)
     }
 }
 
-/// The entry of a vector index is only the type of the vector, see [`super::vector_index`].
+/// A vector index entry stores only the vector's type, see [`super::vector_index`].
 fn index_entry(call: &FunctionCall<'_>) -> Result<(), String> {
     INDEXED.set(true);
     if !call.arguments.is_empty() && call.kind(0) != ffi::SQLITE_NULL {

@@ -1,7 +1,7 @@
-//! libsql's vector indexes, `CREATE INDEX i ON t(libsql_vector_idx(c))`, and the search in them, `vector_top_k`.
+//! libsql's vector indexes, `CREATE INDEX i ON t(libsql_vector_idx(c))`, and their search function, `vector_top_k`.
 //!
-//! The search is exact: it compares all rows, and orders equal distances by the key. The index names the column and the metric.
-//! Its entries are the types of the vectors, so its first and its last entry tell whether all vectors fit the column.
+//! The search is exact: it scans all rows and breaks ties by key. The index only names the column and the metric. Its
+//! entries are the vectors' types, so checking its first and last entry verifies that all vectors match the column.
 
 use d3b::sql::{TokenKind, tokens};
 use rusqlite::types::Value;
@@ -17,13 +17,13 @@ use crate::text::quoted_name;
 
 const MARKER: &str = "libsql_vector_idx";
 
-/// The settings of libsql's approximate search. They have no effect here.
+/// Settings for libsql's approximate search. They are accepted and ignored.
 const TUNING: [&str; 6] = ["type", "compress_neighbors", "max_neighbors", "alpha", "search_l", "insert_l"];
 
-/// How many bytes the keys of one search may take, with 64 for each row.
+/// Memory limit for the keys of one search, in bytes, counting 64 bytes of overhead per row.
 const FOUND_BYTES_MAX: usize = 8 << 20;
 
-/// About how many bytes SQLite copies while a search is prepared.
+/// Approximate cost of preparing a search, in bytes of copying.
 const BYTES_PER_SEARCH: u64 = 1 << 20;
 
 pub(super) const TOP_K: TableFunction = TableFunction {
@@ -37,10 +37,10 @@ pub(super) const TOP_K: TableFunction = TableFunction {
 struct VectorIndex {
     table: String,
     column: String,
-    /// The call of the marker.
+    /// The `libsql_vector_idx(...)` expression.
     entry: String,
     condition: String,
-    /// The function of the metric.
+    /// The distance function for the metric.
     distance: &'static str,
     element: Element,
     /// The type that every vector must have.
@@ -48,7 +48,7 @@ struct VectorIndex {
 }
 
 impl VectorIndex {
-    /// The indexes that call the marker.
+    /// Returns the indexes that use `libsql_vector_idx`.
     fn definitions(connection: &Connection) -> rusqlite::Result<Vec<IndexDefinition>> {
         let mut all = IndexDefinition::all(connection, &format!("instr(lower(sql), '{MARKER}')"))?;
         all.retain(|index| tokens(&index.sql).skip_while(|token| token.text != "(").any(|token| token.is(MARKER)));
@@ -56,7 +56,7 @@ impl VectorIndex {
     }
 
     fn read(connection: &Connection, index: &IndexDefinition) -> rusqlite::Result<VectorIndex> {
-        let refuse = |problem: &str| sql_error(format!("vector index {}: {problem}", index.name));
+        let invalid = |message: &str| sql_error(format!("vector index {}: {message}", index.name));
         let (head, condition) = index.split();
         let words: Vec<_> = tokens(head).filter(|token| token.kind != TokenKind::Space).collect();
         let open = words.iter().position(|token| token.text == "(").unwrap_or(0);
@@ -64,7 +64,7 @@ impl VectorIndex {
             [_, marker, _, column, settings @ .., _, _] if marker.is(MARKER) && !words[1].is("UNIQUE") => {
                 (column.name().unwrap_or_default(), settings)
             }
-            _ => return Err(refuse("write CREATE INDEX name ON table(libsql_vector_idx(column))")),
+            _ => return Err(invalid("write CREATE INDEX name ON table(libsql_vector_idx(column))")),
         };
         let mut distance = "vector_distance_cos";
         for setting in settings.iter().filter(|token| token.text != ",") {
@@ -72,7 +72,7 @@ impl VectorIndex {
                 Some(("metric", "cosine" | "cos")) => distance = "vector_distance_cos",
                 Some(("metric", "l2")) => distance = "vector_distance_l2",
                 Some((name, _)) if TUNING.contains(&name) => {}
-                _ => return Err(refuse("only settings such as 'metric=cosine' or 'metric=l2' may follow the column")),
+                _ => return Err(invalid("only settings such as 'metric=cosine' or 'metric=l2' may follow the column")),
             }
         }
         let sql = "SELECT upper(replace(type, ' ', '')) FROM temp.pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
@@ -83,7 +83,7 @@ impl VectorIndex {
             let part = name.strip_prefix("FLOAT").or_else(|| name.strip_prefix('F')?.strip_suffix("_BLOB"))?;
             Some((ELEMENTS.iter().find(|(_, known)| *known == part)?.0, dimensions.parse().ok()?))
         });
-        let (element, dimensions) = shape.ok_or_else(|| refuse("the column needs a type such as F32_BLOB(384)"))?;
+        let (element, dimensions) = shape.ok_or_else(|| invalid("the column needs a type such as F32_BLOB(384)"))?;
         Ok(VectorIndex {
             table: quoted_name(&index.table),
             column: quoted_name(&column),
@@ -100,12 +100,12 @@ impl VectorIndex {
         if found == column_type {
             return Ok(());
         }
-        // Mastra looks for libsql's words, and reads the two numbers.
-        let problem = match [found, column_type].map(|it| it.split(['(', ')']).nth(1).unwrap_or_default()) {
+        // Mastra matches libsql's wording and parses the two numbers.
+        let message = match [found, column_type].map(|it| it.split(['(', ')']).nth(1).unwrap_or_default()) {
             [one, other] if one != other => format!("dimensions are different: {one} != {other}"),
             _ => format!("vector type differs from column type: {found} != {column_type}"),
         };
-        Err(sql_error(format!("vector index on {column}: {problem}")))
+        Err(sql_error(format!("vector index on {column}: {message}")))
     }
 }
 
@@ -119,11 +119,16 @@ pub fn is_mentioned(sql: &str) -> bool {
     tokens(sql).any(|token| token.is(MARKER))
 }
 
-/// Checks the definitions of all vector indexes, and that their vectors fit their columns.
+/// Validates all vector index definitions, and checks that their vectors match their column types.
+///
+/// # Errors
+///
+/// Returns an SQL error for an invalid definition or a mismatched vector, or any error from reading the database.
 pub fn check(connection: &Connection) -> rusqlite::Result<()> {
     for definition in VectorIndex::definitions(connection)? {
         let index = VectorIndex::read(connection, &definition)?;
-        let (VectorIndex { table, entry, condition, .. }, name) = (&index, quoted_name(&definition.name));
+        let VectorIndex { table, entry, condition, .. } = &index;
+        let name = quoted_name(&definition.name);
         for order in ["ASC", "DESC"] {
             let sql = format!(
                 "SELECT {entry} FROM {table} INDEXED BY {name} WHERE {entry} > '' AND ({condition}) \
@@ -136,7 +141,7 @@ pub fn check(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// `vector_top_k(index, vector, k)`: the keys of the `k` nearest rows, the nearest first.
+/// `vector_top_k(index, vector, k)`: the keys of the `k` nearest rows, nearest first.
 fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<TableRows> {
     limits::spend(BYTES_PER_SEARCH);
     let text = |index| String::from_utf8_lossy(call.text(index).unwrap_or_default());
@@ -146,7 +151,8 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
     let definition = definition.ok_or_else(|| sql_error(format!("no such vector index: {name:.100}")))?;
     let index = VectorIndex::read(connection, definition)?;
     // JavaScript sends every number as a REAL.
-    let count: u32 = text(2).trim_end_matches(".0").parse().map_err(|_| sql_error("k must be a number of rows"))?;
+    let count: u32 =
+        text(2).trim_end_matches(".0").parse().map_err(|_| sql_error("k must be a non-negative integer"))?;
     let mut vector = Vector::of(call, 1).map_err(sql_error)?;
     if call.kind(1) == ffi::SQLITE_TEXT {
         vector.element = index.element;
@@ -154,9 +160,10 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
     index.check_type(&vector.column_type())?;
     let sql = "SELECT max(coalesce(name, '_rowid_')), count(*) FROM temp.pragma_index_xinfo(?) WHERE NOT key";
     let (key, 1) = connection.query_row(sql, [&definition.name], |row| <(String, u32)>::try_from(row))? else {
-        return Err(sql_error("vector_top_k needs a table with a rowid, or with a primary key of one column"));
+        return Err(sql_error("vector_top_k requires a table with a rowid or a single-column primary key"));
     };
-    let (VectorIndex { table, column, condition, distance, element, .. }, key) = (index, quoted_name(&key));
+    let VectorIndex { table, column, condition, distance, element, .. } = index;
+    let key = quoted_name(&key);
     let mut search = connection.prepare(&format!(
         "SELECT {key}, octet_length({key}) FROM {table} WHERE {column} NOT NULL AND ({condition}) \
          ORDER BY {distance}({column}, ?) NULLS LAST, 1 LIMIT ?"
@@ -165,7 +172,7 @@ fn top_k(connection: &Connection, call: &FunctionCall<'_>) -> rusqlite::Result<T
     let found = search.query_map(params![vector.encode(element).map_err(sql_error)?, count], |row| {
         bytes += 64 + row.get::<_, usize>(1)?;
         if bytes > FOUND_BYTES_MAX {
-            return Err(sql_error("vector_top_k has found too many rows; choose a smaller k"));
+            return Err(sql_error("the vector_top_k result is too large; use a smaller k"));
         }
         Ok(vec![row.get::<_, Value>(0)?])
     });

@@ -1,15 +1,15 @@
-//! Turns the long values of a long statement into arguments. SQLite's parser needs many times the memory of its text, so it
-//! only gets texts up to [`SQL_BYTES_MAX`].
+//! Converts the large literals of an oversized statement into bound parameters. SQLite's parser needs many times the
+//! size of its input in memory, so SQL text is limited to [`SQL_BYTES_MAX`].
 
 use d3b::sql::{self, SqlToken};
 use d3b::{Arguments, Code, Rejection, Statement, Value};
 use d3b_sqlite::limits::SQL_BYTES_MAX;
 use d3b_sqlite::text::Kind;
 
-/// SQLite takes a few more arguments than this.
+/// Slightly below SQLite's parameter limit.
 const ARGUMENTS_MAX: usize = 32_000;
 
-/// The statement that a text means.
+/// Builds a statement from SQL text, extracting large literals if it is too long.
 pub(super) fn statement(mut sql: String) -> Result<Statement, Rejection> {
     let bytes_max = SQL_BYTES_MAX.unsigned_abs() as usize;
     let mut values = Vec::new();
@@ -32,8 +32,8 @@ pub(super) fn statement(mut sql: String) -> Result<Statement, Rejection> {
         sql = short;
     }
     if sql.len() > bytes_max {
-        let detail = format!("the statement has more than {} MiB beside its long values", bytes_max >> 20);
-        return Err(Rejection::new(Code::TooLarge, detail).with_hint("write fewer rows into each INSERT"));
+        let detail = format!("the statement exceeds {} MiB, not counting its large literals", bytes_max >> 20);
+        return Err(Rejection::new(Code::TooLarge, detail).with_hint("insert fewer rows per INSERT statement"));
     }
     Ok(Statement { sql, arguments: Arguments::Positional(values), expect: None })
 }

@@ -1,7 +1,8 @@
-//! Runs a script, such as a dump or a migration, as one operation: all of it takes effect, or nothing.
+//! Runs a script, such as a dump or a migration, as one atomic operation.
 //!
-//! Within the operation, statements mean what they mean on a connection of their own. A transaction of the script is a savepoint.
-//! Deferred foreign keys are checked wherever SQLite would commit. So none is violated when `PRAGMA foreign_keys` takes effect.
+//! Within the operation, statements behave as they would on a dedicated connection. Transactions in the script become
+//! savepoints. Deferred foreign keys are checked wherever SQLite would commit, so no violations are pending when
+//! `PRAGMA foreign_keys` takes effect.
 
 mod file;
 mod literals;
@@ -10,7 +11,7 @@ mod reserved;
 use std::io::BufRead;
 
 use d3b::script::{
-    Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting, cascade_query, cascade_refusal,
+    Nesting, NestingChange, ScriptControl, ScriptError, ScriptReader, ScriptSetting, cascade_query, cascade_rejection,
 };
 use d3b::{BlobReference, Code, Rejection, StatementResult, sql};
 use d3b_sqlite::error::OperationError;
@@ -26,11 +27,11 @@ use crate::database::{Database, statement};
 use crate::error::InstallError;
 use reserved::{ReservedWrite, VirtualTables};
 
-/// What a statement counts for beside its own steps. The second number is for one that may have the schema read again.
+/// Steps charged per statement in addition to its own: the base cost, and the cost of a possible schema reload.
 const STATEMENT_STEPS: (u64, u64) = (20, 10_000);
 
-/// Opens the file of a script; `None` if this replica must fetch it first. The file is compared with its digest, so that damage on
-/// one disk cannot change the outcome.
+/// Opens a script's blob, or returns `None` if this replica must fetch it first. The file is verified against its
+/// digest, so corruption on one disk cannot change the outcome.
 pub(crate) fn open(blob: BlobReference, blobs: &dyn Blobs) -> Result<Option<ScriptFile>, InstallError> {
     let Some(path) = blobs.path(&blob.digest) else { return Ok(None) };
     let file = ScriptFile::open(&path, &blob.digest).map_err(|error| InstallError::Io(path, error))?;
@@ -40,8 +41,8 @@ pub(crate) fn open(blob: BlobReference, blobs: &dyn Blobs) -> Result<Option<Scri
     Ok(file)
 }
 
-/// Runs a script of `size` bytes. Returns the results that have columns, and then one that sums up the other statements. The
-/// caller must restore the settings of foreign keys.
+/// Runs a script of `size` bytes. Returns the results that have columns, followed by a summary of the other statements.
+/// The caller must restore the foreign key settings.
 pub(crate) fn run(
     database: &mut Database,
     text: &mut dyn BufRead,
@@ -49,26 +50,32 @@ pub(crate) fn run(
 ) -> Result<Vec<StatementResult>, OperationError> {
     limits::widen_for_script(size);
     let mut run = ScriptRun { budget: result_bytes_max(), ..ScriptRun::default() };
-    // The last statement outside of a transaction.
+    // Position of the last statement that started outside a transaction.
     let mut outermost = (0, 1);
     for (index, statement) in ScriptReader::new(text).enumerate() {
         let statement = statement.map_err(|error| match error {
             ScriptError::Io(error) => {
                 rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_READ), Some(error.to_string())).into()
             }
-            ScriptError::Malformed { line, problem } => {
-                located(Rejection::new(Code::SqlError, problem).into(), (index, line))
+            ScriptError::Malformed { line, reason: problem } => {
+                with_location(Rejection::new(Code::SqlError, problem).into(), index, line)
             }
         })?;
-        let place = (index, statement.line);
+        let line = statement.line;
         if !run.nesting.is_open() {
-            outermost = place;
+            outermost = (index, line);
         }
-        run.step(database, statement.sql).map_err(|error| located(error, place))?;
+        run.step(database, statement.sql).map_err(|error| with_location(error, index, line))?;
     }
     if run.nesting.is_open() {
-        let rejection = Rejection::new(Code::SqlError, "the input ends within this transaction, which was rolled back");
-        return Err(located(rejection.with_hint("the file may be cut off, or lack its COMMIT").into(), outermost));
+        let rejection =
+            Rejection::new(Code::SqlError, "unexpected end of input inside this transaction; it was rolled back");
+        let (index, line) = outermost;
+        return Err(with_location(
+            rejection.with_hint("the file may be truncated or missing its COMMIT").into(),
+            index,
+            line,
+        ));
     }
     run.virtual_tables.create(database)?;
     let summary = StatementResult {
@@ -80,7 +87,7 @@ pub(crate) fn run(
     Ok(run.results)
 }
 
-fn located(mut error: OperationError, (index, line): (usize, usize)) -> OperationError {
+fn with_location(mut error: OperationError, index: usize, line: usize) -> OperationError {
     if let OperationError::Rejected(rejection) = &mut error {
         rejection.statement = u32::try_from(index).ok();
         rejection.detail = format!("line {line}: {}", rejection.detail);
@@ -95,15 +102,15 @@ struct ScriptRun {
     defers: bool,
     /// Whether `PRAGMA query_only` is on.
     only_reads: bool,
-    /// Whether the open transaction has asked in vain to switch foreign keys off.
+    /// Whether the open transaction tried to disable foreign keys, which has no effect there.
     expects_no_keys: bool,
-    /// Whether the script has switched foreign keys on or off.
+    /// Whether the script has explicitly enabled or disabled foreign keys.
     has_chosen_keys: bool,
     virtual_tables: VirtualTables,
     results: Vec<StatementResult>,
-    /// How many bytes the results may still take.
+    /// Remaining result size budget, in bytes.
     budget: u64,
-    /// The sum over the statements that are not in `results`.
+    /// Total for the statements that are not in `results`.
     rows_affected: u64,
 }
 
@@ -143,7 +150,7 @@ impl ScriptRun {
                 }
                 None => self.execute(database, sql)?,
             },
-            // It cannot be a part of an operation, and would change no row.
+            // VACUUM cannot run inside an operation, and would not change any row.
             None if !self.nesting.is_open() && sql::is_vacuum(&sql) => {}
             None => {
                 self.execute(database, sql)?;
@@ -155,8 +162,8 @@ impl ScriptRun {
 
     fn execute(&mut self, database: &mut Database, sql: String) -> Result<(), OperationError> {
         if sql.starts_with('.') {
-            let rejection = Rejection::new(Code::SqlError, "this is a command of a shell, and no SQL");
-            return Err(rejection.with_hint("d3bctl shell DB < FILE runs files with commands").into());
+            let rejection = Rejection::new(Code::SqlError, "shell dot-commands are not valid SQL");
+            return Err(rejection.with_hint("run files that contain dot-commands with d3bctl shell DB < FILE").into());
         }
         let statement = literals::statement(sql)?;
         let reserved = ReservedWrite::of(&statement.sql).filter(|_| !self.only_reads);
@@ -172,7 +179,7 @@ impl ScriptRun {
         let result = statement::run(database, &statement, mode, &mut self.budget)?;
         let has_cascaded = result.counters.total_changes.wrapping_sub(before) > result.counters.changes;
         if (self.expects_no_keys || !self.has_chosen_keys) && has_cascaded && drops_parent(database, &statement.sql)? {
-            return Err(cascade_refusal().into());
+            return Err(cascade_rejection().into());
         }
         if result.columns.is_empty() {
             self.rows_affected += result.rows_affected;
@@ -182,7 +189,7 @@ impl ScriptRun {
         Ok(())
     }
 
-    /// Outside of a transaction, does what SQLite does at a commit.
+    /// Outside a transaction, emulates SQLite's implicit commit.
     fn autocommit(&mut self, database: &mut Database) -> Result<(), OperationError> {
         if self.nesting.is_open() {
             return Ok(());
@@ -213,7 +220,7 @@ impl ScriptRun {
         }
         self.virtual_tables.create(database)?;
         let name = format!("sqlite_d3b_script_{level}");
-        // Virtual tables write their buffers here.
+        // Virtual tables flush their buffers here.
         if let Err(error) = database.run_own(&format!("/*d3b*/{verb} {name}")) {
             return Err(rejection(error, &database.guard)?.into());
         }
@@ -224,7 +231,8 @@ impl ScriptRun {
                 NestingChange::Undo(_) => changes.roll_back_to_savepoint(&name),
             }
         }
-        // Whether SQLite reads schema and statistics again by itself depends on the other entries in its transaction.
+        // Whether SQLite reloads the schema and statistics automatically depends on the other entries in the
+        // transaction.
         if undoes && database.touched_schema {
             charge(database, STATEMENT_STEPS.1)?;
             database.reload_schema()?;
@@ -233,13 +241,14 @@ impl ScriptRun {
     }
 }
 
-/// Whether a statement has dropped a table to which another one refers with an ON DELETE action.
+/// Whether a statement dropped a table that another table references with an ON DELETE action.
 fn drops_parent(database: &Database, statement: &str) -> Result<bool, OperationError> {
     let found = cascade_query(statement).map_or(Ok(false), |query| database.connection.prepare(&query)?.exists([]));
     found.or_else(|error| Err(rejection(error, &database.guard)?.into()))
 }
 
-/// Counts steps, and ends a script that must end. The progress handler does not see short statements.
+/// Charges steps, and aborts the script if it is over its limit or time slice. The progress handler does not fire for
+/// short statements.
 fn charge(database: &Database, steps: u64) -> Result<(), OperationError> {
     if limits::spend_steps(steps) && !database.guard.slice().is_some_and(|slice| slice.is_over()) {
         return Ok(());

@@ -1,8 +1,9 @@
-//! The statements with which dumps write to SQLite's own tables. A script can do with them what the upload of a file can do.
+//! Handles the statements with which dumps write to SQLite's internal tables. They allow a script nothing that a file
+//! upload does not.
 //!
-//! A dump does not create a virtual table. It inserts its row into `sqlite_schema`, and creates and fills its shadow tables as
-//! ordinary ones, before or after that. No SQL of a user runs while the schema is writable: d3b checks the row, and inserts it
-//! when the transaction ends. From then on SQLite protects the shadow tables.
+//! A dump does not run CREATE VIRTUAL TABLE. It inserts the row into `sqlite_schema`, and creates and fills the shadow
+//! tables as ordinary tables, before or after that. No user SQL runs while the schema is writable: d3b validates the
+//! row and inserts it when the transaction ends. From then on SQLite protects the shadow tables.
 
 use d3b::sql::{self, TokenKind};
 use d3b::{Arguments, Code, Rejection, Statement, Value};
@@ -14,12 +15,13 @@ use d3b_sqlite::text::{quoted_name, starts_with};
 
 use crate::database::{Database, create_reserved, statement};
 
-/// The most virtual tables that one transaction may declare.
+/// Maximum number of virtual tables declared per transaction.
 const TABLES_MAX: usize = 1_000;
-/// The longest row that declares one, in bytes.
+/// Maximum size of a declaring row, in bytes.
 const ROW_BYTES_MAX: u64 = 64 << 10;
 
-/// No module has these words in its shadow tables. With them, expressions of a user would run in the statements of the module.
+/// Keywords that no module uses in its shadow tables. They would let user expressions run inside the module's
+/// statements.
 const NOT_IN_SHADOWS: [&str; 9] =
     ["AS", "CHECK", "COLLATE", "CONFLICT", "DEFAULT", "INDEX", "REFERENCES", "TRIGGER", "VIRTUAL"];
 
@@ -29,12 +31,12 @@ pub(super) enum ReservedWrite {
     Schema,
     /// Creates `sqlite_sequence`.
     CreateSequence,
-    /// Deletes from it. A dump does that also if its last table with AUTOINCREMENT was dropped.
+    /// Deletes from `sqlite_sequence`. Dumps do this even if the last AUTOINCREMENT table was dropped.
     ClearSequence,
-    /// Changes rows of statistics.
+    /// Modifies the statistics tables.
     Statistics,
-    /// Creates a table that ANALYZE creates, or writes statistics that SQLite does not read any more.
-    Needless,
+    /// A no-op: creates a table that ANALYZE creates, or writes statistics that SQLite no longer reads.
+    NoOp,
 }
 
 impl ReservedWrite {
@@ -50,7 +52,7 @@ impl ReservedWrite {
             ("delete", "sequence") => Some(ReservedWrite::ClearSequence),
             ("insert" | "delete", "stat1" | "stat4") => Some(ReservedWrite::Statistics),
             ("create", "stat1" | "stat4") | ("create" | "insert" | "delete", "stat2" | "stat3") => {
-                Some(ReservedWrite::Needless)
+                Some(ReservedWrite::NoOp)
             }
             _ => None,
         }
@@ -71,21 +73,21 @@ impl ReservedWrite {
             ReservedWrite::CreateSequence => write_schema(database, SEQUENCE),
             ReservedWrite::ClearSequence => write_schema(database, SEQUENCE).and_then(|()| run(database)),
             ReservedWrite::Statistics => {
-                // After the operation, this process must plan with the statistics that a new one would read.
+                // Force a schema reload, so this process plans queries with the same statistics as a new process.
                 database.touched_schema = true;
                 database.guard.set_loads_statistics(true);
                 let result = run(database);
                 database.guard.set_loads_statistics(false);
-                // No cached statement may keep the right.
+                // No cached statement may retain this permission.
                 database.schema_changed();
                 result
             }
-            ReservedWrite::Needless => Ok(()),
+            ReservedWrite::NoOp => Ok(()),
         }
     }
 }
 
-/// The names and definitions of virtual tables that are declared, and not in the schema yet.
+/// Names and definitions of virtual tables that have been declared but are not in the schema yet.
 #[derive(Default)]
 pub(super) struct VirtualTables(Vec<(String, String)>);
 
@@ -93,7 +95,8 @@ impl VirtualTables {
     fn declare(&mut self, database: &mut Database, insert: &str) -> Result<(), OperationError> {
         let denied = || {
             let detail = format!(
-                "only virtual tables can be inserted into sqlite_schema, up to {TABLES_MAX}, as a dump does it"
+                "only virtual table definitions from a dump can be inserted into sqlite_schema (at most \
+                 {TABLES_MAX})"
             );
             OperationError::from(Rejection::new(Code::StatementDenied, detail).with_hint("use CREATE"))
         };
@@ -109,7 +112,7 @@ impl VirtualTables {
             else {
                 return Err(denied());
             };
-            // SQLite calls the whole schema damaged if a definition has another name than its row.
+            // The name in the definition must match the row, or the schema would be malformed.
             let rest = create.strip_prefix("CREATE VIRTUAL TABLE ").ok_or_else(denied)?;
             let is_named = sql::plain_words(rest).take(2).eq([name.to_ascii_lowercase(), "using".to_owned()]);
             if kind != "table" || name != table || !is_named {
@@ -120,29 +123,29 @@ impl VirtualTables {
         Ok(())
     }
 
-    /// Puts the declared tables into the schema.
+    /// Adds the declared tables to the schema.
     pub fn create(&mut self, database: &mut Database) -> Result<(), OperationError> {
-        let about = |name: &str, mut error| {
+        let for_table = |name: &str, mut error| {
             if let OperationError::Rejected(rejection) = &mut error {
-                rejection.detail = format!("the virtual table {name} cannot be loaded: {}", rejection.detail);
+                rejection.detail = format!("cannot load virtual table {name}: {}", rejection.detail);
                 rejection.offset = None;
             }
             error
         };
         for (name, create) in &self.0 {
-            insert(database, name, create).map_err(|error| about(name, error))?;
+            insert(database, name, create).map_err(|error| for_table(name, error))?;
         }
         // A table that cannot be opened could not be dropped either.
         for (name, _) in self.0.drain(..) {
             query(database, format!("SELECT 1 FROM main.{} LIMIT 0", quoted_name(&name)))
-                .map_err(|error| about(&name, error))?;
+                .map_err(|error| for_table(&name, error))?;
         }
         Ok(())
     }
 }
 
 fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), OperationError> {
-    // This checks the syntax, the name and the module, with the rights of the user.
+    // Validates the syntax, name and module, with user permissions.
     let (connection, guard, _) = database.parts();
     guard.set(Mode::Write);
     let checked = prepare_single(connection, guard, create).map(|prepared| prepared.map(|_| ()));
@@ -175,7 +178,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
         {
             return Err(Rejection::new(
                 Code::StatementDenied,
-                format!("its module would not create {object} like this"),
+                format!("shadow table object {object} does not match the definition that its module creates"),
             )
             .into());
         }
@@ -183,7 +186,7 @@ fn insert(database: &mut Database, name: &str, create: &str) -> Result<(), Opera
     statement::check_full_text(database)
 }
 
-/// Runs statements of d3b while the schema is writable.
+/// Runs internal statements with a writable schema.
 fn write_schema(database: &mut Database, statements: &str) -> Result<(), OperationError> {
     database.touched_schema = true;
     database.schema_changed();
@@ -194,7 +197,7 @@ fn write_schema(database: &mut Database, statements: &str) -> Result<(), Operati
     }
 }
 
-/// Runs a query with the rights of the user.
+/// Runs a query with user permissions.
 fn query(database: &mut Database, sql: String) -> Result<Vec<Vec<Value>>, OperationError> {
     let statement = Statement { sql, arguments: Arguments::default(), expect: None };
     Ok(statement::run(database, &statement, Mode::Write, &mut { ROW_BYTES_MAX })?.rows)

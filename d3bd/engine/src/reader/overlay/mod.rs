@@ -1,7 +1,7 @@
-//! Branches: private copies of a database, on which clients run interactive transactions.
+//! Overlays: private copy-on-write views of a database, on which clients run interactive transactions.
 //!
-//! A branch shows a snapshot of the database and keeps what its transaction writes in memory. So nobody waits for it,
-//! and it costs nothing to drop. A commit does not merge it: the replicas run the statements again, see
+//! An overlay reads from a snapshot and buffers its transaction's writes in memory, so it blocks nobody and is free to
+//! discard. Committing does not merge the overlay: the replicas replay the statements instead, see
 //! [`d3b::Transaction`].
 
 mod pages;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use d3b::{
-    AnswerDigest, Code, Counters, DatabaseId, DatabaseName, Rejection, Shown, Slot, Statement, StatementResult,
+    Code, Counters, DatabaseId, DatabaseName, Rejection, ResultDigest, ResultParts, Slot, Statement, StatementResult,
     Transaction, TransactionStep,
 };
 use d3b_sqlite::guard::Mode;
@@ -30,62 +30,65 @@ use crate::error::DatabaseError;
 use crate::reader::{Inspection, failed, timed_out};
 use pages::Pages;
 
-/// The most statements of a transaction.
+/// Maximum number of statements per transaction.
 const STEPS_MAX: usize = 10_000;
 
-/// The most bytes of statements and their arguments in a transaction.
+/// Maximum total size of a transaction's statements and arguments, in bytes.
 const STATEMENT_BYTES_MAX: usize = 16 << 20;
 
-/// An interactive transaction and its copy of the database.
+/// An interactive transaction and its private view of the database.
 pub struct Branch {
     database: Database,
-    /// The execution version by which the commit will be applied.
+    /// The execution version under which the commit will be applied.
     execution: u32,
     slice: Arc<TimeSlice>,
-    /// What a commit will run again.
+    /// The statements to replay at commit.
     transaction: Transaction,
     statement_bytes: usize,
 }
 
-/// The answer to a statement on a branch.
+/// The result of running a statement on an overlay.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Answered {
-    /// A rejected statement has no effect, or the part of it that SQLite keeps.
+    /// A rejected statement has no effect, except for any partial effects that SQLite keeps.
     pub result: Result<StatementResult, Rejection>,
-    /// Whether the transaction goes on. If not, nothing of it takes effect.
+    /// Whether the transaction is still open. If not, it was rolled back entirely.
     pub open: bool,
 }
 
-/// The time and the randomness that a statement of a transaction sees.
+/// The clock and random seed that a transaction's statement sees.
 #[derive(Debug, Clone, Copy)]
 pub struct StepStamp {
-    /// Log time, in milliseconds since 1970.
+    /// Log time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     pub seed: u64,
 }
 
 impl Readers {
-    /// Finds a database, and checks that it can have branches.
+    /// Resolves a database and checks that it supports interactive transactions.
     ///
     /// # Errors
-    /// There is no such database, it is the catalogue, or this replica does not serve it.
+    ///
+    /// Fails if the database does not exist, is the catalogue, or is not served by this replica.
     pub fn check_branches(&self, db: &DatabaseName) -> Result<DatabaseId, Rejection> {
         let id = self.existing(db)?;
         if id == DatabaseId::catalogue() {
-            let rejection = Rejection::new(Code::StatementDenied, "the catalogue has no transactions");
-            return Err(rejection.with_hint("send each statement by itself"));
+            let rejection =
+                Rejection::new(Code::StatementDenied, "the catalogue does not support interactive transactions");
+            return Err(rejection.with_hint("send each statement separately"));
         }
         match self.fenced(id) {
-            Some(problem) => Err(fenced_rejection(&problem)),
+            Some(reason) => Err(fenced_rejection(&reason)),
             None => Ok(id),
         }
     }
 
-    /// Begins a transaction on a branch of a database, as this replica has it now. `counters` is what the client's connection
-    /// remembers, and `execution` the version by which the entry will be applied.
+    /// Starts a transaction on an overlay of this replica's current state of a database. `counters` are the client
+    /// connection's counters, and `execution` is the version under which the commit will be applied.
     ///
     /// # Errors
-    /// There is no such database, it is the catalogue, or it cannot be read.
+    ///
+    /// Fails if the database does not exist, is the catalogue, or cannot be read.
     pub fn branch(
         &self,
         db: &DatabaseName,
@@ -99,7 +102,7 @@ impl Readers {
             Ok(database)
         });
         let database = open.map_err(|error| match error {
-            DatabaseError::Corrupt(problem) => fenced_rejection(&problem),
+            DatabaseError::Corrupt(reason) => fenced_rejection(&reason),
             DatabaseError::Failed(error) => failed(&error),
         })?;
         let slice = Arc::new(TimeSlice::default());
@@ -126,12 +129,12 @@ fn open(watermarks: &Watermarks, id: DatabaseId, foreign_keys: bool) -> Result<D
 }
 
 impl Branch {
-    /// Runs a statement for at most `time_max`, and gives the client the parts of its answer that are `shown`. The statement
-    /// sees the log time `time_ms`, unless an earlier one has seen a later time, and random values from the seed.
+    /// Runs a statement for at most `time_max`. `shown` says which parts of the result the client will see. The
+    /// statement sees the stamp's random seed, and its log time unless an earlier statement saw a later one.
     pub fn run(
         &mut self,
         statement: Statement,
-        shown: Shown,
+        shown: ResultParts,
         StepStamp { time_ms, seed }: StepStamp,
         time_max: Duration,
     ) -> Answered {
@@ -140,10 +143,10 @@ impl Branch {
             return Answered { result: Err(too_long()), open: true };
         }
         let reads = text::only_reads(&statement.sql);
-        // Nothing that a client does depends on the plan of a query.
-        let shown = if text::explains(&statement.sql) { Shown::NOTHING } else { shown };
+        // Query plans are not compared at commit: client logic does not depend on them.
+        let shown = if text::explains(&statement.sql) { ResultParts::NOTHING } else { shown };
         let time_ms = self.transaction.steps.last().map_or(time_ms, |last| last.time_ms.max(time_ms));
-        let mut step = TransactionStep { statement, time_ms, seed, reads, shown, answer: AnswerDigest([0; 16]) };
+        let mut step = TransactionStep { statement, time_ms, seed, reads, shown, answer: ResultDigest([0; 16]) };
         self.slice.begin(Some(time_max));
         let outcome = {
             let steps_max = self.database.guard.steps_max();
@@ -166,10 +169,12 @@ impl Branch {
         }
     }
 
-    /// Inspects a statement by the schema that the transaction has made. It must not be a PRAGMA, which may act when it is prepared.
+    /// Inspects a statement against the transaction's current schema. It must not be a PRAGMA, which may take effect
+    /// when prepared.
     ///
     /// # Errors
-    /// The inner error refuses the statement. After the outer one the transaction cannot go on.
+    ///
+    /// The inner error rejects only the statement. After the outer error, the transaction cannot continue.
     pub fn inspect(&mut self, sql: &str, time_max: Duration) -> Result<Result<Inspection, Rejection>, Rejection> {
         self.slice.begin(Some(time_max));
         let (connection, guard, _) = self.database.parts();
@@ -186,7 +191,7 @@ impl Branch {
         if self.database.has_ended() { inspection.map(Ok) } else { Ok(inspection) }
     }
 
-    /// Returns a function that ends the statement that runs now, and the transaction with it.
+    /// Returns a function that aborts the running statement and its transaction.
     pub fn canceller(&self) -> impl Fn() + Send + Sync + use<> {
         let slice = Arc::clone(&self.slice);
         move || slice.end()
@@ -198,38 +203,39 @@ impl Branch {
         self.transaction.steps.iter().all(|step| step.reads || text::is_savepoint(&step.statement.sql))
     }
 
-    /// Takes the place of an older branch that has only read: runs its statements again. Returns false if an answer is not the
-    /// one that the client has seen, or if they take longer than `time_max`.
+    /// Takes over from an older read-only overlay by replaying its statements. Returns false if a result differs from
+    /// what the client saw, or if the replay takes longer than `time_max`.
     pub fn replace(&mut self, older: &Branch, time_max: Duration) -> bool {
         let deadline = Instant::now() + time_max;
         older.transaction.steps.iter().all(|step| {
             let time_max = deadline.saturating_duration_since(Instant::now());
-            let answered = self.run(
+            let replayed = self.run(
                 step.statement.clone(),
                 step.shown,
                 StepStamp { time_ms: step.time_ms, seed: step.seed },
                 time_max,
             );
-            answered.open && self.transaction.steps.last().is_some_and(|again| again.answer == step.answer)
+            replayed.open && self.transaction.steps.last().is_some_and(|again| again.answer == step.answer)
         })
     }
 
-    /// The slot after which the branch shows the database.
+    /// The slot of the snapshot that the overlay is based on.
     #[must_use]
     pub fn began(&self) -> Slot {
         self.transaction.began
     }
 
-    /// Checks what SQLite checks at a commit. After an error the transaction goes on.
+    /// Runs the checks that SQLite runs at commit. The transaction stays open after an error.
     ///
     /// # Errors
-    /// `constraint`: a deferred foreign key is violated.
+    ///
+    /// Returns `constraint` if a deferred foreign key is violated.
     pub fn check_commit(&self) -> Result<(), Rejection> {
         let violated = self.database.has_deferred_violations().map_err(|error| failed(&error))?;
         if violated { Err(deferred_violation()) } else { Ok(()) }
     }
 
-    /// What a commit must propose.
+    /// Returns the transaction to propose for commit.
     #[must_use]
     pub fn into_transaction(self) -> Transaction {
         self.transaction
@@ -243,15 +249,17 @@ pub fn may_write(sql: &str) -> bool {
 }
 
 fn too_long() -> Rejection {
-    let detail =
-        format!("a transaction has at most {STEPS_MAX} statements, and {} MiB of them", STATEMENT_BYTES_MAX >> 20);
-    Rejection::new(Code::TooLarge, detail).with_hint("commit it, and begin another one")
+    let detail = format!(
+        "transaction too large: the limits are {STEPS_MAX} statements and {} MiB of SQL and arguments",
+        STATEMENT_BYTES_MAX >> 20
+    );
+    Rejection::new(Code::TooLarge, detail).with_hint("commit it and start a new transaction")
 }
 
 fn too_large() -> Rejection {
     let detail = format!(
-        "the transaction changes more than {} MiB of pages, so it was rolled back",
-        pages::BRANCH_BYTES_MAX >> 20
+        "the transaction modified more than {} MiB of pages and was rolled back",
+        pages::OVERLAY_BYTES_MAX >> 20
     );
-    Rejection::new(Code::TooLarge, detail).with_hint("divide it into smaller ones, or send it as a batch")
+    Rejection::new(Code::TooLarge, detail).with_hint("split it into smaller transactions, or send it as a batch")
 }

@@ -1,4 +1,4 @@
-//! The pages of a branch: those of a snapshot, under those that the transaction has written.
+//! An overlay's pages: the transaction's dirty pages layered over a snapshot.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,14 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use d3b_sqlite::connection::WAL_MARKS;
 use rusqlite::Connection;
 
-/// The most bytes of written pages that one branch may have. SQLite keeps the first 2 MB in its cache, and they do not
-/// count.
-pub(super) const BRANCH_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of one overlay's dirty pages, in bytes. The first 2 MB stay in SQLite's page cache and are not counted.
+pub(super) const OVERLAY_BYTES_MAX: usize = 64 << 20;
 
-/// The most bytes of written pages that all branches together may have.
+/// Maximum size of the dirty pages of all overlays together, in bytes.
 const BYTES_MAX: usize = 256 << 20;
 
-/// The bytes of written pages of all branches.
+/// Current size of the dirty pages of all overlays, in bytes.
 static BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Reads one page of the snapshot.
@@ -24,15 +23,15 @@ pub(super) struct Pages {
     snapshot: Connection,
     written: HashMap<u32, Box<[u8]>>,
     page_size: usize,
-    /// How many pages the branch has.
+    /// The overlay's page count.
     count: u32,
 }
 
-/// The branch, or all branches together, would have too many written pages.
+/// The per-overlay or global limit on dirty pages would be exceeded.
 pub(super) struct Full;
 
 impl Pages {
-    /// Takes a connection with an open read transaction.
+    /// `snapshot` must have an open read transaction.
     pub fn new(snapshot: Connection) -> rusqlite::Result<Pages> {
         let page_size = snapshot.query_row("PRAGMA page_size", [], |row| row.get(0))?;
         let count = snapshot.query_row("PRAGMA page_count", [], |row| row.get(0))?;
@@ -44,14 +43,14 @@ impl Pages {
         d3b_sqlite::checksum::check(&self.snapshot).is_err()
     }
 
-    /// The length of the database, in bytes.
+    /// The database size, in bytes.
     pub fn size(&self) -> usize {
         self.count as usize * self.page_size
     }
 
-    /// Copies bytes that lie within one page. Returns false if the branch does not have that page.
+    /// Reads a byte range within a single page. Returns false if the page is past the end of the database.
     pub fn read(&self, offset: usize, out: &mut [u8]) -> rusqlite::Result<bool> {
-        let (page, within) = self.place(offset);
+        let (page, within) = self.locate(offset);
         if page > self.count {
             return Ok(false);
         }
@@ -65,7 +64,7 @@ impl Pages {
             Ok(())
         })?;
         if page == 1 {
-            // A branch is not in WAL mode: it has one file.
+            // An overlay is a single file, so it must not appear to be in WAL mode.
             for mark in WAL_MARKS.filter(|mark| range.contains(mark)) {
                 out[mark - range.start] = 1;
             }
@@ -75,13 +74,13 @@ impl Pages {
 
     /// Writes a whole page.
     pub fn write(&mut self, offset: usize, from: &[u8]) -> Result<(), Full> {
-        let (page, _) = self.place(offset);
+        let (page, _) = self.locate(offset);
         if let Some(written) = self.written.get_mut(&page) {
             written.copy_from_slice(from);
             return Ok(());
         }
         let all = BYTES.fetch_add(from.len(), Ordering::Relaxed) + from.len();
-        if all > BYTES_MAX || (self.written.len() + 1) * self.page_size > BRANCH_BYTES_MAX {
+        if all > BYTES_MAX || (self.written.len() + 1) * self.page_size > OVERLAY_BYTES_MAX {
             BYTES.fetch_sub(from.len(), Ordering::Relaxed);
             return Err(Full);
         }
@@ -97,8 +96,8 @@ impl Pages {
         BYTES.fetch_sub((before - self.written.len()) * self.page_size, Ordering::Relaxed);
     }
 
-    /// The number of the page that has a byte, and the place of the byte in it.
-    fn place(&self, offset: usize) -> (u32, usize) {
+    /// Converts a file offset to a page number and an offset within that page.
+    fn locate(&self, offset: usize) -> (u32, usize) {
         let page = u32::try_from(offset / self.page_size + 1).unwrap_or(u32::MAX);
         (page, offset % self.page_size)
     }

@@ -1,4 +1,4 @@
-//! The SQLite VFS `d3b-branch`, in which the only database is a branch. Temporary files are those of the VFS `d3b`.
+//! The SQLite VFS for overlays. Its only database is the overlay; temporary files are delegated to the `d3b` VFS.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -11,22 +11,22 @@ use rusqlite::ffi;
 
 use super::pages::{Full, Pages};
 
-/// The name of the VFS, and of the database in it.
-pub(crate) const VFS: &CStr = c"d3b-branch";
+/// The name of both the VFS and its database.
+pub(crate) const VFS: &CStr = c"d3b-overlay";
 
 thread_local! {
-    /// The pages of the branch that this thread opens next.
+    /// The pages for the overlay that this thread opens next.
     static NEXT: RefCell<Option<Box<Pages>>> = const { RefCell::new(None) };
-    /// Whether a branch had no room for another page.
+    /// Whether an overlay has hit its dirty page limit.
     static FULL: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a branch had no room for another page on this thread since the last call.
+/// Whether an overlay on this thread has hit its dirty page limit since the last call.
 pub(super) fn take_full() -> bool {
     FULL.replace(false)
 }
 
-/// Opens a connection with `open`, whose database has these pages.
+/// Calls `open` to create a connection whose database is backed by `pages`.
 pub(super) fn with_pages<T>(pages: Pages, open: impl FnOnce() -> T) -> T {
     register();
     NEXT.set(Some(Box::new(pages)));
@@ -35,9 +35,9 @@ pub(super) fn with_pages<T>(pages: Pages, open: impl FnOnce() -> T) -> T {
     opened
 }
 
-/// An open branch, as SQLite sees it.
+/// The `sqlite3_file` subclass for an overlay.
 #[repr(C)]
-struct BranchFile {
+struct OverlayFile {
     base: ffi::sqlite3_file,
     /// Owned by this file.
     pages: *mut Pages,
@@ -65,7 +65,7 @@ static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xUnfetch: None,
 };
 
-/// `xOpen` of the VFS `d3b`.
+/// The signature of `xOpen`.
 type OpenFunction = unsafe extern "C" fn(
     *mut ffi::sqlite3_vfs,
     ffi::sqlite3_filename,
@@ -74,27 +74,27 @@ type OpenFunction = unsafe extern "C" fn(
     *mut c_int,
 ) -> c_int;
 
-static OPEN_OTHERS: OnceLock<OpenFunction> = OnceLock::new();
+static FALLBACK_OPEN: OnceLock<OpenFunction> = OnceLock::new();
 
 fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         vfs::register();
-        // SAFETY: the VFS `d3b` was registered just now, and lives as long as the process. Its functions find in the
-        // copy what they find in the original.
+        // SAFETY: the `d3b` VFS was just registered and lives as long as the process. Its functions find the same
+        // fields in the copy as in the original.
         unsafe {
-            let others = ffi::sqlite3_vfs_find(vfs::VFS.as_ptr());
-            assert!(!others.is_null(), "the VFS of all databases is registered");
-            let mut copy = *others;
+            let fallback = ffi::sqlite3_vfs_find(vfs::VFS.as_ptr());
+            assert!(!fallback.is_null(), "the d3b VFS is registered");
+            let mut copy = *fallback;
             copy.zName = VFS.as_ptr();
             copy.pNext = std::ptr::null_mut();
-            copy.szOsFile = copy.szOsFile.max(size_of::<BranchFile>() as c_int);
-            OPEN_OTHERS.set(copy.xOpen.expect("a VFS can open files")).expect("this runs once");
+            copy.szOsFile = copy.szOsFile.max(size_of::<OverlayFile>() as c_int);
+            FALLBACK_OPEN.set(copy.xOpen.expect("every VFS has xOpen")).expect("the VFS is registered only once");
             copy.xOpen = Some(open);
             copy.xAccess = Some(access);
             copy.xFullPathname = Some(full_pathname);
             let copy = Box::leak(Box::new(copy));
-            assert_eq!(ffi::sqlite3_vfs_register(copy, 0), ffi::SQLITE_OK, "SQLite takes another VFS");
+            assert_eq!(ffi::sqlite3_vfs_register(copy, 0), ffi::SQLITE_OK, "failed to register the overlay VFS");
         }
     });
 }
@@ -107,15 +107,15 @@ unsafe extern "C" fn open(
     out_flags: *mut c_int,
 ) -> c_int {
     if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
-        let Some(others) = OPEN_OTHERS.get() else { return ffi::SQLITE_CANTOPEN };
-        // SAFETY: SQLite's own arguments go to the function that they are for.
-        return unsafe { others(vfs, name, file, flags, out_flags) };
+        let Some(fallback) = FALLBACK_OPEN.get() else { return ffi::SQLITE_CANTOPEN };
+        // SAFETY: SQLite's arguments are forwarded unchanged to the underlying VFS.
+        return unsafe { fallback(vfs, name, file, flags, out_flags) };
     }
     let Some(pages) = NEXT.take() else { return ffi::SQLITE_CANTOPEN };
-    // SAFETY: SQLite has allocated `szOsFile` bytes for the file, and passes a valid pointer or none for the flags.
+    // SAFETY: SQLite has allocated `szOsFile` bytes for the file, and `out_flags` is valid or null.
     unsafe {
-        file.cast::<BranchFile>()
-            .write(BranchFile { base: ffi::sqlite3_file { pMethods: &METHODS }, pages: Box::into_raw(pages) });
+        file.cast::<OverlayFile>()
+            .write(OverlayFile { base: ffi::sqlite3_file { pMethods: &METHODS }, pages: Box::into_raw(pages) });
         if !out_flags.is_null() {
             *out_flags = flags;
         }
@@ -124,20 +124,21 @@ unsafe extern "C" fn open(
 }
 
 /// # Safety
-/// [`open`] must have opened the file as a branch. SQLite uses a file on one thread at a time.
+///
+/// `file` must have been opened as an overlay by [`open`]. SQLite uses a file on one thread at a time.
 unsafe fn pages<'f>(file: *mut ffi::sqlite3_file) -> &'f mut Pages {
-    // SAFETY: the caller guarantees this.
-    unsafe { &mut *(*file.cast::<BranchFile>()).pages }
+    // SAFETY: guaranteed by the caller.
+    unsafe { &mut *(*file.cast::<OverlayFile>()).pages }
 }
 
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: the file was opened by `open`, and SQLite closes it once.
-    drop(unsafe { Box::from_raw((*file.cast::<BranchFile>()).pages) });
+    drop(unsafe { Box::from_raw((*file.cast::<OverlayFile>()).pages) });
     ffi::SQLITE_OK
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length: c_int, offset: i64) -> c_int {
-    // SAFETY: SQLite passes a buffer of this length, for a file that `open` has opened.
+    // SAFETY: SQLite passes a buffer of this length, and a file opened by `open`.
     let (pages, out) =
         unsafe { (pages(file), std::slice::from_raw_parts_mut(to.cast::<u8>(), length.unsigned_abs() as usize)) };
     match pages.read(offset.unsigned_abs() as usize, out) {
@@ -152,7 +153,7 @@ unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, to: *mut c_void, length:
 }
 
 unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, length: c_int, offset: i64) -> c_int {
-    // SAFETY: SQLite passes a buffer of this length, for a file that `open` has opened.
+    // SAFETY: SQLite passes a buffer of this length, and a file opened by `open`.
     let (pages, from) =
         unsafe { (pages(file), std::slice::from_raw_parts(from.cast::<u8>(), length.unsigned_abs() as usize)) };
     match pages.write(offset.unsigned_abs() as usize, from) {
@@ -165,13 +166,13 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, from: *const c_void, le
 }
 
 unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: i64) -> c_int {
-    // SAFETY: `open` has opened the file.
+    // SAFETY: the file was opened by `open`.
     unsafe { pages(file) }.truncate(size.unsigned_abs() as usize);
     ffi::SQLITE_OK
 }
 
 unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: `open` has opened the file, and SQLite passes a valid pointer.
+    // SAFETY: the file was opened by `open`, and SQLite passes a valid pointer.
     unsafe { *size = pages(file).size() as i64 };
     ffi::SQLITE_OK
 }
@@ -191,7 +192,7 @@ unsafe extern "C" fn check_reserved_lock(_: *mut ffi::sqlite3_file, is_locked: *
 }
 
 unsafe extern "C" fn file_control(file: *mut ffi::sqlite3_file, operation: c_int, _: *mut c_void) -> c_int {
-    // SAFETY: `open` has opened the file.
+    // SAFETY: the file was opened by `open`.
     if operation == FILE_CONTROL_STATUS && unsafe { pages(file) }.is_corrupt() {
         return ffi::SQLITE_IOERR_DATA;
     }
@@ -206,7 +207,7 @@ unsafe extern "C" fn device_characteristics(_: *mut ffi::sqlite3_file) -> c_int 
     0
 }
 
-/// No file exists beside a branch.
+/// An overlay has no journal or other sidecar files.
 unsafe extern "C" fn access(_: *mut ffi::sqlite3_vfs, _: *const c_char, _: c_int, exists: *mut c_int) -> c_int {
     // SAFETY: SQLite passes a valid pointer.
     unsafe { *exists = 0 };
@@ -219,7 +220,7 @@ unsafe extern "C" fn full_pathname(
     length: c_int,
     out: *mut c_char,
 ) -> c_int {
-    // SAFETY: SQLite passes a text, and a buffer of this length.
+    // SAFETY: SQLite passes a C string, and a buffer of this length.
     unsafe {
         let name = CStr::from_ptr(name).to_bytes_with_nul();
         if name.len() > length.unsigned_abs() as usize {

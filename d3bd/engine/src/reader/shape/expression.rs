@@ -1,27 +1,28 @@
-//! Confines SQL that a client has written to one expression about one row, and writes its arguments into it.
+//! Restricts client-supplied SQL to a single expression over one row, and inlines its parameters.
 
 use std::collections::BTreeMap;
 
 use d3b::sql::{SqlToken, TokenKind, quoted_text, tokens};
 use d3b::{Code, Rejection};
 
-/// The longest expression with its arguments written in, in bytes.
+/// Maximum size of an expression with its parameters inlined, in bytes.
 const EXPRESSION_BYTES_MAX: usize = 128 << 10;
-/// Outside of names, numbers and quotes, an expression has only these signs. SQLite may cut others into tokens differently than we do.
+/// The only punctuation allowed outside names, numbers and quotes. SQLite may tokenize other characters differently
+/// than we do.
 const OPERATORS: &str = "()+-*/%<>=!&|~,.";
 
-/// Returns SQL that stays within parentheses that are put around it, and reads no table.
+/// Returns SQL that cannot escape enclosing parentheses and reads no table.
 ///
-/// Clients of Electric write for Postgres, so `$1`, `= ANY($1)` and ILIKE are translated. `is_boolean` tells for a name whether it
-/// is a boolean column, and returns `None` if it is no column.
+/// Electric clients write PostgreSQL syntax, so `$1`, `= ANY($1)` and ILIKE are translated. `is_boolean` returns
+/// whether a name is a boolean column, or `None` if it is not a column.
 pub(super) fn confine(
     sql: &str,
     arguments: &BTreeMap<String, String>,
     is_boolean: impl Fn(&str) -> Option<bool>,
 ) -> Result<String, Rejection> {
-    let refuse = |cause: &str| Rejection::new(Code::BadRequest, format!("the expression {cause}"));
+    let invalid = |cause: &str| Rejection::new(Code::BadRequest, format!("the expression {cause}"));
     let too_long = || {
-        let detail = format!("the expression and its parameters have more than {} KiB", EXPRESSION_BYTES_MAX >> 10);
+        let detail = format!("the expression and its parameters exceed {} KiB", EXPRESSION_BYTES_MAX >> 10);
         Rejection::new(Code::TooLarge, detail)
     };
     if arguments.values().map(String::len).sum::<usize>() + sql.len() > EXPRESSION_BYTES_MAX {
@@ -29,7 +30,9 @@ pub(super) fn confine(
     }
     let argument = |token: &SqlToken<'_>| {
         let value = token.text.strip_prefix('$').and_then(|number| arguments.get(number));
-        value.ok_or_else(|| refuse(&format!("has no value for {}", token.text)).with_hint("params[1] gives that of $1"))
+        value.ok_or_else(|| {
+            invalid(&format!("has no value for {}", token.text)).with_hint("params[1] supplies the value of $1")
+        })
     };
     let all: Vec<SqlToken<'_>> = tokens(sql).collect();
     let words_from = |at: usize| all[at..].iter().enumerate().filter(|(_, token)| token.kind != TokenKind::Space);
@@ -43,14 +46,15 @@ pub(super) fn confine(
         let is_before_list = || words_from(at).next().is_some_and(|(_, next)| next.text == "(");
         match token.kind {
             TokenKind::Space => out.push(' '),
-            TokenKind::Semicolon => return Err(refuse("must not hold a semicolon")),
-            TokenKind::Quoted if !is_closed(token.text) => return Err(refuse("has a quote without an end")),
+            TokenKind::Semicolon => return Err(invalid("must not contain a semicolon")),
+            TokenKind::Quoted if !is_closed(token.text) => return Err(invalid("has an unterminated quote")),
             TokenKind::Word if token.is("SELECT") || token.is("VALUES") || token.is("IN") && !is_before_list() => {
-                return Err(refuse("must not hold a subquery").with_hint("a filter sees one row of one table"));
+                return Err(invalid("must not contain a subquery")
+                    .with_hint("a filter can only use the current row of one table"));
             }
             TokenKind::Other if !token.text.starts_with(|it: char| it.is_ascii_digit() || OPERATORS.contains(it)) => {
-                return Err(refuse(&format!("must not hold {:?}", token.text))
-                    .with_hint("it is SQL of SQLite, with CAST for ::"));
+                return Err(invalid(&format!("must not contain {:?}", token.text))
+                    .with_hint("filters use SQLite syntax; write CAST instead of ::"));
             }
             TokenKind::Word if token.is("ILIKE") => out.push_str("LIKE"),
             TokenKind::Parameter => out.push_str(&format!("({})", literal(argument(token)?, after_boolean))),
@@ -59,7 +63,7 @@ pub(super) fn confine(
                     if any.is("ANY") && [open.text, close.text] == ["(", ")"] =>
                 {
                     let elements =
-                        elements(argument(list)?).ok_or_else(|| refuse("needs an array such as {1,2} for ANY"))?;
+                        elements(argument(list)?).ok_or_else(|| invalid("needs an array such as {1,2} for ANY"))?;
                     let literals: Vec<String> = elements.iter().map(|it| literal(it, after_boolean)).collect();
                     out.push_str(&format!(" IN ({})", literals.join(", ")));
                     at += end + 1;
@@ -68,7 +72,7 @@ pub(super) fn confine(
             },
             TokenKind::Word | TokenKind::Quoted | TokenKind::Other => {
                 depth += u32::from(token.text == "(");
-                depth = depth.checked_sub((token.text == ")").into()).ok_or_else(|| refuse("has a ) without a ("))?;
+                depth = depth.checked_sub((token.text == ")").into()).ok_or_else(|| invalid("has an unmatched )"))?;
                 out.push_str(token.text);
             }
         }
@@ -77,32 +81,33 @@ pub(super) fn confine(
         }
     }
     if depth > 0 {
-        return Err(refuse("has a ( without a )"));
+        return Err(invalid("has an unmatched ("));
     }
-    if out.contains('\0') { Err(refuse("holds a NUL character")) } else { Ok(out.trim().to_owned()) }
+    if out.contains('\0') { Err(invalid("contains a NUL character")) } else { Ok(out.trim().to_owned()) }
 }
 
-/// The terms of an ORDER BY clause without their directions.
+/// Strips the sort directions from the terms of an ORDER BY clause.
 pub(super) fn without_directions(order: &str) -> String {
     let mut is_after_nulls = false;
-    let is_kept = |token: &SqlToken<'_>| {
+    let should_keep = |token: &SqlToken<'_>| {
         token.kind == TokenKind::Space
             || !std::mem::replace(&mut is_after_nulls, token.is("NULLS"))
                 && !["ASC", "DESC", "NULLS"].iter().any(|it| token.is(it))
     };
-    tokens(order).filter(is_kept).map(|token| token.text).collect()
+    tokens(order).filter(should_keep).map(|token| token.text).collect()
 }
 
 fn is_closed(quoted: &str) -> bool {
     match quoted.chars().next() {
         Some('[') => quoted.ends_with(']'),
-        // Quotes within the text come in pairs.
+        // Embedded quotes are doubled.
         Some(quote) => quoted.matches(quote).count() % 2 == 0,
         None => false,
     }
 }
 
-/// Arguments come as texts. One that is written like a number is a number; a column of texts turns it back.
+/// Converts a parameter, which arrives as a string, to an SQL literal. Numeric strings become numbers; TEXT affinity
+/// converts them back.
 fn literal(text: &str, is_for_boolean: bool) -> String {
     let is_integer = text.parse::<i64>().is_ok_and(|integer| integer.to_string() == text);
     let is_real =
@@ -115,7 +120,7 @@ fn literal(text: &str, is_for_boolean: bool) -> String {
     }
 }
 
-/// The elements of an array of Postgres, such as `{1,"a b"}`, but for NULL, which equals nothing.
+/// Parses a PostgreSQL array literal such as `{1,"a b"}`. NULLs are omitted, because they never compare equal.
 fn elements(array: &str) -> Option<Vec<String>> {
     let mut chars = array.strip_prefix('{')?.strip_suffix('}')?.chars().chain([',']);
     let mut elements = Vec::new();
@@ -150,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_written_in() {
+    fn inlines_arguments() {
         assert_eq!(confined("a = $1 OR a -$2 -- why", &["it's", "-5"]).unwrap(), "a = ('it''s') OR a -(-5)");
         assert_eq!(confined("a IN ($1, $2, $3)", &["007", "1.5", "1.50"]).unwrap(), "a IN (('007'), (1.5), ('1.50'))");
         assert_eq!(
@@ -162,14 +167,14 @@ mod tests {
     }
 
     #[test]
-    fn only_an_expression_is_taken() {
+    fn rejects_anything_but_one_expression() {
         for (sql, cause) in [
-            ("a = 1)", "a ) without"),
-            ("(a = 1", "a ( without"),
-            ("a = 'x''", "a quote without"),
+            ("a = 1)", "unmatched )"),
+            ("(a = 1", "unmatched ("),
+            ("a = 'x''", "unterminated quote"),
             ("a = 1;", "semicolon"),
-            ("a = #b", "must not hold"),
-            ("a::int = 1", "must not hold"),
+            ("a = #b", "must not contain"),
+            ("a::int = 1", "must not contain"),
             ("a = (SELECT 1)", "subquery"),
             ("a IN t", "subquery"),
             ("a = $2", "no value for $2"),

@@ -1,4 +1,4 @@
-//! Checks a shape against the schema, and makes the SQL that selects its rows.
+//! Validates a shape against the schema and generates the SQL that selects its rows.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -20,37 +20,37 @@ use crate::database::statement;
 use crate::reader::connection::ReadConnection;
 use crate::reader::query;
 
-/// The memory of a row without its values, in bytes.
+/// Memory overhead per row, in bytes.
 const ROW_OVERHEAD: usize = 192;
 
-/// A shape that fits a table as it was defined when the plan was made.
+/// A shape that was validated against the table's definition at planning time.
 #[derive(Debug)]
 pub struct ShapePlan {
-    /// As the schema spells it.
+    /// The table name as spelled in the schema.
     pub table: String,
     /// A table without a primary key has its rowid as the first column.
     pub columns: Vec<ShapeColumn>,
-    /// The same on every replica. It differs for other rows, columns, definitions of the table, and databases.
+    /// Identical on every replica. Changes with the filter, the columns, the table definition and the database.
     pub digest: u64,
     pub(super) identity: TableIdentity,
     /// Whether a grant hides rows or columns.
     pub(super) is_restricted: bool,
-    /// What orders the rows of a copy: the rowid, or the primary key of a table without rowids.
+    /// The sort key of the initial copy: the rowid, or the primary key of a WITHOUT ROWID table.
     cursor: Vec<CursorColumn>,
-    /// Up to the end of the WHERE clause. The result has the cursor, and then the columns.
+    /// The query up to the end of the WHERE clause. It selects the cursor, then the columns.
     select: String,
-    /// What follows the WHERE clause of a subset.
+    /// The clauses after WHERE, for a subset.
     subset: Option<String>,
-    /// Whether the shape has every row, and only values that are stored.
+    /// Whether the shape has no filter and no virtual generated columns.
     is_plain: bool,
-    /// Puts a row into the twin of the table, with the values from `inserted`.
+    /// Inserts a row into the scratch table, binding the values listed in `inserted`.
     pub(super) insert: String,
     pub(super) inserted: Vec<ValueSource>,
-    /// Empties the twin.
+    /// Empties the scratch table.
     pub(super) delete: String,
-    /// The cost of a row without its values. Every message repeats the column names, so long ones count too.
+    /// Memory overhead per row. Every message repeats the column names, so long names count too.
     row_overhead: usize,
-    /// The memory of the plan itself, which lives as long as a client follows the shape.
+    /// Memory reservation for the plan itself, which lives as long as the subscription.
     _memory: Reservation,
 }
 
@@ -59,30 +59,30 @@ pub struct ShapeColumn {
     pub name: String,
     /// In lower case.
     pub declared_type: String,
-    /// Its place in the key of a row, from 0.
+    /// Zero-based position in the primary key.
     pub key_index: Option<usize>,
     source: ValueSource,
-    /// As `PRAGMA table_xinfo` tells it: 2 for a virtual generated column, 3 for a stored one.
+    /// As reported by `PRAGMA table_xinfo`: 2 for a virtual generated column, 3 for a stored one.
     hidden: u8,
 }
 
-/// What a shape has of a row.
+/// A row, projected to a shape's columns.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ShapeRow {
-    /// The primary key as SQL literals. No other row of the table has it.
+    /// The primary key as SQL literals. Unique within the table.
     pub key: String,
     /// In the order of [`ShapePlan::columns`].
     pub values: Vec<Value>,
 }
 
-/// A row as the change feed has it.
+/// A row as stored in the change feed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StoredRow<'r> {
     pub rowid: i64,
     pub values: &'r [Value],
 }
 
-/// Where a [`StoredRow`] has a value.
+/// The location of a value in a [`StoredRow`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueSource {
     Rowid,
@@ -94,8 +94,12 @@ pub(super) struct SelectedRow {
     pub row: ShapeRow,
 }
 
-/// The rows after one cursor, up to and with another one. An empty cursor is no bound.
-pub(super) type CursorRange<'c> = (&'c [Value], &'c [Value]);
+/// The cursor range `(after, last]`. An empty cursor means unbounded.
+#[derive(Clone, Copy, Default)]
+pub(super) struct CursorRange<'c> {
+    pub after: &'c [Value],
+    pub last: &'c [Value],
+}
 
 #[derive(Debug)]
 struct CursorColumn {
@@ -104,12 +108,12 @@ struct CursorColumn {
     source: ValueSource,
 }
 
-/// Tells a table from the one that has had its name before.
+/// Distinguishes a table from earlier tables with the same name.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TableIdentity {
     database: DatabaseId,
     created: Slot,
-    /// The CREATE TABLE.
+    /// The CREATE TABLE statement.
     pub definition: String,
 }
 
@@ -139,7 +143,7 @@ impl ShapePlan {
 
         let stored = all.iter().filter(|column| column.hidden == 0).map(|column| (&column.name, column.source));
         let rowid = cursor.iter().filter(|_| has_rowids).map(|rowid| (&rowid.name, rowid.source));
-        // If a column is another name for the rowid, SQLite takes the last of the two equal values.
+        // If a column is a rowid alias, SQLite uses the last of the two equal values.
         let (names, inserted): (Vec<&String>, Vec<ValueSource>) = rowid.chain(stored).unzip();
         let insert = format!("INSERT INTO {name}({}) VALUES({})", list(names), vec!["?"; inserted.len()].join(", "));
 
@@ -173,7 +177,8 @@ impl ShapePlan {
             subset = Some(format!("{order} LIMIT {} OFFSET {}", asked.limit.map_or(-1, i64::from), asked.skip));
         }
         let wanted = wanted.join(" AND ");
-        // The client's filter never sees a row outside of the grant. Its errors could tell what is in that row.
+        // The client's filter must never see a row outside the grant, because its errors could leak that row's
+        // contents.
         let condition =
             if granted == "1" { wanted } else { format!("{granted} AND CASE WHEN {granted} THEN {wanted} END") };
         let select = format!("SELECT {selected} FROM {name} WHERE {condition}");
@@ -207,16 +212,17 @@ impl ShapePlan {
         values.len() == self.cursor.len()
     }
 
-    /// Passes on the rows of the shape that a connection has, in order, for as long as `take` returns true. Each row is charged
-    /// to `memory` before it is copied, and `take` also gets the total so far.
+    /// Calls `take` for each of the shape's rows in `connection`, in order, until it returns false. Each row is charged
+    /// to `memory` before it is copied, and `take` also receives the running total.
     pub(super) fn select(
         &self,
         connection: &Connection,
         guard: &Guard,
-        (after, last): CursorRange<'_>,
+        range: CursorRange<'_>,
         memory: &mut Reservation,
         mut take: impl FnMut(SelectedRow, usize) -> Result<bool, OperationError>,
     ) -> Result<(), OperationError> {
+        let CursorRange { after, last } = range;
         let mut sql = self.select.clone();
         for (_, relation) in [(after, ">"), (last, "<=")].into_iter().filter(|(bound, _)| !bound.is_empty()) {
             let bound: Vec<String> = self.cursor.iter().map(|column| collated("?", column)).collect();
@@ -246,13 +252,13 @@ impl ShapePlan {
         }
         missing::check_comparisons().map_err(failed)?;
         if vfs::take_time_asked() {
-            let rejection = Rejection::new(Code::BadRequest, "a filter must not depend on the present time");
-            return Err(rejection.with_hint("write the time into it, or give it as a parameter").into());
+            let rejection = Rejection::new(Code::BadRequest, "a filter must not depend on the current time");
+            return Err(rejection.with_hint("use a literal timestamp, or pass it as a parameter").into());
         }
         Ok(())
     }
 
-    /// What the shape has of a row, if no SQL is needed to tell that.
+    /// Projects a row to the shape, if that is possible without running SQL.
     pub(super) fn without_sql(
         &self,
         row: StoredRow<'_>,
@@ -278,7 +284,7 @@ impl ShapePlan {
 
     fn row(&self, cursor: &[Value], values: Vec<Value>) -> ShapeRow {
         let keys = || self.columns.iter().zip(&values).filter_map(|(column, value)| column.key_index.and(Some(value)));
-        // In a table with rowids, several rows may have NULL in their primary key.
+        // In a rowid table, several rows may have NULL in their primary key.
         let rowid = cursor.iter().filter(|_| keys().any(|value| *value == Value::Null));
         ShapeRow { key: literals(keys().chain(rowid)), values }
     }
@@ -298,7 +304,7 @@ impl ShapeColumn {
         matches!(self.declared_type.as_str(), "bool" | "boolean")
     }
 
-    /// SQLite stores whole numbers in a column of REALs as integers, and turns them back when it reads them.
+    /// SQLite stores whole numbers in a REAL column as integers, and converts them back on read.
     fn as_read(&self, stored: &Value) -> Value {
         let has = |parts: &[&str]| parts.iter().any(|part| self.declared_type.contains(part));
         match stored {
@@ -321,7 +327,8 @@ impl<'r> StoredRow<'r> {
     }
 }
 
-/// Values as SQL literals, with slashes between them. A whole REAL is written like an integer, as SQLite may store it.
+/// Formats values as slash-separated SQL literals. A whole REAL is written as an integer, because SQLite may store it
+/// as one.
 pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> String {
     let literal = |value: &Value| match value {
         Value::Null => "NULL".to_owned(),
@@ -334,15 +341,15 @@ pub(super) fn literals<'v>(values: impl IntoIterator<Item = &'v Value>) -> Strin
     values.into_iter().map(literal).collect::<Vec<_>>().join("/")
 }
 
-/// Has SQLite check filters on a twin of the table, where nothing else exists that they could read.
+/// Validates filters against a scratch copy of the table, in a database with nothing else for them to read.
 struct FilterChecker<'c> {
     twin: (Connection, Guard),
-    /// The name of the table, in quotes.
+    /// The quoted table name.
     table: &'c str,
     columns: &'c [ShapeColumn],
-    /// A query of the columns that the client may see, without a WHERE clause.
+    /// A query over the columns visible to the client, without a WHERE clause.
     of_visible: String,
-    /// A twin whose authorizer denies reads of hidden columns; `None` if there are none.
+    /// A scratch copy whose authorizer denies reads of hidden columns; `None` if there are none.
     restricted: Option<Connection>,
 }
 
@@ -370,31 +377,31 @@ impl<'c> FilterChecker<'c> {
         Ok(FilterChecker { twin: connection::open_twin(definition)?, table, columns, of_visible, restricted })
     }
 
-    /// A filter in parentheses, or `1` for an empty one.
+    /// Returns the parenthesized filter, or `1` if it is empty.
     fn filter(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
         if sql.is_empty() {
             return Ok("1".to_owned());
         }
         let filter = format!("({})", self.confine(sql, arguments)?);
-        // The filter of an index must give the same answer for the same row for ever. So must that of a shape.
+        // A shape's filter must be deterministic, which SQLite enforces for partial indexes.
         let index = quoted_name(&format!("of {}", self.table));
         self.check(&format!("CREATE INDEX {index} ON {}(0) WHERE {filter}", self.table))?;
         Ok(filter)
     }
 
-    /// The same for a filter that may use the visible columns only.
+    /// Like [`Self::filter`], but allows only visible columns.
     fn client_filter(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
         let filter = self.filter(sql, arguments)?;
         self.check_visible(&format!(" WHERE {filter}"))?;
         Ok(filter)
     }
 
-    /// An ORDER BY clause over the visible columns, or nothing.
+    /// Returns an ORDER BY clause over the visible columns, or an empty string.
     fn order(&self, sql: &str, arguments: &BTreeMap<String, String>) -> Result<String, OperationError> {
         if sql.is_empty() {
             return Ok(String::new());
         }
-        // SQLite itself refuses subqueries there.
+        // SQLite itself rejects subqueries there.
         self.filter(&format!("coalesce({}, 0)", expression::without_directions(sql)), arguments)?;
         let order = format!(" ORDER BY {}", self.confine(sql, arguments)?);
         self.check_visible(&format!("{order} LIMIT 1"))?;
@@ -403,9 +410,10 @@ impl<'c> FilterChecker<'c> {
 
     /// Checks that the clauses after FROM read only visible columns.
     fn check_visible(&self, clauses: &str) -> Result<(), OperationError> {
-        // This reports a hidden column like one that does not exist.
+        // This reports a hidden column as nonexistent.
         self.check(&format!("{}{clauses}", self.of_visible))?;
-        // Some names, such as `true`, resolve differently against the real table, so the authorizer has the last word.
+        // Some names, such as `true`, resolve differently against the real table, so the authorizer makes the final
+        // decision.
         let Some(twin) = &self.restricted else { return Ok(()) };
         match twin.prepare(&format!("SELECT 1 FROM {}{clauses}", self.table)) {
             Ok(_) => Ok(()),
@@ -429,7 +437,7 @@ impl<'c> FilterChecker<'c> {
     }
 }
 
-/// The place of an error is one in our SQL, which the client has not seen.
+/// Removes the error offset, which refers to generated SQL that the client has not seen.
 fn without_offset(rejection: Rejection) -> Rejection {
     Rejection { offset: None, ..rejection }
 }
@@ -439,20 +447,21 @@ fn list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
 }
 
 fn no_table(name: &str) -> Rejection {
-    Rejection::new(Code::NotFound, format!("there is no table {name}")).with_hint("d3bctl schema lists the tables")
+    Rejection::new(Code::NotFound, format!("table {name} does not exist"))
+        .with_hint("run d3bctl schema to list the tables")
 }
 
-/// The name of a table as the schema spells it, and whether it has rowids.
+/// Returns a table's name as spelled in the schema, and whether it has rowids.
 fn find_table(reader: &ReadConnection, name: &str) -> Result<(String, bool), OperationError> {
-    // A read makes SQLite notice a new schema.
+    // A read forces SQLite to notice schema changes.
     reader.state()?;
     let sql = "/*d3b*/SELECT name, type, wr FROM temp.pragma_table_list(?) WHERE schema = 'main'";
     let found = reader.own(sql)?.query_row([name], |row| <(String, String, bool)>::try_from(row)).optional()?;
     match found.filter(|(name, ..)| !text::starts_with(name, "sqlite_")) {
         None => Err(no_table(name).into()),
         Some((name, kind, without_rowids)) if kind == "table" => Ok((name, !without_rowids)),
-        Some((name, ..)) => Err(Rejection::new(Code::BadRequest, format!("{name} is no ordinary table"))
-            .with_hint("views and virtual tables have no changes; follow the tables that they read")
+        Some((name, ..)) => Err(Rejection::new(Code::BadRequest, format!("{name} is not an ordinary table"))
+            .with_hint("views and virtual tables have no change feed; subscribe to the underlying tables")
             .into()),
     }
 }
@@ -469,7 +478,8 @@ fn columns_of(reader: &ReadConnection, table: &str) -> rusqlite::Result<Vec<Shap
 fn rowid_of(columns: &[ShapeColumn]) -> Result<CursorColumn, Rejection> {
     let is_free = |name: &&str| columns.iter().all(|column| !column.name.eq_ignore_ascii_case(name));
     let name = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).ok_or_else(|| {
-        Rejection::new(Code::BadRequest, "the columns rowid, _rowid_ and oid hide the rowid").with_hint("rename one")
+        Rejection::new(Code::BadRequest, "the columns rowid, _rowid_ and oid hide the rowid")
+            .with_hint("rename one of them")
     })?;
     Ok(CursorColumn { name: name.to_owned(), collation: "BINARY".to_owned(), source: ValueSource::Rowid })
 }
@@ -482,12 +492,12 @@ fn primary_key_of(reader: &ReadConnection, table: &str) -> rusqlite::Result<Vec<
     reader.own(sql)?.query_map([table], column)?.collect()
 }
 
-/// The columns with these names and those of the key; all without names.
+/// Selects the named columns plus the key columns, or all columns if `names` is empty.
 fn choose(columns: &[ShapeColumn], names: &[String]) -> Result<Vec<ShapeColumn>, Rejection> {
     let is = |column: &ShapeColumn, name: &String| column.name.eq_ignore_ascii_case(name);
     if let Some(unknown) = names.iter().find(|name| !columns.iter().any(|column| is(column, name))) {
-        let hint = format!("the columns are {}", list(columns.iter().map(|column| &column.name)));
-        return Err(Rejection::new(Code::BadRequest, format!("there is no column {unknown}")).with_hint(hint));
+        let hint = format!("available columns: {}", list(columns.iter().map(|column| &column.name)));
+        return Err(Rejection::new(Code::BadRequest, format!("column {unknown} does not exist")).with_hint(hint));
     }
     let is_chosen = |column: &&ShapeColumn| {
         names.is_empty() || column.key_index.is_some() || names.iter().any(|name| is(column, name))

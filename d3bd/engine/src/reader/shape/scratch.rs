@@ -1,4 +1,5 @@
-//! An empty twin of a table, in memory. A row that is put there gets the affinities, collations and generated columns of the table.
+//! An empty in-memory copy of a table. Rows inserted into it get the table's affinities, collations and generated
+//! columns.
 
 use d3b::Value;
 use d3b_sqlite::error::OperationError;
@@ -11,22 +12,22 @@ use super::plan::{CursorRange, ShapePlan, ShapeRow, StoredRow};
 use crate::reader::connection::{ReadConnection, STEPS_PER_CALL};
 use crate::reader::{CancelToken, query};
 
-/// How many twins a connection keeps for later reads.
-const KEPT_MAX: usize = 4;
+/// Number of scratch tables that a connection caches for later reads.
+const CACHED_MAX: usize = 4;
 
 pub(super) struct Scratch {
-    /// The CREATE TABLE.
+    /// The CREATE TABLE statement.
     definition: String,
     connection: Connection,
     guard: Guard,
 }
 
 impl Scratch {
-    /// An empty twin, whose statements end when the read is cancelled.
+    /// Returns an empty scratch table whose statements are interrupted when the read is cancelled.
     pub fn take(reader: &mut ReadConnection, plan: &ShapePlan, token: &CancelToken) -> Result<Scratch, OperationError> {
         let definition = plan.identity.definition.clone();
         let (connection, guard) = match reader.twins.remove(&definition) {
-            Some(kept) => kept,
+            Some(cached) => cached,
             None => connection::open_twin(&definition)?,
         };
         let mut scratch = Scratch { definition, connection, guard };
@@ -36,11 +37,11 @@ impl Scratch {
         Ok(scratch)
     }
 
-    /// Empties the twin, and keeps it for the next read.
+    /// Empties the scratch table and caches it for the next read.
     pub fn give_back(mut self, reader: &mut ReadConnection) -> Result<(), OperationError> {
         self.connection.progress_handler(0, None::<fn() -> bool>)?;
         self.run("ROLLBACK")?;
-        if reader.twins.len() >= KEPT_MAX {
+        if reader.twins.len() >= CACHED_MAX {
             reader.twins.clear();
         }
         reader.twins.insert(self.definition, (self.connection, self.guard));
@@ -57,7 +58,7 @@ impl Scratch {
         insert.raw_execute().map(drop).map_err(|error| query::failure(error, &self.guard))
     }
 
-    /// The rows of the twin that belong to the shape.
+    /// Returns the rows in the scratch table that belong to the shape.
     pub fn select(
         &self,
         plan: &ShapePlan,
@@ -72,7 +73,7 @@ impl Scratch {
         Ok(rows)
     }
 
-    /// What the shape has of a row. The twin must be empty, and stays so.
+    /// Filters and projects one row. The scratch table must be empty, and is left empty.
     pub fn evaluate(
         &self,
         plan: &ShapePlan,
@@ -83,7 +84,7 @@ impl Scratch {
             return Ok(Some(row));
         }
         self.insert(plan, row)?;
-        let selected = self.select(plan, (&[], &[]), memory)?.pop();
+        let selected = self.select(plan, CursorRange::default(), memory)?.pop();
         self.run(&plan.delete)?;
         Ok(selected)
     }

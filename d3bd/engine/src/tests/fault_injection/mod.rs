@@ -9,7 +9,7 @@ pub(super) mod injector;
 
 use d3b::access::PasswordHash;
 use d3b::script::ScriptText;
-use d3b::{AccessChange, AccountName, Counters, Identity, Rights, Shown};
+use d3b::{AccessChange, AccountName, Counters, Identity, ResultParts, Rights};
 
 use super::crash::content;
 use super::*;
@@ -73,7 +73,7 @@ impl Reference {
             for text in ["SELECT count(*) FROM parent", "INSERT INTO parent(name) VALUES('third')"] {
                 let stamp = StepStamp { time_ms: START_MS, seed: 7 };
                 branch
-                    .run(statement(text, vec![]), Shown::ALL, stamp, std::time::Duration::from_secs(60))
+                    .run(statement(text, vec![]), ResultParts::ALL, stamp, std::time::Duration::from_secs(60))
                     .result
                     .unwrap();
             }

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use d3b::{Arguments, CatalogueChange, Counters, Expectation, MediaChange, Operation, Shown, Statement};
+use d3b::{Arguments, CatalogueChange, Counters, Expectation, MediaChange, Operation, ResultParts, Statement};
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
 use super::applications::{APPLICATIONS, Application, complete};
@@ -219,7 +219,7 @@ impl Generator {
             };
             let moment =
                 StepStamp { time_ms: making.lab.clock_ms - self.rng.below(1000), seed: self.rng.below(u64::MAX) };
-            if !branch.run(next, Shown::ALL, moment, std::time::Duration::from_secs(600)).open {
+            if !branch.run(next, ResultParts::ALL, moment, std::time::Duration::from_secs(600)).open {
                 return;
             }
         }

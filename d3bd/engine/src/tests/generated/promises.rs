@@ -2,7 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use d3b::{Answer, CatalogueChange, Code, DatabaseId, DatabaseName, IdempotencyKey, Operation, Outcome, Slot, command};
+use d3b::{
+    CatalogueChange, Code, DatabaseId, DatabaseName, IdempotencyKey, Operation, OperationResult, Outcome, Slot, command,
+};
 
 use super::log::Making;
 use crate::database::requests::{KEY_AGE_MAX_MS, KEY_AHEAD_MAX_MS};
@@ -112,7 +114,7 @@ fn follow(
     latest: &mut HashMap<DatabaseName, DatabaseId>,
 ) {
     let made = match (operation, outcome) {
-        (Operation::Catalogue(CatalogueChange::Upload { name, .. }), Ok(Answer::Catalogue { id, .. })) => {
+        (Operation::Catalogue(CatalogueChange::Upload { name, .. }), Ok(OperationResult::Catalogue { id, .. })) => {
             (name.clone(), *id)
         }
         (Operation::Catalogue(CatalogueChange::RawUpload { statement, file_id, .. }), Ok(_)) => {
