@@ -1,12 +1,12 @@
 #!/bin/sh
-# SQLite 3.55.0, by way of apsw 3.55.0.0.
+# SQLite 3.55.0, via apsw 3.55.0.0.
 #
-# An application may replace a built-in function, such as upper(), by its own. A CHECK constraint calls the application's
-# function for each row that is inserted. But `ALTER TABLE ... ADD CONSTRAINT ... CHECK` looks at the rows that are there with
-# the built-in function. So it refuses a constraint that all rows satisfy, and accepts one that all rows violate, and then the
-# integrity check reports them. `ALTER TABLE ... ADD COLUMN ... CHECK` calls the application's function.
+# An application can override a built-in function such as upper(). CHECK constraints then call the override for inserted
+# rows, but `ALTER TABLE ... ADD CONSTRAINT ... CHECK` validates existing rows with the built-in function. It can
+# therefore reject a constraint that all rows satisfy, or accept one that all rows violate, which integrity_check then
+# reports. `ALTER TABLE ... ADD COLUMN ... CHECK` calls the override.
 #
-# Seen:
+# Observed:
 #   INSERT INTO t VALUES('x') under CHECK(upper(a) = 'own x'): accepted
 #   ADD CONSTRAINT CHECK(upper(a) = 'own x') with that row: constraint failed
 #   ADD CONSTRAINT CHECK(upper(a) = 'X') with that row: accepted

@@ -1,10 +1,11 @@
 #!/bin/sh
 # drizzle-kit 0.31.11 with drizzle-orm 0.45.4.
 #
-# If one migration rebuilds two tables, drizzle-kit writes `PRAGMA foreign_keys=ON` after the first one. The second DROP TABLE
-# then runs ON DELETE CASCADE, also on a connection that had foreign keys off, and outside of any transaction.
+# When one migration rebuilds two tables, drizzle-kit emits `PRAGMA foreign_keys=ON` after the first. Outside a
+# transaction, the second DROP TABLE then triggers ON DELETE CASCADE, even if the connection started with foreign keys
+# disabled.
 #
-# Seen:
+# Observed:
 #   PRAGMA foreign_keys=OFF, DROP TABLE `posts`, PRAGMA foreign_keys=ON, DROP TABLE `users`
 #   posts before: 1, after: 0
 set -eu

@@ -1,14 +1,13 @@
 #!/bin/sh
-# SQLite 3.55.0, by way of apsw 3.55.0.0.
+# SQLite 3.55.0, via apsw 3.55.0.0.
 #
-# A full-text index may take its text from another table (`content='t'`), and the application keeps the two equal. The manual
-# allows that they differ for a while: https://www.sqlite.org/fts3.html#_external_content_fts4_tables_
-# `PRAGMA integrity_check` and `quick_check` report such an FTS4 index as "malformed", also one that is new and not filled yet.
-# The same index as FTS5 is "ok".
+# An external-content full-text index (`content='t'`) relies on the application to keep it in sync with its table. The
+# documentation allows them to differ temporarily: https://www.sqlite.org/fts3.html#_external_content_fts4_tables_
+# `PRAGMA integrity_check` and `quick_check` report such an FTS4 index as "malformed", even if it is new and not yet
+# populated. The equivalent FTS5 index is "ok". A program that treats any result other than "ok" as corruption would
+# discard intact databases.
 #
-# So a program that takes any answer but "ok" for a damaged file throws away sound databases.
-#
-# Seen:
+# Observed:
 #   fts4, not filled yet: malformed inverted index for FTS4 table main.f
 #   fts4, filled: ok
 #   fts4, one row changed since: malformed inverted index for FTS4 table main.f

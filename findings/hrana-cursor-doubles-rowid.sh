@@ -1,10 +1,11 @@
 #!/bin/sh
-# @libsql/hrana-client 0.10.0; needs Node.js and npm.
+# @libsql/hrana-client 0.10.0. Requires Node.js and npm.
 #
-# In the protobuf of Hrana 3, `last_insert_rowid` is a sint64, both in the result of a statement and at the end of a step of a cursor.
-# libsql-server writes both so. The client reads the second one as a uint64. So an INSERT in a batch with a cursor reports twice its rowid.
+# In Hrana 3's protobuf encoding, `last_insert_rowid` is a sint64, both in a statement result and in a cursor's
+# end-of-step entry. libsql-server encodes both correctly, but the client decodes the second as a uint64. An INSERT in a
+# cursor batch therefore reports twice its rowid.
 #
-# Seen, for the rowid 21:
+# Observed, for the rowid 21:
 #   statement: 21
 #   cursor: 42
 set -eu

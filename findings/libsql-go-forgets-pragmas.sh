@@ -1,11 +1,12 @@
 #!/bin/sh
-# libsql-client-go of 2026-05-28, over HTTP. Needs Go.
+# libsql-client-go of 2026-05-28, over HTTP. Requires Go.
 #
-# A PRAGMA does not reach the next statement, even with SetMaxOpenConns(1): the client closes its stream each time that database/sql takes
-# the connection from the pool. GORM sends `PRAGMA foreign_keys = OFF` in this way before it rebuilds a table. If a server has foreign
-# keys on by default, DROP TABLE then deletes the child rows, without an error. The server here only numbers the streams.
+# A PRAGMA does not apply to the next statement, even with SetMaxOpenConns(1), because the client closes its stream
+# whenever database/sql takes the connection from the pool. GORM sends `PRAGMA foreign_keys = OFF` this way before
+# rebuilding a table. If the server enables foreign keys by default, DROP TABLE then silently deletes child rows. The
+# fake server below only numbers the streams.
 #
-# Seen:
+# Observed:
 #   a pool of one connection: the PRAGMA runs on stream 1, and DROP TABLE on stream 2
 #   db.Conn: both run on stream 3
 set -eu

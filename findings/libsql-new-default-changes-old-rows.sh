@@ -1,10 +1,10 @@
 #!/bin/sh
 # libsql 0.5.29 (npm).
 #
-# A row that is older than its column stores no value for it, and shows the default. libsql's ALTER COLUMN replaces only the text
-# of the schema. So a new default changes the values of those rows, but not of later ones.
+# A row that predates a column stores no value for it and reads as the column's default. libsql's ALTER COLUMN only
+# rewrites the schema text, so changing the default changes the values of those rows, but not of later ones.
 #
-# Seen:
+# Observed:
 #   before: old=free new=free
 #   after: old=paid new=free
 set -eu

@@ -1,10 +1,11 @@
 #!/bin/sh
-# libsql 0.5.29 (npm), and SQLite 3.55.0 by way of apsw 3.55.0.0.
+# libsql 0.5.29 (npm), and SQLite 3.55.0 via apsw 3.55.0.0.
 #
-# A vector index of libsql stands in the schema as an ordinary index, but its b-tree is empty: the entries are in other tables.
-# Plain SQLite answers count(*) from the smallest index. So it counts 0 rows in such a table, without an error.
+# A libsql vector index appears in the schema as an ordinary index, but its b-tree is empty, because the entries are
+# stored in shadow tables. Plain SQLite computes count(*) from the smallest index, so it silently counts 0 rows in such
+# a table.
 #
-# Seen:
+# Observed:
 #   libsql counts 2
 #   SQLite counts 0, and 2 with NOT INDEXED
 set -eu

@@ -1,10 +1,10 @@
 #!/bin/sh
-# SQLite 3.51.3, 3.53.4 and 3.55.0, by way of apsw; a collection of Anki from ankipandas 0.3.15.
+# SQLite 3.51.3, 3.53.4 and 3.55.0, via apsw; an Anki collection from ankipandas 0.3.15.
 #
-# Anki's table `fields` is WITHOUT ROWID. One column, which is not in the primary key, has Anki's own collation. Older releases read
-# the table without that collation. Newer ones read no column of it, and their error does not name the cause.
+# Anki's `fields` table is WITHOUT ROWID, and one non-key column uses a custom collation. Older SQLite versions can read
+# the table without that collation. Newer ones cannot read any column, and the error does not mention the collation.
 #
-# Seen, for SELECT ord FROM fields NOT INDEXED:
+# Observed, for SELECT ord FROM fields NOT INDEXED:
 #   3.51.3: 11 rows
 #   3.53.4 and 3.55.0: "no query solution"; 11 rows with a collation of that name, which SQLite never calls
 set -eu

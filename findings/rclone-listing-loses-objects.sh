@@ -1,10 +1,11 @@
 #!/bin/sh
-# rclone 1.73.3 from conda-forge, `rclone serve s3`. Needs micromamba.
+# rclone 1.73.3 from conda-forge, `rclone serve s3`. Requires micromamba.
 #
-# S3 lists by key. rclone lists by the time of the last write, but the token for the next page is the last key of a page. If a client
-# uploads that object again, as it does after a lost answer, the listing ends without an error and without objects that nobody touched.
+# S3 lists objects by key. rclone lists them by modification time, but uses the last key of a page as the continuation
+# token. If a client re-uploads that object, for example after a lost response, the listing silently ends early and
+# omits unrelated objects.
 #
-# Seen, for the objects a to f in pages of two:
+# Observed, for the objects a to f in pages of two:
 #   undisturbed:                          ab cd ef
 #   b is uploaded again after page one:   ab
 #   b is deleted after page one:          ab ac de f

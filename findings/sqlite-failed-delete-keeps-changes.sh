@@ -1,11 +1,12 @@
 #!/bin/sh
-# SQLite 3.54.1, by way of apsw.
+# SQLite 3.54.1, via apsw.
 #
-# A statement that fails with a foreign key error is normally undone. This DELETE is not. The parent key is TEXT and the child key
-# is INT, so the child 3 matches both '3' and '03'. Deleting '03' sets the child to NULL and then fails. Inside a transaction both
-# changes stay, and COMMIT stores them. In autocommit mode the same statement changes nothing. In 3.55.0 it succeeds.
+# A statement that fails with a foreign key error is normally rolled back, but this DELETE is not. The parent key is
+# TEXT and the child key is INT, so the child 3 matches both '3' and '03'. Deleting '03' sets the child to NULL and then
+# fails. Inside a transaction, both changes remain and COMMIT persists them. In autocommit mode, the same statement
+# changes nothing. In 3.55.0 it succeeds.
 #
-# Seen:
+# Observed:
 #   autocommit: FOREIGN KEY constraint failed; parents ['03', '3'], children [3]
 #   transaction: FOREIGN KEY constraint failed; parents ['3'], children [None]
 set -eu

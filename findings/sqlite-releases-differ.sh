@@ -1,12 +1,12 @@
 #!/bin/sh
-# SQLite 3.51.3, 3.53.4, 3.54.1 and 3.55.0, by way of apsw.
+# SQLite 3.51.3, 3.53.4, 3.54.1 and 3.55.0, via apsw.
 #
-# Functions that SQLite calls deterministic give other results in the next release. This script runs the table of
-# docs/operations/sqlite-upgrades.md with each release that it names. Then it shows what follows for a file: an index on such a function
-# that 3.54.1 has made gives a wrong count in 3.55.0, without an error.
+# Functions that SQLite marks as deterministic can return different results in the next version. This script checks the
+# table in docs/operations/sqlite-upgrades.md against each version listed there. It then shows the effect on stored
+# data: an index on such a function, built by 3.54.1, silently returns a wrong count in 3.55.0.
 #
-# Seen:
-#   every cell of the table
+# Observed:
+#   every cell of the table matches
 #   3.55.0 counts 1 without the index, 0 with it, and 1 after REINDEX EXPRESSIONS
 set -eu
 page=$(dirname "$0")/../docs/operations/sqlite-upgrades.md

@@ -1,11 +1,12 @@
 #!/bin/sh
-# @tanstack/electric-db-collection 0.4.10 with @tanstack/db 0.9.2 and @electric-sql/client 1.5.28. Needs Node.js.
+# @tanstack/electric-db-collection 0.4.10 with @tanstack/db 0.9.2 and @electric-sql/client 1.5.28. Requires Node.js.
 #
-# With syncMode "on-demand", a live query never shows a row that an update moves into it, and there is no error. The collection drops
-# updates of rows that it has not loaded, even if they have every column. It only takes them if its own options say replica: "full".
-# The server here sends the same messages both times: an empty subset, and then an update with the whole row.
+# With syncMode "on-demand", a live query silently misses a row that an update moves into its result. The collection
+# drops updates to rows that it has not loaded, even if they include every column, unless its options set replica:
+# "full". The fake server below sends the same messages in both cases: an empty subset, then an update with the full
+# row.
 #
-# Seen:
+# Observed:
 #   default: 0 rows
 #   full: 1 rows
 set -eu

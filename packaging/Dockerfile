@@ -1,8 +1,8 @@
-# An image of the programs that are built already:
+# Packages prebuilt binaries into an image:
 #
 #   cargo build --release && docker build -f packaging/Dockerfile -t d3b .
 #
-# The C library of the image must not be older than that of the machine that builds the programs.
+# The image's glibc must be at least as new as the build machine's.
 FROM debian:stable-slim
 COPY target/release/d3bd target/release/d3bctl /usr/local/bin/
 # A new volume inherits this directory's owner and contents, and d3bd only initializes an empty directory.
@@ -11,6 +11,6 @@ USER d3b
 VOLUME /var/lib/d3b
 ENV D3BD_REPLICA_DATA_DIR=/var/lib/d3b
 EXPOSE 8055 8124
-# d3bd hands over the leadership before it ends.
+# On SIGTERM, d3bd transfers leadership before it exits.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["d3bd"]

@@ -1,9 +1,9 @@
-# Three replicas with TLS on one machine, for trying. packaging/Dockerfile tells how to build the image d3b.
+# Three replicas with TLS on one machine, for evaluation. See packaging/Dockerfile to build the d3b image.
 #
 #   docker compose -f packaging/compose.yml up -d
 #   docker compose -f packaging/compose.yml exec -it d3b-1 d3bctl account create ann
 #
-# Until there is an account, a replica serves only clients in its own container. Then, with the CA on this machine:
+# Until an account exists, a replica accepts only clients in its own container. To connect from the host, copy the CA:
 #
 #   docker compose -f packaging/compose.yml cp d3b-1:/certs/ca.crt .
 #   d3bctl --ca ca.crt -e https://localhost:8055,https://localhost:8056,https://localhost:8057 --as ann status
@@ -25,12 +25,12 @@ x-replica: &replica
     D3BD_PEER_TLS_CERT: /certs/node.crt
     D3BD_PEER_TLS_KEY: /certs/node.key
     D3BD_PEER_TLS_CA: /certs/ca.crt
-    # For d3bctl in the container.
+    # Used by d3bctl inside the container.
     D3B_ENDPOINTS: https://localhost:8055
     D3B_CA: /certs/ca.crt
 
 services:
-  # Makes a CA and one certificate for all replicas, unless they exist.
+  # On first start, creates a CA and one certificate shared by all replicas.
   certificates:
     image: d3b
     user: root
