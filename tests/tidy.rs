@@ -474,7 +474,7 @@ fn no_file_names_a_place_of_one_machine() {
 fn the_two_commands_of_the_readme_exist() {
     let readme = std::fs::read_to_string(root().join("README.md")).expect("a README");
     let commands: Vec<&str> = readme.lines().filter(|line| line.starts_with("cargo ")).collect();
-    assert!(commands.iter().any(|line| line.starts_with("cargo run --release --bin d3bd -- demo")), "{commands:?}");
+    assert!(commands.iter().any(|line| line.starts_with("cargo run --bin d3bd -- demo")), "{commands:?}");
     assert!(commands.iter().any(|line| line.starts_with("cargo test")), "{commands:?}");
     let manifest = std::fs::read_to_string(root().join("d3bd/Cargo.toml")).expect("a manifest");
     assert!(manifest.contains("name = \"d3bd\"") && root().join("d3bd/src/main.rs").exists());
@@ -510,4 +510,6 @@ fn check_functions(page: &str, least: usize) {
 fn functions_that_pages_name_exist() {
     check_functions("docs/internals/failure-modes.md", 50);
     check_functions("docs/internals/code-tour.md", 30);
+    check_functions("docs/internals/invariants.md", 20);
+    check_functions("docs/reference/consistency.md", 30);
 }
