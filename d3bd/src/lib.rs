@@ -1,4 +1,5 @@
-//! The daemon `d3bd`: HTTP, settings and signals around one replica (`d3b_replica`), and a demo cluster.
+//! The `d3bd` daemon: the HTTP server, configuration and signal handling around one replica (`d3b_replica`), plus the
+//! demo cluster.
 
 mod api;
 mod auth;

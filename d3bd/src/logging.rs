@@ -1,5 +1,4 @@
-//! The log of the process: lines of text or JSON on standard error. The newest lines are also kept in memory, for bug
-//! reports.
+//! Process logging to stderr, as text or JSON. Recent lines are also kept in memory for bug reports.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -15,22 +14,22 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// How many lines are kept.
+/// Number of recent lines kept in memory.
 const LINES_MAX: usize = 1_000;
-/// The longest line that is kept whole, in bytes.
+/// Lines kept in memory are truncated to this length.
 const LINE_BYTES_MAX: usize = 4_000;
-/// How long a thread waits until its line is printed.
-const PATIENCE: Duration = Duration::from_millis(100);
-/// How long the end of the process waits until everything is printed.
-const LAST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many lines may wait to be printed.
-const WAITING_MAX: usize = 1_000;
+/// How long a logging thread waits for its line to be written.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long to wait for pending lines at exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Capacity of the output queue, in lines.
+const QUEUE_CAPACITY: usize = 1_000;
 
 static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
-/// Prints the log, once it has begun.
+/// Set by [`start`].
 static PRINTER: OnceLock<Printer> = OnceLock::new();
 
-/// The form of the lines of the log.
+/// The log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     Text,
@@ -49,20 +48,21 @@ impl FromStr for LogFormat {
     }
 }
 
-/// Begins to log. Must be called once.
+/// Initializes logging. Must be called only once.
 ///
 /// # Errors
-/// The system refused a thread.
+///
+/// Fails if the output thread cannot be spawned.
 pub fn start(format: LogFormat, level: Targets) -> io::Result<()> {
     let _ = PRINTER.set(Printer::start(io::stderr())?);
-    // Rust's own panic hook writes to standard error. If that is not read, the write blocks, and the thread that panics
-    // never ends. Then the replica would not notice the panic.
+    // The default panic hook writes directly to stderr. If stderr is blocked, the panicking thread would never exit and
+    // the replica would not detect the panic.
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = Some(Backtrace::capture()).filter(|trace| trace.status() == BacktraceStatus::Captured);
         let backtrace = backtrace.map_or_else(String::new, |trace| format!("\n{trace}"));
         tracing::error!(thread = std::thread::current().name(), "{panic}{backtrace}");
     }));
-    // The journal adds the time itself.
+    // journald adds its own timestamps.
     let add_time = format == LogFormat::Text && std::env::var_os("JOURNAL_STREAM").is_some();
     let log = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
@@ -80,17 +80,17 @@ pub fn start(format: LogFormat, level: Targets) -> io::Result<()> {
     Ok(())
 }
 
-/// Prints the last text of the process after all lines of the log.
+/// Writes the process's final message after all pending log lines.
 pub fn finish(text: &str) {
     if let Some(printer) = PRINTER.get() {
-        let _ = printer.send(text.as_bytes()).map(|printed| printed.recv_timeout(LAST_TIMEOUT));
+        let _ = printer.send(text.as_bytes()).map(|printed| printed.recv_timeout(FLUSH_TIMEOUT));
     } else {
-        // If standard error is closed, the exit code still tells what happened.
+        // If stderr is closed, the exit code still reports the failure.
         let _ = io::stderr().write_all(text.as_bytes());
     }
 }
 
-/// The newest lines of the log.
+/// Returns the most recent log lines.
 pub fn recent() -> Vec<String> {
     lines().iter().cloned().collect()
 }
@@ -99,37 +99,38 @@ fn lines() -> MutexGuard<'static, VecDeque<String>> {
     RECENT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A line that waits to be printed. When it is dropped, the thread that logged it goes on.
+/// A queued line. Dropping it unblocks the thread that logged it.
 struct LogLine {
     text: Vec<u8>,
     _waits: SyncSender<()>,
 }
 
-/// A thread that writes lines to standard error.
+/// A background thread that writes lines to stderr.
 ///
-/// Such a write blocks if the terminal has stopped after Ctrl-S, or if a pager reads no further. If the thread of the
-/// driver wrote by itself, the whole replica would stop then. Normally, a thread that logs still waits until its line is
-/// written, so that the last lines are there if the process is killed.
+/// Writes can block indefinitely, for example after Ctrl-S or when a pager stops reading. A blocked driver thread would
+/// halt the whole replica. Logging threads still wait briefly for their line to be written, so that the last lines
+/// survive if the process is killed.
 struct Printer {
     lines: SyncSender<LogLine>,
-    /// A line was not written within [`PATIENCE`], and none since. Meanwhile, threads that log do not wait.
+    /// Set when a line is not written within [`WRITE_TIMEOUT`], and cleared by the next completed write. While it is
+    /// set, logging threads do not wait.
     is_stuck: Arc<AtomicBool>,
-    left_out: Arc<AtomicU64>,
+    dropped: Arc<AtomicU64>,
 }
 
 impl Printer {
     fn start(mut output: impl Write + Send + 'static) -> io::Result<Printer> {
-        let (lines, waiting) = sync_channel::<LogLine>(WAITING_MAX);
-        let printer = Printer { lines, is_stuck: Arc::default(), left_out: Arc::default() };
+        let (lines, waiting) = sync_channel::<LogLine>(QUEUE_CAPACITY);
+        let printer = Printer { lines, is_stuck: Arc::default(), dropped: Arc::default() };
         let is_stuck = Arc::clone(&printer.is_stuck);
-        let left_out = Arc::clone(&printer.left_out);
+        let dropped = Arc::clone(&printer.dropped);
         let print_all = move || {
             for line in waiting {
-                // The output may be closed. The lines that are kept in memory do not need it.
+                // Ignore errors: stderr may be closed, and the in-memory buffer does not depend on it.
                 let _ = output.write_all(&line.text);
-                let lines = left_out.swap(0, Ordering::Relaxed);
+                let lines = dropped.swap(0, Ordering::Relaxed);
                 if lines > 0 {
-                    tracing::warn!(lines, "the log was not read for a while, so lines are missing here");
+                    tracing::warn!(lines, "dropped log lines because stderr was blocked");
                 }
                 is_stuck.store(false, Ordering::Relaxed);
             }
@@ -138,43 +139,45 @@ impl Printer {
         Ok(printer)
     }
 
-    /// Prints a line, or leaves it out if too many wait.
+    /// Writes a line, or drops it if the queue is full.
     fn print(&self, text: &[u8]) {
         let Some(printed) = self.send(text) else { return };
-        if !self.is_stuck.load(Ordering::Relaxed) && printed.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout) {
+        if !self.is_stuck.load(Ordering::Relaxed)
+            && printed.recv_timeout(WRITE_TIMEOUT) == Err(RecvTimeoutError::Timeout)
+        {
             self.is_stuck.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Gives a line to the thread. The receiver is disconnected when the line is printed.
+    /// Queues a line. The returned receiver disconnects once the line has been written.
     fn send(&self, text: &[u8]) -> Option<Receiver<()>> {
         let (waits, printed) = sync_channel(0);
         let sent = self.lines.try_send(LogLine { text: text.to_owned(), _waits: waits });
         if sent.is_err() {
-            self.left_out.fetch_add(1, Ordering::Relaxed);
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         sent.ok().map(|()| printed)
     }
 }
 
 struct LogQueue {
-    /// Whether the lines that are kept need a time, because those on standard error have none.
+    /// Whether to timestamp the in-memory lines, because the stderr output has no timestamps.
     add_time: bool,
 }
 
 impl Write for LogQueue {
-    /// Gets a whole line in each call.
+    /// Each call receives one complete line.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut kept = String::new();
+        let mut entry = String::new();
         if self.add_time {
-            kept = rfc3339(now_ms()) + " ";
+            entry = rfc3339(now_ms()) + " ";
         }
-        kept += &plain(String::from_utf8_lossy(line).trim_end());
+        entry += &strip_colors(String::from_utf8_lossy(line).trim_end());
         let mut lines = lines();
         if lines.len() >= LINES_MAX {
             lines.pop_front();
         }
-        lines.push_back(d3b::beginning(&kept, LINE_BYTES_MAX).to_owned());
+        lines.push_back(d3b::truncate_bytes(&entry, LINE_BYTES_MAX).to_owned());
         drop(lines);
         if let Some(printer) = PRINTER.get() {
             printer.print(line);
@@ -187,8 +190,8 @@ impl Write for LogQueue {
     }
 }
 
-/// A line without its colours, each of which is `ESC[...m`.
-fn plain(line: &str) -> String {
+/// Strips ANSI color sequences (`ESC[...m`).
+fn strip_colors(line: &str) -> String {
     let mut parts = line.split('\x1b');
     let first = parts.next().unwrap_or_default();
     parts.fold(first.to_owned(), |text, part| text + part.split_once('m').map_or("", |(_, rest)| rest))
@@ -201,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_lines_are_kept_without_colours() {
+    fn keeps_recent_lines_without_colors() {
         let mut log = LogQueue { add_time: false };
         for number in 0..LINES_MAX + 3 {
             log.write_all(format!("\x1b[2mmoment\x1b[0m {number}\n").as_bytes()).unwrap();
@@ -211,17 +214,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_reader_that_has_stopped() {
+    fn drops_lines_when_output_is_blocked() {
         let (mut reader, writer) = io::pipe().unwrap();
         let printer = Printer::start(writer).unwrap();
         let line = [vec![b'x'; 999], vec![b'\n']].concat();
         const LINES: u64 = 3_000;
         (0..LINES).for_each(|_| printer.print(&line));
-        let left_out = printer.left_out.load(Ordering::Relaxed);
-        assert!(left_out > 0 && left_out < LINES - WAITING_MAX as u64, "{left_out}");
+        let dropped = printer.dropped.load(Ordering::Relaxed);
+        assert!(dropped > 0 && dropped < LINES - QUEUE_CAPACITY as u64, "{dropped}");
         drop(printer);
         let mut read = String::new();
         reader.read_to_string(&mut read).unwrap();
-        assert_eq!(read.lines().count() as u64, LINES - left_out);
+        assert_eq!(read.lines().count() as u64, LINES - dropped);
     }
 }

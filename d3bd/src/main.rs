@@ -10,29 +10,29 @@ use d3bd::cli::{DaemonCli, DaemonCommand, LogArguments, RecoverArguments, comman
 use d3bd::config::{ConfigError, DaemonSettings, Flags, Merged, environment};
 use d3bd::{cert, daemon, demo, logging};
 
-/// Wrong flags, environment variables or settings file.
+/// Invalid flags, environment variables or configuration file.
 const EXIT_USAGE: u8 = 2;
 /// The command failed, or the replica stopped because of an error.
 const EXIT_FAILED: u8 = 1;
 
-/// Limits the number of heaps of glibc's allocator. Memory is often freed by another thread than the one that allocated
-/// it, and with a heap for each thread, much of it would stay reserved and unused.
-fn share_heaps() {
-    // SAFETY: no other thread runs yet; the call changes a setting of the allocator.
+/// Limits the number of glibc malloc arenas. Memory is often freed by a different thread than the one that allocated
+/// it, so per-thread arenas would retain a lot of unused memory.
+fn limit_malloc_arenas() {
+    // SAFETY: no other threads are running yet, and the call only changes an allocator setting.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 2);
     }
 }
 
-/// Every thread may run SQL, which needs a large stack, also the threads of the async runtime.
+/// Any thread, including the async runtime's, may run SQL, which needs a large stack.
 fn enlarge_stacks() {
-    // SAFETY: no other thread runs yet that could read the environment.
+    // SAFETY: no other threads are running yet, so nothing reads the environment concurrently.
     unsafe { std::env::set_var("RUST_MIN_STACK", d3b_replica::STACK_BYTES.to_string()) }
 }
 
 fn main() -> ExitCode {
-    share_heaps();
+    limit_malloc_arenas();
     enlarge_stacks();
     let cli = DaemonCli::parse_from(command_first(std::env::args_os()));
     let (code, text) = match run(cli.command.unwrap_or(DaemonCommand::Run(cli.flags))) {
@@ -53,7 +53,7 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
         }
         DaemonCommand::Demo(arguments) => demo::run(&arguments)?,
         DaemonCommand::Cert(command) => print(&cert::run(&command)?)?,
-        DaemonCommand::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is in order\n")?)?,
+        DaemonCommand::CheckConfig(flags) => print(settings(&flags).map(|_| "the configuration is valid\n")?)?,
         DaemonCommand::PrintConfig(flags) => print(&settings(&flags)?.http.settings)?,
         DaemonCommand::Log(LogArguments { from, limit, flags }) => {
             match offline::print_log(&settings(&flags)?.replica.data_dir, from, limit, &mut std::io::stdout().lock()) {
@@ -71,7 +71,7 @@ fn run(command: DaemonCommand) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The exit code of an error, and its text with each cause on a line of its own.
+/// Returns the exit code and the message for an error, with one cause per line.
 fn failure(error: &(dyn Error + 'static)) -> (u8, String) {
     let is_usage = error.is::<ConfigError>() || matches!(error.downcast_ref(), Some(RecoverError::NeedsYes));
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
@@ -85,7 +85,7 @@ fn settings(flags: &Flags) -> Result<DaemonSettings, ConfigError> {
 
 fn print(text: &str) -> std::io::Result<()> {
     match std::io::stdout().write_all(text.as_bytes()) {
-        // The reader of the output has closed the pipe, as `head` does. That is not an error.
+        // The pipe was closed, for example by `head`. This is not an error.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         other => other,
     }

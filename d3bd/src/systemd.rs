@@ -1,47 +1,46 @@
-//! Notifications to systemd, if it runs this process.
+//! [sd_notify](https://www.freedesktop.org/software/systemd/man/latest/sd_notify.html) support.
 //!
-//! A separate thread sends them. If systemd is busy and does not read its socket, only this thread blocks.
+//! Notifications are sent from a dedicated thread, so nothing else blocks if systemd stops reading its socket.
 
 use std::sync::LazyLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use sd_notify::NotifyState;
 
-/// How many notifications may wait for the thread. Further ones are dropped.
-const WAITING_MAX: usize = 16;
+/// Notifications beyond this many are dropped.
+const QUEUE_CAPACITY: usize = 16;
 
-/// What systemd can be told.
 pub(crate) enum Notification {
     Ready,
     Stopping,
-    /// Resets systemd's watchdog, which otherwise ends the process.
+    /// Resets the watchdog timer. systemd kills the process if it expires.
     Alive,
-    /// The text that `systemctl status` shows.
+    /// The text shown by `systemctl status`.
     Status(String),
-    /// A finished reload, which `Type=notify-reload` demands after a SIGHUP.
+    /// Reports a completed reload, as `Type=notify-reload` requires after SIGHUP.
     Reloaded,
 }
 
-/// Leads to the thread; `None` without systemd.
-static WAITING: LazyLock<Option<SyncSender<Notification>>> = LazyLock::new(|| {
+/// The sender thread's queue. `None` when not running under systemd.
+static QUEUE: LazyLock<Option<SyncSender<Notification>>> = LazyLock::new(|| {
     std::env::var_os("NOTIFY_SOCKET")?;
-    let (sender, waiting) = sync_channel(WAITING_MAX);
-    let send_all = move || waiting.into_iter().for_each(|notification| send(&notification));
+    let (sender, queue) = sync_channel(QUEUE_CAPACITY);
+    let send_all = move || queue.into_iter().for_each(|notification| send(&notification));
     let thread = std::thread::Builder::new().name("d3bd-systemd".to_owned()).spawn(send_all);
-    thread.inspect_err(|error| tracing::warn!(%error, "systemd gets no notifications")).ok()?;
+    thread.inspect_err(|error| tracing::warn!(%error, "cannot start the systemd notification thread")).ok()?;
     Some(sender)
 });
 
-/// Tells systemd, if it runs this process. Returns false if too many notifications wait already.
+/// Queues a notification if running under systemd. Returns false if the queue is full.
 pub(crate) fn notify(notification: Notification) -> bool {
-    WAITING.as_ref().is_none_or(|waiting| waiting.try_send(notification).is_ok())
+    QUEUE.as_ref().is_none_or(|queue| queue.try_send(notification).is_ok())
 }
 
 fn send(notification: &Notification) {
     let states = match notification {
         Notification::Ready => vec![NotifyState::Ready],
         Notification::Stopping => {
-            vec![NotifyState::Stopping, NotifyState::Status("stopping: handing over and draining")]
+            vec![NotifyState::Stopping, NotifyState::Status("stopping: transferring leadership and draining")]
         }
         Notification::Alive => vec![NotifyState::Watchdog],
         Notification::Status(text) => vec![NotifyState::Status(text)],
@@ -52,6 +51,6 @@ fn send(notification: &Notification) {
             vec![NotifyState::Ready]
         }
     };
-    // Sending fails if systemd has closed its socket. The replica works without notifications.
+    // Sending fails if systemd has closed its socket, which is harmless.
     drop(sd_notify::notify(&states));
 }

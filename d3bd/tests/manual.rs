@@ -1,7 +1,7 @@
-//! d3bd(8) says what the program says: NAME to COMMANDS come from the command line's definition, the settings'
-//! variables from the table of settings, and the rest is written by hand.
+//! Checks that d3bd(8) is up to date. NAME through COMMANDS are generated from the clap definition, the environment
+//! variables from the settings table, and the rest is handwritten.
 //!
-//! `D3B_WRITE_MANUAL=1 cargo test --workspace --test manual` writes the page anew.
+//! Regenerate the page with `D3B_WRITE_MANUAL=1 cargo test --workspace --test manual`.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace")
 }
 
-/// Text in a form that roff takes literally.
+/// Escapes text for roff.
 fn roff(text: &str) -> String {
     text.replace('\\', "\\e").replace('-', "\\-")
 }
@@ -25,14 +25,14 @@ fn generated() -> String {
     man.render_synopsis_section(&mut page).unwrap();
     man.render_description_section(&mut page).unwrap();
     man.render_options_section(&mut page).unwrap();
-    // Each section repeats the definition of the apostrophe; once is enough. And an empty date must be there.
+    // Keep only the first copy of the apostrophe definition that each section emits, and make the empty date explicit.
     let page = String::from_utf8(page).unwrap().replace("8  d3b", "8 \"\" d3b");
     let preamble = 2;
     let apostrophe = page.lines().take(2).collect::<Vec<_>>();
     let lines = page.lines().enumerate().filter(|(n, line)| *n < preamble || !apostrophe.contains(line));
     let mut page: String = lines.map(|(_, line)| format!("{line}\n")).collect();
     page.push_str(".SH COMMANDS\n");
-    // `cert` has commands of its own, which stand for it.
+    // List `cert`'s subcommands instead of `cert` itself.
     let commands = command.get_subcommands().flat_map(|outer| {
         let inner = outer.get_subcommands().map(|inner| (format!("{} {}", outer.get_name(), inner.get_name()), inner));
         let inner: Vec<_> = inner.collect();
@@ -58,7 +58,7 @@ fn generated() -> String {
         let default =
             if setting.default.is_empty() { String::new() } else { format!(" Default: {}.", roff(setting.default)) };
         settings.push_str(&format!(
-            ".TP\n.B {}\n{}{default}\nIn the file:\n.BR {} .\n",
+            ".TP\n.B {}\n{}{default}\nConfiguration key:\n.BR {} .\n",
             setting.variable(),
             roff(setting.help),
             setting.key
@@ -70,7 +70,7 @@ fn generated() -> String {
 }
 
 #[test]
-fn the_page_says_what_the_program_says() {
+fn man_page_is_up_to_date() {
     let path = root().join("man/d3bd.8");
     if std::env::var_os("D3B_WRITE_MANUAL").is_some() {
         std::fs::write(&path, generated()).unwrap();
@@ -80,11 +80,11 @@ fn the_page_says_what_the_program_says() {
 }
 
 #[test]
-fn every_flag_key_and_variable_is_in_the_page() {
+fn man_page_lists_every_setting() {
     let page = std::fs::read_to_string(root().join("man/d3bd.8")).unwrap();
     for setting in SETTINGS {
         for word in [roff(&format!("--{}", setting.flag)), setting.key.to_owned(), setting.variable()] {
-            assert!(page.contains(&word), "man/d3bd.8 does not tell of {word}");
+            assert!(page.contains(&word), "man/d3bd.8 does not mention {word}");
         }
     }
 }

@@ -75,14 +75,14 @@ impl Sender {
     /// # Errors
     ///
     /// Fails if the connection is already closed.
-    pub(crate) fn of_tcp(stream: &TcpStream, is_encrypted: bool) -> std::io::Result<Sender> {
+    pub(crate) fn from_tcp(stream: &TcpStream, is_encrypted: bool) -> std::io::Result<Sender> {
         let address = stream.peer_addr()?.ip().to_canonical();
         let server = stream.local_addr()?.ip().to_canonical();
         let is_local = address.is_loopback() || server == address;
         Ok(Sender { address: Some(address), server: Some(server), is_local, is_operator: false, is_encrypted })
     }
 
-    pub(crate) fn of_unix_socket(stream: &UnixStream) -> Sender {
+    pub(crate) fn from_unix_socket(stream: &UnixStream) -> Sender {
         // Root and this process's user can already modify its files and memory.
         let is_privileged = |user: u32| user == 0 || user == rustix::process::geteuid().as_raw();
         let is_operator = stream.peer_cred().is_ok_and(|peer| is_privileged(peer.uid()));
@@ -137,7 +137,7 @@ impl Caller {
     }
 
     /// Whether the caller was authenticated against this version of the accounts and its token is still unexpired.
-    pub(crate) fn is_checked_by(&self, accounts: &Accounts) -> bool {
+    pub(crate) fn is_current_for(&self, accounts: &Accounts) -> bool {
         self.author.checked_at == accounts.changed && !self.author.proof.has_expired(now_ms())
     }
 
@@ -373,7 +373,7 @@ impl Credentials {
     /// Reads the `Authorization` header, falling back to the session cookie.
     fn read(headers: &HeaderMap) -> Result<Option<Credentials>, ApiError> {
         let Some(value) = headers.get(AUTHORIZATION) else {
-            return Ok(session_of(headers).map(|secret| Credentials::Token(secret.to_owned())));
+            return Ok(session_secret(headers).map(|secret| Credentials::Token(secret.to_owned())));
         };
         let malformed = || {
             bad_request("malformed Authorization header")
@@ -395,7 +395,7 @@ impl Credentials {
 }
 
 /// Returns the secret from the session cookie.
-pub(crate) fn session_of(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn session_secret(headers: &HeaderMap) -> Option<&str> {
     let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
     let mut pairs = cookies.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
     pairs.find(|(name, _)| *name == COOKIE_NAME).map(|(_, secret)| secret)

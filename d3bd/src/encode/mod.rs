@@ -1,5 +1,5 @@
-//! Encodes results: JSON, newline-delimited JSON, CSV, and the original wire form. Rows are encoded directly from
-//! SQLite's values, without a copy.
+//! Result encoding: JSON, newline-delimited JSON, CSV, Hrana and the legacy format. Rows are encoded directly from
+//! SQLite's values, without copying them first.
 
 pub(crate) mod dialect;
 mod hrana;
@@ -14,7 +14,7 @@ use d3b::json::{
     self, Integers, NonJsonValues, ObjectKeys, Style, write_array, write_integer, write_list, write_strings,
 };
 use d3b::operation::StatementResult;
-use d3b::{ApiError, OperationResult, Shown, Slot, Value, ValueRef};
+use d3b::{ApiError, OperationResult, ResultParts, Slot, Value, ValueRef};
 
 use self::dialect::Dialect;
 use self::hrana_protobuf::write_entry;
@@ -22,36 +22,35 @@ use crate::encode::protobuf::{write_message, write_number};
 use crate::server::memory::SMALL;
 pub(crate) use sink::{BufferSink, StreamSink};
 
-/// The room with which the buffer of a result begins. Most results fit.
-pub(crate) const USUAL_BYTES: usize = 512;
+/// Initial capacity of a result buffer. Most results fit.
+pub(crate) const INITIAL_CAPACITY: usize = 512;
 
 /// Whether rows are arrays or objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Rows {
-    /// Keeps columns with the same name apart.
+    /// Preserves columns with duplicate names.
     #[default]
     Arrays,
-    /// If columns have the same name, the last one is kept.
+    /// With duplicate column names, the last one wins.
     Objects,
 }
 
-/// The form of a result.
+/// The output format of a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     /// One JSON object with columns, types, rows and counts.
     Json(Rows, Integers),
-    /// Newline-delimited JSON: a line with the columns (only if rows are arrays), a line for each row, and a line that
-    /// marks the end.
+    /// Newline-delimited JSON: a column header line (for array rows only), one line per row, and an end marker.
     Lines(Rows, Integers),
-    /// RFC 4180 with a header line.
+    /// [RFC 4180](https://www.rfc-editor.org/rfc/rfc4180) CSV with a header line.
     Csv,
-    /// The original wire form: a JSON array of objects.
+    /// The legacy format: a JSON array of objects.
     Legacy,
-    /// A result of the protocol Hrana.
-    Hrana { shown: Shown, dialect: Dialect },
-    /// The entries of a cursor of the protocol Hrana, for one step of its batch.
-    HranaEntries { shown: Shown, step: usize, dialect: Dialect },
-    /// A result as libsql had it before Hrana.
+    /// A Hrana statement result.
+    Hrana { shown: ResultParts, dialect: Dialect },
+    /// Hrana cursor entries for one batch step.
+    HranaEntries { shown: ResultParts, step: usize, dialect: Dialect },
+    /// libsql's pre-Hrana result format.
     Plain,
 }
 
@@ -66,7 +65,7 @@ impl Form {
         }
     }
 
-    /// Whether a result is sent while it is produced, so that its size is not bounded.
+    /// Whether the result is streamed as it is produced. Streamed results have no size limit.
     pub(crate) fn is_streamed(self) -> bool {
         match self {
             Form::Json(..) | Form::Legacy | Form::Plain | Form::Hrana { .. } => false,
@@ -74,11 +73,11 @@ impl Form {
         }
     }
 
-    /// The parts of a result that the client gets.
-    pub(crate) fn shown(self) -> Shown {
+    /// The parts of a result that this format includes.
+    pub(crate) fn shown(self) -> ResultParts {
         match self {
-            Form::Json(..) | Form::Lines(..) | Form::Plain => Shown::ALL,
-            Form::Csv | Form::Legacy => Shown { rows: true, summary: false },
+            Form::Json(..) | Form::Lines(..) | Form::Plain => ResultParts::ALL,
+            Form::Csv | Form::Legacy => ResultParts { rows: true, summary: false },
             Form::Hrana { shown, .. } | Form::HranaEntries { shown, .. } => shown,
         }
     }
@@ -91,14 +90,14 @@ impl Form {
     }
 }
 
-/// Counts that are known only when a statement has ended.
+/// Values that are only known once a statement has finished.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RowCounts {
-    /// The slot of a write, or the slot up to which a read saw all writes. `None` for a statement of a batch.
+    /// The slot of a write, or the slot that a read was consistent with. `None` for statements in a batch.
     pub(crate) slot: Option<Slot>,
     /// Rows inserted, updated or deleted.
     pub(crate) rows_affected: u64,
-    /// The row id of the last INSERT; 0 if there was none.
+    /// The rowid of the last INSERT, or 0.
     pub(crate) last_insert_rowid: i64,
 }
 
@@ -115,7 +114,7 @@ impl Encoder {
         Encoder { form, keys: ObjectKeys::default(), rows: 0 }
     }
 
-    /// Writes everything before the first row. A statement without rows has no columns.
+    /// Writes everything that precedes the first row. Statements that return no rows have no columns.
     pub(crate) fn columns(&mut self, out: &mut Vec<u8>, names: &[String], types: &[String]) {
         if matches!(self.form, Form::Json(Rows::Objects, _) | Form::Lines(Rows::Objects, _) | Form::Legacy) {
             self.keys = ObjectKeys::new(names);
@@ -227,30 +226,30 @@ impl Encoder {
         }
     }
 
-    /// The line that reports an error after the beginning of the result was sent. `None` if the form has no place for
-    /// it; then the connection must be cut.
-    pub(crate) fn broken_off(&self, problem: &ApiError) -> Option<Vec<u8>> {
+    /// Encodes an error that occurs mid-stream. Returns `None` if the format cannot express it, in which case the
+    /// caller must abort the connection.
+    pub(crate) fn encode_error(&self, error: &ApiError) -> Option<Vec<u8>> {
         match self.form {
             Form::Lines(..) => {
                 let mut line = Vec::new();
-                json::write(&mut line, &serde_json::json!({ "error": problem.to_json() }));
+                json::write(&mut line, &serde_json::json!({ "error": error.to_json() }));
                 line.push(b'\n');
                 Some(line)
             }
-            Form::HranaEntries { step, dialect, .. } => Some(hrana_error::step_error(step, problem, dialect)),
+            Form::HranaEntries { step, dialect, .. } => Some(hrana_error::step_error(step, error, dialect)),
             Form::Json(..) | Form::Csv | Form::Legacy | Form::Plain | Form::Hrana { .. } => None,
         }
     }
 }
 
-/// About how many bytes a value takes at most when it is encoded. A large value is charged with this before it is written.
+/// Estimates an upper bound for a value's encoded size, so that memory can be reserved before a large value is written.
 pub(crate) fn size_bound(value: &ValueRef<'_>) -> usize {
     match value {
-        // JSON escapes a byte with up to six.
+        // A JSON escape sequence takes up to six bytes.
         ValueRef::Text(text) if text.len() > SMALL => {
             text.len() + 5 * text.bytes().filter(|byte| matches!(byte, ..b' ' | b'"' | b'\\')).count()
         }
-        // Some formats use hexadecimal digits.
+        // Some formats encode blobs as hex.
         ValueRef::Blob(bytes) => 2 * bytes.len(),
         other => other.size(),
     }
@@ -264,7 +263,7 @@ fn write_columns(out: &mut Vec<u8>, names: &[String], types: &[String]) {
     write_strings(out, types);
 }
 
-/// Writes the members that describe the end of a result, without braces.
+/// Writes the trailing fields of a result, without enclosing braces.
 fn write_end(out: &mut Vec<u8>, end: RowCounts, integers: Integers) {
     out.extend_from_slice(b"\"rows_affected\":");
     json::write(out, &end.rows_affected);
@@ -288,18 +287,18 @@ pub(crate) fn write_result(out: &mut Vec<u8>, result: &StatementResult, form: Fo
     encoder.end(out, RowCounts { slot, rows_affected: result.rows_affected, last_insert_rowid });
 }
 
-/// The results of the statements of a write. A change of the catalogue has none.
+/// Returns the per-statement results of a write. Catalogue changes have none.
 pub(crate) fn results(answer: &OperationResult) -> &[StatementResult] {
     if let OperationResult::Results(results) = answer { results } else { &[] }
 }
 
-/// Writes the member `results` of an object.
+/// Writes the `results` field of a JSON object.
 pub(crate) fn write_results(out: &mut Vec<u8>, answer: &OperationResult, form: Form) {
     out.extend_from_slice(b"\"results\":");
     write_list(out, results(answer), |out, result| write_result(out, result, form, None));
 }
 
-/// The answer to a batch, as a line.
+/// Encodes the response to a batch as one line of JSON.
 pub(crate) fn batch(answer: &OperationResult, form: Form, slot: Slot) -> Vec<u8> {
     let mut out = vec![b'{'];
     write_results(&mut out, answer, form);
@@ -307,7 +306,7 @@ pub(crate) fn batch(answer: &OperationResult, form: Form, slot: Slot) -> Vec<u8>
     out
 }
 
-/// The answer to a batch or to a change of the catalogue.
+/// Encodes the response to a batch or a catalogue change.
 pub(crate) fn answer(answer: &OperationResult, slot: Slot) -> Vec<u8> {
     let OperationResult::Catalogue { id, name, replaced } = answer else {
         return batch(answer, Form::Json(Rows::Arrays, Integers::Numbers), slot);
@@ -343,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn json_rows_are_arrays() {
+    fn encodes_rows_as_json_arrays() {
         check(
             Form::Json(Rows::Arrays, Integers::Numbers),
             r#"{"columns":["id","n","id"],"types":["INTEGER","",""],"rows":[[1,"a,\"b\"\n",{"$blob":"AAEC"}],[null,"",{"$real":"inf"}]],"rows_affected":2,"last_insert_rowid":8,"slot":42}"#,
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn json_rows_are_objects_on_request() {
+    fn encodes_rows_as_json_objects() {
         check(
             Form::Json(Rows::Objects, Integers::Strings),
             r#"{"columns":["id","n","id"],"types":["INTEGER","",""],"rows":[{"n":"a,\"b\"\n","id":{"$blob":"AAEC"}},{"n":"","id":{"$real":"inf"}}],"rows_affected":2,"last_insert_rowid":"8","slot":42}"#,
@@ -359,12 +358,12 @@ mod tests {
     }
 
     #[test]
-    fn the_original_form_is_an_array_of_objects() {
+    fn encodes_legacy_format() {
         check(Form::Legacy, r#"[{"n":"a,\"b\"\n","id":"AAEC"},{"n":"","id":null}]"#);
     }
 
     #[test]
-    fn lines_begin_with_columns_and_end_with_an_end() {
+    fn encodes_ndjson_with_header_and_end_marker() {
         check(
             Form::Lines(Rows::Arrays, Integers::Numbers),
             "{\"columns\":[\"id\",\"n\",\"id\"],\"types\":[\"INTEGER\",\"\",\"\"]}\n\
@@ -379,13 +378,13 @@ mod tests {
     }
 
     #[test]
-    fn hrana_names_the_type_of_every_value() {
+    fn encodes_typed_hrana_values() {
         check(
-            Form::Hrana { shown: Shown::ALL, dialect: Dialect::Json },
+            Form::Hrana { shown: ResultParts::ALL, dialect: Dialect::Json },
             r#"{"cols":[{"name":"id","decltype":"INTEGER"},{"name":"n","decltype":null},{"name":"id","decltype":null}],"rows":[[{"type":"integer","value":"1"},{"type":"text","value":"a,\"b\"\n"},{"type":"blob","base64":"AAEC"}],[{"type":"null"},{"type":"text","value":""},{"type":"float","value":1e999}]],"affected_row_count":2,"last_insert_rowid":"8"}"#,
         );
         check(
-            Form::HranaEntries { shown: Shown { rows: false, summary: true }, step: 3, dialect: Dialect::Json },
+            Form::HranaEntries { shown: ResultParts { rows: false, summary: true }, step: 3, dialect: Dialect::Json },
             "{\"type\":\"step_begin\",\"step\":3,\"cols\":[{\"name\":\"id\",\"decltype\":\"INTEGER\"},\
              {\"name\":\"n\",\"decltype\":null},{\"name\":\"id\",\"decltype\":null}]}\n\
              {\"type\":\"step_end\",\"affected_row_count\":2,\"last_insert_rowid\":\"8\"}\n",
@@ -393,12 +392,12 @@ mod tests {
     }
 
     #[test]
-    fn csv_tells_null_from_empty_text() {
+    fn csv_distinguishes_null_from_empty_string() {
         check(Form::Csv, "id,n,id\r\n1,\"a,\"\"b\"\"\n\",AAEC\r\n,\"\",inf\r\n");
     }
 
     #[test]
-    fn statements_without_rows() {
+    fn encodes_empty_results() {
         let encode = |form| {
             let mut out = Vec::new();
             write_result(&mut out, &StatementResult::default(), form, Some(Slot(1)));
@@ -413,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_and_catalogue_answers_are_json() {
+    fn encodes_batch_and_catalogue_responses() {
         let out = answer(&OperationResult::Results(vec![result(), StatementResult::default()]), Slot(7));
         let batch: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(batch["slot"], 7);
@@ -431,9 +430,9 @@ mod tests {
     }
 
     #[test]
-    fn a_result_that_grows_too_large_is_given_up() {
+    fn aborts_result_that_exceeds_limits() {
         let shares = d3b_replica::Shares::new("KiB of memory", 64);
-        let memory = || super::super::memory::Memory::new(&shares, d3b::Client::Host);
+        let memory = || crate::server::memory::Memory::new(&shares, d3b::Client::Host);
         let explained = |flag: &sink::Overflow| {
             let [other, too_large] = [Code::SqlError, Code::TooLarge].map(|code| ApiError::new(code, ""));
             flag.explain(other, || too_large).code
@@ -454,10 +453,10 @@ mod tests {
     }
 
     #[test]
-    fn only_lines_have_a_place_for_errors() {
-        let problem = ApiError::new(Code::SqlError, "no");
-        assert_eq!(Encoder::new(Form::Csv).broken_off(&problem), None);
-        let line = Encoder::new(Form::Lines(Rows::Arrays, Integers::Numbers)).broken_off(&problem).unwrap();
+    fn ndjson_reports_mid_stream_errors_but_csv_cannot() {
+        let error = ApiError::new(Code::SqlError, "no");
+        assert_eq!(Encoder::new(Form::Csv).encode_error(&error), None);
+        let line = Encoder::new(Form::Lines(Rows::Arrays, Integers::Numbers)).encode_error(&error).unwrap();
         let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
         assert_eq!(line["error"]["status"], 400);
     }

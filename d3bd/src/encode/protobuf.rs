@@ -1,12 +1,12 @@
-//! Fields of protobuf, one by one. Rows are written as they come, and the bounds of a request are checked before its parts take
-//! memory. Derived messages could do neither.
+//! Field-by-field protobuf encoding and decoding. Derived message types would not allow streaming rows, or checking
+//! request limits before allocating.
 
 use d3b::ApiError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
 
 use crate::server::error::bad_request;
 
-/// Writes what `write` writes, with its length before it.
+/// Writes the output of `write` with a length prefix.
 pub(crate) fn write_delimited(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     write(out);
@@ -21,7 +21,7 @@ pub(crate) fn write_message(out: &mut Vec<u8>, tag: u32, write: impl FnOnce(&mut
     write_delimited(out, write);
 }
 
-/// Writes a text, bytes, or a message that is encoded already.
+/// Writes a string, bytes, or an already encoded message.
 pub(crate) fn write_bytes(out: &mut Vec<u8>, tag: u32, bytes: impl AsRef<[u8]>) {
     encode_key(tag, WireType::LengthDelimited, out);
     encode_varint(bytes.as_ref().len() as u64, out);
@@ -32,7 +32,7 @@ pub(crate) fn write_number(out: &mut Vec<u8>, tag: u32, number: u64) {
     prost::encoding::uint64::encode(tag, &number, out);
 }
 
-/// The fields of a message, with their tags. Invariant: all of them are complete.
+/// An encoded message. Invariant: every field is well-formed and complete.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WireMessage<'a>(&'a [u8]);
 
@@ -41,7 +41,7 @@ pub(crate) enum WireValue<'a> {
     Number(u64),
     Real(f64),
     Bytes(&'a [u8]),
-    /// Hrana has no field of this type.
+    /// A wire type that Hrana does not use.
     Other,
 }
 
@@ -49,7 +49,7 @@ impl<'a> WireMessage<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Result<WireMessage<'a>, ApiError> {
         let mut rest = bytes;
         while !rest.is_empty() {
-            take_field(&mut rest).ok_or_else(|| bad_request("the message is not protobuf, or was cut short"))?;
+            take_field(&mut rest).ok_or_else(|| bad_request("invalid or truncated protobuf message"))?;
         }
         Ok(WireMessage(bytes))
     }
@@ -58,7 +58,7 @@ impl<'a> WireMessage<'a> {
         std::iter::from_fn(move || if self.0.is_empty() { None } else { take_field(&mut self.0) })
     }
 
-    /// The value of a `oneof` with these tags.
+    /// Returns the value of the `oneof` that spans these field numbers.
     pub(crate) fn one_of(self, tags: std::ops::RangeInclusive<u32>) -> Option<(u32, WireValue<'a>)> {
         self.fields().filter(|(tag, _)| tags.contains(tag)).last()
     }
@@ -76,7 +76,7 @@ impl<'a> WireMessage<'a> {
 
     pub(crate) fn text(self, tag: u32) -> Result<Option<String>, ApiError> {
         let text = self.bytes(tag).map(|bytes| String::from_utf8(bytes.to_vec()));
-        text.transpose().map_err(|_| bad_request("a text is not UTF-8"))
+        text.transpose().map_err(|_| bad_request("protobuf string is not valid UTF-8"))
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "protobuf extends an int32 to 64 bits")]

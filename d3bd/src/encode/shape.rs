@@ -1,8 +1,9 @@
-//! The messages of Electric's protocol, for the rows of a shape.
+//! Encodes shape rows as messages of the [Electric HTTP API](https://electric-sql.com/docs/api/http).
 //!
-//! Postgres sends every value as a text, which the client parses by the type of its column. A column of SQLite can hold any
-//! value, and a parser that fails ends the client's stream. So values have their JSON types here, and columns have types that the
-//! client does not parse, but for `bool` and `json`.
+//! With Postgres, every value is sent as a string and the client parses it according to the column type. A SQLite
+//! column can hold a value of any type, and a parse failure would terminate the client's stream. Values are therefore
+//! sent as native JSON types, and columns are given type names that the client does not parse, except for `bool` and
+//! `json`.
 
 use std::fmt::Write as _;
 
@@ -14,33 +15,34 @@ use serde_json::json;
 use super::size_bound;
 use crate::server::memory::Memory;
 
-/// A JavaScript number holds integers up to this size exactly. Larger ones are sent as texts.
+/// The largest integer that JavaScript represents exactly. Larger ones are sent as strings.
 const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
 
-/// What stands around a message.
+/// How messages are framed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageFrame {
-    /// A comma after it, in a JSON array.
+    /// A JSON array element, followed by a comma.
     Element,
     /// A server-sent event.
     Event,
 }
 
-/// Which values a message has.
+/// Which column values a message includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum MessageValues {
-    /// The rows of a copy.
+    /// Rows of the initial snapshot.
     Copy,
-    /// An update has the key and what has changed, a deletion only the key.
+    /// Updates include the key and the changed columns; deletes include only the key.
     Changed,
-    /// Updates and deletions have whole rows, and updates also the old values of what has changed.
+    /// Updates and deletes include the full row; updates also include the old values of changed columns.
     Whole,
 }
 
-/// Appends a message for each change. Returns for each slot where its messages begin.
+/// Appends one message per change, and returns the offset in `out` at which each slot's messages start.
 ///
 /// # Errors
-/// `overloaded` if `memory` cannot grow with `out`.
+///
+/// Returns `overloaded` if the memory reservation cannot grow to cover `out`.
 pub(crate) fn write_messages(
     out: &mut Vec<u8>,
     plan: &ShapePlan,
@@ -71,13 +73,13 @@ pub(crate) fn write_messages(
     changes.chunk_by(|one, next| one.slot == next.slot).map(of_slot).collect()
 }
 
-/// Leaves the message and its headers open.
+/// Leaves the message object and its `headers` object unclosed.
 fn write_message(out: &mut Vec<u8>, plan: &ShapePlan, change: &ShapeChange, values: MessageValues) {
     let (operation, row) = match (&change.old, &change.new) {
         (None, Some(new)) => ("insert", new),
         (Some(_), Some(new)) => ("update", new),
         (Some(old), None) => ("delete", old),
-        (None, None) => unreachable!("a change has a row"),
+        (None, None) => unreachable!("a change has an old or a new row"),
     };
     let differs = |at: usize| change.old.as_ref().is_none_or(|old| old.values[at] != row.values[at]);
     let is_whole = values == MessageValues::Whole;
@@ -125,12 +127,12 @@ fn write_value(out: &mut Vec<u8>, value: &Value) {
         Value::Real(real) if real.is_finite() => write(out, real),
         Value::Real(real) => write_string(out, if *real > 0.0 { "Infinity" } else { "-Infinity" }),
         Value::Text(text) => write_string(out, text),
-        // As Postgres writes a bytea.
+        // Postgres's hex format for bytea.
         Value::Blob(bytes) => write_string(out, &format!("\\x{}", data_encoding::HEXLOWER.encode(bytes))),
     }
 }
 
-/// The declared type without its size. The client would parse those that are renamed here.
+/// Returns the declared type without its size. Types that the client would try to parse are renamed.
 fn type_of(column: &ShapeColumn) -> &str {
     match column.declared_type.split('(').next().unwrap_or_default().trim() {
         _ if column.is_boolean() => "bool",
@@ -143,7 +145,7 @@ fn type_of(column: &ShapeColumn) -> &str {
     }
 }
 
-/// The header `electric-schema`. It is ASCII, because browsers read headers as Latin-1.
+/// Builds the `electric-schema` header. Non-ASCII characters are escaped because browsers decode headers as Latin-1.
 pub(crate) fn schema(plan: &ShapePlan) -> String {
     let describe = |column: &ShapeColumn| match column.key_index {
         Some(index) => (column.name.clone(), json!({ "type": type_of(column), "pk_index": index })),
@@ -153,18 +155,18 @@ pub(crate) fn schema(plan: &ShapePlan) -> String {
     schema.encode_utf16().fold(String::new(), |mut ascii, unit| {
         match u8::try_from(unit) {
             Ok(byte @ ..0x7f) => ascii.push(byte.into()),
-            _ => write!(ascii, "\\u{unit:04x}").expect("a text takes anything"),
+            _ => write!(ascii, "\\u{unit:04x}").expect("writing to a String cannot fail"),
         }
         ascii
     })
 }
 
-/// Tells a client that its copy is the table as it was after a slot.
+/// The control message that tells a client it is up to date as of `slot`.
 pub(crate) fn up_to_date(slot: Slot) -> String {
     format!(r#"{{"headers":{{"control":"up-to-date","global_last_seen_lsn":"{slot}"}}}}"#)
 }
 
-/// Tells which writes rows of a slot contain, as Postgres describes a snapshot. A write's id is its slot.
+/// Describes the state at `slot` as a Postgres snapshot, using slots as transaction IDs.
 pub(crate) fn snapshot(slot: Slot) -> serde_json::Value {
     let next = slot.next().to_string();
     json!({ "xmin": next, "xmax": next, "xip_list": [], "database_lsn": next })

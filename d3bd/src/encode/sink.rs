@@ -1,4 +1,4 @@
-//! Receives SQLite's rows: into memory with a bound, or piece by piece to a client that reads along.
+//! Row sinks: one buffers a result up to a size limit, the other streams it to the client in chunks.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -7,19 +7,19 @@ use bytes::Bytes;
 use d3b::{ApiError, RowSink, SinkClosed, ValueRef};
 use tokio::sync::mpsc;
 
-use super::{Encoder, Form, RowCounts, USUAL_BYTES, size_bound};
+use super::{Encoder, Form, INITIAL_CAPACITY, RowCounts, size_bound};
 use crate::server::memory::{Memory, held};
 
-/// How many bytes are collected before they are sent.
-const PIECE: usize = 64 << 10;
-/// A streamed row of more bytes is charged to its client until it is sent.
-const LARGE_ROW: usize = 4 * PIECE;
-/// How many pieces may wait for the client.
-const PIECES_MAX: usize = 4;
-/// How long a client may leave all its pieces waiting before the read is ended.
-const STALL_MAX: Duration = Duration::from_secs(10);
+/// Bytes buffered before a chunk is sent.
+const CHUNK_BYTES: usize = 64 << 10;
+/// A streamed row larger than this counts against the client's memory limit until it is sent.
+const LARGE_ROW: usize = 4 * CHUNK_BYTES;
+/// Maximum number of chunks queued for the client.
+const CHUNKS_MAX: usize = 4;
+/// The read is aborted if the client leaves the queue full for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tells whether a [`BufferSink`] has ended its read, and why. It outlives the sink, which is lost if the read fails.
+/// Records why a [`BufferSink`] aborted its read. Shared separately, because a failed read does not return the sink.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Overflow {
     cause: Arc<OnceLock<SinkFailure>>,
@@ -27,30 +27,30 @@ pub(crate) struct Overflow {
 
 #[derive(Debug)]
 enum SinkFailure {
-    /// The result was larger than its bound.
+    /// The result exceeded its size limit.
     TooLarge,
-    /// The client has no memory left for results.
-    Refused(ApiError),
+    /// The client has reached its memory limit for results.
+    OutOfMemory(ApiError),
 }
 
 impl Overflow {
-    /// What the client of a failed read is told. `too_large` describes a result that was larger than its bound.
-    pub(crate) fn explain(&self, problem: ApiError, too_large: impl FnOnce() -> ApiError) -> ApiError {
+    /// Returns the error to report for a failed read: the sink's own failure if there was one, otherwise `error`.
+    pub(crate) fn explain(&self, error: ApiError, too_large: impl FnOnce() -> ApiError) -> ApiError {
         match self.cause.get() {
-            None => problem,
+            None => error,
             Some(SinkFailure::TooLarge) => too_large(),
-            Some(SinkFailure::Refused(refusal)) => refusal.clone(),
+            Some(SinkFailure::OutOfMemory(error)) => error.clone(),
         }
     }
 
-    /// Notes the first cause.
+    /// Records the failure, unless one is already recorded.
     fn close(&self, cause: SinkFailure) -> SinkClosed {
         let _ = self.cause.set(cause);
         SinkClosed
     }
 }
 
-/// Collects a whole result in memory.
+/// Buffers a complete result in memory.
 #[derive(Debug)]
 pub(crate) struct BufferSink {
     form: Form,
@@ -62,20 +62,20 @@ pub(crate) struct BufferSink {
 }
 
 impl BufferSink {
-    /// A sink that ends the read once the result has more than `bytes_max` encoded bytes, or no memory is left for it.
+    /// Creates a sink that aborts the read once the encoded result exceeds `bytes_max` or the client's memory limit.
     pub(crate) fn new(form: Form, bytes_max: usize, memory: Memory) -> BufferSink {
         let encoder = Encoder::new(form);
-        let out = Vec::with_capacity(USUAL_BYTES);
+        let out = Vec::with_capacity(INITIAL_CAPACITY);
         let overflow = Overflow::default();
         BufferSink { form, encoder, out, bytes_max, memory, overflow }
     }
 
-    /// Tells after a failed read whether this sink was the cause.
+    /// Returns a handle for finding out later whether this sink caused a read to fail.
     pub(crate) fn overflow(&self) -> Overflow {
         self.overflow.clone()
     }
 
-    /// The encoded result, and the memory that it has reserved.
+    /// Returns the encoded result and its memory reservation.
     pub(crate) fn finish(mut self, end: RowCounts) -> (Vec<u8>, Memory) {
         self.encoder.end(&mut self.out, end);
         (self.out, self.memory)
@@ -89,13 +89,13 @@ impl RowSink for BufferSink {
     }
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
-        let refused = |refusal| self.overflow.close(SinkFailure::Refused(refusal));
-        self.memory.grow(self.out.len() + values.iter().map(size_bound).sum::<usize>()).map_err(refused)?;
+        let out_of_memory = |error| self.overflow.close(SinkFailure::OutOfMemory(error));
+        self.memory.grow(self.out.len() + values.iter().map(size_bound).sum::<usize>()).map_err(out_of_memory)?;
         self.encoder.row(&mut self.out, values);
         if self.out.len() > self.bytes_max {
             return Err(self.overflow.close(SinkFailure::TooLarge));
         }
-        self.memory.grow(self.out.len()).map_err(refused)
+        self.memory.grow(self.out.len()).map_err(out_of_memory)
     }
 
     fn restart(&mut self) -> bool {
@@ -105,32 +105,32 @@ impl RowSink for BufferSink {
     }
 }
 
-/// Sends a result while it is produced.
+/// Streams a result as it is produced.
 #[derive(Debug)]
 pub(crate) struct StreamSink {
     encoder: Encoder,
     out: Vec<u8>,
-    pieces: mpsc::Sender<Bytes>,
+    chunks: mpsc::Sender<Bytes>,
     runtime: tokio::runtime::Handle,
     memory: Memory,
 }
 
 impl StreamSink {
-    /// A sink, and the receiver of its pieces. Must be called within the runtime.
+    /// Creates a sink and the receiver for its chunks. Must be called from within the Tokio runtime.
     pub(crate) fn new(form: Form, memory: Memory) -> (StreamSink, mpsc::Receiver<Bytes>) {
-        let (pieces, receiver) = mpsc::channel(PIECES_MAX);
+        let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
         let runtime = tokio::runtime::Handle::current();
-        (StreamSink { encoder: Encoder::new(form), out: Vec::new(), pieces, runtime, memory }, receiver)
+        (StreamSink { encoder: Encoder::new(form), out: Vec::new(), chunks, runtime, memory }, receiver)
     }
 
     fn flush(&mut self, memory: Option<Memory>) -> Result<(), SinkClosed> {
-        let out = std::mem::replace(&mut self.out, Vec::with_capacity(PIECE + PIECE / 4));
-        let piece = if let Some(memory) = memory { held(out, memory) } else { Bytes::from(out) };
-        // This blocks the thread that runs the read, so a client that does not read must not hold it for long.
-        self.runtime.block_on(self.pieces.send_timeout(piece, STALL_MAX)).map_err(|_| SinkClosed)
+        let out = std::mem::replace(&mut self.out, Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4));
+        let chunk = if let Some(memory) = memory { held(out, memory) } else { Bytes::from(out) };
+        // This blocks a reader thread, so a stalled client must not be allowed to hold it for long.
+        self.runtime.block_on(self.chunks.send_timeout(chunk, STALL_TIMEOUT)).map_err(|_| SinkClosed)
     }
 
-    /// Returns the bytes that were not sent yet, including the end of the result.
+    /// Returns the unsent remainder, including the end of the result.
     pub(crate) fn finish(mut self, end: RowCounts) -> Vec<u8> {
         self.encoder.end(&mut self.out, end);
         self.out
@@ -145,9 +145,9 @@ impl RowSink for StreamSink {
 
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed> {
         let bytes = values.iter().map(size_bound).sum();
-        let wait = || self.runtime.block_on(self.memory.wait_for_more(bytes, Instant::now() + STALL_MAX));
+        let wait = || self.runtime.block_on(self.memory.wait_for_more(bytes, Instant::now() + STALL_TIMEOUT));
         let memory = (bytes > LARGE_ROW).then(wait).transpose().map_err(|_| SinkClosed)?;
         self.encoder.row(&mut self.out, values);
-        if self.out.len() >= PIECE { self.flush(memory) } else { Ok(()) }
+        if self.out.len() >= CHUNK_BYTES { self.flush(memory) } else { Ok(()) }
     }
 }

@@ -1,11 +1,10 @@
-//! Statements for the stream rather than for its database: those that begin and end transactions, and PRAGMAs that
-//! hold for a connection.
+//! Statements that the stream handles itself: transaction control and per-connection PRAGMAs.
 
 use d3b::pragma::{self, Pragma, PragmaRule};
 use d3b::sql::{SqlToken, TokenKind, tokens};
 use d3b::{StatementResult, Value};
 
-/// A statement that the stream carries out.
+/// A statement handled by the stream rather than the database.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Control {
     Begin {
@@ -17,15 +16,14 @@ pub(super) enum Control {
     Savepoint(String),
     Release(String),
     RollbackTo(String),
-    /// Switches foreign keys on or off, or asks for them.
+    /// Sets or queries `PRAGMA foreign_keys`.
     ForeignKeys(Option<bool>),
-    /// The same for another PRAGMA that the stream remembers. Each is off at first.
+    /// Sets or queries another per-stream boolean PRAGMA. All default to off.
     Switch(String, Option<bool>),
 }
 
 impl Control {
-    /// What a statement asks of the stream; `None` for statements that are for the database, and for those that SQLite
-    /// refuses.
+    /// Classifies a statement. Returns `None` for ordinary statements and for ones that SQLite would reject.
     pub fn of(sql: &str) -> Option<Control> {
         let mut tokens = tokens(sql).filter(|token| token.kind != TokenKind::Space);
         let first = tokens.by_ref().find(|token| token.kind != TokenKind::Semicolon)?;
@@ -33,7 +31,7 @@ impl Control {
         if !is_control.iter().any(|keyword| first.is(keyword)) {
             return None;
         }
-        // The longest one is `ROLLBACK TRANSACTION name TO SAVEPOINT name`.
+        // The longest form is `ROLLBACK TRANSACTION name TO SAVEPOINT name`.
         let mut rest: Vec<SqlToken<'_>> = tokens.take(8).collect();
         while rest.last().is_some_and(|token| token.kind == TokenKind::Semicolon) {
             rest.pop();
@@ -66,12 +64,12 @@ fn begin(rest: &[SqlToken<'_>]) -> Option<Control> {
     let modes = ["DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONCURRENT"];
     let mode = rest.first().and_then(|token| modes.iter().find(|mode| token.is(mode)));
     let rest = transaction(if mode.is_some() { &rest[1..] } else { rest });
-    // Clients of libsql begin transactions that only read with this word.
+    // libsql clients use this keyword for read-only transactions.
     let rest = without(rest, "READONLY");
     rest.is_empty().then_some(Control::Begin { immediate: matches!(mode, Some(&("IMMEDIATE" | "EXCLUSIVE"))) })
 }
 
-/// What comes after `TRANSACTION name`, of which both are optional.
+/// Skips an optional `TRANSACTION [name]`.
 fn transaction<'t, 'a>(rest: &'t [SqlToken<'a>]) -> &'t [SqlToken<'a>] {
     match rest {
         [keyword, name, rest @ ..]
@@ -101,14 +99,14 @@ fn switch(Pragma { name, value }: Pragma) -> Option<Control> {
     let on = value.as_deref().map(pragma::is_true);
     match name.as_str() {
         "foreign_keys" => Some(Control::ForeignKeys(on)),
-        // SQLite forgets it at the end of each transaction.
+        // SQLite resets it at the end of each transaction.
         "defer_foreign_keys" => None,
         "query_only" => Some(Control::Switch(name, on)),
         _ => (pragma::rule(&name) == Some(PragmaRule::Switch)).then_some(Control::Switch(name, on)),
     }
 }
 
-/// A result with a single value.
+/// Builds a single-value result.
 pub(super) fn row(name: &str, value: Value) -> StatementResult {
     let columns = vec![name.to_owned()];
     let types = vec![String::new()];
@@ -125,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions() {
+    fn parses_transaction_control() {
         for sql in ["BEGIN", " ;-- c\n/**/begin transaction;", "BEGIN DEFERRED", "BEGIN TRANSACTION READONLY"] {
             check(sql, Control::Begin { immediate: false });
         }
@@ -145,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_a_connection() {
+    fn parses_connection_pragmas() {
         check("PRAGMA foreign_keys=off", Control::ForeignKeys(Some(false)));
         check("pragma foreign_keys = 'ON';", Control::ForeignKeys(Some(true)));
         check("PRAGMA main.foreign_keys(1)", Control::ForeignKeys(Some(true)));
@@ -154,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_for_the_database() {
+    fn ignores_other_statements() {
         for sql in [
             "",
             "SELECT 1",

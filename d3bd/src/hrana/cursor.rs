@@ -1,4 +1,4 @@
-//! A cursor: a batch whose answer is the baton, and then one entry for each row.
+//! Cursors: batches whose response is the baton followed by a stream of entries, one per row.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -20,20 +20,20 @@ use crate::encode::{self, RowCounts};
 use crate::server::memory::Memory;
 use crate::server::streams;
 
-/// `POST /v1/db/{db}/v3/cursor`, also with `v3-protobuf`.
+/// `POST /v1/db/{db}/v3/cursor` and its `v3-protobuf` variant.
 ///
-/// The baton comes first, so all steps that may change the stream run before anything is sent. The reads after the last of them run
-/// while the client receives their rows, which may be any number.
+/// The baton is sent first, so every step that can change the stream state runs before the response starts. Any reads
+/// after the last such step are streamed, with no limit on the number of rows.
 pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let (body, dialect) = decode::body(call, decode::cursor).await?;
     let mut stream = Stream::open(call, db, body.baton.as_deref())?;
-    let steps = steps::of_batch(&mut stream, body.batch)?;
+    let steps = steps::from_batch(&mut stream, body.batch)?;
     let mut outcomes = Vec::new();
     loop {
         let must_run = |step: &Step| !step.statement.as_ref().is_ok_and(|statement| stream.can_stream(&statement.sql));
         let Some(last) = steps.iter().rposition(must_run).filter(|last| *last >= outcomes.len()) else { break };
-        // These steps may begin a transaction, so the rest is checked again.
-        outcomes = steps::go_on(&mut stream, &steps[..=last], Encoding::Entries(dialect), outcomes).await;
+        // These steps may start a transaction, so re-check the remaining ones.
+        outcomes = steps::resume(&mut stream, &steps[..=last], Encoding::Entries(dialect), outcomes).await;
     }
     let mut out = Vec::new();
     if dialect.is_protobuf() {
@@ -56,61 +56,59 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
     Ok(response)
 }
 
-/// The entries of a step. Its outcome keeps what conditions ask.
+/// Takes a step's encoded entries. The outcome keeps its status for later conditions.
 fn take_entries(outcome: &mut HranaOutcome, step: usize, dialect: Dialect) -> Vec<u8> {
     match outcome {
         HranaOutcome::Skipped => Vec::new(),
         HranaOutcome::Done(entries) => std::mem::take(entries),
-        HranaOutcome::Failed(problem) => step_error(step, problem, dialect),
+        HranaOutcome::Failed(error) => step_error(step, error, dialect),
     }
 }
 
-/// The reads at the end of a batch: the steps without an outcome.
+/// The trailing reads of a batch: the steps that have no outcome yet.
 struct CursorReads {
     stream: Stream,
     steps: Vec<Step>,
     outcomes: Vec<HranaOutcome>,
     dialect: Dialect,
-    /// The first of them, if a part of it was sent.
+    /// The current step's result, if it has been partly sent.
     running: Option<StreamedResult>,
-    /// The memory of `steps`.
+    /// The memory reservation for `steps`.
     _body: Memory,
 }
 
 impl CursorReads {
-    /// The next piece of the answer; `None` at its end.
+    /// Returns the next chunk of the response, or `None` at the end.
     async fn next(&mut self) -> Option<Bytes> {
-        while !self.steps.get(self.outcomes.len())?.follows(&self.outcomes, &self.stream) {
+        while !self.steps.get(self.outcomes.len())?.should_run(&self.outcomes, &self.stream) {
             self.outcomes.push(HranaOutcome::Skipped);
         }
-        let (piece, outcome) = match self.read().await {
-            Ok(piece) if self.running.is_some() => return Some(piece),
-            Ok(piece) => (piece, HranaOutcome::Done(Vec::new())),
-            Err(problem) => {
-                (step_error(self.outcomes.len(), &problem, self.dialect).into(), HranaOutcome::Failed(problem))
-            }
+        let (chunk, outcome) = match self.read().await {
+            Ok(chunk) if self.running.is_some() => return Some(chunk),
+            Ok(chunk) => (chunk, HranaOutcome::Done(Vec::new())),
+            Err(error) => (step_error(self.outcomes.len(), &error, self.dialect).into(), HranaOutcome::Failed(error)),
         };
         self.outcomes.push(outcome);
-        Some(piece)
+        Some(chunk)
     }
 
-    /// The next piece of a step that is due.
+    /// Returns the next chunk of the current step.
     async fn read(&mut self) -> Result<Bytes, ApiError> {
         let Step { statement, shown, .. } = &self.steps[self.outcomes.len()];
         let form = Encoding::Entries(self.dialect).form(self.outcomes.len(), *shown);
         let mut result = match self.running.take() {
             Some(result) => result,
             None if shown.rows => self.stream.streamed(statement.clone()?, form).await?,
-            // This needs no place for a stream.
+            // No rows are returned, so no streaming permit is needed.
             None => return self.stream.run(statement.clone()?, None, form).await.map(Bytes::from),
         };
         Ok(match result.next().await? {
-            Continue(piece) => {
+            Continue(chunk) => {
                 self.running = Some(result);
-                piece
+                chunk
             }
             Break(Executed::Read { sink, .. }) => sink.finish(RowCounts::default()).into(),
-            // SQLite has the last word on whether a statement writes.
+            // The statement looked like a read, but SQLite classified it as a write.
             Break(Executed::Write(written)) => {
                 let none = StatementResult::default();
                 self.stream.encode(encode::results(&written.answer).first().unwrap_or(&none), form).into()

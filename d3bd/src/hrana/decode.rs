@@ -1,4 +1,4 @@
-//! Reads the requests of `protocol` from JSON and from protobuf. The numbers are the tags of the specification of Hrana 3.
+//! Request decoding from JSON and protobuf. The numeric literals are field numbers from the Hrana 3 specification.
 
 use bytes::Bytes;
 use d3b::{ApiError, Value};
@@ -15,10 +15,10 @@ use crate::encode::protobuf::{WireMessage, WireValue};
 use crate::server::body::utf8;
 use crate::server::error::bad_request;
 
-/// How deep conditions may be nested.
+/// Maximum nesting depth of conditions.
 const DEPTH_MAX: usize = 64;
 
-/// Reads the body of a request in the encoding that its path names. The answer has the same one.
+/// Decodes a request body in the encoding that the path selects. The response uses the same encoding.
 pub(super) async fn body<T: DeserializeOwned>(
     call: &mut Call,
     protobuf: fn(&[u8]) -> Result<T, ApiError>,
@@ -31,7 +31,7 @@ pub(super) async fn body<T: DeserializeOwned>(
 }
 
 pub(super) fn json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, ApiError> {
-    serde_json::from_str(text).map_err(|error| bad_request(format!("this is not a request of Hrana: {error}")))
+    serde_json::from_str(text).map_err(|error| bad_request(format!("invalid Hrana request: {error}")))
 }
 
 pub(super) fn pipeline(bytes: &[u8]) -> Result<Pipeline, ApiError> {
@@ -77,7 +77,7 @@ pub(super) fn batch(bytes: &[u8]) -> Result<HranaBatch, ApiError> {
 
 fn condition(bytes: &[u8], depth: usize) -> Result<Condition, ApiError> {
     if depth > DEPTH_MAX {
-        return Err(bad_request(format!("conditions are nested more than {DEPTH_MAX} times")));
+        return Err(bad_request(format!("conditions are nested more than {DEPTH_MAX} levels deep")));
     }
     let step = |number| usize::try_from(number).unwrap_or(usize::MAX);
     let list = |bytes| -> Result<Vec<Condition>, ApiError> {
@@ -119,7 +119,7 @@ fn argument(bytes: &[u8]) -> Result<Argument, ApiError> {
         Some((2, WireValue::Number(zigzag))) => {
             Value::Integer((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
         }
-        // SQLite does the same.
+        // SQLite also converts NaN to NULL.
         Some((3, WireValue::Real(real))) if real.is_nan() => Value::Null,
         Some((3, WireValue::Real(real))) => Value::Real(real),
         Some((4, WireValue::Bytes(_))) => Value::Text(message.text(4)?.unwrap_or_default()),
@@ -130,11 +130,11 @@ fn argument(bytes: &[u8]) -> Result<Argument, ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::protobuf::write_bytes;
     use super::*;
+    use crate::encode::protobuf::write_bytes;
 
     #[test]
-    fn protobuf_is_bounded_and_must_be_complete() {
+    fn rejects_oversized_or_truncated_protobuf() {
         let wrap = |inner: Vec<u8>, tag| {
             let mut out = Vec::new();
             write_bytes(&mut out, tag, inner);

@@ -1,4 +1,4 @@
-//! The requests of the protocol. Members that are not known here are ignored, as the specification demands.
+//! Hrana request types. Unknown fields are ignored, as the specification requires.
 
 use base64::Engine as _;
 use base64::alphabet;
@@ -7,10 +7,10 @@ use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use d3b::{ApiError, Code, Value};
 use serde::Deserialize;
 
-/// The most steps of a batch, and requests of a pipeline.
+/// Maximum number of steps in a batch, or of requests in a pipeline.
 pub(super) const STEPS_MAX: usize = 10_000;
 
-/// The types of the requests of a pipeline, and of their responses, with their tags in protobuf.
+/// Pipeline request and response types, with their protobuf field numbers.
 pub(super) fn request_types() -> impl Iterator<Item = (u32, &'static str)> {
     (1..).zip(["close", "execute", "batch", "sequence", "describe", "store_sql", "close_sql", "get_autocommit"])
 }
@@ -23,11 +23,11 @@ pub(super) fn check_count(what: &str, count: usize) -> Result<(), ApiError> {
     if count <= STEPS_MAX {
         return Ok(());
     }
-    Err(ApiError::new(Code::TooLarge, format!("{count} {what} are more than {STEPS_MAX}")))
+    Err(ApiError::new(Code::TooLarge, format!("too many {what}: {count} exceeds the limit of {STEPS_MAX}")))
 }
 
 pub(super) fn missing(part: &str, member: &str) -> ApiError {
-    ApiError::new(Code::BadRequest, format!("{part} needs {member}"))
+    ApiError::new(Code::BadRequest, format!("{part} requires {member}"))
 }
 
 /// The body of `pipeline`.
@@ -50,7 +50,7 @@ pub(super) struct CursorBody {
     pub batch: HranaBatch,
 }
 
-/// A request on a stream. Its type says which members it has.
+/// A request on a stream. Which fields are set depends on its type.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct HranaRequest {
     pub r#type: String,
@@ -86,7 +86,7 @@ pub(super) struct BatchStep {
     pub stmt: Stmt,
 }
 
-/// When a step of a batch runs. The parsers bound how deep conditions are nested.
+/// The condition under which a batch step runs. The parsers limit the nesting depth.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "ConditionBody")]
 pub(super) enum Condition {
@@ -122,12 +122,12 @@ impl TryFrom<ConditionBody> for Condition {
 
     fn try_from(body: ConditionBody) -> Result<Condition, &'static str> {
         let ConditionBody { r#type, step, cond, conds } = body;
-        let step = step.ok_or("the condition needs a step");
-        let conds = conds.ok_or("the condition needs conds");
+        let step = step.ok_or("the condition is missing the field step");
+        let conds = conds.ok_or("the condition is missing the field conds");
         match r#type {
             ConditionKind::Ok => step.map(Condition::Ok),
             ConditionKind::Error => step.map(Condition::Error),
-            ConditionKind::Not => cond.map(Condition::Not).ok_or("the condition needs a cond"),
+            ConditionKind::Not => cond.map(Condition::Not).ok_or("the condition is missing the field cond"),
             ConditionKind::And => conds.map(Condition::And),
             ConditionKind::Or => conds.map(Condition::Or),
             ConditionKind::IsAutocommit => Ok(Condition::IsAutocommit),
@@ -179,18 +179,18 @@ impl TryFrom<ValueBody> for Argument {
             (ValueKind::Null, _) => Value::Null,
             (ValueKind::Integer, Some(Scalar::Integer(integer))) => Value::Integer(integer),
             (ValueKind::Integer, Some(Scalar::Text(text))) => {
-                Value::Integer(text.parse().map_err(|_| format!("{text:?} is not an integer of 64 bits"))?)
+                Value::Integer(text.parse().map_err(|_| format!("{text:?} is not a 64-bit integer"))?)
             }
             (ValueKind::Float, Some(Scalar::Real(real))) => Value::Real(real),
-            #[expect(clippy::cast_precision_loss, reason = "the client calls it a float")]
+            #[expect(clippy::cast_precision_loss, reason = "the client declared it as a float")]
             (ValueKind::Float, Some(Scalar::Integer(integer))) => Value::Real(integer as f64),
             (ValueKind::Text, Some(Scalar::Text(text))) => Value::Text(text),
             (ValueKind::Blob, _) => {
-                let text = body.base64.ok_or("a blob needs base64")?;
-                Value::Blob(BASE64.decode(text).map_err(|error| format!("the blob is not base64: {error}"))?)
+                let text = body.base64.ok_or("the blob is missing the field base64")?;
+                Value::Blob(BASE64.decode(text).map_err(|error| format!("invalid base64 in blob: {error}"))?)
             }
             (ValueKind::Integer | ValueKind::Float | ValueKind::Text, _) => {
-                return Err("the value does not have the form of its type".to_owned());
+                return Err("the value does not match its declared type".to_owned());
             }
         }))
     }

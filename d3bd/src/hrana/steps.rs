@@ -1,13 +1,13 @@
-//! Runs statements in order, each under its condition. A pipeline, a batch and a sequence are such steps.
+//! Runs a list of conditional statements in order. Pipelines, batches and sequences all reduce to such steps.
 //!
-//! Clients send most transactions in one request: BEGIN, statements that each run only if the one before succeeded,
-//! COMMIT. Such a run of steps is one operation, and as fast as one. Only a transaction that waits for its client has to
-//! be an interactive one.
+//! Clients send most transactions in a single request: BEGIN, statements that each depend on the previous one
+//! succeeding, and COMMIT. Such a run is executed as one replicated operation. Only transactions that span requests
+//! need to be interactive.
 
-use d3b::{ApiError, Code, Shown, Statement, StatementResult};
+use d3b::{ApiError, Code, ResultParts, Statement, StatementResult};
 
 use super::control::Control;
-use super::problem::is_refusal;
+use super::error::is_rejection;
 use super::protocol::{Condition, HranaBatch, Stmt, check_count};
 use super::stream::{Encoding, Stream};
 
@@ -15,40 +15,40 @@ use super::stream::{Encoding, Stream};
 #[derive(Debug)]
 pub(super) struct Step {
     pub condition: Option<Condition>,
-    /// The problem is that of a statement which cannot be run, such as one with too few arguments.
+    /// An error if the statement cannot be run at all, for example because arguments are missing.
     pub statement: Result<Statement, ApiError>,
     pub control: Option<Control>,
-    pub shown: Shown,
+    pub shown: ResultParts,
 }
 
 impl Step {
-    pub fn new(condition: Option<Condition>, statement: Result<Statement, ApiError>, shown: Shown) -> Step {
+    pub fn new(condition: Option<Condition>, statement: Result<Statement, ApiError>, shown: ResultParts) -> Step {
         let control = statement.as_ref().ok().and_then(|statement| Control::of(&statement.sql));
         Step { condition, statement, control, shown }
     }
 
-    /// Whether the step runs after these outcomes.
-    pub fn follows(&self, outcomes: &[HranaOutcome], stream: &Stream) -> bool {
-        self.is_due(&|step| end(outcomes, step), stream.is_autocommit())
+    /// Whether the step should run, given the outcomes so far.
+    pub fn should_run(&self, outcomes: &[HranaOutcome], stream: &Stream) -> bool {
+        self.condition_holds(&|step| status(outcomes, step), stream.is_autocommit())
     }
 
-    /// Whether the step runs, after steps with these ends.
-    fn is_due(&self, end_of: &dyn Fn(usize) -> StepEnd, autocommit: bool) -> bool {
-        self.condition.as_ref().is_none_or(|condition| holds(condition, end_of, autocommit))
+    /// Evaluates the condition, using `status_of` to look up other steps.
+    fn condition_holds(&self, status_of: &dyn Fn(usize) -> StepStatus, autocommit: bool) -> bool {
+        self.condition.as_ref().is_none_or(|condition| holds(condition, status_of, autocommit))
     }
 }
 
-pub(super) fn of_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>, ApiError> {
+pub(super) fn from_batch(stream: &mut Stream, batch: HranaBatch) -> Result<Vec<Step>, ApiError> {
     check_count("steps", batch.steps.len())?;
-    Ok(batch.steps.into_iter().map(|step| of_stmt(stream, step.condition, step.stmt)).collect())
+    Ok(batch.steps.into_iter().map(|step| from_stmt(stream, step.condition, step.stmt)).collect())
 }
 
-pub(super) fn of_stmt(stream: &mut Stream, condition: Option<Condition>, stmt: Stmt) -> Step {
-    let shown = Shown { rows: stmt.want_rows.unwrap_or(true), summary: true };
+pub(super) fn from_stmt(stream: &mut Stream, condition: Option<Condition>, stmt: Stmt) -> Step {
+    let shown = ResultParts { rows: stmt.want_rows.unwrap_or(true), summary: true };
     Step::new(condition, stream.statement(stmt), shown)
 }
 
-/// What has become of a step.
+/// The outcome of a step.
 #[derive(Debug)]
 pub(super) enum HranaOutcome {
     Skipped,
@@ -58,69 +58,69 @@ pub(super) enum HranaOutcome {
 }
 
 impl HranaOutcome {
-    /// The result of a step without a condition.
+    /// Converts the outcome of an unconditional step into a result.
     pub fn into_result(self) -> Result<Vec<u8>, ApiError> {
         match self {
             HranaOutcome::Done(result) => Ok(result),
-            HranaOutcome::Failed(problem) => Err(problem),
+            HranaOutcome::Failed(error) => Err(error),
             HranaOutcome::Skipped => Err(ApiError::new(Code::BadRequest, "the statement was not run")),
         }
     }
 
-    pub fn problem(&self) -> Option<&ApiError> {
-        if let HranaOutcome::Failed(problem) = self { Some(problem) } else { None }
+    pub fn error(&self) -> Option<&ApiError> {
+        if let HranaOutcome::Failed(error) = self { Some(error) } else { None }
     }
 }
 
-/// What conditions ask about a step.
+/// The status of a step, as seen by conditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StepEnd {
+enum StepStatus {
     Ok,
     Error,
-    /// It was skipped, or comes later.
+    /// Skipped or not yet run.
     None,
 }
 
-fn holds(condition: &Condition, end_of: &dyn Fn(usize) -> StepEnd, autocommit: bool) -> bool {
+fn holds(condition: &Condition, status_of: &dyn Fn(usize) -> StepStatus, autocommit: bool) -> bool {
     match condition {
-        Condition::Ok(step) => end_of(*step) == StepEnd::Ok,
-        Condition::Error(step) => end_of(*step) == StepEnd::Error,
-        Condition::Not(condition) => !holds(condition, end_of, autocommit),
-        Condition::And(conditions) => conditions.iter().all(|condition| holds(condition, end_of, autocommit)),
-        Condition::Or(conditions) => conditions.iter().any(|condition| holds(condition, end_of, autocommit)),
+        Condition::Ok(step) => status_of(*step) == StepStatus::Ok,
+        Condition::Error(step) => status_of(*step) == StepStatus::Error,
+        Condition::Not(condition) => !holds(condition, status_of, autocommit),
+        Condition::And(conditions) => conditions.iter().all(|condition| holds(condition, status_of, autocommit)),
+        Condition::Or(conditions) => conditions.iter().any(|condition| holds(condition, status_of, autocommit)),
         Condition::IsAutocommit => autocommit,
     }
 }
 
-fn end(outcomes: &[HranaOutcome], step: usize) -> StepEnd {
+fn status(outcomes: &[HranaOutcome], step: usize) -> StepStatus {
     match outcomes.get(step) {
-        Some(HranaOutcome::Done(_)) => StepEnd::Ok,
-        Some(HranaOutcome::Failed(_)) => StepEnd::Error,
-        Some(HranaOutcome::Skipped) | None => StepEnd::None,
+        Some(HranaOutcome::Done(_)) => StepStatus::Ok,
+        Some(HranaOutcome::Failed(_)) => StepStatus::Error,
+        Some(HranaOutcome::Skipped) | None => StepStatus::None,
     }
 }
 
-/// Runs all steps. There is one outcome for each.
+/// Runs all steps and returns one outcome per step.
 pub(super) async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<HranaOutcome> {
-    go_on(stream, steps, encoding, Vec::with_capacity(steps.len())).await
+    resume(stream, steps, encoding, Vec::with_capacity(steps.len())).await
 }
 
 /// Runs the steps that have no outcome yet.
-pub(super) async fn go_on(
+pub(super) async fn resume(
     stream: &mut Stream,
     steps: &[Step],
     encoding: Encoding,
     mut outcomes: Vec<HranaOutcome>,
 ) -> Vec<HranaOutcome> {
     while let Some(step) = steps.get(outcomes.len()) {
-        if !step.follows(&outcomes, stream) {
+        if !step.should_run(&outcomes, stream) {
             outcomes.push(HranaOutcome::Skipped);
             continue;
         }
         if stream.is_autocommit()
-            && stream.has_usual_pragmas()
+            && stream.has_default_pragmas()
             && let Some(commit) = commit_of(steps, &outcomes)
-            && Box::pin(run_at_once(stream, steps, commit, encoding, &mut outcomes)).await
+            && Box::pin(run_as_one_operation(stream, steps, commit, encoding, &mut outcomes)).await
         {
             continue;
         }
@@ -129,27 +129,27 @@ pub(super) async fn go_on(
                 let form = encoding.form(outcomes.len(), step.shown);
                 stream.run(statement.clone(), step.control.as_ref(), form).await
             }
-            Err(problem) => Err(problem.clone()),
+            Err(error) => Err(error.clone()),
         };
         outcomes.push(result.map_or_else(HranaOutcome::Failed, HranaOutcome::Done));
     }
     outcomes
 }
 
-/// If the next step is a BEGIN, finds its COMMIT. There must be only statements for the database between them, which all
-/// run if none fails.
+/// If the next step is BEGIN, returns the index of its COMMIT. The steps in between must all be ordinary statements
+/// that run as long as none fails.
 fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
     let begin = outcomes.len();
     if !matches!(steps[begin].control, Some(Control::Begin { .. })) {
         return None;
     }
     for (at, step) in steps.iter().enumerate().skip(begin + 1) {
-        let end_of = |step| match step {
-            step if step < begin => end(outcomes, step),
-            step if step < at => StepEnd::Ok,
-            _ => StepEnd::None,
+        let status_of = |step| match step {
+            step if step < begin => status(outcomes, step),
+            step if step < at => StepStatus::Ok,
+            _ => StepStatus::None,
         };
-        if step.statement.is_err() || !step.is_due(&end_of, false) {
+        if step.statement.is_err() || !step.condition_holds(&status_of, false) {
             return None;
         }
         match step.control {
@@ -161,9 +161,9 @@ fn commit_of(steps: &[Step], outcomes: &[HranaOutcome]) -> Option<usize> {
     None
 }
 
-/// Runs the steps from a BEGIN to its COMMIT as one operation. Returns false if the steps have to be run one by one,
-/// because one was refused and the client does not roll back then. Nothing has happened in this case.
-async fn run_at_once(
+/// Runs the steps from BEGIN to COMMIT as one operation. Returns false, with no effect, if a statement was rejected and
+/// the client would not roll back next. The steps must then be run individually.
+async fn run_as_one_operation(
     stream: &mut Stream,
     steps: &[Step],
     commit: usize,
@@ -179,42 +179,42 @@ async fn run_at_once(
         |stream: &mut Stream, at: usize| HranaOutcome::Done(stream.encode(&StatementResult::default(), form(at)));
     let results: Result<Vec<Vec<u8>>, ApiError> = match statements.len() {
         0 => Ok(Vec::new()),
-        // A single read needs no place in the log.
+        // A single statement may be a read, which needs no log entry.
         1 => {
             let result = stream.run(statements.remove(0), None, form(first)).await;
-            result.map(|result| vec![result]).map_err(|problem| ApiError { statement: Some(0), ..problem })
+            result.map(|result| vec![result]).map_err(|error| ApiError { statement: Some(0), ..error })
         }
         _ => stream.write(statements).await.map(|results| {
             results.iter().enumerate().map(|(at, result)| stream.encode(result, form(first + at))).collect()
         }),
     };
-    let problem = match results {
+    let error = match results {
         Ok(results) => {
             outcomes.push(empty(stream, begin));
             outcomes.extend(results.into_iter().map(HranaOutcome::Done));
             outcomes.push(empty(stream, commit));
             return true;
         }
-        Err(problem) => problem,
+        Err(error) => error,
     };
-    if !is_refusal(&problem) {
-        // The outcome of all steps is equally unknown.
-        outcomes.extend((begin..=commit).map(|_| HranaOutcome::Failed(problem.clone())));
+    if !is_rejection(&error) {
+        // The outcome is unknown for every step.
+        outcomes.extend((begin..=commit).map(|_| HranaOutcome::Failed(error.clone())));
         return true;
     }
-    // Without the number of a statement it was COMMIT that failed.
-    let failed = problem.statement.map_or(commit, |statement| first + statement as usize);
-    let end_of = |step| match step {
-        step if step < begin => end(outcomes, step),
-        step if step < failed => StepEnd::Ok,
-        step if step == failed => StepEnd::Error,
-        _ => StepEnd::None,
+    // An error without a statement index comes from COMMIT.
+    let failed = error.statement.map_or(commit, |statement| first + statement as usize);
+    let status_of = |step| match step {
+        step if step < begin => status(outcomes, step),
+        step if step < failed => StepStatus::Ok,
+        step if step == failed => StepStatus::Error,
+        _ => StepStatus::None,
     };
-    let next = (failed + 1..steps.len()).find(|step| steps[*step].is_due(&end_of, false));
+    let next = (failed + 1..steps.len()).find(|step| steps[*step].condition_holds(&status_of, false));
     let Some(rollback) = next.filter(|step| steps[*step].control == Some(Control::Rollback)) else { return false };
-    // Everything before the failed step is rolled back, so the client does not need its results.
+    // The steps before the failure are rolled back, so the client does not need their results.
     outcomes.extend((begin..failed).map(|step| empty(stream, step)));
-    outcomes.push(HranaOutcome::Failed(problem));
+    outcomes.push(HranaOutcome::Failed(error));
     outcomes.extend((failed + 1..rollback).map(|_| HranaOutcome::Skipped));
     outcomes.push(empty(stream, rollback));
     true
@@ -229,10 +229,10 @@ mod tests {
     fn step(sql: &str, condition: Option<&str>) -> Step {
         let condition = condition.map(|json| serde_json::from_str(json).unwrap());
         let statement = Statement { sql: sql.to_owned(), arguments: Arguments::default(), expect: None };
-        Step::new(condition, Ok(statement), Shown::ALL)
+        Step::new(condition, Ok(statement), ResultParts::ALL)
     }
 
-    /// The form that clients send: each step under the condition that the one before has succeeded.
+    /// Builds steps as clients do: each is conditional on the previous one succeeding.
     fn chain(texts: &[&str]) -> Vec<Step> {
         let condition = |at: usize| {
             let ok = format!(r#"{{"type":"ok","step":{}}}"#, at.wrapping_sub(1));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_in_one_request_is_found() {
+    fn detects_single_request_transaction() {
         assert_eq!(commit_of(&chain(&["BEGIN", "a", "b", "COMMIT", "ROLLBACK"]), &[]), Some(3));
         assert_eq!(commit_of(&[step("BEGIN", None), step("a", None), step("END", None)], &[]), Some(2));
         assert_eq!(commit_of(&chain(&["BEGIN", "COMMIT"]), &[]), Some(1));
@@ -261,14 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn conditions() {
+    fn evaluates_conditions() {
         let outcomes = [
             HranaOutcome::Done(Vec::new()),
-            HranaOutcome::Failed(super::super::super::problem::bad_request("")),
+            HranaOutcome::Failed(crate::server::error::bad_request("")),
             HranaOutcome::Skipped,
         ];
         let check = |json: &str, expected: bool| {
-            let due = step("a", Some(json)).is_due(&|step| end(&outcomes, step), true);
+            let due = step("a", Some(json)).condition_holds(&|step| status(&outcomes, step), true);
             assert_eq!(due, expected, "{json}");
         };
         check(r#"{"type":"ok","step":0}"#, true);

@@ -1,4 +1,4 @@
-//! A stream: statements in order, as on one connection of SQLite.
+//! A Hrana stream, which runs statements in order like a single SQLite connection.
 
 use std::collections::HashMap;
 use std::collections::btree_map::Entry;
@@ -8,14 +8,14 @@ use std::time::Instant;
 use d3b::pragma::{PRAGMAS, Pragma, is_true};
 use d3b::sql::{SqlToken, TokenKind};
 use d3b::{
-    Answer, ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, Shown, Statement,
-    StatementResult, Value, sql,
+    ApiError, Arguments, Author, Client, Code, Counters, DatabaseName, Digest, Operation, OperationResult, ResultParts,
+    Statement, StatementResult, Value, sql,
 };
 use d3b_replica::{BeginOptions, Executed, Handle, Inspection, Level, WriteOptions};
 
 use super::baton::{Baton, BatonTransaction};
 use super::control::{Control, row};
-use super::problem::is_refusal;
+use super::error::is_rejection;
 use super::protocol::{NamedArgument, Stmt};
 use crate::api::context::{Call, Shared, request_digest};
 use crate::api::parameters::{RESULT_BYTES_MAX, ReadParameters, Timeout};
@@ -26,24 +26,24 @@ use crate::encode::{self, BufferSink, Form, RowCounts};
 use crate::server::error::bad_request;
 use crate::server::memory::Memory;
 
-/// After how many conflicts a statement that is a transaction of its own is not run again.
+/// Maximum number of retries for an autocommit statement that hits a write conflict.
 const CONFLICTS_MAX: u32 = 10;
 
-/// The PRAGMA that a stream keeps only until its next transaction begins.
+/// The stream only holds this PRAGMA until its next transaction starts.
 const DEFER: &str = "defer_foreign_keys";
 
-/// How results are written.
+/// The result encoding.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Encoding {
     Results(Dialect),
-    /// As the entries of a cursor.
+    /// Cursor entries.
     Entries(Dialect),
-    /// As libsql did before Hrana.
+    /// libsql's pre-Hrana format.
     Plain,
 }
 
 impl Encoding {
-    pub fn form(self, step: usize, shown: Shown) -> Form {
+    pub fn form(self, step: usize, shown: ResultParts) -> Form {
         match self {
             Encoding::Results(dialect) => Form::Hrana { shown, dialect },
             Encoding::Entries(dialect) => Form::HranaEntries { shown, step, dialect },
@@ -55,21 +55,21 @@ impl Encoding {
 pub(super) struct Stream {
     shared: Arc<Shared>,
     db: DatabaseName,
-    /// Who writes, or why they may not.
+    /// The author of writes, or the error to return if the caller may not write.
     author: Result<Author, Box<ApiError>>,
     client: Client,
     timeout: Timeout,
     state: Baton,
-    /// The bytes of all results of this request, and their memory.
+    /// Total size of this request's results, covered by `memory`.
     result_bytes: usize,
     memory: Memory,
-    /// The same for the copies of stored texts.
+    /// Total size of copied stored SQL, covered by `copies`.
     copied_bytes: usize,
     copies: Memory,
 }
 
 impl Stream {
-    /// Goes on with the stream of a baton, or opens a new one.
+    /// Resumes the stream described by `baton`, or opens a new one.
     pub fn open(call: &Call, db: DatabaseName, baton: Option<&str>) -> Result<Stream, ApiError> {
         let shared = Arc::clone(&call.shared);
         let state = baton.map_or_else(|| Ok(Baton::new(&db)), |baton| Baton::open(baton, &db))?;
@@ -99,22 +99,22 @@ impl Stream {
         self.timeout.deadline()
     }
 
-    /// The baton of the next request.
+    /// Returns the baton for the next request.
     pub fn baton(&self) -> String {
         self.state.to_baton()
     }
 
-    /// The memory that the results of this request have reserved.
+    /// Returns the memory reservation for this request's results.
     pub fn into_memory(self) -> Memory {
         self.memory
     }
 
-    /// Ends the stream, and its transaction.
+    /// Closes the stream and rolls back its transaction.
     pub async fn close(&mut self) {
         if let Some(transaction) = self.state.transaction.take()
             && !transaction.committing
         {
-            // A transaction that is not rolled back here ends by itself when it was idle for too long.
+            // Errors are ignored: the idle timeout eventually rolls the transaction back.
             let transactions = self.handle().transactions();
             let _ = Box::pin(transactions.roll_back(self.db.clone(), &transaction.id, self.deadline())).await;
         }
@@ -125,18 +125,18 @@ impl Stream {
         self.state.transaction.as_ref().is_none_or(|transaction| transaction.committing)
     }
 
-    pub fn has_usual_pragmas(&self) -> bool {
+    pub fn has_default_pragmas(&self) -> bool {
         self.state.foreign_keys && self.state.switches.is_empty()
     }
 
     pub fn store_sql(&mut self, id: i32, text: String) -> Result<(), ApiError> {
-        self.state.check_room(&text)?;
+        self.state.check_capacity(&text)?;
         match self.state.stored.entry(id) {
             Entry::Vacant(entry) => {
                 entry.insert(text);
                 Ok(())
             }
-            Entry::Occupied(_) => Err(bad_request(format!("the stream has a stored text with the id {id} already"))),
+            Entry::Occupied(_) => Err(bad_request(format!("stored SQL ID {id} is already in use"))),
         }
     }
 
@@ -144,20 +144,19 @@ impl Stream {
         self.state.stored.remove(&id);
     }
 
-    /// The text that a request gives itself, or by an id.
+    /// Resolves a request's SQL, given either inline or by ID.
     pub fn text(&mut self, sql: Option<String>, id: Option<i32>) -> Result<String, ApiError> {
         match (sql, id) {
             (Some(sql), None) => Ok(sql),
             (None, Some(id)) => {
                 let stored = self.state.stored.get(&id);
-                let stored =
-                    stored.ok_or_else(|| bad_request(format!("the stream has no stored text with the id {id}")))?;
-                // A small request can name a long text many times.
+                let stored = stored.ok_or_else(|| bad_request(format!("no stored SQL with ID {id}")))?;
+                // A small request can reference a long statement many times.
                 self.copied_bytes += stored.len();
                 self.copies.grow(self.copied_bytes)?;
                 Ok(stored.clone())
             }
-            (None, None) | (Some(_), Some(_)) => Err(bad_request("a statement has either sql or sql_id")),
+            (None, None) | (Some(_), Some(_)) => Err(bad_request("a statement requires exactly one of sql and sql_id")),
         }
     }
 
@@ -174,7 +173,7 @@ impl Stream {
     /// Describes a statement without running it.
     pub async fn describe(&self, sql: String) -> Result<Inspection, ApiError> {
         let is_readonly = Control::of(&sql).is_some();
-        // SQLite cannot prepare the ALTER COLUMN of libsql. No statement of these kinds has parameters or columns.
+        // SQLite cannot prepare libsql's ALTER COLUMN. None of these statements has parameters or result columns.
         let first = sql::tokens(&sql).find(|token| token.kind == TokenKind::Word);
         if is_readonly || first.is_some_and(|word| word.is("ALTER") || word.is("VACUUM")) {
             return Ok(Inspection { parameters: Vec::new(), columns: Vec::new(), is_explain: false, is_readonly });
@@ -187,13 +186,13 @@ impl Stream {
         }
     }
 
-    /// Whether the rows of a statement can be sent as they come. It must leave the stream as it is, because the baton is sent
-    /// before them.
+    /// Whether a statement's rows can be streamed. It must not change the stream state, because the baton is sent
+    /// before the rows.
     pub fn can_stream(&self, sql: &str) -> bool {
         self.state.transaction.is_none() && only_reads(sql) && !sql::is_pragma(sql) && !self.needs_counters(sql)
     }
 
-    /// Begins such a statement.
+    /// Starts a statement for which [`Stream::can_stream`] is true.
     pub async fn streamed(&self, statement: Statement, form: Form) -> Result<StreamedResult, ApiError> {
         let options = self.write_options();
         let run =
@@ -201,7 +200,7 @@ impl Stream {
         run.begin(self.handle().clone(), Memory::new(&self.shared.result_memory, self.client.clone())).await
     }
 
-    /// Runs a statement, and encodes its result.
+    /// Runs a statement and encodes its result.
     pub async fn run(
         &mut self,
         statement: Statement,
@@ -210,16 +209,15 @@ impl Stream {
     ) -> Result<Vec<u8>, ApiError> {
         self.check_results()?;
         if control != Some(&Control::Commit) && control != Some(&Control::Rollback) && self.is_autocommit() {
-            // The client does not ask again what has become of an earlier COMMIT.
+            // The client has moved on without retrying a COMMIT whose outcome was unknown.
             self.state.transaction = None;
         }
         let result = match control {
             Some(control) => Box::pin(self.control(control, statement)).await?,
             None if self.state.switches.contains("query_only") && writes(&statement.sql) => {
                 const SQLITE_READONLY: i32 = 8;
-                let problem =
-                    state_problem("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
-                return Err(ApiError { sqlite_code: Some(SQLITE_READONLY), ..problem });
+                let error = state_error("attempt to write a readonly database").with_hint("PRAGMA query_only is on");
+                return Err(ApiError { sqlite_code: Some(SQLITE_READONLY), ..error });
             }
             None if !self.is_autocommit() => Box::pin(self.run_in_transaction(statement, form.shown())).await?,
             None if defers(&statement.sql).is_some() => {
@@ -227,10 +225,10 @@ impl Stream {
                 self.state.switches.extend(defers(&statement.sql).filter(|on| *on).map(|_| DEFER.to_owned()));
                 StatementResult::default()
             }
-            None if !self.has_usual_pragmas() && !only_reads(&statement.sql) && !sql::is_vacuum(&statement.sql) => {
+            None if !self.has_default_pragmas() && !only_reads(&statement.sql) && !sql::is_vacuum(&statement.sql) => {
                 Box::pin(self.run_with_pragmas(statement, form.shown())).await?
             }
-            // Also if it only reads: a read has no connection that knows the counters.
+            // Run reads as writes too, because read connections do not have the counters.
             None if self.needs_counters(&statement.sql) => {
                 Box::pin(self.write(vec![statement])).await?.into_iter().next().unwrap_or_default()
             }
@@ -239,7 +237,7 @@ impl Stream {
         Ok(self.encode(&result, form))
     }
 
-    /// Whether a statement asks what earlier ones have inserted or changed.
+    /// Whether the statement reads counters set by earlier statements, such as `last_insert_rowid()`.
     fn needs_counters(&self, sql: &str) -> bool {
         self.state.counters != Counters::default() && sql::asks_for_counters(sql)
     }
@@ -250,22 +248,23 @@ impl Stream {
         self.count(out)
     }
 
-    /// Counts an encoded result.
+    /// Charges an encoded result to the request's total.
     fn count(&mut self, result: Vec<u8>) -> Vec<u8> {
         self.result_bytes += result.len();
-        // The result is there, and was bounded while it grew.
+        // The result already exists, and its size was limited while it was produced.
         let _ = self.memory.grow(self.result_bytes);
         result
     }
 
-    /// Refuses a statement if the results before it are as large as allowed.
+    /// Fails if earlier results have used up the request's size limit.
     fn check_results(&self) -> Result<(), ApiError> {
         if self.result_bytes as u64 >= RESULT_BYTES_MAX { Err(too_large()) } else { Ok(()) }
     }
 
-    /// Runs a statement that is a transaction of its own.
+    /// Runs a statement in autocommit mode.
     async fn execute(&mut self, statement: Statement, form: Form) -> Result<Vec<u8>, ApiError> {
-        let bytes_max = usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fit").saturating_sub(self.result_bytes);
+        let bytes_max =
+            usize::try_from(RESULT_BYTES_MAX).expect("64 MiB fits in usize").saturating_sub(self.result_bytes);
         let sink = BufferSink::new(form, bytes_max, Memory::new(&self.shared.result_memory, self.client.clone()));
         let overflow = sink.overflow();
         let read = self.read().options();
@@ -276,21 +275,21 @@ impl Stream {
                 let end = RowCounts { last_insert_rowid, ..RowCounts::default() };
                 Ok(self.count(sink.finish(end).0))
             }
-            Ok(Executed::Write(answer)) => {
-                let result = self.results(answer.answer).into_iter().next().unwrap_or_default();
+            Ok(Executed::Write(reply)) => {
+                let result = self.results(reply.answer).into_iter().next().unwrap_or_default();
                 Ok(self.encode(&result, form))
             }
-            Err(problem) => Err(overflow.explain(problem, too_large)),
+            Err(error) => Err(overflow.explain(error, too_large)),
         }
     }
 
-    /// Runs an operation of several statements.
+    /// Runs several statements as one atomic write.
     pub async fn write(&mut self, statements: Vec<Statement>) -> Result<Vec<StatementResult>, ApiError> {
         self.check_results()?;
         self.state.transaction = None;
         let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
-        let answer = self.handle().write(operation, self.write_options()).await?;
-        Ok(self.results(answer.answer))
+        let reply = self.handle().write(operation, self.write_options()).await?;
+        Ok(self.results(reply.answer))
     }
 
     fn read(&self) -> ReadParameters {
@@ -298,15 +297,15 @@ impl Stream {
     }
 
     fn write_options(&self) -> WriteOptions {
-        // Without a client's key, no other request can be taken for this one.
+        // The digest can be constant: without an idempotency key, requests are never deduplicated.
         static REQUEST: LazyLock<Digest> = LazyLock::new(|| request_digest(&[b"hrana"]));
         let request = *REQUEST;
         let author = self.author.clone();
         WriteOptions { key: None, request, author, deadline: self.deadline(), counters: self.state.counters }
     }
 
-    fn results(&mut self, answer: Answer) -> Vec<StatementResult> {
-        let Answer::Results(results) = answer else { return Vec::new() };
+    fn results(&mut self, reply: OperationResult) -> Vec<StatementResult> {
+        let OperationResult::Results(results) = reply else { return Vec::new() };
         if let Some(last) = results.last() {
             self.state.counters = last.counters;
         }
@@ -317,23 +316,23 @@ impl Stream {
         let is_open = !self.is_autocommit();
         match control {
             Control::Begin { .. } if is_open => {
-                return Err(state_problem("cannot start a transaction within a transaction"));
+                return Err(state_error("cannot start a transaction within a transaction"));
             }
             Control::Begin { immediate } => self.begin(*immediate, None).await?,
             Control::Commit => self.commit().await?,
             Control::Rollback => self.roll_back().await?,
             Control::Savepoint(name) => self.savepoint(name, statement).await?,
             Control::Release(_) | Control::RollbackTo(_) if !is_open => {
-                return Err(state_problem("no such savepoint: there is no transaction"));
+                return Err(state_error("no such savepoint: there is no transaction"));
             }
             Control::Release(name) => self.release(name, statement).await?,
             Control::RollbackTo(name) => {
-                self.run_in_transaction(statement, Shown::NOTHING).await?;
+                self.run_in_transaction(statement, ResultParts::NOTHING).await?;
                 if let Some((savepoints, at)) = self.savepoint_named(name) {
                     savepoints.truncate(at + 1);
                 }
             }
-            // As in SQLite, foreign keys cannot be switched within a transaction.
+            // As in SQLite, this PRAGMA is a no-op inside a transaction.
             Control::ForeignKeys(Some(_)) if is_open => {}
             Control::ForeignKeys(Some(on)) => self.state.foreign_keys = *on,
             Control::ForeignKeys(None) => {
@@ -344,7 +343,7 @@ impl Stream {
             }
             Control::Switch(name, Some(on)) => {
                 if is_open && name != "query_only" {
-                    self.run_in_transaction(statement, Shown::NOTHING).await?;
+                    self.run_in_transaction(statement, ResultParts::NOTHING).await?;
                 }
                 self.state.switches.remove(name);
                 self.state.switches.extend(on.then(|| name.clone()));
@@ -368,9 +367,9 @@ impl Stream {
             if self.state.switches.contains(*name) && *name != "query_only" {
                 let pragma =
                     Statement { sql: format!("PRAGMA {name}=ON"), arguments: Arguments::default(), expect: None };
-                if let Err(problem) = self.run_in_transaction(pragma, Shown::NOTHING).await {
+                if let Err(error) = self.run_in_transaction(pragma, ResultParts::NOTHING).await {
                     self.close().await;
-                    return Err(problem);
+                    return Err(error);
                 }
             }
         }
@@ -383,13 +382,13 @@ impl Stream {
         let author = self.author.clone();
         let deadline = self.deadline();
         let Some(transaction) = &mut self.state.transaction else {
-            return Err(state_problem("cannot commit - no transaction is active"));
+            return Err(state_error("cannot commit - no transaction is active"));
         };
         let result = self.shared.handle.transactions().commit(db, &transaction.id, author, deadline).await;
         match &result {
-            // A deferred foreign key is violated. The client can mend that.
-            Err(problem) if problem.code == Code::Constraint => {}
-            Err(problem) if !is_refusal(problem) => transaction.committing = true,
+            // A deferred foreign key violation leaves the transaction open, so that the client can fix it.
+            Err(error) if error.code == Code::Constraint => {}
+            Err(error) if !is_rejection(error) => transaction.committing = true,
             Ok(_) | Err(_) => self.state.transaction = None,
         }
         result.map(drop)
@@ -397,19 +396,20 @@ impl Stream {
 
     async fn roll_back(&mut self) -> Result<(), ApiError> {
         let Some(BatonTransaction { id, committing, .. }) = self.state.transaction else {
-            return Err(state_problem("cannot rollback - no transaction is active"));
+            return Err(state_error("cannot rollback - no transaction is active"));
         };
-        // Without a COMMIT nothing takes effect, even if the replica that holds the transaction cannot be reached.
+        // Errors are ignored: nothing takes effect without COMMIT, even if the owning replica is unreachable.
         let _ = self.handle().transactions().roll_back(self.db.clone(), &id, self.deadline()).await;
         if committing {
-            // An earlier COMMIT may have succeeded. If not, this one makes sure that it never will.
+            // An earlier COMMIT may have succeeded. If it has not, retrying it after the rollback ensures that it never
+            // will.
             match self.handle().transactions().commit(self.db.clone(), &id, self.author.clone(), self.deadline()).await
             {
                 Ok(_) => {
                     self.state.transaction = None;
-                    return Err(state_problem("cannot rollback - the transaction was committed"));
+                    return Err(state_error("cannot rollback - the transaction was committed"));
                 }
-                Err(problem) if !is_refusal(&problem) => return Err(problem),
+                Err(error) if !is_rejection(&error) => return Err(error),
                 Err(_) => {}
             }
         }
@@ -417,53 +417,61 @@ impl Stream {
         Ok(())
     }
 
-    /// Runs a statement in the open transaction. If the transaction is lost, this and all later statements fail until
-    /// the client ends it. Otherwise they would take effect one by one.
-    async fn run_in_transaction(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, ApiError> {
+    /// Runs a statement in the open transaction. If the transaction is lost, every statement fails until the client
+    /// ends it. Otherwise they would be autocommitted one by one.
+    async fn run_in_transaction(
+        &mut self,
+        statement: Statement,
+        shown: ResultParts,
+    ) -> Result<StatementResult, ApiError> {
         let Some(BatonTransaction { id, statements, .. }) = self.state.transaction else {
-            return Err(state_problem("no transaction is active"));
+            return Err(state_error("no transaction is active"));
         };
         let db = self.db.clone();
         let after = Some(statements);
-        let answer = self.handle().transactions().run(db, &id, (statement, shown), after, self.deadline()).await?;
+        let reply = self.handle().transactions().run(db, &id, statement, shown, after, self.deadline()).await?;
         match &mut self.state.transaction {
-            Some(transaction) if answer.open => transaction.statements += 1,
+            Some(transaction) if reply.open => transaction.statements += 1,
             transaction => *transaction = None,
         }
-        let result = answer.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
+        let result = reply.result.map_err(|rejection| ApiError::from(rejection).with_db(self.db.as_str()))?;
         self.state.counters = result.counters;
         Ok(result)
     }
 
-    /// Runs a statement in a transaction of its own, because only transactions get the PRAGMAs of the stream. The client gets the
-    /// answer after the commit, so the statement can be run again after a conflict.
-    async fn run_with_pragmas(&mut self, statement: Statement, shown: Shown) -> Result<StatementResult, ApiError> {
+    /// Runs a statement in its own transaction, because the stream's PRAGMAs only apply inside transactions. The result
+    /// is returned after the commit, so the statement can be retried on conflict.
+    async fn run_with_pragmas(
+        &mut self,
+        statement: Statement,
+        shown: ResultParts,
+    ) -> Result<StatementResult, ApiError> {
         let counters = self.state.counters;
         let mut conflicts = 0;
         loop {
             self.begin(conflicts > 0, None).await?;
             let result = match self.run_in_transaction(statement.clone(), shown).await {
                 Ok(result) => self.commit().await.map(|()| result),
-                Err(problem) => Err(problem),
+                Err(error) => Err(error),
             };
             if result.is_err() {
                 self.close().await;
                 self.state.counters = counters;
             }
             match result {
-                Err(problem) if problem.code == Code::Conflict && conflicts < CONFLICTS_MAX => conflicts += 1,
+                Err(error) if error.code == Code::Conflict && conflicts < CONFLICTS_MAX => conflicts += 1,
                 result => return result,
             }
         }
     }
 
-    /// Outside of a transaction, a savepoint begins one.
+    /// Outside a transaction, SAVEPOINT starts one.
     async fn savepoint(&mut self, name: &str, statement: Statement) -> Result<(), ApiError> {
-        self.state.check_room(name)?;
+        self.state.check_capacity(name)?;
         if self.is_autocommit() {
             self.begin(false, Some(Vec::new())).await?;
         }
-        let result = self.run_in_transaction(statement, Shown::NOTHING).await;
+        let result = self.run_in_transaction(statement, ResultParts::NOTHING).await;
         let savepoints = self.state.transaction.as_mut().and_then(|transaction| transaction.savepoints.as_mut());
         match (savepoints, &result) {
             (Some(savepoints), Ok(_)) => savepoints.push(name.to_owned()),
@@ -473,19 +481,19 @@ impl Stream {
         result.map(drop)
     }
 
-    /// The release of the savepoint that began a transaction commits it.
+    /// Releasing the savepoint that started the transaction commits it.
     async fn release(&mut self, name: &str, statement: Statement) -> Result<(), ApiError> {
         if let Some((_, 0)) = self.savepoint_named(name) {
             return self.commit().await;
         }
-        self.run_in_transaction(statement, Shown::NOTHING).await?;
+        self.run_in_transaction(statement, ResultParts::NOTHING).await?;
         if let Some((savepoints, at)) = self.savepoint_named(name) {
             savepoints.truncate(at);
         }
         Ok(())
     }
 
-    /// The newest savepoint with a name, if the transaction began with a savepoint.
+    /// Finds the innermost savepoint with this name, if the transaction was started by SAVEPOINT.
     fn savepoint_named(&mut self, name: &str) -> Option<(&mut Vec<String>, usize)> {
         let savepoints = self.state.transaction.as_mut()?.savepoints.as_mut()?;
         let at = savepoints.iter().rposition(|savepoint| savepoint.eq_ignore_ascii_case(name))?;
@@ -493,18 +501,18 @@ impl Stream {
     }
 }
 
-/// An error of SQLite that concerns the state of the connection.
-fn state_problem(detail: &str) -> ApiError {
+/// Builds a SQLITE_ERROR about the connection state.
+fn state_error(detail: &str) -> ApiError {
     const SQLITE_ERROR: i32 = 1;
     ApiError { sqlite_code: Some(SQLITE_ERROR), ..ApiError::new(Code::SqlError, detail) }
 }
 
 fn too_large() -> ApiError {
-    let detail = format!("the results of the request are larger than {} MiB", RESULT_BYTES_MAX >> 20);
-    ApiError::new(Code::TooLarge, detail).with_hint("ask for less with LIMIT")
+    let detail = format!("the results of this request exceed {} MiB", RESULT_BYTES_MAX >> 20);
+    ApiError::new(Code::TooLarge, detail).with_hint("use LIMIT to return fewer rows")
 }
 
-/// The value that a statement gives to [`DEFER`].
+/// Returns the value that a statement assigns to [`DEFER`], if any.
 fn defers(sql: &str) -> Option<bool> {
     Pragma::parse(sql).filter(|pragma| pragma.name == DEFER)?.value.as_deref().map(is_true)
 }
@@ -513,7 +521,7 @@ fn writes(sql: &str) -> bool {
     !only_reads(sql) || Pragma::parse(sql).is_some_and(|pragma| pragma.writes())
 }
 
-/// Whether a statement certainly changes no rows.
+/// Whether a statement is guaranteed not to change any rows.
 fn only_reads(sql: &str) -> bool {
     let is_one_of = |token: SqlToken<'_>, keywords: &[&str]| keywords.iter().any(|keyword| token.is(keyword));
     let mut words = sql::tokens(sql).filter(|token| token.kind == TokenKind::Word);
@@ -523,8 +531,8 @@ fn only_reads(sql: &str) -> bool {
     })
 }
 
-/// The values of all parameters. A name may lack the sign that it has in the statement. An argument with a name comes
-/// before one with a position.
+/// Resolves all arguments to positional ones. A name may omit its prefix character (`:`, `@`, `$` or `?`). Named
+/// arguments override positional ones.
 fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Result<Vec<Value>, ApiError> {
     let parameters = sql::parameters(sql);
     let mut values: Vec<Option<Value>> = positional.into_iter().map(Some).collect();
@@ -535,11 +543,11 @@ fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Res
     values.resize(parameters.len(), None);
     let mut named: HashMap<String, (Value, bool)> =
         named.into_iter().map(|argument| (argument.name, (argument.value.0, false))).collect();
-    for (place, parameter) in values.iter_mut().zip(&parameters) {
+    for (argument, parameter) in values.iter_mut().zip(&parameters) {
         let Some(parameter) = parameter else { continue };
         let name = if named.contains_key(*parameter) { parameter } else { &parameter[1..] };
         if let Some((value, is_used)) = named.get_mut(name) {
-            *place = Some(value.clone());
+            *argument = Some(value.clone());
             *is_used = true;
         }
     }
@@ -547,8 +555,8 @@ fn in_order(sql: &str, positional: Vec<Value>, named: Vec<NamedArgument>) -> Res
         return Err(bad_request(format!("the statement has no parameter {name:?}")));
     }
     let values = values.into_iter().zip(&parameters).enumerate().map(|(index, (value, name))| {
-        let place = || name.map_or_else(|| (index + 1).to_string(), str::to_owned);
-        value.ok_or_else(|| bad_request(format!("no argument was given for the parameter {}", place())))
+        let label = || name.map_or_else(|| (index + 1).to_string(), str::to_owned);
+        value.ok_or_else(|| bad_request(format!("no argument was given for the parameter {}", label())))
     });
     values.collect()
 }
@@ -567,12 +575,12 @@ mod tests {
         match (in_order(sql, integers(positional), named.collect()), expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, integers(expected), "{sql}"),
             (Err(found), Err(expected)) => assert!(found.detail.contains(expected), "{sql}: {found}"),
-            (found, expected) => panic!("{sql}: {found:?} instead of {expected:?}"),
+            (found, expected) => panic!("{sql}: expected {expected:?}, got {found:?}"),
         }
     }
 
     #[test]
-    fn arguments_find_their_parameters() {
+    fn binds_named_and_positional_arguments() {
         check("SELECT :a, @b, $c", &[], &[("c", 3), ("@b", 2), ("a", 1)], Ok(&[1, 2, 3]));
         check("SELECT :a, :a, ?", &[9, 8], &[("a", 1)], Ok(&[1, 8]));
         check("SELECT :b, :a, ?1", &[], &[("a", 1), ("b", 2)], Ok(&[2, 1]));

@@ -1,6 +1,8 @@
-//! The newest changes of each shape that clients follow. One task reads and encodes them, and all followers send the same bytes.
+//! Shared change feeds for live shapes. One task per shape reads and encodes changes, and all subscribers send the same
+//! bytes.
 //!
-//! A feed is only a cache. A follower that finds none, or is too far back for it, reads the database by itself.
+//! A feed is only a cache. A subscriber reads the database directly if there is no feed or it has fallen too far
+//! behind.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -16,45 +18,47 @@ use tokio::sync::watch;
 use crate::encode::shape::{MessageFrame, MessageValues, write_messages};
 use crate::server::memory::Memory;
 
-/// How many shapes may be followed on one replica.
+/// Maximum number of live shapes per replica.
 const FEEDS_MAX: u64 = 16_384;
-/// How many KiB all feeds may hold, with what slow followers have yet to receive.
+/// Memory limit for all feeds, including data that slow subscribers have yet to receive.
 const KIB_MAX: u64 = 512 << 10;
-/// A feed keeps its changes for this long, and stays for this long without a follower. Long polls come back meanwhile.
-const KEPT_FOR: Duration = Duration::from_secs(3);
-/// The most bytes and reads that a feed keeps, beside those of the newest read.
-const KEPT_BYTES_MAX: usize = 4 << 20;
-const KEPT_PAGES_MAX: usize = 64;
-/// How often a feed looks after itself. This also keeps the replica from gathering entries.
-const LOOK: Duration = Duration::from_millis(400);
-/// How long a read of a shape may take. A filter may have to pass many rows until a part is full.
+/// How long a feed retains changes, and how long it outlives its last subscriber. Long polls reconnect within this
+/// time.
+const RETENTION: Duration = Duration::from_secs(3);
+/// Limits on the retained bytes and pages. The byte limit excludes the newest page.
+const RETAINED_BYTES_MAX: usize = 4 << 20;
+const RETAINED_PAGES_MAX: usize = 64;
+/// Interval for feed housekeeping. Each tick also counts as a local read, which stops the replica from deferring
+/// entries.
+const TICK_INTERVAL: Duration = Duration::from_millis(400);
+/// Timeout for reading a shape. A selective filter may scan many rows to fill one page.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// A feed pauses this long for each follower after it has had changes, so that many followers get few large answers.
-const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(50);
-/// It also pauses this many times as long as its read took, so that writes keep most of the processor.
+/// Pause per subscriber after delivering changes, so that a large audience receives fewer, larger responses.
+const PAUSE_PER_SUBSCRIBER: Duration = Duration::from_micros(50);
+/// The pause is at least this multiple of the read time, leaving most of the CPU for writes.
 const PAUSE_PER_READ: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The options for a read of a shape.
+/// Read options for shape queries.
 pub(crate) fn options(level: Level) -> ReadOptions {
     ReadOptions { level, deadline: Instant::now() + READ_TIMEOUT, result_bytes_max: None }
 }
 
-/// Followers with equal keys get the same bytes.
+/// Subscribers with equal keys receive identical bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct FeedKey {
     pub db: DatabaseName,
     pub shape: Shape,
     pub values: MessageValues,
-    /// That of the plan.
+    /// The digest of the shape's plan.
     pub digest: u64,
 }
 
-/// All feeds of a replica. Clones share them.
+/// The feeds on a replica. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Feeds {
     running: Arc<Mutex<HashMap<FeedKey, watch::Sender<RecentChanges>>>>,
-    places: Shares,
+    permits: Shares,
     memory: Shares,
 }
 
@@ -62,24 +66,24 @@ impl Default for Feeds {
     fn default() -> Feeds {
         Feeds {
             running: Arc::default(),
-            places: Shares::new("places for shapes", FEEDS_MAX),
-            memory: Shares::new("KiB of memory for the changes of shapes", KIB_MAX),
+            permits: Shares::new("shape permits", FEEDS_MAX),
+            memory: Shares::new("KiB of memory for shape changes", KIB_MAX),
         }
     }
 }
 
-/// What a feed has: all changes after one slot, up to another one.
+/// A feed's contents: all changes in the slots `(after, last]`.
 pub(crate) struct RecentChanges {
     pub plan: Arc<ShapePlan>,
     after: Slot,
     pub last: Slot,
-    /// Oldest first. None is empty.
+    /// Oldest first. No page is empty.
     pages: VecDeque<EncodedChanges>,
-    /// How many followers have taken changes since the newest page came.
-    takers: AtomicU32,
+    /// Number of subscribers that have fetched changes since the newest page was added.
+    fetches: AtomicU32,
 }
 
-/// The changes of one read, in both frames.
+/// The changes from one read, encoded in both framings.
 struct EncodedChanges {
     read_at: Instant,
     last: Slot,
@@ -89,12 +93,12 @@ struct EncodedChanges {
 
 struct EncodedMessages {
     bytes: Bytes,
-    /// Where the messages of each slot begin.
+    /// The offset at which each slot's messages start.
     starts: Vec<(Slot, usize)>,
 }
 
-/// Bytes that count until the last follower has received them.
-struct CountedBytes(Vec<u8>, #[expect(dead_code, reason = "it is held")] Share);
+/// Bytes that count against the memory limit until the last subscriber has received them.
+struct CountedBytes(Vec<u8>, #[expect(dead_code, reason = "released on drop")] Share);
 
 impl AsRef<[u8]> for CountedBytes {
     fn as_ref(&self) -> &[u8] {
@@ -107,10 +111,11 @@ impl Feeds {
         self.running().get(key).map(watch::Sender::subscribe)
     }
 
-    /// Finds a feed, or starts one that has the changes after a slot. That uses the shares of the client.
+    /// Subscribes to a feed. If it does not exist, starts it after slot `after` and charges it to `client`.
     ///
     /// # Errors
-    /// `overloaded` if the client follows too many shapes.
+    ///
+    /// Returns `overloaded` if the client has too many live shapes.
     pub fn join(
         &self,
         handle: &Handle,
@@ -123,13 +128,13 @@ impl Feeds {
         if let Some(feed) = running.get(key) {
             return Ok(feed.subscribe());
         }
-        let _place = self.places.take(&client, 1)?;
+        let _permit = self.permits.take(&client, 1)?;
         let plan = Arc::clone(plan);
         let pages = VecDeque::new();
-        let takers = AtomicU32::new(0);
-        let (recent, receiver) = watch::channel(RecentChanges { plan, after, last: after, pages, takers });
+        let fetches = AtomicU32::new(0);
+        let (recent, receiver) = watch::channel(RecentChanges { plan, after, last: after, pages, fetches });
         running.insert(key.clone(), recent.clone());
-        let task = FeedTask { feeds: self.clone(), handle: handle.clone(), client, key: key.clone(), recent, _place };
+        let task = FeedTask { feeds: self.clone(), handle: handle.clone(), client, key: key.clone(), recent, _permit };
         drop(running);
         tokio::spawn(client::detach(task.run()));
         Ok(receiver)
@@ -141,24 +146,26 @@ impl Feeds {
 }
 
 impl RecentChanges {
-    /// The messages after a slot; `None` if they are not all here any more.
+    /// Returns the messages after a slot, or `None` if some have already been discarded.
     pub fn take(&self, after: Slot, frame: MessageFrame) -> Option<Vec<Bytes>> {
         let newer = self.pages.range(self.pages.partition_point(|page| page.last <= after)..);
-        let piece = |page: &EncodedChanges| {
+        let chunk = |page: &EncodedChanges| {
             let EncodedMessages { bytes, starts } =
                 if frame == MessageFrame::Event { &page.events } else { &page.elements };
             starts.get(starts.partition_point(|(slot, _)| *slot <= after)).map(|(_, start)| bytes.slice(start..))
         };
-        let pieces: Vec<Bytes> = (after >= self.after).then(|| newer.filter_map(piece).collect())?;
-        self.takers.fetch_add((!pieces.is_empty()).into(), Relaxed);
-        Some(pieces)
+        let chunks: Vec<Bytes> = (after >= self.after).then(|| newer.filter_map(chunk).collect())?;
+        self.fetches.fetch_add((!chunks.is_empty()).into(), Relaxed);
+        Some(chunks)
     }
 
     fn drop_old(&mut self) {
         let size = |page: &EncodedChanges| page.elements.bytes.len() + page.events.bytes.len();
         let mut bytes: usize = self.pages.iter().rev().skip(1).map(size).sum();
         while let Some(oldest) = self.pages.front()
-            && (bytes > KEPT_BYTES_MAX || self.pages.len() > KEPT_PAGES_MAX || oldest.read_at.elapsed() > KEPT_FOR)
+            && (bytes > RETAINED_BYTES_MAX
+                || self.pages.len() > RETAINED_PAGES_MAX
+                || oldest.read_at.elapsed() > RETENTION)
         {
             self.after = oldest.last;
             bytes = bytes.saturating_sub(size(oldest));
@@ -167,30 +174,33 @@ impl RecentChanges {
     }
 }
 
-/// Fills one feed. Its followers notice when it is dropped.
+/// The task that fills one feed. Dropping it closes the subscribers' channels.
 struct FeedTask {
     feeds: Feeds,
     handle: Handle,
     client: Client,
     key: FeedKey,
     recent: watch::Sender<RecentChanges>,
-    _place: Share,
+    _permit: Share,
 }
 
 impl FeedTask {
-    /// Runs until no client follows, or a read fails. Each follower then meets the error in a read of its own.
+    /// Runs until there are no subscribers or a read fails. After a failure, each subscriber gets the error from its
+    /// own read.
     async fn run(self) -> Option<()> {
         let mut entries = self.handle.databases().watch(&self.key.db);
-        let mut look = tokio::time::interval(LOOK);
-        // The catalogue drops and replaces the database. Most of its entries do neither, so they wait for the next look.
+        let mut tick = tokio::time::interval(TICK_INTERVAL);
+        // Catalogue entries can drop or replace the database. Most do neither, so they are only checked on the next
+        // tick.
         let catalogue = self.handle.databases().watch(&DatabaseName::catalogue());
         let mut newest = Slot::ZERO;
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let (mut seen, mut followed_at) = (self.recent.borrow().last, Instant::now());
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        let mut seen = self.recent.borrow().last;
+        let mut last_used = Instant::now();
         loop {
-            if self.recent.receiver_count() > 0 || self.recent.borrow().takers.load(Relaxed) > 0 {
-                followed_at = Instant::now();
-            } else if followed_at.elapsed() > KEPT_FOR {
+            if self.recent.receiver_count() > 0 || self.recent.borrow().fetches.load(Relaxed) > 0 {
+                last_used = Instant::now();
+            } else if last_used.elapsed() > RETENTION {
                 return None;
             }
             newest = newest.max(*entries.borrow_and_update());
@@ -200,12 +210,12 @@ impl FeedTask {
             }
             tokio::select! {
                 changed = entries.changed() => changed.ok()?,
-                _ = look.tick() => {
+                _ = tick.tick() => {
                     newest = newest.max(*catalogue.borrow());
                     self.handle.note_local_read();
                     self.recent.send_if_modified(|recent| {
                         recent.drop_old();
-                        *recent.takers.get_mut() = 0;
+                        *recent.fetches.get_mut() = 0;
                         false
                     });
                 }
@@ -213,22 +223,26 @@ impl FeedTask {
         }
     }
 
-    /// Reads the next changes when the entry of a slot is applied, and pauses. Returns up to which slot it has seen all entries.
+    /// Waits for `newest` to be applied, reads the next changes, then pauses. Returns the slot up to which all entries
+    /// have been read.
     async fn read(&self, newest: Slot) -> Result<Slot, ApiError> {
         let options = options(Level::AtLeast(newest));
         self.handle.wait_until_fresh(options, Some(&self.key.db)).await?;
-        let (plan, after) = (Arc::clone(&self.recent.borrow().plan), self.recent.borrow().last);
-        let began = Instant::now();
+        let plan = Arc::clone(&self.recent.borrow().plan);
+        let after = self.recent.borrow().last;
+        let started = Instant::now();
         let values = self.key.values;
         let memory = self.feeds.memory.clone();
         let client = self.client.clone();
         let encode = move |plan: &ShapePlan, page: ShapePage| {
-            let ShapeOffset::Following(last) = page.next else { unreachable!("changes follow changes") };
+            let ShapeOffset::Following(last) = page.next else {
+                unreachable!("reading from a change offset returns a change offset")
+            };
             let encode = |frame| {
                 let mut bytes = Vec::new();
                 let mut growing = Memory::new(&memory, client.clone());
                 let starts = write_messages(&mut bytes, plan, &page.changes, values, frame, &mut growing)?;
-                // A feed keeps many small pages, so each is charged exactly.
+                // A feed holds many small pages, so charge each for its exact size.
                 drop(growing);
                 let share = memory.take(&client, bytes.capacity().div_ceil(1 << 10) as u64)?;
                 Ok::<_, ApiError>(EncodedMessages { bytes: Bytes::from_owner(CountedBytes(bytes, share)), starts })
@@ -246,19 +260,20 @@ impl FeedTask {
         let waiting = self.recent.receiver_count();
         self.recent.send_if_modified(|recent| {
             recent.pages.extend(has_changes.then_some(page));
-            (recent.last, *recent.takers.get_mut()) = (last, 0);
+            recent.last = last;
+            *recent.fetches.get_mut() = 0;
             recent.drop_old();
             has_changes
         });
         if !is_all {
             return Ok(last);
         }
-        // Long polls that were on their way come for these changes during the pause, and make it longer.
+        // Long polls that reconnect during the pause fetch these changes and extend the pause.
         let ended = Instant::now();
-        let took = began.elapsed();
+        let took = started.elapsed();
         let waiting = if has_changes { u32::try_from(waiting).unwrap_or(u32::MAX) } else { 0 };
-        let followers = || waiting.max(self.recent.borrow().takers.load(Relaxed));
-        let until = || ended + (PAUSE_PER_FOLLOWER * followers()).max(took * PAUSE_PER_READ).min(PAUSE_MAX);
+        let subscribers = || waiting.max(self.recent.borrow().fetches.load(Relaxed));
+        let until = || ended + (PAUSE_PER_SUBSCRIBER * subscribers()).max(took * PAUSE_PER_READ).min(PAUSE_MAX);
         while Instant::now() < until() {
             tokio::time::sleep_until(until().into()).await;
         }

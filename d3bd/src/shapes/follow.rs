@@ -1,4 +1,4 @@
-//! Responses without an end: lines that are sent as this replica applies entries.
+//! Unbounded streaming responses that emit lines as this replica applies entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,69 +13,71 @@ use crate::api::context::{Call, Head, draining};
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::server::streams;
 
-/// After this time without a line, the client is told that the connection still works.
-const QUIET_MAX: Duration = Duration::from_secs(15);
-/// The pause after new entries, so that a busy cluster does not make many followers read for each batch of entries.
+/// A heartbeat is sent after this much silence.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// Pause after new entries, so that subscribers on a busy cluster do not each read once per batch.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What a client follows.
+/// A source of lines for a streaming response.
 pub(crate) trait Lines: Send + 'static {
-    /// The lines that have come since the last call, for a caller who may have lost rights since; empty if there are none.
+    /// Returns the lines added since the last call, or an empty buffer. The caller's permissions may have changed since
+    /// then.
     fn read(&mut self, caller: &Caller, applied: Slot) -> impl Future<Output = Result<Bytes, ApiError>> + Send;
 
-    /// Whether the client has got everything that it asked for.
+    /// Whether the client has received everything it requested.
     fn is_complete(&self) -> bool {
         false
     }
 
-    /// What is sent to a client for whom nothing came for some time.
-    fn quiet(&self) -> Bytes;
+    /// The heartbeat to send when the stream is idle.
+    fn heartbeat(&self) -> Bytes;
 
-    /// The last line, which says from where to go on. `problem` is what ends the response; `None` if the client has everything
-    /// or the daemon stops.
-    fn last(&self, problem: Option<&ApiError>) -> Bytes;
+    /// The final line, which tells the client where to resume. `error` is `None` if the stream is complete or the
+    /// daemon is shutting down.
+    fn last(&self, error: Option<&ApiError>) -> Bytes;
 }
 
-/// Answers a call with lines. `need` is what the operation demands.
+/// Streams `lines` as the response. `need` is the permission that the caller must keep for the duration.
 ///
 /// # Errors
-/// `overloaded` if the client follows too much already.
+///
+/// Returns `overloaded` if the client has too many subscriptions.
 pub(crate) fn response(call: &Call, need: Permission, lines: impl Lines) -> Result<Response, ApiError> {
-    let following = Following {
-        _place: call.shared.followers.take(&call.caller.client(), 1)?,
+    let subscription = Subscription {
+        _permit: call.shared.followers.take(&call.caller.client(), 1)?,
         lines,
-        admitted: Admitted::new(call, need),
+        auth: AuthGuard::new(call, need),
         progress: call.handle().progress(),
         drain: call.shared.drain.clone(),
     };
-    Ok(streams::response(futures_util::stream::unfold(Some(following), |following| async {
-        let mut following = following?;
-        match following.next().await {
-            Ok(Some(lines)) => Some((Ok(lines), Some(following))),
-            end => Some((Ok(following.lines.last(end.as_ref().err())), None)),
+    Ok(streams::response(futures_util::stream::unfold(Some(subscription), |subscription| async {
+        let mut subscription = subscription?;
+        match subscription.next().await {
+            Ok(Some(lines)) => Some((Ok(lines), Some(subscription))),
+            end => Some((Ok(subscription.lines.last(end.as_ref().err())), None)),
         }
     })))
 }
 
-/// A client that follows lines.
-struct Following<L> {
+/// The state of one streaming response.
+struct Subscription<L> {
     lines: L,
-    admitted: Admitted,
+    auth: AuthGuard,
     progress: watch::Receiver<Slot>,
     drain: watch::Receiver<bool>,
-    _place: Share,
+    _permit: Share,
 }
 
-impl<L: Lines> Following<L> {
-    /// Waits for the next lines. `None` if the client has everything, or the daemon stops.
+impl<L: Lines> Subscription<L> {
+    /// Waits for more lines. Returns `None` if the stream is complete or the daemon is shutting down.
     async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
-        let mut is_quiet = false;
+        let mut is_idle = false;
         loop {
             let applied = *self.progress.borrow_and_update();
-            match self.lines.read(self.admitted.caller().await?, applied).await? {
+            match self.lines.read(self.auth.caller().await?, applied).await? {
                 lines if !lines.is_empty() => return Ok(Some(lines)),
                 _ if self.lines.is_complete() => return Ok(None),
-                _ if is_quiet => return Ok(Some(self.lines.quiet())),
+                _ if is_idle => return Ok(Some(self.lines.heartbeat())),
                 _ => {}
             }
             tokio::select! {
@@ -84,23 +86,23 @@ impl<L: Lines> Following<L> {
                     Ok(()) => tokio::time::sleep(PAUSE).await,
                     Err(_) => return Ok(None),
                 },
-                () = tokio::time::sleep(QUIET_MAX) => is_quiet = true,
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => is_idle = true,
             }
         }
     }
 }
 
-/// The caller of a request that lasts long enough to lose its rights.
-pub(crate) struct Admitted {
+/// The caller of a long-running request, whose access may be revoked while it runs.
+pub(crate) struct AuthGuard {
     gate: Arc<Authenticator>,
     need: Permission,
     head: Arc<Head>,
     caller: Caller,
 }
 
-impl Admitted {
-    pub fn new(call: &Call, need: Permission) -> Admitted {
-        Admitted {
+impl AuthGuard {
+    pub fn new(call: &Call, need: Permission) -> AuthGuard {
+        AuthGuard {
             gate: Arc::clone(&call.shared.gate),
             need,
             head: Arc::clone(&call.head),
@@ -108,9 +110,9 @@ impl Admitted {
         }
     }
 
-    /// Checks the rights again if the accounts have changed, or the token has expired.
+    /// Returns the caller, re-authenticating first if the accounts changed or the token expired.
     pub async fn caller(&mut self) -> Result<&Caller, ApiError> {
-        if !self.caller.is_checked_by(&*self.gate.accounts().await?) {
+        if !self.caller.is_current_for(&*self.gate.accounts().await?) {
             let Head { uri, headers, .. } = &*self.head;
             self.caller = self.gate.admit(self.caller.sender(), self.need, uri, headers).await?;
         }

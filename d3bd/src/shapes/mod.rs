@@ -1,12 +1,13 @@
-//! `/v1/db/{db}/shape`: live copies of tables, by the protocol of Electric's clients.
+//! `/v1/db/{db}/shape`: live table sync, compatible with [Electric](https://electric-sql.com/docs/api/http) clients.
 //!
-//! A client asks for the offset -1, and then again and again for the offset of the last answer. First come the parts of a copy,
-//! then changes. Handle and offset say everything, so each request may go to another replica.
+//! A client starts at offset -1 and then keeps requesting the offset from the previous response. It first receives the
+//! initial snapshot in pages, then changes. The handle and offset carry all state, so each request can go to a
+//! different replica.
 
 pub(crate) mod feeds;
 pub(crate) mod follow;
-mod follower;
 mod request;
+mod subscriber;
 
 use std::sync::Arc;
 
@@ -25,58 +26,59 @@ use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_
 use crate::server::error::bad_request;
 use crate::server::streams;
 use crate::shapes::feeds::{FeedKey, options};
-use follower::ShapeFollower;
 use request::{ShapeHandle, ShapeRequest, offset_text};
+use subscriber::ShapeSubscriber;
 
-/// For how long caches may keep the first part of a copy. Its clients then read all changes since.
-const FIRST_PART: &str = "max-age=60, stale-while-revalidate=300";
-/// What follows an offset stays true.
-const LATER_PART: &str = "max-age=3600";
-/// An answer to a long poll. It is only kept for the other clients that wait at the same offset.
+/// Cache policy for the first page of a snapshot. Clients served from a cache catch up through the changes.
+const CACHE_FIRST_PAGE: &str = "max-age=60, stale-while-revalidate=300";
+/// The data after a given offset never changes.
+const CACHE_LATER_PAGE: &str = "max-age=3600";
+/// Long poll responses are cached only for other clients waiting at the same offset.
 const LIVE: &str = "max-age=5, stale-while-revalidate=5";
-/// An answer that says what is newest.
-const NEWEST: &str = "no-cache";
+/// For responses that claim to be current.
+const CACHE_CURRENT: &str = "no-cache";
 
-/// `GET /v1/db/{db}/shape`, and `POST` with a subset in the body.
+/// `GET /v1/db/{db}/shape`, or `POST` with a subset in the body.
 pub(crate) async fn get(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     call.parameters = Parameters::parse(call.uri.query().unwrap_or_default())?;
     let request = ShapeRequest::read(db, call).await?;
-    let result = answer(&request, call).await;
+    let result = serve(&request, call).await;
     match (result, &request.handle) {
-        // The client shows no errors of its later requests, but begins anew. If the cause stays, the first request tells it.
-        (Err(problem), Some(handle)) if request.slot().is_some() && ends_copy(&problem, &request.shape) => {
-            let mut response = respond(StatusCode::CONFLICT, "application/json", must_refetch(&problem));
+        // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
+        // reports it.
+        (Err(error), Some(handle)) if request.slot().is_some() && invalidates_shape(&error, &request.shape) => {
+            let mut response = respond(StatusCode::CONFLICT, "application/json", must_refetch(&error));
             set_header(&mut response, "electric-handle", &handle.successor().to_string());
             set_header(&mut response, "cache-control", "no-store");
             Ok(response)
         }
-        // The client gives up after a status of 408, and tries again after 503.
-        (Err(problem), _) if problem.code == Code::RequestTimeout => {
-            Err(ApiError { hint: problem.hint, db: problem.db, ..ApiError::new(Code::NotReady, problem.detail) })
+        // The client gives up on status 408 but retries on 503.
+        (Err(error), _) if error.code == Code::RequestTimeout => {
+            Err(ApiError { hint: error.hint, db: error.db, ..ApiError::new(Code::NotReady, error.detail) })
         }
         (result, _) => result,
     }
 }
 
-fn ends_copy(problem: &ApiError, shape: &Shape) -> bool {
+fn invalidates_shape(error: &ApiError, shape: &Shape) -> bool {
     use Code as C;
-    matches!(problem.code, C::SlotCompacted | C::Precondition | C::NotFound | C::DatabaseNotFound)
-        || shape.subset.is_none() && matches!(problem.code, C::BadRequest | C::SqlError | C::Constraint)
+    matches!(error.code, C::SlotCompacted | C::Precondition | C::NotFound | C::DatabaseNotFound)
+        || shape.subset.is_none() && matches!(error.code, C::BadRequest | C::SqlError | C::Constraint)
 }
 
-fn must_refetch(problem: &ApiError) -> String {
-    json!([{ "headers": { "control": "must-refetch", "reason": problem.detail } }]).to_string()
+fn must_refetch(error: &ApiError) -> String {
+    json!([{ "headers": { "control": "must-refetch", "reason": error.detail } }]).to_string()
 }
 
-async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError> {
+async fn serve(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError> {
     let ShapeRequest { db, shape, offset, values, .. } = request;
     let cluster = call.handle().members().cluster();
-    let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster is not formed yet"))?;
-    let other = || ApiError::new(Code::SlotCompacted, "the table was changed, replaced or restored");
+    let cluster = cluster.ok_or_else(|| ApiError::new(Code::NotReady, "the cluster has not been formed yet"))?;
+    let stale_handle = || ApiError::new(Code::SlotCompacted, "the table was altered, replaced or restored");
     let held = request.handle.as_ref().filter(|_| request.slot().is_some());
-    // This comes first, because this log may never reach the slot of another cluster.
+    // Check this first, because this log may never reach a slot from another cluster.
     if held.is_some_and(|held| !held.is_of(cluster)) {
-        return Err(other());
+        return Err(stale_handle());
     }
     if !request.may_resume() {
         return Err(ApiError::new(Code::SlotCompacted, "this handle and offset were not issued for this token"));
@@ -93,29 +95,33 @@ async fn answer(request: &ShapeRequest, call: &Call) -> Result<Response, ApiErro
         None => Arc::new(call.handle().databases().plan_shape(db.clone(), shape.clone(), options(level)).await?),
     };
     if held.is_some_and(|held| held.digest != plan.digest) {
-        return Err(other());
+        return Err(stale_handle());
     }
     let mut response = match (request.live, offset, key) {
         (Some(frame), ShapeOffset::Following(slot), Some(key)) => {
             let handle = ShapeHandle::new(cluster, plan.digest, request, offset);
-            let mut response = ShapeFollower::new(call, key, plan, feed, *slot).answer(frame, request.cursor).await?;
+            let mut response =
+                ShapeSubscriber::new(call, key, plan, feed, *slot).respond(frame, request.cursor).await?;
             set_header(&mut response, "electric-handle", &handle.to_string());
             response
         }
         _ => read(request, call, plan, cluster).await?,
     };
-    if let Some(kept) = response.headers().get("cache-control").and_then(|kept| kept.to_str().ok()) {
-        // A shared cache must not answer for an account. A token in the URL is a part of its key.
+    if let Some(cache_control) =
+        response.headers().get("cache-control").and_then(|cache_control| cache_control.to_str().ok())
+    {
+        // Shared caches must not store authenticated responses, unless the token is in the URL and thus part of the
+        // cache key.
         let is_public = call.caller.account().is_none() || call.parameters.text("token").is_some();
-        let kept = format!("{}, {kept}", if is_public { "public" } else { "private" });
-        set_header(&mut response, "cache-control", &kept);
+        let cache_control = format!("{}, {cache_control}", if is_public { "public" } else { "private" });
+        set_header(&mut response, "cache-control", &cache_control);
     }
-    // The next user of the same browser may have another token.
+    // The next user of the same browser may have a different token.
     set_header(&mut response, "vary", "origin, authorization, cookie");
     Ok(response)
 }
 
-/// Answers with a part of the copy, with a subset, or with the changes that are there. The plan has waited for the slot.
+/// Responds with a snapshot page, a subset, or the available changes. Planning has already waited for the slot.
 async fn read(
     request: &ShapeRequest,
     call: &Call,
@@ -137,7 +143,7 @@ async fn read(
         call.handle().databases().read_shape(request.db.clone(), Arc::clone(&plan), offset.clone(), options, encode)
     };
     let (mut body, mut memory, mut next, newest) =
-        read_keeping(call, &request.db, request.slot().is_none(), read).await??;
+        read_with_capture(call, &request.db, request.slot().is_none(), read).await??;
 
     let is_up_to_date = !is_copy && next == ShapeOffset::Following(newest);
     match &next {
@@ -154,7 +160,7 @@ async fn read(
         let mut metadata = snapshot(newest);
         metadata["snapshot_mark"] = json!(getrandom::u32().unwrap_or_default());
         body.extend_from_slice(format!(",\"metadata\":{metadata}}}").as_bytes());
-        // The client goes on where it was, and skips the changes that these rows contain.
+        // The client resumes at its previous offset and skips changes that these rows already include.
         next = if request.slot().is_some() { request.offset.clone() } else { next };
     }
     let handle = ShapeHandle::new(cluster, plan.digest, request, &next);
@@ -177,25 +183,25 @@ async fn read(
     if is_up_to_date {
         set_header(&mut response, "electric-up-to-date", "");
     }
-    let kept = match offset {
-        _ if is_subset || is_up_to_date => NEWEST,
-        ShapeOffset::Start => FIRST_PART,
-        _ => LATER_PART,
+    let cache_control = match offset {
+        _ if is_subset || is_up_to_date => CACHE_CURRENT,
+        ShapeOffset::Start => CACHE_FIRST_PAGE,
+        _ => CACHE_LATER_PAGE,
     };
-    set_header(&mut response, "cache-control", kept);
+    set_header(&mut response, "cache-control", cache_control);
     Ok(response)
 }
 
-/// Runs a read. The first one of a copy makes the database keep its changes, if the caller may write to it.
-async fn read_keeping<T, F: Future<Output = Result<T, ApiError>>>(
+/// Runs a read. The first read of a snapshot enables change data capture on the database if the caller has write
+/// access.
+async fn read_with_capture<T, F: Future<Output = Result<T, ApiError>>>(
     call: &Call,
     db: &DatabaseName,
     is_first: bool,
     read: impl Fn() -> F,
 ) -> Result<T, ApiError> {
     match read().await {
-        Err(problem)
-            if problem.code == Code::Precondition && is_first && call.caller.check(Role::Writer, db).is_ok() => {}
+        Err(error) if error.code == Code::Precondition && is_first && call.caller.check(Role::Writer, db).is_ok() => {}
         result => return result,
     }
     let write = changes::write_options(db, true, call)?;
@@ -204,7 +210,7 @@ async fn read_keeping<T, F: Future<Output = Result<T, ApiError>>>(
     read().await
 }
 
-/// Checks the shapes for which an account is to get a token, and makes their databases keep their changes.
+/// Validates the shapes for a new shape token and enables change data capture on their databases.
 pub(crate) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeGrant]) -> Result<(), ApiError> {
     let accounts = call.handle().accounts().await?;
     let databases = call.handle().databases();
@@ -213,20 +219,19 @@ pub(crate) async fn prepare(call: &Call, account: &AccountName, grants: &[ShapeG
         if accounts.by_name.get(account).is_some_and(|account| !account.rights.include(Role::Reader, db)) {
             return Err(ApiError::new(
                 Code::Forbidden,
-                format!("the account {account} may not read the database {db}"),
+                format!("account {account} does not have read access to database {db}"),
             )
-            .with_hint("an admin can change that: d3bctl account rights"));
+            .with_hint("an admin can grant access with `d3bctl account rights`"));
         }
         if grants[..count].iter().any(|earlier| earlier.db == *db && earlier.table.eq_ignore_ascii_case(table)) {
-            return Err(
-                bad_request(format!("the table {table} has two shapes")).with_hint("join their filters with OR")
-            );
+            return Err(bad_request(format!("more than one shape for table {table}"))
+                .with_hint("combine their filters with OR"));
         }
         let shape = Shape { table: table.clone(), grant: Some(grant.clone()), ..Shape::default() };
         let plan = Arc::new(databases.plan_shape(db.clone(), shape, options(Level::Linearizable)).await?);
-        let at_once = options(Level::AtLeast(Slot::ZERO));
-        read_keeping(call, db, true, || {
-            databases.read_shape(db.clone(), Arc::clone(&plan), ShapeOffset::Start, at_once, |_, _| ())
+        let immediate = options(Level::AtLeast(Slot::ZERO));
+        read_with_capture(call, db, true, || {
+            databases.read_shape(db.clone(), Arc::clone(&plan), ShapeOffset::Start, immediate, |_, _| ())
         })
         .await?;
     }

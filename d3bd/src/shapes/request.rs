@@ -1,4 +1,4 @@
-//! Reads the parameters of a request for a shape, and writes handles and offsets.
+//! Shape request parsing, and the encoding of handles and offsets.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,20 +20,20 @@ pub(super) struct ShapeRequest {
     pub db: DatabaseName,
     pub shape: Shape,
     pub offset: ShapeOffset,
-    /// There is one if the offset has a slot.
+    /// Always set if the offset has a slot.
     pub handle: Option<ShapeHandle>,
-    /// A handle that the client would take for the mistake of a cache.
+    /// A handle that the client would reject as a stale cached response.
     expired_handle: Option<String>,
     pub values: MessageValues,
-    /// How the client wants to get changes for which it waits. Only after the copy, and not for a subset.
+    /// The framing for live changes. Only set after the initial snapshot, and never for a subset.
     pub live: Option<MessageFrame>,
-    /// What makes the URL of this long poll differ from that of the last one.
+    /// Cache buster that makes each long poll URL differ from the previous one.
     pub cursor: u64,
     /// `None` unless the client has a shape token.
     access: Option<ShapeAccess>,
 }
 
-/// A subset as a client sends it.
+/// A subset in its wire format.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct SubsetBody {
@@ -50,7 +50,7 @@ impl ShapeRequest {
             if call.method == Method::POST { Some(call.read_json().await?) } else { subset_in(&call.parameters)? };
         let parameters = &call.parameters;
         let required =
-            |name| parameters.text(name).ok_or_else(|| bad_request(format!("the parameter {name} is missing")));
+            |name| parameters.text(name).ok_or_else(|| bad_request(format!("missing required parameter {name}")));
         let is_other = |name: &str, [default, other]: [&str; 2]| match parameters.text(name) {
             Some(value) if value != default && value != other => {
                 Err(bad_request(format!("{name} must be {default} or {other}")))
@@ -60,7 +60,7 @@ impl ShapeRequest {
 
         let table = table_name(required("table")?);
         let columns = parameters.text("columns").map_or(Some(Vec::new()), |list| names(&list));
-        let columns = columns.ok_or_else(|| bad_request("columns must be names with commas between them"))?;
+        let columns = columns.ok_or_else(|| bad_request("columns must be a comma-separated list of names"))?;
         let filter =
             ShapeFilter { sql: parameters.text("where").unwrap_or_default(), arguments: parameters.indexed("params") };
         let grant = call.caller.grant(&db, &table)?;
@@ -68,7 +68,7 @@ impl ShapeRequest {
         let shape = Shape { table, columns, filter, grant, subset };
 
         let offset = parse_offset(&required("offset")?)
-            .ok_or_else(|| bad_request("this server did not send that offset").with_hint("begin with offset=-1"))?;
+            .ok_or_else(|| bad_request("invalid offset").with_hint("start with offset=-1"))?;
         let only_changes = is_other("log", ["full", "changes_only"])?;
         let offset = if only_changes && offset == ShapeOffset::Start { ShapeOffset::Now } else { offset };
         let handle = parameters.text("handle").map(|handle| ShapeHandle::parse(&handle));
@@ -77,7 +77,8 @@ impl ShapeRequest {
         let as_events = parameters.flag("live_sse")? || parameters.flag("experimental_live_sse")?;
         let is_live = parameters.flag("live")? && shape.subset.is_none();
         if is_live && !matches!(offset, ShapeOffset::Following(_)) {
-            return Err(bad_request("live=true comes after the copy").with_hint("go on without it until up-to-date"));
+            return Err(bad_request("live=true is not allowed until the initial snapshot is complete")
+                .with_hint("omit it until you receive up-to-date"));
         }
         let live = is_live.then_some(if as_events { MessageFrame::Event } else { MessageFrame::Element });
         let cursor = parameters.text("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
@@ -85,9 +86,8 @@ impl ShapeRequest {
         let access = call.caller.shape_access().cloned();
         let request = ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, access };
         if request.slot().is_some() && request.handle.is_none() {
-            return Err(
-                bad_request("this offset needs a handle").with_hint("electric-handle of the last answer has it")
-            );
+            return Err(bad_request("this offset requires a handle")
+                .with_hint("pass the electric-handle header from the previous response"));
         }
         Ok(request)
     }
@@ -98,7 +98,7 @@ impl ShapeRequest {
         handle.history.as_ref().is_some_and(|bound| access.allows(&handle.scope(&self.shape), bound, offset))
     }
 
-    /// The slot of the client's copy, if it has begun one.
+    /// The slot that the client has synced to, if it has started.
     pub fn slot(&self) -> Option<Slot> {
         slot_of(&self.offset)
     }
@@ -128,10 +128,10 @@ fn subset_in(parameters: &Parameters) -> Result<Option<SubsetBody>, ApiError> {
         body.insert(name.to_owned(), json.unwrap_or(text.into()));
     }
     let body = (!body.is_empty()).then(|| serde_json::from_value(body.into())).transpose();
-    body.map_err(|error| bad_request(format!("the subset is malformed: {error}")))
+    body.map_err(|error| bad_request(format!("invalid subset: {error}")))
 }
 
-/// Clients that were written for Postgres may name a schema, and put names in quotes.
+/// Clients written for Postgres may qualify the name with a schema and quote it.
 fn table_name(text: String) -> String {
     let bare = ["main.", "public.", "\"main\".", "\"public\"."].iter().find_map(|schema| text.strip_prefix(schema));
     match names(bare.unwrap_or(&text)).as_deref() {
@@ -140,13 +140,13 @@ fn table_name(text: String) -> String {
     }
 }
 
-/// Clients make `SLOT_0` themselves from the last `up-to-date`. They take any other offset as it is.
+/// Clients construct `SLOT_0` themselves from the last `up-to-date` message, and treat all other offsets as opaque.
 pub(super) fn offset_text(offset: &ShapeOffset) -> String {
     match offset {
         ShapeOffset::Start => "-1".to_owned(),
         ShapeOffset::Now => "now".to_owned(),
         ShapeOffset::Copying { slot, after } => {
-            format!("{slot}_{}", URL_SAFE_NO_PAD.encode(postcard::to_stdvec(after).expect("postcard can write values")))
+            format!("{slot}_{}", URL_SAFE_NO_PAD.encode(postcard::to_stdvec(after).expect("values are serializable")))
         }
         ShapeOffset::Following(slot) => format!("{slot}_0"),
     }
@@ -163,24 +163,25 @@ fn parse_offset(text: &str) -> Option<ShapeOffset> {
     Some(ShapeOffset::Copying { slot, after: postcard::from_bytes(&URL_SAFE_NO_PAD.decode(after).ok()?).ok()? })
 }
 
-/// Names what a client has a copy of. Equal shapes have equal handles on all replicas, so caches can join their requests.
+/// Identifies the shape that a client is syncing. Equal shapes have equal handles on all replicas, so caches can
+/// collapse their requests.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ShapeHandle {
-    /// The beginning of the cluster's id.
+    /// A prefix of the cluster ID.
     cluster: String,
-    /// That of the plan.
+    /// The digest of the shape's plan.
     pub digest: u64,
-    /// How often the client has begun anew. It refuses the handle that it had before.
+    /// Incremented on every refetch, because the client rejects a handle that it has used before.
     generation: u32,
     /// Only for shape tokens.
     history: Option<HistoryBound>,
 }
 
 impl ShapeHandle {
-    /// `next` is the offset of the response. A request that resumes has passed [`ShapeRequest::may_resume`].
+    /// `next` is the offset in the response. A resuming request must have passed [`ShapeRequest::may_resume`].
     pub fn new(cluster: ClusterId, digest: u64, request: &ShapeRequest, next: &ShapeOffset) -> ShapeHandle {
         let generation = request.handle.as_ref().map_or(0, |handle| handle.generation);
-        let mut handle = ShapeHandle { cluster: beginning(cluster), digest, generation, history: None };
+        let mut handle = ShapeHandle { cluster: cluster_prefix(cluster), digest, generation, history: None };
         handle.history = request.access.as_ref().and_then(|access| match request.slot() {
             Some(_) => request.handle.as_ref()?.history.clone(),
             None => Some(access.bound(&handle.scope(&request.shape), slot_of(next)?)),
@@ -189,7 +190,7 @@ impl ShapeHandle {
         if is_expired { handle.successor() } else { handle }
     }
 
-    /// A handle of another server is of no cluster, so its client begins anew.
+    /// An unparsable handle matches no cluster, which makes the client refetch.
     fn parse(text: &str) -> ShapeHandle {
         let parse = || {
             let parts: Vec<&str> = text.split('-').collect();
@@ -208,13 +209,13 @@ impl ShapeHandle {
         parse().unwrap_or_default()
     }
 
-    /// What a [`HistoryBound`] is valid for. It spells out the grant, because the digest is not collision-resistant.
+    /// The scope of a [`HistoryBound`]. Includes the full grant, because the digest is not collision-resistant.
     fn scope(&self, shape: &Shape) -> String {
         format!("{} {:x} {}", self.cluster, self.digest, serde_json::json!(shape.grant))
     }
 
     pub fn is_of(&self, cluster: ClusterId) -> bool {
-        self.cluster == beginning(cluster)
+        self.cluster == cluster_prefix(cluster)
     }
 
     pub fn successor(&self) -> ShapeHandle {
@@ -229,6 +230,6 @@ impl fmt::Display for ShapeHandle {
     }
 }
 
-fn beginning(cluster: ClusterId) -> String {
-    d3b::beginning(&cluster.to_string(), 8).to_owned()
+fn cluster_prefix(cluster: ClusterId) -> String {
+    d3b::truncate_bytes(&cluster.to_string(), 8).to_owned()
 }

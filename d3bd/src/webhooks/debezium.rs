@@ -1,4 +1,4 @@
-//! Changes as Debezium's events, in JSON without a schema.
+//! Encodes changes as Debezium events, in schemaless JSON.
 
 use d3b::DatabaseName;
 use d3b::json::{Integers, NonJsonValues, Style};
@@ -8,21 +8,23 @@ use serde_json::json;
 
 use crate::api::changes::{EntryEncoder, FeedItem};
 
-/// Debezium writes a BLOB as a string in base64.
+/// Debezium encodes BLOBs as base64 strings.
 pub(super) const STYLE: Style = Style { integers: Integers::Numbers, non_json: NonJsonValues::Legacy };
 
-/// Whether there is an event for a line. Debezium keeps changes of the schema out of the streams of rows, and readers of those
-/// refuse them.
+/// Whether an item produces an event. Debezium keeps schema changes out of row streams, and consumers reject them
+/// there.
 pub(super) fn has_event(item: FeedItem) -> bool {
     item != FeedItem::Notice("schema")
 }
 
-/// Writes the event for the line of an entry that has this `index`.
+/// Writes the event for `item`, which is at `index` within its entry.
 pub(super) fn write(
     out: &mut Vec<u8>,
     db: &DatabaseName,
-    (entry, encoder): (&ChangedEntry, &EntryEncoder<'_>),
-    (index, item): (usize, FeedItem),
+    entry: &ChangedEntry,
+    encoder: &EntryEncoder<'_>,
+    index: usize,
+    item: FeedItem,
 ) {
     let source = |table: Option<&str>| {
         json!({

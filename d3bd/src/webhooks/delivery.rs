@@ -1,6 +1,7 @@
-//! Sends the changes of one sink, one request after the other.
+//! Delivers one sink's changes, one request at a time.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,58 +11,59 @@ use d3b_replica::{Handle, SinkPage, SinkSlots};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use super::parcels::{BODY_BYTES_MAX, LinePosition, Parcel, pack, pack_dropped};
+use super::batches::{BODY_BYTES_MAX, Batch, LinePosition, pack, pack_dropped};
 use super::webhook::{SendFailure, Webhook};
 
-/// How many bytes of requests a sink prepares at once while its receiver takes them. Otherwise it prepares one request.
+/// Bytes of batches to prepare ahead while deliveries are succeeding. Otherwise only one batch is prepared.
 const PREPARED_BYTES_MAX: usize = 1 << 20;
-/// The pause after a sink has sent everything, so that the writes of a busy database share requests.
-const GATHER: Duration = Duration::from_millis(10);
-/// How long an idle sink keeps its connection.
-const IDLE_MAX: Duration = Duration::from_secs(4);
-/// The pause after the first failure. It doubles with each further one, up to the second value.
-const BACK_OFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
-/// The longest pause that a receiver can ask for.
+/// Pause after catching up, so that writes to a busy database are batched.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// How long an idle sink keeps its connection open.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The initial and maximum retry delay. The delay doubles after each failure.
+const BACKOFF: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(30);
+/// Upper limit for a receiver's `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
-/// How long a majority may take to confirm that this replica leads.
+/// Timeout for confirming leadership with a majority.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a backlog that has changed is measured.
+/// Delay before re-measuring the backlog after a change.
 const MEASURE_DELAY: Duration = Duration::from_millis(500);
 
-/// What all deliveries share.
+/// State shared by all deliveries.
 pub(super) struct SinkOutbox {
     pub handle: Handle,
-    /// Places for connections to receivers.
+    /// Limits the number of connections to receivers.
     pub connections: Arc<Semaphore>,
-    /// Tells the supervisor that the progress of a sink has changed.
-    pub news: Notify,
+    /// Notifies the supervisor that a sink's progress has changed.
+    pub progress_changed: Notify,
 }
 
-/// A sink that this replica serves.
+/// A sink being delivered by this replica.
 pub(super) struct Delivery {
     pub outbox: Arc<SinkOutbox>,
-    /// As it was when the delivery began.
+    /// The sink as it was when the delivery started.
     pub sink: Arc<StoredSink>,
     pub progress: watch::Sender<SinkProgress>,
 }
 
-/// What a delivery keeps from one request to the next.
-struct Courier {
+/// The state that a delivery keeps between requests.
+struct DeliveryState {
     webhook: Webhook,
-    /// It is held while the webhook may have a connection.
-    place: Option<OwnedSemaphorePermit>,
-    /// The id of the cluster, which makes the ids of requests unique.
+    /// Held while the webhook may have an open connection.
+    permit: Option<OwnedSemaphorePermit>,
+    /// The cluster ID, which makes webhook IDs globally unique.
     cluster: String,
-    /// The next line that the receiver has not acknowledged.
+    /// The first line that the receiver has not acknowledged.
     position: LinePosition,
-    /// The parcels from there on. One that has failed stays as it is, so that its id means the same body.
-    parcels: VecDeque<Parcel>,
-    /// Whether the last request was acknowledged, and there was no pause since.
-    is_flowing: bool,
+    /// Batches starting at `position`. A failed batch is retried unchanged, so that an ID always refers to the same
+    /// body.
+    batches: VecDeque<Batch>,
+    /// Whether the last request was acknowledged with no pause since.
+    is_streaming: bool,
 }
 
 impl Delivery {
-    /// Runs until it is dropped.
+    /// Runs until dropped.
     pub(super) async fn run(&self) {
         tokio::join!(self.send_all(), self.measure());
     }
@@ -70,14 +72,14 @@ impl Delivery {
         if self.sink.is_paused {
             return;
         }
-        let mut courier = match Webhook::new(&self.sink.target) {
-            Ok(webhook) => Courier {
+        let mut state = match Webhook::new(&self.sink.target) {
+            Ok(webhook) => DeliveryState {
                 webhook,
-                place: None,
+                permit: None,
                 cluster: self.outbox.handle.members().cluster().map(|id| id.to_string()).unwrap_or_default(),
                 position: LinePosition::first_of(self.progress.borrow().next),
-                parcels: VecDeque::new(),
-                is_flowing: false,
+                batches: VecDeque::new(),
+                is_streaming: false,
             },
             Err(problem) => return self.set_problem(Some(problem.detail)),
         };
@@ -85,12 +87,12 @@ impl Delivery {
         let mut failures = 0;
         loop {
             let slot = *written.borrow_and_update();
-            let has_sent_all = match self.step(&mut courier, slot).await {
+            let has_sent_all = match self.step(&mut state, slot).await {
                 Ok(has_sent_all) => has_sent_all,
                 Err(SendFailure { problem, retry_after }) => {
                     self.set_problem(Some(problem));
-                    courier.rest();
-                    sleep(back_off(failures, retry_after, getrandom::u32().unwrap_or_default())).await;
+                    state.release();
+                    sleep(backoff(failures, retry_after, getrandom::u32().unwrap_or_default())).await;
                     failures += 1;
                     continue;
                 }
@@ -98,82 +100,82 @@ impl Delivery {
             failures = 0;
             self.set_problem(None);
             if has_sent_all {
-                courier.is_flowing = false;
-                sleep(GATHER).await;
-                if timeout(IDLE_MAX, written.changed()).await.is_err() {
-                    courier.rest();
+                state.is_streaming = false;
+                sleep(BATCH_DELAY).await;
+                if timeout(IDLE_TIMEOUT, written.changed()).await.is_err() {
+                    state.release();
                     let _ = written.changed().await;
                 }
             }
         }
     }
 
-    /// Sends the next parcel, if there is one. Returns whether the receiver has all changes up to the slot `written`.
-    async fn step(&self, courier: &mut Courier, written: Slot) -> Result<bool, SendFailure> {
-        if courier.parcels.is_empty() {
+    /// Sends the next batch, if any. Returns whether the receiver has all changes up to slot `written`.
+    async fn step(&self, state: &mut DeliveryState, written: Slot) -> Result<bool, SendFailure> {
+        if state.batches.is_empty() {
             let has_read_all;
-            (courier.parcels, has_read_all) = self.read(courier, written).await?;
-            if courier.parcels.is_empty() {
+            (state.batches, has_read_all) = self.read(state, written).await?;
+            if state.batches.is_empty() {
                 return Ok(has_read_all);
             }
         }
-        if !courier.parcels[0].body.is_empty() {
-            self.post(courier).await?;
-            // Other sinks may wait for a connection. They get it in the order in which they have asked.
+        if !state.batches[0].body.is_empty() {
+            self.post(state).await?;
+            // Release the connection if other sinks may be waiting. The semaphore is FIFO.
             if self.outbox.connections.available_permits() == 0 {
-                courier.webhook.close();
-                courier.place = None;
+                state.webhook.close();
+                state.permit = None;
             }
         }
-        let Parcel { after, has_gap, .. } = courier.parcels.pop_front().expect("it was sent just now");
-        courier.position = after;
-        courier.is_flowing = true;
+        let Batch { after, has_gap, .. } = state.batches.pop_front().expect("the queue is not empty");
+        state.position = after;
+        state.is_streaming = true;
         if has_gap {
-            tracing::warn!(sink = self.sink.id, db = %self.sink.db, "a receiver was told that changes are missing");
+            tracing::warn!(sink = self.sink.id, db = %self.sink.db, "notified webhook receiver of a gap in the change stream");
         }
         self.update(|progress| {
             progress.next = after.slot;
             progress.gaps += u64::from(has_gap);
         });
-        Ok(after.slot > written && courier.parcels.is_empty())
+        Ok(after.slot > written && state.batches.is_empty())
     }
 
-    /// Prepares the next parcels. Also returns whether the read has seen the entries up to the slot `written`.
-    async fn read(&self, courier: &Courier, written: Slot) -> Result<(VecDeque<Parcel>, bool), ApiError> {
+    /// Prepares the next batches. Also returns whether the read reached slot `written`.
+    async fn read(&self, state: &DeliveryState, written: Slot) -> Result<(VecDeque<Batch>, bool), ApiError> {
         let sink = Arc::clone(&self.sink);
-        let from = courier.position;
+        let from = state.position;
         let id = match sink.source {
             SinkSource::Database(id) => id,
             SinkSource::Dropped(slot) if from.slot <= slot => return Ok((pack_dropped(&sink, slot), true)),
             SinkSource::Dropped(_) => return Ok((VecDeque::new(), true)),
         };
         let (read_max, pack_max) =
-            if courier.is_flowing { (PREPARED_BYTES_MAX / 4, PREPARED_BYTES_MAX) } else { (BODY_BYTES_MAX, 0) };
+            if state.is_streaming { (PREPARED_BYTES_MAX / 4, PREPARED_BYTES_MAX) } else { (BODY_BYTES_MAX, 0) };
         let encode = move |read: SinkPage| (pack(&sink, &read, from, pack_max), read.page.next > written);
         let slots = SinkSlots { from: from.slot, written };
         self.outbox.handle.sinks().read((&self.sink.db, id), slots, read_max, encode).await
     }
 
-    /// Sends the first parcel.
-    async fn post(&self, courier: &mut Courier) -> Result<(), SendFailure> {
+    /// Sends the first batch.
+    async fn post(&self, state: &mut DeliveryState) -> Result<(), SendFailure> {
         let SinkOutbox { handle, connections, .. } = &*self.outbox;
-        if courier.place.is_none() {
-            courier.place = Arc::clone(connections).acquire_owned().await.ok();
+        if state.permit.is_none() {
+            state.permit = Arc::clone(connections).acquire_owned().await.ok();
         }
-        // A replica that was cut off or stopped for a while may not know yet that another one sends now.
+        // Confirm leadership first: a partitioned or paused replica may not have noticed that another has taken over.
         handle.read_index(Instant::now() + CONFIRM_TIMEOUT).await?;
         if !handle.sinks().leads() {
             return Err("the leader has changed".to_owned().into());
         }
-        let Parcel { body, first, after, .. } = &courier.parcels[0];
-        // Standard Webhooks allows no full stop in an id.
-        let id = format!("{}-{}-{first}-{after}", courier.cluster, self.sink.id).replace('.', "_");
+        let Batch { body, first, after, .. } = &state.batches[0];
+        // Standard Webhooks does not allow periods in IDs.
+        let id = format!("{}-{}-{first}-{after}", state.cluster, self.sink.id).replace('.', "_");
         let db = self.sink.db.in_path().to_string();
         let position = first.to_string();
-        courier.webhook.post(&id, &[("d3b-database", &db), ("d3b-position", &position)], body.clone().into()).await
+        state.webhook.post(&id, &[("d3b-database", &db), ("d3b-position", &position)], body.clone().into()).await
     }
 
-    /// Keeps the backlog up to date, also while a request hangs or the sink is paused.
+    /// Keeps the backlog measurement current, even while a request hangs or the sink is paused.
     async fn measure(&self) {
         let SinkSource::Database(id) = self.sink.source else {
             return self.update(|progress| progress.backlog = SinkBacklog::default());
@@ -183,10 +185,11 @@ impl Delivery {
         let mut progress = self.progress.subscribe();
         loop {
             sleep(MEASURE_DELAY).await;
-            let (written, from) = (*writes.borrow_and_update(), progress.borrow().next);
+            let written = *writes.borrow_and_update();
+            let from = progress.borrow().next;
             match sinks.backlog((&self.sink.db, id), SinkSlots { from, written }).await {
                 Ok(backlog) => self.update(|progress| progress.backlog = backlog),
-                // The database keeps no changes, and only an entry can change that.
+                // Change data capture is disabled, and only a new entry can enable it.
                 Err(problem) if problem.code == Code::Precondition => {}
                 Err(_) => continue,
             }
@@ -202,8 +205,8 @@ impl Delivery {
         let db = &self.sink.db;
         let was_failing = self.progress.borrow().problem.is_some();
         match &problem {
-            Some(problem) if !was_failing => tracing::warn!(sink, %db, problem, "a sink fails, and tries again"),
-            None if was_failing => tracing::info!(sink, %db, "a sink works again"),
+            Some(problem) if !was_failing => tracing::warn!(sink, %db, problem, "webhook delivery failed; retrying"),
+            None if was_failing => tracing::info!(sink, %db, "webhook delivery recovered"),
             Some(_) | None => {}
         }
         self.update(|progress| progress.problem = problem);
@@ -216,27 +219,27 @@ impl Delivery {
             *progress != before
         });
         if has_changed {
-            self.outbox.news.notify_one();
+            self.outbox.progress_changed.notify_one();
         }
     }
 }
 
-impl Courier {
-    /// Gives up what a sink does not need during a pause.
-    fn rest(&mut self) {
+impl DeliveryState {
+    /// Releases the connection and all but the first batch before a pause.
+    fn release(&mut self) {
         self.webhook.close();
-        self.parcels.truncate(1);
-        self.parcels.shrink_to_fit();
-        self.place = None;
-        self.is_flowing = false;
+        self.batches.truncate(1);
+        self.batches.shrink_to_fit();
+        self.permit = None;
+        self.is_streaming = false;
     }
 }
 
-/// The pause after a failure that `failures` others came before. `chance` takes up to a quarter off, so that the sinks of one
-/// receiver do not all come back at once.
-fn back_off(failures: u32, retry_after: Option<Duration>, chance: u32) -> Duration {
-    let pause = BACK_OFF.0.saturating_mul(2_u32.saturating_pow(failures)).min(BACK_OFF.1);
-    (pause - pause * (chance % 256) / 1_024).max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
+/// Returns the retry delay after `failures` earlier consecutive failures. `jitter` shortens it by up to a quarter, so
+/// that sinks with the same receiver do not retry in lockstep.
+fn backoff(failures: u32, retry_after: Option<Duration>, jitter: u32) -> Duration {
+    let pause = BACKOFF.start.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF.end);
+    (pause - pause * (jitter % 256) / 1_024).max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
 }
 
 #[cfg(test)]
@@ -244,11 +247,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_and_are_bounded() {
-        let pauses = [0, 1, 8, 9, u32::MAX].map(|failures| back_off(failures, None, 0).as_millis());
+    fn backoff_is_exponential_and_capped() {
+        let pauses = [0, 1, 8, 9, u32::MAX].map(|failures| backoff(failures, None, 0).as_millis());
         assert_eq!(pauses, [100, 200, 25_600, 30_000, 30_000]);
-        assert_eq!(back_off(20, None, u32::MAX).as_secs(), 22);
-        let asked = [0, 7, u64::MAX].map(|seconds| back_off(0, Some(Duration::from_secs(seconds)), 0).as_millis());
+        assert_eq!(backoff(20, None, u32::MAX).as_secs(), 22);
+        let asked = [0, 7, u64::MAX].map(|seconds| backoff(0, Some(Duration::from_secs(seconds)), 0).as_millis());
         assert_eq!(asked, [100, 7_000, 300_000]);
     }
 }

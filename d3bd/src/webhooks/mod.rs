@@ -1,14 +1,15 @@
-//! Sinks: the tasks that send changes to their receivers. docs/sinks.md says what is promised.
+//! Webhook sinks: change data capture delivered over HTTP.
 //!
-//! A sink has no queue. Its backlog is what the database keeps of its changes, and the catalogue says how far it is.
+//! A sink has no queue of its own. Its backlog is the database's retained changes, and its position is stored in the
+//! catalogue.
 //!
-//! * `supervisor` runs a `delivery` for each sink while this replica leads, and writes their progress to the log.
-//! * `parcels` cuts changes into the bodies of requests, and `debezium` is one of their formats. Both are pure.
-//! * `webhook` sends one request.
+//! * `supervisor` runs one `delivery` per sink while this replica is the leader, and records their progress in the log.
+//! * `batches` splits changes into request bodies, and `debezium` implements one of the formats. Neither does I/O.
+//! * `webhook` sends a single request.
 
+mod batches;
 mod debezium;
 mod delivery;
-mod parcels;
 mod supervisor;
 mod webhook;
 

@@ -1,4 +1,4 @@
-//! Runs a delivery for each sink while this replica leads, and writes to the log how far they are.
+//! Runs one delivery per sink while this replica is the leader, and records their progress in the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use tokio_util::task::AbortOnDropHandle;
 use super::delivery::{Delivery, SinkOutbox};
 use crate::api::context::draining;
 
-/// How long progress is gathered before it is written to the log. A successor repeats about as much.
+/// Progress is written to the log at most this often. After a failover, about this much is redelivered.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
-/// How long a read of the sinks, or a report, may take. The daemon waits for the last report when it stops.
+/// Timeout for listing sinks or reporting progress. Shutdown waits for the final report.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between two reads of the sinks, while the catalogue keeps changing or cannot be read.
+/// Minimum delay between reads of the sink list, for when the catalogue keeps changing or is unavailable.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
-/// Runs on every replica until the daemon stops. Publishes the sinks in `known`.
+/// Runs on every replica until shutdown, and publishes the current sinks to `known`.
 pub(crate) async fn run(
     handle: Handle,
     known: watch::Sender<Vec<StoredSink>>,
@@ -29,19 +29,19 @@ pub(crate) async fn run(
     drain: watch::Receiver<bool>,
 ) {
     let connections = Arc::new(Semaphore::new(usize::try_from(connections_max).unwrap_or(1)));
-    let outbox = Arc::new(SinkOutbox { handle, connections, news: Notify::new() });
+    let outbox = Arc::new(SinkOutbox { handle, connections, progress_changed: Notify::new() });
     let mut supervisor = SinkSupervisor { outbox, known, running: BTreeMap::new() };
     tokio::select! {
         () = supervisor.supervise() => {}
         () = draining(drain) => {}
     }
-    supervisor.end_all().await;
+    supervisor.stop_all().await;
 }
 
 struct SinkSupervisor {
     outbox: Arc<SinkOutbox>,
     known: watch::Sender<Vec<StoredSink>>,
-    /// By the ids of the sinks. Empty unless this replica leads.
+    /// Deliveries by sink ID. Empty unless this replica is the leader.
     running: BTreeMap<u64, (Arc<Delivery>, AbortOnDropHandle<()>)>,
 }
 
@@ -53,11 +53,11 @@ impl SinkSupervisor {
         let mut report_at = None;
         loop {
             let slot = *catalogue.borrow_and_update();
-            let leads = sinks.leads();
-            if !leads {
-                self.end_all().await;
+            let is_leader = sinks.leads();
+            if !is_leader {
+                self.stop_all().await;
             }
-            let is_read = self.read(slot, leads).await.is_ok();
+            let is_read = self.read(slot, is_leader).await.is_ok();
             sleep(READ_PAUSE).await;
             if !is_read {
                 continue;
@@ -66,26 +66,26 @@ impl SinkSupervisor {
             loop {
                 tokio::select! {
                     _ = catalogue.changed() => break,
-                    () = sinks.leadership_changed(leads), if has_sinks => break,
-                    () = outbox.news.notified(), if report_at.is_none() => report_at = Some(Instant::now() + REPORT_DELAY),
+                    () = sinks.leadership_changed(is_leader), if has_sinks => break,
+                    () = outbox.progress_changed.notified(), if report_at.is_none() => report_at = Some(Instant::now() + REPORT_DELAY),
                     () = sleep_until(report_at.unwrap_or_else(Instant::now).into()), if report_at.is_some() => {
-                        report_at = self.report(self.news()).await.is_err().then(|| Instant::now() + REPORT_DELAY);
+                        report_at = self.report(self.unreported()).await.is_err().then(|| Instant::now() + REPORT_DELAY);
                     }
                 }
             }
         }
     }
 
-    /// Reads the sinks after a slot, and makes the deliveries match them.
-    async fn read(&mut self, slot: Slot, leads: bool) -> Result<(), ApiError> {
+    /// Reads the sinks as of at least `slot`, and starts or stops deliveries to match.
+    async fn read(&mut self, slot: Slot, is_leader: bool) -> Result<(), ApiError> {
         let sinks = self.outbox.handle.sinks();
         let options = |level| ReadOptions { level, deadline: Instant::now() + TIMEOUT, result_bytes_max: None };
         let mut stored = sinks.list(options(Level::AtLeast(slot))).await?;
-        if leads && self.running.is_empty() && !stored.is_empty() {
-            // A new leader may not have applied yet that a sink was paused or removed.
+        if is_leader && self.running.is_empty() && !stored.is_empty() {
+            // A new leader may not have applied the entry that paused or removed a sink yet.
             stored = sinks.list(options(Level::Linearizable)).await?;
         }
-        if leads {
+        if is_leader {
             let mut before = std::mem::take(&mut self.running);
             for sink in &stored {
                 let running = match before.remove(&sink.id) {
@@ -105,9 +105,9 @@ impl SinkSupervisor {
             }
         }
         self.known.send_replace(stored);
-        // The last report of an earlier leader may have replaced one of this replica.
-        if !self.news().is_empty() {
-            self.outbox.news.notify_one();
+        // The previous leader's final report may have overwritten one of ours.
+        if !self.unreported().is_empty() {
+            self.outbox.progress_changed.notify_one();
         }
         Ok(())
     }
@@ -120,15 +120,15 @@ impl SinkSupervisor {
         (delivery, AbortOnDropHandle::new(tokio::spawn(async move { running.run().await })))
     }
 
-    /// Ends all deliveries. A last report lets the successor skip what they have sent.
-    async fn end_all(&mut self) {
-        let news = self.news();
+    /// Stops all deliveries and reports their progress, so that the next leader does not resend it.
+    async fn stop_all(&mut self) {
+        let updates = self.unreported();
         self.running.clear();
-        let _ = self.report(news).await;
+        let _ = self.report(updates).await;
     }
 
-    /// The progress that the catalogue does not have yet.
-    fn news(&self) -> BTreeMap<u64, SinkProgress> {
+    /// Returns the progress not yet recorded in the catalogue.
+    fn unreported(&self) -> BTreeMap<u64, SinkProgress> {
         let changed = |sink: &StoredSink| {
             let progress = self.running.get(&sink.id)?.0.progress.borrow();
             (*progress != sink.progress).then(|| (sink.id, progress.clone()))
@@ -136,8 +136,8 @@ impl SinkSupervisor {
         self.known.borrow().iter().filter_map(changed).collect()
     }
 
-    async fn report(&self, news: BTreeMap<u64, SinkProgress>) -> Result<(), ApiError> {
-        if news.is_empty() {
+    async fn report(&self, updates: BTreeMap<u64, SinkProgress>) -> Result<(), ApiError> {
+        if updates.is_empty() {
             return Ok(());
         }
         let options = WriteOptions {
@@ -147,17 +147,18 @@ impl SinkSupervisor {
             deadline: Instant::now() + TIMEOUT,
             counters: Counters::default(),
         };
-        self.outbox.handle.sinks().change(SinkChange::Report(news), options).await.map(drop)
+        self.outbox.handle.sinks().change(SinkChange::Report(updates), options).await.map(drop)
     }
 }
 
-/// Decides about a delivery that began with the sink `began` and has come as far as `own`, when the catalogue has `stored`. Returns
-/// the progress with which it must begin anew; `None` if it goes on.
-fn restart_with(began: &StoredSink, own: SinkProgress, stored: &StoredSink) -> Option<SinkProgress> {
+/// Decides whether a delivery must restart. It was started for `original` and has reached `own`, while the catalogue
+/// now holds `stored`. Returns the progress to restart from, or `None` to keep it running.
+fn restart_with(original: &StoredSink, own: SinkProgress, stored: &StoredSink) -> Option<SinkProgress> {
     if stored.progress.next > own.next {
         return Some(stored.progress.clone());
     }
-    let is_same = (began.source, began.is_paused, &began.target) == (stored.source, stored.is_paused, &stored.target);
+    let is_same =
+        (original.source, original.is_paused, &original.target) == (stored.source, stored.is_paused, &stored.target);
     (!is_same).then_some(own)
 }
 
@@ -169,15 +170,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delivery_begins_anew_only_if_its_sink_has_changed_or_is_further() {
+    fn restarts_only_if_sink_changed_or_advanced() {
         let at = |next| SinkProgress { next: Slot(next), ..SinkProgress::default() };
         let db = DatabaseName::catalogue();
         let source = SinkSource::Database(DatabaseId::catalogue());
-        let began = StoredSink { id: 1, db, source, target: SinkTarget::default(), is_paused: false, progress: at(2) };
-        let decide = |stored: StoredSink| restart_with(&began, at(5), &stored);
-        assert_eq!(decide(StoredSink { progress: at(5), ..began.clone() }), None, "its own report");
-        assert_eq!(decide(StoredSink { progress: at(6), ..began.clone() }), Some(at(6)), "that of an earlier leader");
-        assert_eq!(decide(StoredSink { is_paused: true, ..began.clone() }), Some(at(5)));
-        assert_eq!(decide(StoredSink { source: SinkSource::Dropped(Slot(9)), ..began.clone() }), Some(at(5)));
+        let original =
+            StoredSink { id: 1, db, source, target: SinkTarget::default(), is_paused: false, progress: at(2) };
+        let decide = |stored: StoredSink| restart_with(&original, at(5), &stored);
+        assert_eq!(decide(StoredSink { progress: at(5), ..original.clone() }), None, "own report");
+        assert_eq!(
+            decide(StoredSink { progress: at(6), ..original.clone() }),
+            Some(at(6)),
+            "report from a previous leader"
+        );
+        assert_eq!(decide(StoredSink { is_paused: true, ..original.clone() }), Some(at(5)));
+        assert_eq!(decide(StoredSink { source: SinkSource::Dropped(Slot(9)), ..original.clone() }), Some(at(5)));
     }
 }

@@ -1,4 +1,4 @@
-//! What the streams of a WebSocket share: the way to the routes of HTTP, and the way back to the client.
+//! State shared by all streams of a WebSocket: dispatch to the HTTP routes, and the outgoing message queue.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -23,32 +23,33 @@ use crate::auth::access::Permission;
 use crate::server::service::Layer;
 use crate::server::upgrade::Upgrade;
 
-/// The longest reason that fits into a close frame, in bytes.
+/// Maximum length of a close frame's reason, in bytes.
 const REASON_MAX: usize = 123;
 
-/// The body of an answer.
-pub(super) type AnswerReader = Pin<Box<dyn AsyncBufRead + Send + Sync>>;
+/// A response body.
+pub(super) type ResponseReader = Pin<Box<dyn AsyncBufRead + Send + Sync>>;
 
-/// What a message holds until its answer is sent: one of the places of its WebSocket, and memory unless it is a hello.
-pub(super) type RequestPlace = (OwnedSemaphorePermit, Option<Share>);
+/// Held until a message's response is sent: one of the WebSocket's request permits and, except for a hello, a memory
+/// reservation.
+pub(super) type RequestPermit = (OwnedSemaphorePermit, Option<Share>);
 
 pub(super) struct SocketLink {
     pub layer: Arc<Layer>,
     pub upgrade: Upgrade,
     pub socket: RawFd,
     pub outbox: mpsc::Sender<SocketOutput>,
-    /// Cancelled when no more answers reach the client. Requests that have not begun are dropped then.
+    /// Cancelled once responses can no longer reach the client. Requests that have not started are then dropped.
     pub ended: CancellationToken,
 }
 
 pub(super) enum SocketOutput {
-    Answer(Bytes, RequestPlace),
+    Response(Bytes, RequestPermit),
     Close(CloseFrame),
 }
 
-/// Who has said hello.
-pub(super) struct Greeting {
-    /// With the credentials, which are checked again for each request.
+/// The client that authenticated with a hello message.
+pub(super) struct Hello {
+    /// Includes the credentials, which are re-checked on every request.
     headers: HeaderMap,
     pub client: Client,
 }
@@ -58,42 +59,43 @@ impl SocketLink {
         format!("/v1/db/{}", self.upgrade.db.in_path())
     }
 
-    pub async fn admit(&self, headers: HeaderMap) -> Result<Greeting, ApiError> {
+    pub async fn admit(&self, headers: HeaderMap) -> Result<Hello, ApiError> {
         let need = Permission::Database(Role::Reader);
-        let uri = self.path().parse().expect("a name in a path is percent-encoded");
+        let uri = self.path().parse().expect("the database name is percent-encoded");
         let caller = self.layer.shared.gate.admit(self.upgrade.sender, need, &uri, &headers).await?;
-        Ok(Greeting { headers, client: caller.client() })
+        Ok(Hello { headers, client: caller.client() })
     }
 
-    /// Has a request carried out as a pipeline or a cursor.
+    /// Executes a request through the HTTP pipeline or cursor route.
     pub async fn call(
         &self,
         request: &SocketRequest,
         baton: String,
-        greeting: &Greeting,
-    ) -> Result<AnswerReader, ApiError> {
+        hello: &Hello,
+    ) -> Result<ResponseReader, ApiError> {
         let Upgrade { dialect, sender, .. } = self.upgrade;
         let version = if dialect.is_protobuf() { "v3-protobuf" } else { "v3" };
         let route = if request.opens_cursor() { "cursor" } else { "pipeline" };
         let body = Bytes::from(request.http_body(&baton, dialect));
         drop(baton);
-        let mut request =
-            Request::post(format!("{}/{version}/{route}", self.path())).body(body).expect("the name is encoded");
-        request.headers_mut().clone_from(&greeting.headers);
+        let mut request = Request::post(format!("{}/{version}/{route}", self.path()))
+            .body(body)
+            .expect("the database name is percent-encoded");
+        request.headers_mut().clone_from(&hello.headers);
         let (parts, body) = Box::pin(self.layer.answer_socket(request, sender, self.socket)).await.into_parts();
         if parts.status.is_success() {
             return Ok(Box::pin(StreamReader::new(body.into_data_stream().map_err(io::Error::other))));
         }
-        let body = body.collect().await.map_err(answer_lost)?.to_bytes();
-        Err(ApiError::from_json(&body).unwrap_or_else(|| answer_lost(parts.status)))
+        let body = body.collect().await.map_err(response_lost)?.to_bytes();
+        Err(ApiError::from_json(&body).unwrap_or_else(|| response_lost(parts.status)))
     }
 
-    pub async fn send(&self, answer: Bytes, place: RequestPlace) {
-        // An error means that the connection has ended.
-        let _ = self.outbox.send(SocketOutput::Answer(answer, place)).await;
+    pub async fn send(&self, response: Bytes, permit: RequestPermit) {
+        // Fails only if the connection is already closed.
+        let _ = self.outbox.send(SocketOutput::Response(response, permit)).await;
     }
 
-    /// Closes the WebSocket after the answers so far.
+    /// Closes the WebSocket after sending the responses queued so far.
     pub async fn close(&self, code: CloseCode, reason: &str) {
         let reason = (0..=REASON_MAX).rev().find_map(|end| reason.get(..end)).unwrap_or_default();
         let _ = self.outbox.send(SocketOutput::Close(CloseFrame { code, reason: reason.into() })).await;
@@ -101,9 +103,9 @@ impl SocketLink {
     }
 }
 
-pub(super) fn answer_lost(cause: impl std::fmt::Display) -> ApiError {
+pub(super) fn response_lost(cause: impl std::fmt::Display) -> ApiError {
     ApiError::new(
         Code::OutcomeUnknown,
-        format!("the request may have been carried out, but its answer is lost: {cause}"),
+        format!("the request may have been executed, but its response was lost: {cause}"),
     )
 }

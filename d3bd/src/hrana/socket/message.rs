@@ -1,5 +1,5 @@
-//! The envelopes of a WebSocket, and those of HTTP into which their contents are moved. The numbers are the tags of the
-//! specification of Hrana 3.
+//! Converts between WebSocket envelopes and HTTP envelopes. The numeric literals are field numbers from the Hrana 3
+//! specification.
 
 use bytes::Bytes;
 use d3b::ApiError;
@@ -14,7 +14,7 @@ use crate::encode::protobuf::{WireMessage, WireValue, write_bytes, write_message
 use crate::server::body::utf8;
 use crate::server::error::bad_request;
 
-/// The types of requests and responses, with their tags.
+/// Request and response types, with their protobuf field numbers.
 fn request_types() -> impl Iterator<Item = (u32, &'static str)> {
     const NAMES: &str = "open_stream close_stream execute batch open_cursor close_cursor fetch_cursor sequence describe \
         store_sql close_sql get_autocommit";
@@ -22,12 +22,12 @@ fn request_types() -> impl Iterator<Item = (u32, &'static str)> {
 }
 
 pub(super) enum SocketMessage {
-    /// With a token, or empty.
+    /// Contains the token, which may be empty.
     Hello(String),
     Request(SocketRequest),
 }
 
-/// Its type says which members count.
+/// Which fields are meaningful depends on the request type.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct SocketRequest {
@@ -37,12 +37,12 @@ pub(super) struct SocketRequest {
     pub stream_id: i32,
     pub cursor_id: i32,
     pub max_count: u32,
-    /// The same request as a pipeline has it. For `open_cursor`, the batch.
+    /// The request in its pipeline encoding. For `open_cursor`, the batch.
     #[serde(skip)]
     content: Vec<u8>,
 }
 
-/// The members of all envelopes in JSON.
+/// The union of the fields of all JSON envelopes.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct JsonEnvelope<'a> {
@@ -56,13 +56,15 @@ struct JsonEnvelope<'a> {
 
 impl SocketMessage {
     pub fn read(bytes: &Bytes, dialect: Dialect) -> Result<SocketMessage, ApiError> {
-        let unknown = || bad_request("a message must be a hello, or a request with an id");
+        let unknown = || bad_request("expected a hello message or a request with an ID");
         if dialect.is_protobuf() {
             return match WireMessage::new(bytes)?.one_of(1..=2) {
                 Some((1, WireValue::Bytes(hello))) => {
                     Ok(SocketMessage::Hello(WireMessage::new(hello)?.text(1)?.unwrap_or_default()))
                 }
-                Some((_, WireValue::Bytes(request))) => SocketRequest::of_protobuf(request).map(SocketMessage::Request),
+                Some((_, WireValue::Bytes(request))) => {
+                    SocketRequest::from_protobuf(request).map(SocketMessage::Request)
+                }
                 _ => Err(unknown()),
             };
         }
@@ -84,7 +86,7 @@ impl SocketMessage {
 }
 
 impl SocketRequest {
-    fn of_protobuf(bytes: &[u8]) -> Result<SocketRequest, ApiError> {
+    fn from_protobuf(bytes: &[u8]) -> Result<SocketRequest, ApiError> {
         let outer = WireMessage::new(bytes)?;
         let (name, bytes) = request_types().find_map(|(tag, name)| Some((name, outer.bytes(tag)?))).unwrap_or_default();
         let inner = WireMessage::new(bytes)?;
@@ -92,11 +94,15 @@ impl SocketRequest {
         let mut request = SocketRequest { id, r#type: name.to_owned(), stream_id: first, ..SocketRequest::default() };
         match (name, tag_of(name)) {
             ("open_cursor", _) => {
-                (request.cursor_id, request.content) = (second, inner.bytes(3).unwrap_or_default().into())
+                request.cursor_id = second;
+                request.content = inner.bytes(3).unwrap_or_default().into();
             }
-            (_, None) => (request.cursor_id, request.max_count) = (first, second.cast_unsigned()),
+            (_, None) => {
+                request.cursor_id = first;
+                request.max_count = second.cast_unsigned();
+            }
             ("store_sql" | "close_sql", Some(tag)) => write_bytes(&mut request.content, tag, bytes),
-            // A pipeline has no id of the stream in the first field, so the others move up.
+            // Pipeline requests have no leading stream ID field, so the other field numbers shift down by one.
             (_, Some(tag)) => write_message(&mut request.content, tag, |out| {
                 for field in inner.fields() {
                     match field {
@@ -110,7 +116,7 @@ impl SocketRequest {
         Ok(request)
     }
 
-    /// The request of a pipeline that closes its stream.
+    /// A pipeline request that closes the stream.
     pub fn close(dialect: Dialect) -> SocketRequest {
         let mut content = Vec::new();
         if dialect.is_protobuf() {
@@ -125,18 +131,18 @@ impl SocketRequest {
         self.r#type == "open_cursor"
     }
 
-    /// Reads the statements and texts of the request.
+    /// Decodes the request's statements and SQL.
     pub fn decode(&self, dialect: Dialect) -> Result<HranaRequest, ApiError> {
-        let of_batch = |batch| HranaRequest { batch: Some(batch), ..HranaRequest::default() };
+        let from_batch = |batch| HranaRequest { batch: Some(batch), ..HranaRequest::default() };
         match (dialect.is_protobuf(), self.opens_cursor()) {
-            (true, true) => decode::batch(&self.content).map(of_batch),
+            (true, true) => decode::batch(&self.content).map(from_batch),
             (true, false) => decode::request(&self.content),
-            (false, true) => decode::json(&String::from_utf8_lossy(&self.content)).map(of_batch),
+            (false, true) => decode::json(&String::from_utf8_lossy(&self.content)).map(from_batch),
             (false, false) => decode::json(&String::from_utf8_lossy(&self.content)),
         }
     }
 
-    /// The body of a cursor, or of a pipeline with only this request.
+    /// Builds the HTTP body for a cursor, or for a pipeline containing only this request.
     pub fn http_body(&self, baton: &str, dialect: Dialect) -> Vec<u8> {
         if dialect.is_protobuf() {
             let mut out = Vec::new();
@@ -148,8 +154,8 @@ impl SocketRequest {
         [format!("{{\"baton\":\"{baton}\",{before}").as_bytes(), &self.content, after.as_bytes()].concat()
     }
 
-    /// The answer with an encoded response or error.
-    pub fn answer(&self, result: Result<&[u8], &[u8]>, dialect: Dialect) -> Vec<u8> {
+    /// Wraps an encoded response or error in a response message.
+    pub fn response(&self, result: Result<&[u8], &[u8]>, dialect: Dialect) -> Vec<u8> {
         let (Ok(content) | Err(content)) = result;
         if !dialect.is_protobuf() {
             let (end, member) = if result.is_ok() { ("ok", "response") } else { ("error", "error") };
@@ -166,17 +172,17 @@ impl SocketRequest {
         out
     }
 
-    /// The answer that says only whether the request has succeeded.
-    pub fn short_answer(&self, result: Result<(), &ApiError>, dialect: Dialect) -> Bytes {
+    /// Builds a response message that reports only success or failure.
+    pub fn status_response(&self, result: Result<(), &ApiError>, dialect: Dialect) -> Bytes {
         Bytes::from(match result {
-            Err(problem) => self.answer(Err(&encode_error(problem, dialect)), dialect),
-            Ok(()) if dialect.is_protobuf() => self.answer(Ok(b""), dialect),
-            Ok(()) => self.answer(Ok(format!(r#"{{"type":"{}"}}"#, self.r#type).as_bytes()), dialect),
+            Err(error) => self.response(Err(&encode_error(error, dialect)), dialect),
+            Ok(()) if dialect.is_protobuf() => self.response(Ok(b""), dialect),
+            Ok(()) => self.response(Ok(format!(r#"{{"type":"{}"}}"#, self.r#type).as_bytes()), dialect),
         })
     }
 
-    /// The answer to `fetch_cursor`.
-    pub fn entries_answer(&self, entries: Vec<Vec<u8>>, done: bool, dialect: Dialect) -> Vec<u8> {
+    /// Builds the response to `fetch_cursor`.
+    pub fn entries_response(&self, entries: Vec<Vec<u8>>, done: bool, dialect: Dialect) -> Vec<u8> {
         let mut out = Vec::new();
         if dialect.is_protobuf() {
             entries.into_iter().for_each(|entry| write_bytes(&mut out, 1, entry));
@@ -186,13 +192,13 @@ impl SocketRequest {
             d3b::json::write_list(&mut out, entries, |out, entry| out.extend_from_slice(entry.trim_ascii_end()));
             out.push(b'}');
         }
-        self.answer(Ok(&out), dialect)
+        self.response(Ok(&out), dialect)
     }
 }
 
-pub(super) fn hello_answer(refusal: Option<&ApiError>, dialect: Dialect) -> Bytes {
+pub(super) fn hello_response(rejection: Option<&ApiError>, dialect: Dialect) -> Bytes {
     let mut out = Vec::new();
-    match (refusal.map(|problem| encode_error(problem, dialect)), dialect.is_protobuf()) {
+    match (rejection.map(|error| encode_error(error, dialect)), dialect.is_protobuf()) {
         (None, true) => write_bytes(&mut out, 1, b""),
         (Some(error), true) => write_message(&mut out, 2, |out| write_bytes(out, 1, error)),
         (None, false) => out.extend_from_slice(br#"{"type":"hello_ok"}"#),
@@ -201,15 +207,15 @@ pub(super) fn hello_answer(refusal: Option<&ApiError>, dialect: Dialect) -> Byte
     out.into()
 }
 
-/// What a pipeline with one request has answered, or the first entry of a cursor.
-pub(super) struct BatonAnswer<'a> {
+/// The response to a single-request pipeline, or the first entry of a cursor.
+pub(super) struct BatonResponse<'a> {
     pub baton: String,
-    /// The encoded response or error. A cursor has neither.
+    /// The encoded response or error. `None` for a cursor.
     pub result: Option<Result<&'a [u8], &'a [u8]>>,
 }
 
 #[derive(Deserialize)]
-struct JsonBatonAnswer<'a> {
+struct JsonBatonResponse<'a> {
     baton: String,
     #[serde(borrow)]
     results: Option<[JsonPipelineResult<'a>; 1]>,
@@ -222,15 +228,15 @@ struct JsonPipelineResult<'a> {
     error: Option<&'a RawValue>,
 }
 
-impl<'a> BatonAnswer<'a> {
-    pub fn read(bytes: &'a [u8], dialect: Dialect) -> Option<BatonAnswer<'a>> {
+impl<'a> BatonResponse<'a> {
+    pub fn read(bytes: &'a [u8], dialect: Dialect) -> Option<BatonResponse<'a>> {
         if !dialect.is_protobuf() {
-            let JsonBatonAnswer { baton, results } = serde_json::from_slice(bytes).ok()?;
+            let JsonBatonResponse { baton, results } = serde_json::from_slice(bytes).ok()?;
             let result = results.and_then(|[JsonPipelineResult { response, error }]| match response {
                 Some(response) => Some(Ok(response.get().as_bytes())),
                 None => Some(Err(error?.get().as_bytes())),
             });
-            return Some(BatonAnswer { baton, result });
+            return Some(BatonResponse { baton, result });
         }
         let only_field = |bytes| match WireMessage::new(bytes).ok()?.fields().next()? {
             (tag, WireValue::Bytes(bytes)) => Some((tag, bytes)),
@@ -241,6 +247,6 @@ impl<'a> BatonAnswer<'a> {
             Some((1, response)) => Some(Ok(only_field(response)?.1)),
             error => error.map(|(_, error)| Err(error)),
         };
-        Some(BatonAnswer { baton: message.text(1).ok()??, result })
+        Some(BatonResponse { baton: message.text(1).ok()??, result })
     }
 }

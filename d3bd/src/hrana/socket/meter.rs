@@ -1,4 +1,4 @@
-//! Counts the memory of a message while it arrives.
+//! Accounts for a message's memory while it is being received.
 
 use std::io;
 use std::pin::Pin;
@@ -12,14 +12,14 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::server::memory::{Memory, SMALL};
 
-/// The bytes before the payload of a client's ping or pong.
+/// Header size of a client's ping or pong frame.
 const CONTROL_HEAD: usize = 6;
 
 #[derive(Default)]
 pub(super) struct MessageMeter {
-    /// Bytes that were read since the last complete message.
+    /// Bytes read since the last complete message.
     received: AtomicUsize,
-    /// Set by the first hello. Until then a message must be small.
+    /// Set by the first hello. Until then, only small messages are accepted.
     pub client: OnceLock<Client>,
 }
 
@@ -28,19 +28,19 @@ impl MessageMeter {
         self.received.store(0, Ordering::Relaxed);
     }
 
-    /// Forgets a ping or pong. It may have come between the parts of a message.
+    /// Discounts a ping or pong, which may be interleaved with the fragments of a message.
     pub fn end_control(&self, payload: &[u8]) {
         let rest = self.received.load(Ordering::Relaxed).saturating_sub(CONTROL_HEAD + payload.len());
         self.received.store(rest, Ordering::Relaxed);
     }
 }
 
-/// A reader that fails if its client has no memory left.
+/// A reader that fails once the client reaches its memory limit.
 pub(super) struct MeteredReader<'m, R> {
     pub inner: R,
     pub meter: &'m MessageMeter,
     pub shares: Shares,
-    /// For the largest message so far, because the buffer of a WebSocket never shrinks.
+    /// Covers the largest message so far, because the WebSocket read buffer never shrinks.
     pub memory: Option<Memory>,
 }
 

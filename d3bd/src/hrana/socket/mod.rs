@@ -1,9 +1,11 @@
-//! Hrana over a WebSocket.
+//! Hrana over WebSocket.
 //!
-//! The WebSocket acts as a client of Hrana over HTTP within this process: it keeps a baton for each stream, and makes a pipeline or a
-//! cursor of each request. So rights, shares, the list of running requests and the relay to other replicas are those of HTTP.
+//! Each WebSocket acts as an in-process client of Hrana over HTTP: it keeps one baton per stream and translates every
+//! request into a pipeline or cursor request. Authorization, fair-share limits, request tracking and forwarding to
+//! other replicas are therefore shared with HTTP.
 //!
-//! A message goes through `meter`, [`read`], `session`, the `worker` of its stream and `link`. Its answer goes to [`write()`].
+//! A message passes through `meter`, [`read`], `session`, its stream's `worker` and `link`. The response is sent by
+//! [`write()`].
 
 mod link;
 mod message;
@@ -37,20 +39,21 @@ use crate::server::memory::SMALL;
 use crate::server::service::Layer;
 use crate::server::upgrade::Upgrade;
 
-/// How long a client may take to say hello.
+/// How long a client has to send its hello message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// A ping after this time without an answer keeps proxies from closing the connection. The client need not reply: that of Go reads only
-/// while it waits for an answer. The keep-alive of TCP finds clients that have vanished.
-const QUIET_MAX: Duration = Duration::from_secs(25);
-/// An answer is sent in frames of this size, because the buffer for frames never shrinks.
+/// A ping after this much silence stops proxies from closing the connection. No pong is required, because the Go client
+/// only reads while it awaits a response. TCP keepalive detects dead clients.
+const PING_INTERVAL: Duration = Duration::from_secs(25);
+/// Responses are split into frames of this size, because the write buffer never shrinks.
 const FRAME_BYTES: usize = 32 << 10;
 
-/// How long a refused client may take to answer the close frame.
+/// How long to wait for a rejected client to acknowledge the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves a WebSocket until it ends. `early` is what the client has sent with the handshake.
+/// Serves a WebSocket until it closes. `early` holds any bytes that arrived with the handshake.
 pub(crate) async fn serve(
-    (socket, stream): (RawFd, impl AsyncRead + AsyncWrite + Unpin),
+    socket: RawFd,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     early: Bytes,
     upgrade: Upgrade,
     layer: Arc<Layer>,
@@ -70,50 +73,51 @@ pub(crate) async fn serve(
     let kind = if upgrade.dialect.is_protobuf() { Data::Binary } else { Data::Text };
     let (outbox, outputs) = mpsc::channel(REQUESTS_MAX + 1);
     let link = Arc::new(SocketLink { layer, upgrade, socket, outbox, ended: CancellationToken::new() });
-    let places = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     let reading = async {
         let mut session = SocketSession::new(Arc::clone(&link));
-        let mut is_refused = false;
+        let mut is_rejected = false;
         tokio::select! {
-            (code, reason) = read(&mut source, &mut session, &meter, &places, connection) => {
-                is_refused = code == CloseCode::Policy;
+            (code, reason) = read(&mut source, &mut session, &meter, &permits, connection) => {
+                is_rejected = code == CloseCode::Policy;
                 link.close(code, &reason).await;
             }
-            () = connection.evicted() => link.close(CloseCode::Again, "there are too many connections").await,
+            () = connection.evicted() => link.close(CloseCode::Again, "too many connections").await,
             () = link.ended.cancelled() => {}
-            // The requests that have arrived are still answered.
+            // Requests that have already arrived are still served.
             () = draining(shared.drain.clone()) => {}
         }
         session.finish().await;
-        link.close(CloseCode::Away, "this replica stops").await;
-        if is_refused {
-            // The client is still sending. If the socket closed now, a proxy would reset it before it has read why.
+        link.close(CloseCode::Away, "the replica is shutting down").await;
+        if is_rejected {
+            // The client is still sending. Closing now would make a proxy reset the connection before the client reads
+            // the reason.
             let replied = async { while let Some(Ok(_)) = source.next().await {} };
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, replied).await;
         }
     };
     let writing = async {
-        if let Err(error) = write(sink, outputs, kind, &places, connection).await {
-            tracing::debug!(%error, "a WebSocket ended early");
+        if let Err(error) = write(sink, outputs, kind, &permits, connection).await {
+            tracing::debug!(%error, "WebSocket closed unexpectedly");
         }
         link.ended.cancel();
     };
     tokio::join!(reading, writing);
 }
 
-/// Reads messages. Returns why the WebSocket is closed.
+/// Reads and dispatches messages. Returns the close code and reason.
 async fn read(
     mut source: impl Stream<Item = Result<Message, Error>> + Unpin,
     session: &mut SocketSession,
     meter: &MessageMeter,
-    places: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
     connection: &Connection,
 ) -> (CloseCode, String) {
-    let mut late = std::pin::pin!(tokio::time::sleep(HELLO_TIMEOUT));
+    let mut hello_timeout = std::pin::pin!(tokio::time::sleep(HELLO_TIMEOUT));
     loop {
         let message = tokio::select! {
             message = source.next() => message,
-            () = &mut late, if session.client().is_none() => return (CloseCode::Policy, "no hello has come".to_owned()),
+            () = &mut hello_timeout, if session.client().is_none() => return (CloseCode::Policy, "timed out waiting for a hello message".to_owned()),
         };
         let bytes = match message {
             Some(Ok(Message::Ping(payload) | Message::Pong(payload))) => {
@@ -126,15 +130,15 @@ async fn read(
             Some(Err(error)) => return (CloseCode::Protocol, error.to_string()),
         };
         meter.end_message();
-        let place = Arc::clone(places).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed");
         connection.begin();
-        if let Err(problem) = session.receive(bytes, place).await {
-            let code = match problem.code {
+        if let Err(error) = session.receive(bytes, permit).await {
+            let code = match error.code {
                 Code::BadRequest => CloseCode::Protocol,
                 Code::Unauthorized | Code::Forbidden => CloseCode::Policy,
                 _ => CloseCode::Again,
             };
-            return (code, problem.detail);
+            return (code, error.detail);
         }
         if let Some(client) = session.client() {
             meter.client.get_or_init(|| client.clone());
@@ -142,33 +146,33 @@ async fn read(
     }
 }
 
-/// Sends answers until the WebSocket is closed.
+/// Sends responses until the WebSocket is closed.
 async fn write(
     mut sink: impl Sink<Message, Error = Error> + Unpin,
     mut outputs: mpsc::Receiver<SocketOutput>,
     kind: Data,
-    places: &Semaphore,
+    permits: &Semaphore,
     connection: &Connection,
 ) -> Result<(), Error> {
     loop {
-        match tokio::time::timeout(QUIET_MAX, outputs.recv()).await {
+        match tokio::time::timeout(PING_INTERVAL, outputs.recv()).await {
             Err(_) => sink.send(Message::Ping(Bytes::new())).await?,
-            Ok(Some(SocketOutput::Answer(mut answer, place))) => {
+            Ok(Some(SocketOutput::Response(mut response, permit))) => {
                 let mut kind = kind;
-                while !answer.is_empty() {
-                    let part = answer.split_to(answer.len().min(FRAME_BYTES));
-                    sink.send(Message::Frame(Frame::message(part, OpCode::Data(kind), answer.is_empty()))).await?;
+                while !response.is_empty() {
+                    let part = response.split_to(response.len().min(FRAME_BYTES));
+                    sink.send(Message::Frame(Frame::message(part, OpCode::Data(kind), response.is_empty()))).await?;
                     kind = Data::Continue;
                 }
-                drop(place);
-                if places.available_permits() == REQUESTS_MAX {
+                drop(permit);
+                if permits.available_permits() == REQUESTS_MAX {
                     connection.end();
                 }
             }
             Ok(Some(SocketOutput::Close(frame))) if frame.code != CloseCode::Normal => {
                 return sink.send(Message::Close(Some(frame))).await;
             }
-            // Replies to the close frame of the client.
+            // Acknowledge the client's close frame.
             Ok(Some(SocketOutput::Close(_)) | None) => return sink.close().await,
         }
     }

@@ -1,4 +1,4 @@
-//! A stream of a WebSocket: a task that carries out its requests in order, and keeps the baton between them.
+//! The task behind one WebSocket stream. It runs the stream's requests in order and keeps the baton between them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,25 +12,25 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use super::super::baton::Baton;
-use super::link::{AnswerReader, Greeting, RequestPlace, SocketLink, answer_lost};
-use super::message::{BatonAnswer, SocketRequest};
+use super::link::{Hello, RequestPermit, ResponseReader, SocketLink, response_lost};
+use super::message::{BatonResponse, SocketRequest};
 use crate::encode::dialect::Dialect;
 use crate::server::error::bad_request;
 use crate::server::memory::{Memory, held};
 
-/// An answer to `fetch_cursor` gets no further entry once it has this many bytes.
+/// A `fetch_cursor` response takes no more entries once it reaches this size.
 const FETCH_BYTES: usize = 256 << 10;
 
-/// A request that waits for its stream.
+/// A request queued for a stream.
 pub(super) struct StreamJob {
     pub request: SocketRequest,
-    /// The stored texts that it names, as they were when it arrived.
-    pub texts: BTreeMap<i32, Arc<StoredText>>,
-    pub greeting: Arc<Greeting>,
-    pub place: RequestPlace,
+    /// The stored SQL that the request references, captured when it arrived.
+    pub texts: BTreeMap<i32, Arc<StoredSql>>,
+    pub hello: Arc<Hello>,
+    pub permit: RequestPermit,
 }
 
-pub(super) struct StoredText {
+pub(super) struct StoredSql {
     pub sql: String,
     pub memory: Share,
 }
@@ -38,121 +38,121 @@ pub(super) struct StoredText {
 struct StreamWorker {
     link: Arc<SocketLink>,
     dialect: Dialect,
-    /// Without stored texts: those belong to the WebSocket.
+    /// Excludes stored SQL, which belongs to the WebSocket.
     baton: Baton,
-    /// The entries that the client has not fetched yet, or why it gets none.
-    cursor: Option<Result<AnswerReader, ApiError>>,
+    /// The entries not yet fetched, or the error that ended the cursor.
+    cursor: Option<Result<ResponseReader, ApiError>>,
 }
 
-/// Carries out jobs until there are no more, and then rolls back an open transaction.
+/// Runs jobs until the queue closes, then rolls back any open transaction.
 pub(super) async fn run(link: Arc<SocketLink>, mut jobs: mpsc::Receiver<Box<StreamJob>>, _memory: Share) {
     let dialect = link.upgrade.dialect;
     let baton = Baton::new(&link.upgrade.db);
     let mut worker = StreamWorker { link: Arc::clone(&link), dialect, baton, cursor: None };
-    let mut last_greeting = None;
+    let mut last_hello = None;
     while let Some(job) = jobs.recv().await.filter(|_| !link.ended.is_cancelled()) {
-        let result = worker.carry_out(&job).await;
-        let answer = result.clone().unwrap_or_else(|problem| job.request.short_answer(Err(&problem), dialect));
-        link.send(answer, job.place).await;
-        last_greeting = Some(job.greeting);
-        // Without the new baton, later statements could run outside of their transaction.
+        let result = worker.execute(&job).await;
+        let response = result.clone().unwrap_or_else(|error| job.request.status_response(Err(&error), dialect));
+        link.send(response, job.permit).await;
+        last_hello = Some(job.hello);
+        // Without the new baton, later statements could run outside their transaction.
         if let Err(ApiError { code: Code::OutcomeUnknown | Code::Internal, detail, .. }) = result {
             link.close(CloseCode::Error, &detail).await;
         }
     }
-    if let Some(greeting) = last_greeting {
-        worker.close(&greeting).await;
+    if let Some(hello) = last_hello {
+        worker.close(&hello).await;
     }
 }
 
 impl StreamWorker {
-    async fn carry_out(&mut self, job: &StreamJob) -> Result<Bytes, ApiError> {
-        let memory = Memory::new(&self.link.layer.shared.result_memory, job.greeting.client.clone());
+    async fn execute(&mut self, job: &StreamJob) -> Result<Bytes, ApiError> {
+        let memory = Memory::new(&self.link.layer.shared.result_memory, job.hello.client.clone());
         match job.request.r#type.as_str() {
-            "close_stream" => self.close(&job.greeting).await,
+            "close_stream" => self.close(&job.hello).await,
             "close_cursor" => self.cursor = None,
             "open_cursor" => {
                 let opened = self.open_cursor(job).await;
                 self.cursor.insert(opened).as_ref().map_err(ApiError::clone)?;
             }
             "fetch_cursor" => {
-                // After an error entries are missing, so the cursor must not go on.
+                // An error may have lost entries, so the cursor must not continue.
                 return self
                     .fetch(&job.request, memory)
                     .await
-                    .inspect_err(|problem| self.cursor = Some(Err(problem.clone())));
+                    .inspect_err(|error| self.cursor = Some(Err(error.clone())));
             }
             _ => return self.pipeline(job, memory).await,
         }
-        Ok(job.request.short_answer(Ok(()), self.dialect))
+        Ok(job.request.status_response(Ok(()), self.dialect))
     }
 
-    async fn call(&self, job: &StreamJob) -> Result<AnswerReader, ApiError> {
+    async fn call(&self, job: &StreamJob) -> Result<ResponseReader, ApiError> {
         let baton = {
             let mut baton = self.baton.clone();
             baton.stored = job.texts.iter().map(|(id, text)| (*id, text.sql.clone())).collect();
             baton.to_baton()
         };
-        self.link.call(&job.request, baton, &job.greeting).await
+        self.link.call(&job.request, baton, &job.hello).await
     }
 
-    /// Reads an answer, and keeps its baton.
-    fn go_on<'a>(&mut self, answer: &'a [u8]) -> Result<BatonAnswer<'a>, ApiError> {
-        let answer = BatonAnswer::read(answer, self.dialect).ok_or_else(|| answer_lost("it has no baton"))?;
-        self.baton = Baton::open(&answer.baton, &self.link.upgrade.db).map_err(answer_lost)?;
+    /// Parses a response and stores its baton.
+    fn accept_response<'a>(&mut self, response: &'a [u8]) -> Result<BatonResponse<'a>, ApiError> {
+        let response = BatonResponse::read(response, self.dialect).ok_or_else(|| response_lost("missing baton"))?;
+        self.baton = Baton::open(&response.baton, &self.link.upgrade.db).map_err(response_lost)?;
         self.baton.stored.clear();
-        Ok(answer)
+        Ok(response)
     }
 
     async fn pipeline(&mut self, job: &StreamJob, mut memory: Memory) -> Result<Bytes, ApiError> {
         let mut reader = self.call(job).await?;
         let mut body = Vec::new();
-        while reader.read_buf(&mut body).await.map_err(answer_lost)? > 0 {
-            memory.grow(body.len()).map_err(answer_lost)?;
+        while reader.read_buf(&mut body).await.map_err(response_lost)? > 0 {
+            memory.grow(body.len()).map_err(response_lost)?;
         }
         drop(reader);
-        let result = self.go_on(&body)?.result.ok_or_else(|| answer_lost("it has no result"))?;
-        Ok(held(job.request.answer(result, self.dialect), memory))
+        let result = self.accept_response(&body)?.result.ok_or_else(|| response_lost("missing result"))?;
+        Ok(held(job.request.response(result, self.dialect), memory))
     }
 
-    async fn open_cursor(&mut self, job: &StreamJob) -> Result<AnswerReader, ApiError> {
+    async fn open_cursor(&mut self, job: &StreamJob) -> Result<ResponseReader, ApiError> {
         let mut reader = self.call(job).await?;
-        self.go_on(&next_entry(&mut reader, self.dialect).await.map_err(answer_lost)?.unwrap_or_default())?;
+        self.accept_response(&next_entry(&mut reader, self.dialect).await.map_err(response_lost)?.unwrap_or_default())?;
         Ok(reader)
     }
 
     async fn fetch(&mut self, request: &SocketRequest, mut memory: Memory) -> Result<Bytes, ApiError> {
         let cursor = self.cursor.as_mut().ok_or_else(|| bad_request("the cursor is closed"))?;
-        let reader = cursor.as_mut().map_err(|problem| problem.clone())?;
+        let reader = cursor.as_mut().map_err(|error| error.clone())?;
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut done = false;
         while entries.len() < request.max_count as usize && bytes < FETCH_BYTES {
-            let Some(entry) = next_entry(reader, self.dialect).await.map_err(answer_lost)? else {
-                // Clients ask ahead, so more requests come after the end.
+            let Some(entry) = next_entry(reader, self.dialect).await.map_err(response_lost)? else {
+                // Clients prefetch, so more fetch requests can arrive after the end.
                 *reader = Box::pin(tokio::io::empty());
                 done = true;
                 break;
             };
             bytes += entry.len();
-            memory.grow(bytes).map_err(answer_lost)?;
+            memory.grow(bytes).map_err(response_lost)?;
             entries.push(entry);
         }
-        Ok(held(request.entries_answer(entries, done, self.dialect), memory))
+        Ok(held(request.entries_response(entries, done, self.dialect), memory))
     }
 
-    async fn close(&mut self, greeting: &Greeting) {
+    async fn close(&mut self, hello: &Hello) {
         self.cursor = None;
         if self.baton.transaction.is_some() {
-            // A transaction that is not rolled back here ends by itself when it was idle for too long.
-            let _ = self.link.call(&SocketRequest::close(self.dialect), self.baton.to_baton(), greeting).await;
+            // Errors are ignored: the idle timeout eventually rolls the transaction back.
+            let _ = self.link.call(&SocketRequest::close(self.dialect), self.baton.to_baton(), hello).await;
             self.baton.transaction = None;
         }
     }
 }
 
-/// The next entry of a cursor: a line of JSON, or protobuf after its length. `None` at the end.
-async fn next_entry(reader: &mut AnswerReader, dialect: Dialect) -> io::Result<Option<Vec<u8>>> {
+/// Reads the next cursor entry: a JSON line or a length-prefixed protobuf message. Returns `None` at the end.
+async fn next_entry(reader: &mut ResponseReader, dialect: Dialect) -> io::Result<Option<Vec<u8>>> {
     if reader.fill_buf().await?.is_empty() {
         return Ok(None);
     }

@@ -1,4 +1,4 @@
-//! The routes of libsql from before batons: Hrana 1, and plain statements. Each request has a stream of its own.
+//! libsql's pre-baton endpoints: Hrana 1 and plain statements. Each request uses a new stream.
 
 use base64::Engine as _;
 use d3b::json::{self, ObjectMembers, parse_value, write_list};
@@ -8,10 +8,10 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use warp::reply::Response;
 
-use super::answer::HranaResponse;
 use super::control::Control;
 use super::decode;
 use super::protocol::{Argument, BASE64, Condition, CursorBody, ExecuteBody, NamedArgument, Stmt, check_count};
+use super::response::HranaResponse;
 use super::steps::{self, HranaOutcome, Step};
 use super::stream::{Encoding, Stream};
 use crate::api::context::{self, Call};
@@ -26,12 +26,12 @@ use crate::server::streams;
 pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let ExecuteBody { stmt } = decode::json(&utf8(&call.json_body().await?)?)?;
     let mut stream = Stream::open(call, db, None)?;
-    let steps = [steps::of_stmt(&mut stream, None, stmt)];
+    let steps = [steps::from_stmt(&mut stream, None, stmt)];
     let mut outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&call.headers))).await;
     match outcomes.remove(0).into_result() {
-        // django-libsql-backend takes any other status for a failure of the server.
-        Err(problem) if matches!(problem.code, Code::Constraint | Code::StatementDenied) => {
-            Ok(context::json(StatusCode::BAD_REQUEST, &Error::from(&problem)))
+        // django-libsql-backend treats any other status as a server failure.
+        Err(error) if matches!(error.code, Code::Constraint | Code::StatementDenied) => {
+            Ok(context::json(StatusCode::BAD_REQUEST, &Error::from(&error)))
         }
         result => Ok(respond(&HranaResponse::Statement(result?), stream)),
     }
@@ -41,12 +41,12 @@ pub(crate) async fn execute(db: DatabaseName, call: &mut Call) -> Result<Respons
 pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let CursorBody { batch, .. } = decode::json(&utf8(&call.json_body().await?)?)?;
     let mut stream = Stream::open(call, db, None)?;
-    let steps = steps::of_batch(&mut stream, batch)?;
+    let steps = steps::from_batch(&mut stream, batch)?;
     let outcomes = run(&mut stream, &steps, Encoding::Results(Dialect::json_for(&call.headers))).await;
     Ok(respond(&HranaResponse::Batch(outcomes), stream))
 }
 
-/// Runs steps, and rolls back a transaction that they leave open.
+/// Runs the steps and rolls back any transaction left open.
 async fn run(stream: &mut Stream, steps: &[Step], encoding: Encoding) -> Vec<HranaOutcome> {
     let outcomes = steps::run(stream, steps, encoding).await;
     stream.close().await;
@@ -62,7 +62,7 @@ fn respond(response: &HranaResponse, stream: Stream) -> Response {
 
 #[derive(Deserialize)]
 struct PlainBody<'a> {
-    /// Each is a text, or a [`PlainStatement`].
+    /// Each is a SQL string or a [`PlainStatement`].
     #[serde(borrow)]
     statements: Vec<&'a RawValue>,
 }
@@ -79,7 +79,7 @@ struct PlainBlob {
     base64: String,
 }
 
-/// Whether a body has plain statements.
+/// Whether the body is in the plain statement format.
 pub(crate) fn is_plain(body: &str) -> bool {
     read::<PlainBody<'_>>(body).is_ok()
 }
@@ -90,14 +90,14 @@ pub(crate) async fn plain(db: DatabaseName, call: &mut Call) -> Result<Response,
     run_plain(db, &utf8(&body)?, call).await
 }
 
-/// Runs statements up to the first that fails. As in libsql-server, they are one transaction only between BEGIN and COMMIT.
+/// Runs statements until one fails. As in libsql-server, they only form a transaction between BEGIN and COMMIT.
 pub(crate) async fn run_plain(db: DatabaseName, body: &str, call: &Call) -> Result<Response, ApiError> {
     let PlainBody { statements } = read(body)?;
     check_count("statements", statements.len())?;
     let mut stream = Stream::open(call, db, None)?;
     let mut steps = Vec::new();
     for (at, statement) in statements.into_iter().enumerate() {
-        steps.push(steps::of_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?));
+        steps.push(steps::from_stmt(&mut stream, at.checked_sub(1).map(Condition::Ok), stmt(statement.get())?));
     }
     let is_left_open = steps.iter().fold(false, |is_open, step| match step.control {
         Some(Control::Begin { .. } | Control::Savepoint(_)) => true,
@@ -110,7 +110,7 @@ pub(crate) async fn run_plain(db: DatabaseName, body: &str, call: &Call) -> Resu
     let mut out = Vec::new();
     write_list(&mut out, run(&mut stream, &steps, Encoding::Plain).await, |out, outcome| match outcome {
         HranaOutcome::Done(result) => out.extend(result),
-        HranaOutcome::Failed(problem) => json::write(out, &serde_json::json!({"error": Error::from(&problem).message})),
+        HranaOutcome::Failed(error) => json::write(out, &serde_json::json!({"error": Error::from(&error).message})),
         HranaOutcome::Skipped => out.extend_from_slice(b"null"),
     });
     Ok(streams::whole("application/json", out, stream.into_memory()))
@@ -137,6 +137,6 @@ fn argument(value: &RawValue) -> Result<Argument, ApiError> {
         return parse_value(value).map(Argument).map_err(|error| bad_request(error.to_string()));
     }
     let PlainBlob { base64 } = read(value.get())?;
-    let bytes = BASE64.decode(base64).map_err(|error| bad_request(format!("the blob is not base64: {error}")))?;
+    let bytes = BASE64.decode(base64).map_err(|error| bad_request(format!("invalid base64 in blob: {error}")))?;
     Ok(Argument(Value::Blob(bytes)))
 }

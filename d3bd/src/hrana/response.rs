@@ -1,4 +1,4 @@
-//! Writes the answers to requests, in JSON and in protobuf. The numbers are the tags of the specification of Hrana 3.
+//! Response encoding in JSON and protobuf. The numeric literals are field numbers from the Hrana 3 specification.
 
 use d3b::ApiError;
 use d3b::json::{self, write_list};
@@ -7,12 +7,12 @@ use serde_json::json;
 
 use super::protocol::tag_of;
 use super::steps::HranaOutcome;
-use crate::encode::USUAL_BYTES;
+use crate::encode::INITIAL_CAPACITY;
 use crate::encode::dialect::Dialect;
 use crate::encode::hrana_error::{Error, encode_error};
 use crate::encode::protobuf::{write_bytes, write_message, write_number};
 
-/// What a request that has succeeded returns.
+/// The response to a successful request.
 pub(super) enum HranaResponse {
     Empty,
     /// An encoded result.
@@ -23,7 +23,7 @@ pub(super) enum HranaResponse {
 }
 
 impl HranaResponse {
-    /// Writes the member that says it, without braces.
+    /// Writes the response's JSON field, without enclosing braces.
     pub fn write_json(&self, out: &mut Vec<u8>) {
         match self {
             HranaResponse::Empty => {}
@@ -38,7 +38,7 @@ impl HranaResponse {
                     HranaOutcome::Failed(_) | HranaOutcome::Skipped => out.extend_from_slice(b"null"),
                 });
                 out.extend_from_slice(b",\"step_errors\":");
-                write_list(out, outcomes, |out, outcome| json::write(out, &outcome.problem().map(Error::from)));
+                write_list(out, outcomes, |out, outcome| json::write(out, &outcome.error().map(Error::from)));
                 out.push(b'}');
             }
             HranaResponse::Description(Inspection { parameters, columns, is_explain, is_readonly }) => {
@@ -61,7 +61,7 @@ impl HranaResponse {
                 for (step, outcome) in (0..).zip(outcomes) {
                     let (map, value) = match outcome {
                         HranaOutcome::Done(result) => (1, result),
-                        HranaOutcome::Failed(problem) => (2, &encode_error(problem, Dialect::Protobuf)),
+                        HranaOutcome::Failed(error) => (2, &encode_error(error, Dialect::Protobuf)),
                         HranaOutcome::Skipped => continue,
                     };
                     write_message(out, map, |out| {
@@ -88,32 +88,32 @@ impl HranaResponse {
     }
 }
 
-/// The answer to a pipeline, while it is written.
-pub(super) struct PipelineAnswer {
+/// Builds a pipeline response incrementally.
+pub(super) struct PipelineResponse {
     dialect: Dialect,
     out: Vec<u8>,
 }
 
-impl PipelineAnswer {
-    pub fn new(dialect: Dialect) -> PipelineAnswer {
-        let mut out = Vec::with_capacity(2 * USUAL_BYTES);
+impl PipelineResponse {
+    pub fn new(dialect: Dialect) -> PipelineResponse {
+        let mut out = Vec::with_capacity(2 * INITIAL_CAPACITY);
         if !dialect.is_protobuf() {
             out.extend_from_slice(b"{\"results\":[");
         }
-        PipelineAnswer { dialect, out }
+        PipelineResponse { dialect, out }
     }
 
-    /// Adds the result of a request of this type.
+    /// Appends the result of a request of type `name`.
     pub fn push(&mut self, name: &str, result: Result<HranaResponse, ApiError>) {
         let out = &mut self.out;
         let dialect = self.dialect;
         match (result, dialect.is_protobuf()) {
             (Ok(response), true) => {
-                let tag = tag_of(name).expect("only requests of known types succeed");
+                let tag = tag_of(name).expect("only known request types can succeed");
                 let write_response = |out: &mut Vec<u8>| write_message(out, tag, |out| response.write_protobuf(out));
                 write_message(out, 3, |out| write_message(out, 1, write_response));
             }
-            (Err(problem), true) => write_message(out, 3, |out| write_bytes(out, 2, encode_error(&problem, dialect))),
+            (Err(error), true) => write_message(out, 3, |out| write_bytes(out, 2, encode_error(&error, dialect))),
             (Ok(response), false) => {
                 out.extend_from_slice(b"{\"type\":\"ok\",\"response\":{\"type\":");
                 json::write_string(out, name);
@@ -122,14 +122,14 @@ impl PipelineAnswer {
                 out.pop_if(|last| *last == b',');
                 out.extend_from_slice(b"}},");
             }
-            (Err(problem), false) => {
-                json::write(out, &json!({"type": "error", "error": Error::from(&problem)}));
+            (Err(error), false) => {
+                json::write(out, &json!({"type": "error", "error": Error::from(&error)}));
                 out.push(b',');
             }
         }
     }
 
-    /// There is never a `base_url`: the client goes on where it is, also behind a proxy.
+    /// `base_url` is always null, so the client keeps its current URL. This also works behind a proxy.
     pub fn finish(mut self, baton: Option<String>) -> Vec<u8> {
         if !self.dialect.is_protobuf() {
             self.out.pop_if(|last| *last == b',');

@@ -1,4 +1,4 @@
-//! Cuts the changes of a database into the bodies of requests.
+//! Splits a database's changes into request bodies.
 
 use std::collections::VecDeque;
 
@@ -10,15 +10,15 @@ use d3b_replica::{ChangedEntry, Changes, SinkPage};
 use super::debezium;
 use crate::api::changes::{EntryEncoder, FeedItem, items};
 
-/// The largest body, in bytes, unless it has only one line. Many receivers refuse more than 100 kB.
+/// Maximum body size, unless the body is a single line. Many receivers reject more than 100 kB.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// A line of a sink.
+/// The position of a line in a sink's output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, derive_more::Display)]
 #[display("{slot}.{index}")]
 pub(super) struct LinePosition {
     pub slot: Slot,
-    /// Counts the lines that the sink has for the slot, from 0.
+    /// Zero-based index among the sink's lines for this slot.
     pub index: usize,
 }
 
@@ -28,21 +28,21 @@ impl LinePosition {
     }
 }
 
-/// What one request carries.
+/// The payload of one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Parcel {
-    /// Empty if the sink only passes changes that its receiver does not get.
+pub(super) struct Batch {
+    /// Empty if the batch only advances past changes that were filtered out.
     pub body: Vec<u8>,
-    /// Its first line.
+    /// Position of the first line.
     pub first: LinePosition,
-    /// Where the sink goes on when the receiver has acknowledged it.
+    /// Where to resume once the receiver acknowledges this batch.
     pub after: LinePosition,
-    /// Whether it says that changes are missing.
+    /// Whether the batch contains a gap notice.
     pub has_gap: bool,
 }
 
-/// Packs the changes from a position on. Stops after the parcel that makes them `bytes_max` bytes long.
-pub(super) fn pack(sink: &StoredSink, read: &SinkPage, from: LinePosition, bytes_max: usize) -> VecDeque<Parcel> {
+/// Packs changes into batches, starting at `from`. Stops once the batches total at least `bytes_max` bytes.
+pub(super) fn pack(sink: &StoredSink, read: &SinkPage, from: LinePosition, bytes_max: usize) -> VecDeque<Batch> {
     let mut packer = Packer::new(sink);
     if let Some(slot) = read.gap {
         packer.open.has_gap = true;
@@ -57,8 +57,8 @@ pub(super) fn pack(sink: &StoredSink, read: &SinkPage, from: LinePosition, bytes
     packer.finish()
 }
 
-/// The last parcel of a sink whose database was dropped at a slot.
-pub(super) fn pack_dropped(sink: &StoredSink, slot: Slot) -> VecDeque<Parcel> {
+/// Builds the final batch for a sink whose database was dropped at `slot`.
+pub(super) fn pack_dropped(sink: &StoredSink, slot: Slot) -> VecDeque<Batch> {
     let mut packer = Packer::new(sink);
     packer.add_notice(slot, "dropped");
     packer.finish()
@@ -66,24 +66,25 @@ pub(super) fn pack_dropped(sink: &StoredSink, slot: Slot) -> VecDeque<Parcel> {
 
 struct Packer<'s> {
     sink: &'s StoredSink,
-    closed: VecDeque<Parcel>,
-    /// The length of their bodies.
+    closed: VecDeque<Batch>,
+    /// Total body size of `closed`.
     closed_bytes: usize,
-    open: Parcel,
+    open: Batch,
 }
 
 impl Packer<'_> {
     fn new(sink: &StoredSink) -> Packer<'_> {
-        Packer { sink, closed: VecDeque::new(), closed_bytes: 0, open: Parcel::default() }
+        Packer { sink, closed: VecDeque::new(), closed_bytes: 0, open: Batch::default() }
     }
 
-    /// Adds a line that no entry has.
+    /// Adds a notice that does not come from a log entry.
     fn add_notice(&mut self, slot: Slot, op: &'static str) {
         let entry = ChangedEntry { slot, time_ms: d3b::time::now_ms(), account: None, changes: Changes::default() };
         self.add(&entry, [FeedItem::Notice(op)].into_iter(), 0, usize::MAX);
     }
 
-    /// Adds the lines of an entry after the first `skipped`. Returns false if it stops, because the closed parcels are long enough.
+    /// Adds an entry's lines, skipping the first `skipped`. Returns false if it stopped early because `bytes_max` was
+    /// reached.
     fn add(
         &mut self,
         entry: &ChangedEntry,
@@ -93,19 +94,19 @@ impl Packer<'_> {
     ) -> bool {
         let is_debezium = self.sink.target.format == SinkFormat::Debezium;
         let encoder = EntryEncoder::new(entry, if is_debezium { debezium::STYLE } else { Style::default() });
-        // The bytes of the open parcel that belong to earlier entries.
+        // Bytes in the open batch that belong to earlier entries.
         let mut earlier = self.open.body.len();
         let mut line = Vec::new();
         for (index, item) in items.filter(|item| !is_debezium || debezium::has_event(*item)).enumerate().skip(skipped) {
             let here = LinePosition { slot: entry.slot, index };
             if is_debezium {
-                debezium::write(&mut line, &self.sink.db, (entry, &encoder), (index, item));
+                debezium::write(&mut line, &self.sink.db, entry, &encoder, index, item);
             } else {
                 encoder.write(&mut line, item);
                 line.push(b'\n');
             }
             while !self.open.body.is_empty() && (is_debezium || self.open.body.len() + line.len() > BODY_BYTES_MAX) {
-                // An entry is only divided if it does not fit into a parcel of its own.
+                // Split an entry only if it does not fit in a batch of its own.
                 match std::mem::take(&mut earlier) {
                     0 => self.close(self.open.body.len(), here),
                     length => self.close(length, LinePosition::first_of(entry.slot)),
@@ -123,15 +124,15 @@ impl Packer<'_> {
         true
     }
 
-    /// Closes the open parcel after `length` bytes. The next one begins with the rest, which is the line at `after`.
+    /// Closes the open batch after `length` bytes. The remainder, which starts at `after`, begins the next batch.
     fn close(&mut self, length: usize, after: LinePosition) {
-        let next = Parcel { body: self.open.body.split_off(length), first: after, after, has_gap: false };
-        self.closed.push_back(Parcel { after, ..std::mem::replace(&mut self.open, next) });
+        let next = Batch { body: self.open.body.split_off(length), first: after, after, has_gap: false };
+        self.closed.push_back(Batch { after, ..std::mem::replace(&mut self.open, next) });
         self.closed_bytes += length;
     }
 
-    fn finish(mut self) -> VecDeque<Parcel> {
-        if self.open != Parcel::default() {
+    fn finish(mut self) -> VecDeque<Batch> {
+        if self.open != Batch::default() {
             self.closed.push_back(self.open);
         }
         self.closed
@@ -154,7 +155,7 @@ mod tests {
         StoredSink { id: 1, db, source, target, is_paused: false, progress: SinkProgress::default() }
     }
 
-    /// An entry that inserts numbered rows with texts of these lengths.
+    /// Builds an entry that inserts numbered rows with strings of the given lengths.
     fn entry(slot: u64, lengths: &[usize]) -> ChangedEntry {
         let columns = vec![Some("n".to_owned()), Some("x".to_owned())];
         let rows = lengths.iter().zip(0..).map(|(length, n)| ChangedRow {
@@ -173,25 +174,25 @@ mod tests {
         SinkPage { gap: gap.map(Slot), page: ChangesPage { entries, next: Slot(99), ..ChangesPage::default() } }
     }
 
-    fn lines(parcel: &Parcel) -> Vec<serde_json::Value> {
-        serde_json::Deserializer::from_slice(&parcel.body).into_iter().map(Result::unwrap).collect()
+    fn lines(batch: &Batch) -> Vec<serde_json::Value> {
+        serde_json::Deserializer::from_slice(&batch.body).into_iter().map(Result::unwrap).collect()
     }
 
-    /// Sends everything as a delivery does. Returns the parcels.
-    fn send_all(sink: &StoredSink, entries: &[ChangedEntry], bytes_max: usize) -> Vec<Parcel> {
+    /// Packs everything the way a delivery would, and returns the batches.
+    fn send_all(sink: &StoredSink, entries: &[ChangedEntry], bytes_max: usize) -> Vec<Batch> {
         let mut sent = Vec::new();
         let mut from = LinePosition::default();
         loop {
-            let parcels = pack(sink, &page(None, entries, from), from, bytes_max);
-            let Some(last) = parcels.back() else { return sent };
+            let batches = pack(sink, &page(None, entries, from), from, bytes_max);
+            let Some(last) = batches.back() else { return sent };
             assert_ne!(last.after, from);
             from = last.after;
-            sent.extend(parcels);
+            sent.extend(batches);
         }
     }
 
     #[test]
-    fn every_line_is_sent_once_and_in_order_wherever_the_parcels_end() {
+    fn sends_every_line_once_and_in_order() {
         let lengths: [&[usize]; 6] = [&[10], &[30_000; 2], &[30_000; 5], &[10, 200_000, 10], &[1; 900], &[64_000]];
         let entries: Vec<ChangedEntry> = lengths.iter().zip(1..).map(|(it, n)| entry(2 * n, it)).collect();
         let expected = entries.iter().flat_map(|it| (0..it.changes.rows.len()).map(|n| format!("{}.{n}", it.slot)));
@@ -199,14 +200,14 @@ mod tests {
         for format in [SinkFormat::Changes, SinkFormat::Debezium] {
             for bytes_max in [0, 100_000, usize::MAX] {
                 let mut got = Vec::new();
-                for parcel in send_all(&sink(format, None), &entries, bytes_max) {
+                for batch in send_all(&sink(format, None), &entries, bytes_max) {
                     let position = |line: &serde_json::Value| match format {
                         SinkFormat::Changes => format!("{}.{}", line["slot"], line["new"]["n"]),
                         SinkFormat::Debezium => format!("{}.{}", line["source"]["slot"], line["source"]["index"]),
                     };
-                    let lines = lines(&parcel);
-                    assert!(lines.len() == 1 || format == SinkFormat::Changes && parcel.body.len() <= BODY_BYTES_MAX);
-                    assert_eq!(parcel.first.to_string(), position(&lines[0]));
+                    let lines = lines(&batch);
+                    assert!(lines.len() == 1 || format == SinkFormat::Changes && batch.body.len() <= BODY_BYTES_MAX);
+                    assert_eq!(batch.first.to_string(), position(&lines[0]));
                     got.extend(lines.iter().map(position));
                 }
                 assert_eq!(got, expected, "{format:?} {bytes_max}");
@@ -215,30 +216,30 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_fits_into_a_parcel_is_not_divided() {
+    fn does_not_split_entry_that_fits_in_one_batch() {
         let entries = [entry(1, &[20_000; 2]), entry(2, &[20_000; 2]), entry(3, &[10])];
         let sent = send_all(&sink(SinkFormat::Changes, None), &entries, usize::MAX);
-        assert_eq!(sent.iter().map(|parcel| lines(parcel).len()).collect::<Vec<_>>(), [2, 3]);
+        assert_eq!(sent.iter().map(|batch| lines(batch).len()).collect::<Vec<_>>(), [2, 3]);
     }
 
     #[test]
-    fn a_sink_for_another_table_passes_the_entries() {
+    fn advances_past_filtered_entries() {
         let sent = send_all(&sink(SinkFormat::Changes, Some("other")), &[entry(7, &[1])], 0);
-        assert_eq!(sent, [Parcel { after: LinePosition::first_of(Slot(8)), ..Parcel::default() }]);
+        assert_eq!(sent, [Batch { after: LinePosition::first_of(Slot(8)), ..Batch::default() }]);
     }
 
     #[test]
-    fn a_gap_comes_with_the_changes_after_it() {
-        // The entry that the sink had begun to send is gone.
+    fn sends_gap_notice_with_following_changes() {
+        // The partly sent entry is no longer retained.
         let from = LinePosition { slot: Slot(4), index: 3 };
-        let parcels = pack(&sink(SinkFormat::Changes, None), &page(Some(4), &[entry(6, &[1])], from), from, 0);
-        let told: Vec<_> = lines(&parcels[0]).iter().map(|line| json!([line["slot"], line["op"]])).collect();
-        assert_eq!(told, [json!([4, "gap"]), json!([6, "insert"])]);
-        assert!(parcels[0].has_gap && parcels[0].after.slot == Slot(7));
+        let batches = pack(&sink(SinkFormat::Changes, None), &page(Some(4), &[entry(6, &[1])], from), from, 0);
+        let ops: Vec<_> = lines(&batches[0]).iter().map(|line| json!([line["slot"], line["op"]])).collect();
+        assert_eq!(ops, [json!([4, "gap"]), json!([6, "insert"])]);
+        assert!(batches[0].has_gap && batches[0].after.slot == Slot(7));
     }
 
     #[test]
-    fn debezium_has_events_for_rows_and_for_what_is_missing() {
+    fn encodes_debezium_rows_and_notices() {
         let mut entry = entry(3, &[1]);
         entry.changes.rows[0].old = Some(vec![Value::Null, Value::Blob(vec![0, 255])]);
         entry.changes.schema = true;

@@ -1,4 +1,4 @@
-//! A client that waits for the changes of a shape: in a long poll, or for server-sent events.
+//! A client subscribed to a shape's changes, by long polling or server-sent events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,96 +16,97 @@ use warp::reply::Response;
 
 use super::LIVE;
 use super::feeds::{FeedKey, RecentChanges, options};
-use super::follow::Admitted;
+use super::follow::AuthGuard;
 use crate::api::context::{Call, Shared, draining, set_header};
 use crate::auth::access::Permission;
 use crate::encode::shape::{MessageFrame, up_to_date, write_messages};
 use crate::server::memory::{Memory, held};
 use crate::server::streams;
 
-/// After this time without a change, the client is told that it is up to date.
-const QUIET_MAX: Duration = Duration::from_secs(20);
-/// A replica that has not heard from a leader for this long sends its followers away.
+/// After this long without a change, the client is sent an `up-to-date` message.
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Subscribers are disconnected if the replica has had no contact with a leader for this long.
 const STALENESS_MAX: Duration = Duration::from_secs(10);
 
-pub(super) struct ShapeFollower {
+pub(super) struct ShapeSubscriber {
     shared: Arc<Shared>,
-    admitted: Admitted,
+    auth: AuthGuard,
     key: FeedKey,
     plan: Arc<ShapePlan>,
     feed: Option<watch::Receiver<RecentChanges>>,
-    /// The client has all changes up to this slot.
+    /// The client has received all changes up to this slot.
     slot: Slot,
 }
 
-impl ShapeFollower {
+impl ShapeSubscriber {
     pub fn new(
         call: &Call,
         key: FeedKey,
         plan: Arc<ShapePlan>,
         feed: Option<watch::Receiver<RecentChanges>>,
         slot: Slot,
-    ) -> ShapeFollower {
+    ) -> ShapeSubscriber {
         let shared = Arc::clone(&call.shared);
-        let admitted = Admitted::new(call, Permission::Shape);
-        ShapeFollower { shared, admitted, key, plan, feed, slot }
+        let auth = AuthGuard::new(call, Permission::Shape);
+        ShapeSubscriber { shared, auth, key, plan, feed, slot }
     }
 
-    /// `cursor` is that of the request.
-    pub async fn answer(mut self, frame: MessageFrame, cursor: u64) -> Result<Response, ApiError> {
-        // An error has a status only before the first event, so events begin at once with what is there.
-        let patience = if frame == MessageFrame::Event { Duration::ZERO } else { QUIET_MAX };
-        let asked = self.slot;
-        let mut pieces = self.next(frame, patience).await?;
+    /// `cursor` is the request's `cursor` parameter.
+    pub async fn respond(mut self, frame: MessageFrame, cursor: u64) -> Result<Response, ApiError> {
+        // An error status can only be sent before the first event, so an event stream starts immediately with whatever
+        // is available.
+        let timeout = if frame == MessageFrame::Event { Duration::ZERO } else { POLL_TIMEOUT };
+        let requested = self.slot;
+        let mut chunks = self.next(frame, timeout).await?;
         let (mut response, slot) = if frame == MessageFrame::Event {
-            (self.into_events(pieces), asked)
+            (self.into_events(chunks), requested)
         } else {
-            pieces.insert(0, Bytes::from_static(b"["));
-            pieces.push((up_to_date(self.slot) + "]").into());
-            let length: usize = pieces.iter().map(Bytes::len).sum();
-            let mut response = streams::response(iter(pieces).map(Ok));
+            chunks.insert(0, Bytes::from_static(b"["));
+            chunks.push((up_to_date(self.slot) + "]").into());
+            let length: usize = chunks.iter().map(Bytes::len).sum();
+            let mut response = streams::response(iter(chunks).map(Ok));
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
             set_header(&mut response, "content-type", "application/json");
             set_header(&mut response, "cache-control", LIVE);
             set_header(&mut response, "electric-up-to-date", "");
             (response, self.slot)
         };
-        // Clients that poll at the same time get the same cursor, and each client another URL than before.
-        let period = d3b::time::now_ms() / 1_000 / QUIET_MAX.as_secs();
-        let cursor = if slot == asked { period.max(cursor.saturating_add(1)) } else { period };
+        // Concurrent pollers get the same cursor, and each client's next URL differs from its last.
+        let period = d3b::time::now_ms() / 1_000 / POLL_TIMEOUT.as_secs();
+        let cursor = if slot == requested { period.max(cursor.saturating_add(1)) } else { period };
         set_header(&mut response, "electric-cursor", &cursor.to_string());
         set_header(&mut response, "electric-offset", &format!("{slot}_0"));
         Ok(response)
     }
 
-    /// The events end with any error. The client connects again, and is told the cause then.
+    /// Any error ends the event stream. The client reconnects and receives the error then.
     fn into_events(self, first: Vec<Bytes>) -> Response {
         let batch =
-            |pieces: Vec<Bytes>, slot| iter(pieces).chain(iter([format!("data: {}\n\n", up_to_date(slot)).into()]));
+            |chunks: Vec<Bytes>, slot| iter(chunks).chain(iter([format!("data: {}\n\n", up_to_date(slot)).into()]));
         let first = batch(first, self.slot);
-        let rest = unfold(self, move |mut follower| async move {
-            let pieces = follower.next(MessageFrame::Event, QUIET_MAX).await.ok()?;
-            let is_stopping = *follower.shared.drain.borrow();
-            (!is_stopping).then(|| (batch(pieces, follower.slot), follower))
+        let rest = unfold(self, move |mut subscriber| async move {
+            let chunks = subscriber.next(MessageFrame::Event, POLL_TIMEOUT).await.ok()?;
+            let is_stopping = *subscriber.shared.drain.borrow();
+            (!is_stopping).then(|| (batch(chunks, subscriber.slot), subscriber))
         });
         let mut response = streams::response(first.chain(rest.flatten()).map(Ok));
         set_header(&mut response, "content-type", "text/event-stream");
         set_header(&mut response, "cache-control", "no-store");
-        // nginx would collect the events.
+        // Stop nginx from buffering the events.
         set_header(&mut response, "x-accel-buffering", "no");
         response
     }
 
-    /// The next messages; none if the time is over, or the daemon stops.
-    async fn next(&mut self, frame: MessageFrame, patience: Duration) -> Result<Vec<Bytes>, ApiError> {
-        let deadline = Instant::now() + patience;
-        let pieces = loop {
-            let pieces = match self.take(frame) {
-                Some(pieces) => pieces,
+    /// Waits for the next messages. Returns none on timeout or shutdown.
+    async fn next(&mut self, frame: MessageFrame, timeout: Duration) -> Result<Vec<Bytes>, ApiError> {
+        let deadline = Instant::now() + timeout;
+        let chunks = loop {
+            let chunks = match self.take(frame) {
+                Some(chunks) => chunks,
                 None => Box::pin(self.read(frame)).await?,
             };
-            if !pieces.is_empty() || Instant::now() >= deadline || *self.shared.drain.borrow() {
-                break pieces;
+            if !chunks.is_empty() || Instant::now() >= deadline || *self.shared.drain.borrow() {
+                break chunks;
             }
             let Some(feed) = &mut self.feed else { continue };
             tokio::select! {
@@ -114,26 +115,26 @@ impl ShapeFollower {
                 () = draining(self.shared.drain.clone()) => {}
             }
         };
-        self.admitted.caller().await?;
-        if pieces.is_empty() {
+        self.auth.caller().await?;
+        if chunks.is_empty() {
             let recent = options(Level::Stale { max_staleness: Some(STALENESS_MAX) });
             Box::pin(self.shared.handle.wait_until_fresh(recent, Some(&self.key.db))).await?;
         }
-        Ok(pieces)
+        Ok(chunks)
     }
 
-    /// Takes what the feed has, if it has all that the client lacks.
+    /// Takes new messages from the feed, if it still has everything that the client is missing.
     fn take(&mut self, frame: MessageFrame) -> Option<Vec<Bytes>> {
         let recent = self.feed.as_mut()?.borrow_and_update();
-        let pieces = recent.take(self.slot, frame)?;
+        let chunks = recent.take(self.slot, frame)?;
         self.slot = self.slot.max(recent.last);
-        Some(pieces)
+        Some(chunks)
     }
 
-    /// Reads changes for this client alone. When it has all, it joins the feed.
+    /// Reads changes directly for this client, and joins the feed once it has caught up.
     async fn read(&mut self, frame: MessageFrame) -> Result<Vec<Bytes>, ApiError> {
         let values = self.key.values;
-        let client = self.admitted.caller().await?.client();
+        let client = self.auth.caller().await?.client();
         let mut memory = Memory::new(&self.shared.result_memory, client.clone());
         let encode = move |plan: &ShapePlan, page: ShapePage| {
             let mut bytes = Vec::new();
@@ -146,7 +147,7 @@ impl ShapeFollower {
         let Shared { handle, shapes, .. } = &*self.shared;
         let read = handle.databases().read_shape(db, plan, offset, options(Level::AtLeast(self.slot)), encode);
         let (bytes, memory, ShapeOffset::Following(slot), newest) = read.await?? else {
-            unreachable!("changes follow changes")
+            unreachable!("reading from a change offset returns a change offset")
         };
         self.feed = (slot >= newest).then(|| shapes.join(handle, client, &self.key, &self.plan, slot)).transpose()?;
         self.slot = slot;
