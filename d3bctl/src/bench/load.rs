@@ -12,42 +12,42 @@ use super::connection::{LoadConnection, LoadTarget};
 use super::measure::{LoadOutcome, LongestGap, Measure, Window, collect, thread_cpu};
 use super::schedule::Schedule;
 use super::timer::Timer;
-use super::work::{AnswerVerdict, Lost, Workload};
+use super::work::{Lost, ResponseVerdict, Workload};
 
-/// How often a thread checks its timeouts, and whether the load has ended.
-const CHECK: Duration = Duration::from_millis(20);
-/// The pause of a client after its first failure. It doubles after each further one.
+/// How often a thread checks for timeouts and the end of the run.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Backoff after a client's first failure. Doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(320);
-/// How often the progress is reported.
-const REPORT: Duration = Duration::from_millis(120);
+/// Progress reporting interval.
+const REPORT_INTERVAL: Duration = Duration::from_millis(120);
 
 #[derive(Debug, Clone)]
 pub struct LoadPlan {
-    /// The number of clients. Each has its own connection. At least one for each thread.
+    /// The number of clients, each with its own connection. At least one per thread.
     pub clients: usize,
     pub threads: usize,
-    /// Requests a second in an open loop; `None` for a closed loop.
+    /// Requests per second for an open loop, or `None` for a closed loop.
     pub rate: Option<f64>,
     /// How long to run before measuring.
     pub warm_up: Duration,
     /// How long to measure.
     pub duration: Duration,
-    /// How long a client waits for an answer before it closes the connection.
-    pub patience: Duration,
-    /// Whether the clients are spread over all targets. Otherwise all of them begin with the first one.
+    /// How long a client waits for a response before closing the connection.
+    pub timeout: Duration,
+    /// Whether to spread clients over all targets. Otherwise they all start with the first.
     pub spread: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LoadProgress {
-    /// The time since the load began.
+    /// Time since the run started.
     pub elapsed: Duration,
-    /// The number of operations done, including those of the warm-up.
+    /// Completed operations, including the warm-up.
     pub done: u64,
 }
 
-/// The state that all threads share.
+/// State shared by all threads.
 struct LoadState<'a> {
     plan: &'a LoadPlan,
     targets: &'a [LoadTarget],
@@ -58,28 +58,35 @@ struct LoadState<'a> {
     gap: LongestGap,
 }
 
-/// Distributes the clients over the threads, and returns the number for each thread.
-pub fn shares(clients: usize, threads: usize) -> Vec<usize> {
+/// Divides the clients evenly among the threads.
+pub fn clients_per_thread(clients: usize, threads: usize) -> Vec<usize> {
     (0..threads).map(|thread| clients / threads + usize::from(thread < clients % threads)).collect()
 }
 
-/// Runs a load until its time is over or `stop` is set, and then waits for the last answers. `works` has one [`Workload`] for each
-/// thread, for as many clients as [`shares`] returns. `report` is called several times a second.
+/// Runs a load until its duration elapses or `stop` is set, then waits for outstanding responses.
+///
+/// `workloads` holds one [`Workload`] per thread, sized according to [`clients_per_thread`]. `report` is called several
+/// times per second.
 ///
 /// # Errors
-/// The operating system has no more file descriptors.
+///
+/// Fails if the event loop cannot be set up, for example because the process is out of file descriptors.
 ///
 /// # Panics
-/// There are no targets, or not as many works as threads.
+///
+/// Panics if `targets` is empty or there is not exactly one workload per thread.
 pub fn run<W: Workload>(
     plan: &LoadPlan,
     targets: &[LoadTarget],
-    works: Vec<W>,
+    workloads: Vec<W>,
     stop: &AtomicBool,
     mut report: impl FnMut(LoadProgress),
 ) -> io::Result<(LoadOutcome, Vec<W>)> {
-    assert!(!targets.is_empty() && works.len() == plan.threads, "a load needs a target, and a work for each thread");
-    let writes = works.iter().any(|work| work.kinds().iter().any(|kind| kind.writes));
+    assert!(
+        !targets.is_empty() && workloads.len() == plan.threads,
+        "a load needs a target and one workload per thread"
+    );
+    let writes = workloads.iter().any(|work| work.kinds().iter().any(|kind| kind.writes));
     let start = Instant::now();
     let begin = start + plan.warm_up;
     let window = Window { begin, end: begin + plan.duration };
@@ -89,75 +96,74 @@ pub fn run<W: Workload>(
         let (sender, receiver) = channel::<()>();
         let mut first = 0;
         let mut threads = Vec::new();
-        for (work, clients) in works.into_iter().zip(shares(plan.clients, plan.threads)) {
+        for (work, clients) in workloads.into_iter().zip(clients_per_thread(plan.clients, plan.threads)) {
             let shared = &shared;
             let sender = sender.clone();
             threads.push(scope.spawn(move || {
-                // When all threads have dropped their senders, the receiver below gets an error.
+                // The receiver below disconnects once every thread has dropped its sender.
                 let _sender = sender;
                 Worker::new(shared, work, first, clients)?.run()
             }));
             first += clients;
         }
         drop(sender);
-        while receiver.recv_timeout(REPORT) == Err(RecvTimeoutError::Timeout) {
+        while receiver.recv_timeout(REPORT_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             report(LoadProgress { elapsed: start.elapsed(), done: shared.done.load(Ordering::Relaxed) });
         }
-        threads.into_iter().map(|thread| thread.join().expect("the load's threads do not panic")).collect()
+        threads.into_iter().map(|thread| thread.join().expect("load thread panicked")).collect()
     });
     let finished: Vec<ThreadResult<W>> = results.into_iter().collect::<io::Result<_>>()?;
     let end = finished.iter().map(|finished| finished.end).max().unwrap_or(window.end);
     let interrupted = end < window.end;
     let gap = writes.then(|| shared.gap.longest(end));
-    let (measures, works) = finished.into_iter().map(|finished| (finished.measure, finished.work)).unzip();
-    Ok((collect(measures, end.saturating_duration_since(begin), gap, interrupted), works))
+    let (measures, workloads) = finished.into_iter().map(|finished| (finished.measure, finished.work)).unzip();
+    Ok((collect(measures, end.saturating_duration_since(begin), gap, interrupted), workloads))
 }
 
-/// The result of a thread.
 struct ThreadResult<W> {
     work: W,
     measure: Measure,
-    /// When the load ended: at the planned time, or earlier if it was stopped.
+    /// When the run ended: at the planned time, or earlier if stopped.
     end: Instant,
 }
 
-/// The current operation of a client.
+/// A client's current operation.
 #[derive(Debug, Clone, Copy)]
 struct CurrentOperation {
-    /// The index of its kind.
+    /// Index into [`Workload::kinds`].
     kind: usize,
-    /// When it began in a closed loop, or was due in an open loop.
-    began: Instant,
+    /// The start time in a closed loop, or the scheduled time in an open loop.
+    started: Instant,
 }
 
 struct ConnectedClient {
     connection: LoadConnection,
-    /// The index of its current target.
+    /// Index of the current target.
     target: usize,
     operation: Option<CurrentOperation>,
-    /// Until when to wait for the answer, while there is a request.
+    /// Response deadline for the request in flight.
     deadline: Instant,
-    /// The end of the pause after a failure.
+    /// When the current backoff ends.
     resume: Option<Instant>,
-    /// The number of failures since the last success.
+    /// Consecutive failures.
     failures: u32,
 }
 
-/// A thread with its clients.
+/// One thread and its clients.
 struct Worker<'a, W> {
     shared: &'a LoadState<'a>,
     work: W,
     poll: Poll,
     timer: Timer,
-    /// The time to which the timer is set.
+    /// When the timer is set to fire.
     armed: Option<Instant>,
     clients: Vec<ConnectedClient>,
-    /// The idle clients of an open loop.
+    /// Idle clients, in an open loop.
     free: VecDeque<usize>,
     /// `None` in a closed loop.
     schedule: Option<Schedule>,
     measure: Measure,
-    /// Whether the load has ended, so that no operation begins any more.
+    /// Set when the run has ended. No new operations start.
     ending: bool,
 }
 
@@ -174,8 +180,8 @@ impl<'a, W: Workload> Worker<'a, W> {
             resume: None,
             failures: 0,
         };
-        let share = clients as f64 / shared.plan.clients as f64;
-        let schedule = shared.plan.rate.map(|rate| Schedule::new(shared.start, rate * share));
+        let fraction = clients as f64 / shared.plan.clients as f64;
+        let schedule = shared.plan.rate.map(|rate| Schedule::new(shared.start, rate * fraction));
         let measure = Measure::new(shared.window, work.kinds().iter().map(|kind| kind.name));
         let clients = (0..clients).map(client).collect();
         let free = VecDeque::new();
@@ -201,18 +207,18 @@ impl<'a, W: Workload> Worker<'a, W> {
                 let cpu = thread_cpu();
                 self.measure.outcome.cpu = cpu.saturating_sub(cpu_before.unwrap_or(cpu));
                 self.measure.end_at(end);
-                self.leave_unsent(end);
+                self.record_unsent(end);
             }
             if self.ending && self.clients.iter().all(|client| client.operation.is_none()) {
                 break;
             }
             self.send_due(now);
-            if now.saturating_duration_since(checked) >= CHECK {
+            if now.saturating_duration_since(checked) >= POLL_INTERVAL {
                 checked = now;
-                self.check_times(now);
+                self.check_timeouts(now);
             }
             self.arm(now)?;
-            match self.poll.poll(&mut events, Some(CHECK)) {
+            match self.poll.poll(&mut events, Some(self.timer.poll_timeout(POLL_INTERVAL))) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 other => other?,
             }
@@ -225,7 +231,7 @@ impl<'a, W: Workload> Worker<'a, W> {
         Ok(ThreadResult { work: self.work, measure: self.measure, end })
     }
 
-    /// Sets the timer to the next request of an open loop, if there is a free client.
+    /// Arms the timer for the next open-loop request, if a client is idle.
     fn arm(&mut self, now: Instant) -> io::Result<()> {
         let Some(schedule) = self.schedule.as_ref().filter(|_| !self.ending && !self.free.is_empty()) else {
             return Ok(());
@@ -238,7 +244,7 @@ impl<'a, W: Workload> Worker<'a, W> {
         self.timer.set(due.saturating_duration_since(now))
     }
 
-    /// Begins the next operation of a client, or makes it a free one.
+    /// Starts a client's next operation, or marks the client idle.
     fn next(&mut self, client: usize, now: Instant) {
         self.clients[client].operation = None;
         if self.ending || now >= self.shared.window.end {
@@ -253,7 +259,7 @@ impl<'a, W: Workload> Worker<'a, W> {
         }
     }
 
-    /// In an open loop, sends the requests that are due, while there are free clients.
+    /// In an open loop, assigns due requests to idle clients.
     fn send_due(&mut self, now: Instant) {
         while let Some(schedule) = self.schedule.as_mut().filter(|_| !self.ending) {
             let Some(&client) = self.free.front() else { return schedule.note_backlog(now) };
@@ -264,28 +270,28 @@ impl<'a, W: Workload> Worker<'a, W> {
     }
 
     /// At the end of an open loop, records the requests that were due but not sent.
-    fn leave_unsent(&mut self, end: Instant) {
+    fn record_unsent(&mut self, end: Instant) {
         let Some(schedule) = &mut self.schedule else { return };
         schedule.note_backlog(end);
-        // A request that is due exactly at the end does not count.
+        // Exclude a request that is due exactly at the end.
         while let Some(due) = schedule.take(end - Duration::from_nanos(1)) {
-            // Its kind was never chosen, so it counts for the first one.
+            // No kind was chosen for it, so attribute it to the first.
             self.measure.unsent(0, due, end);
         }
         self.measure.outcome.backlog_max = schedule.backlog_max();
     }
 
-    fn begin(&mut self, client: usize, began: Instant, now: Instant) {
+    fn begin(&mut self, client: usize, started: Instant, now: Instant) {
         let kind = self.work.begin(client);
-        self.clients[client].operation = Some(CurrentOperation { kind, began });
+        self.clients[client].operation = Some(CurrentOperation { kind, started });
         self.attempt(client, now);
     }
 
-    /// Sends the operation of a client, on a new connection if necessary.
+    /// Sends a client's operation, reconnecting if necessary.
     fn attempt(&mut self, client: usize, now: Instant) {
         let it = &mut self.clients[client];
         let target = &self.shared.targets[it.target];
-        it.deadline = now + self.shared.plan.patience;
+        it.deadline = now + self.shared.plan.timeout;
         let mut done = Ok(());
         if !it.connection.is_usable(now) {
             done = it.connection.connect(target, self.poll.registry(), Token(client));
@@ -297,16 +303,16 @@ impl<'a, W: Workload> Worker<'a, W> {
             it.connection.out.splice(path..path, target.prefix.bytes());
         }
         if let Err(error) = done.and_then(|()| it.connection.send()) {
-            self.broken(client, &error, now);
+            self.on_connection_error(client, &error, now);
         }
     }
 
-    /// Handles an event on the connection of a client.
+    /// Handles a readiness event on a client's connection.
     fn on_event(&mut self, client: usize) {
         let now = Instant::now();
         let it = &mut self.clients[client];
         if it.operation.is_none() || it.resume.is_some() {
-            // There is no request, so the server has closed the connection, or has sent something unexpected.
+            // No request is in flight, so the server closed the connection or sent something unexpected.
             if !matches!(it.connection.receive(now), Ok(false)) || !it.connection.incoming.is_empty() {
                 it.connection.close();
             }
@@ -315,67 +321,67 @@ impl<'a, W: Workload> Worker<'a, W> {
         let sent = if it.connection.sent < it.connection.out.len() { it.connection.send() } else { Ok(()) };
         match sent.and_then(|()| it.connection.receive(now)) {
             Ok(false) => {}
-            Ok(true) => self.answered(client, now),
-            Err(error) => self.broken(client, &error, now),
+            Ok(true) => self.on_response(client, now),
+            Err(error) => self.on_connection_error(client, &error, now),
         }
     }
 
-    fn answered(&mut self, client: usize, now: Instant) {
+    fn on_response(&mut self, client: usize, now: Instant) {
         let it = &mut self.clients[client];
-        let Some(CurrentOperation { kind, began }) = it.operation else { return };
-        let verdict = self.work.judge(client, &it.connection.incoming.answer());
-        it.connection.answered();
+        let Some(CurrentOperation { kind, started }) = it.operation else { return };
+        let verdict = self.work.check_response(client, &it.connection.incoming.response());
+        it.connection.finish_response();
         match verdict {
-            AnswerVerdict::Done(rows) => {
+            ResponseVerdict::Done(rows) => {
                 it.failures = 0;
-                self.measure.done(kind, began, now, rows);
+                self.measure.done(kind, started, now, rows);
                 self.shared.done.fetch_add(1, Ordering::Relaxed);
                 if self.work.kinds()[kind].writes {
                     self.shared.gap.record(now);
                 }
                 self.next(client, now);
             }
-            AnswerVerdict::Refused => {
+            ResponseVerdict::Refused => {
                 self.measure.outcome.refused += 1;
-                self.retreat(client, now);
+                self.back_off(client, now);
             }
-            AnswerVerdict::Repeat => self.retreat(client, now),
-            AnswerVerdict::Unknown => {
+            ResponseVerdict::Repeat => self.back_off(client, now),
+            ResponseVerdict::Unknown => {
                 self.measure.outcome.unknown += 1;
                 it.operation = None;
-                self.retreat(client, now);
+                self.back_off(client, now);
             }
-            AnswerVerdict::Wrong(message) => {
+            ResponseVerdict::Wrong(message) => {
                 self.measure.outcome.errors += 1;
                 self.measure.outcome.example(message);
                 it.operation = None;
-                self.retreat(client, now);
+                self.back_off(client, now);
             }
         }
     }
 
-    /// Handles a connection that was lost or refused.
-    fn broken(&mut self, client: usize, error: &io::Error, now: Instant) {
+    /// Handles a lost or refused connection.
+    fn on_connection_error(&mut self, client: usize, error: &io::Error, now: Instant) {
         let it = &mut self.clients[client];
         self.measure.outcome.reconnects += 1;
         let target = self.shared.targets[it.target].address;
         self.measure.outcome.example(format!("{target}: {error}"));
         let sent = it.connection.sent > 0;
         it.connection.close();
-        // After the end of the load, `retreat` ends the operation.
+        // Once the run has ended, `back_off` finishes the operation.
         if sent && !self.ending && it.operation.is_some() && self.work.lost(client, false) == Lost::Unknown {
             self.measure.outcome.unknown += 1;
             it.operation = None;
         }
-        self.retreat(client, now);
+        self.back_off(client, now);
     }
 
-    /// Makes a client pause, and then go on with the next server.
-    fn retreat(&mut self, client: usize, now: Instant) {
+    /// Backs off, then moves the client to the next server.
+    fn back_off(&mut self, client: usize, now: Instant) {
         let targets = self.shared.targets.len();
         let it = &mut self.clients[client];
         if self.ending && it.operation.take().is_some() {
-            // The load has ended, so the operation is not sent again, and its outcome is unknown.
+            // The run has ended, so the operation is not retried and its outcome is unknown.
             self.work.lost(client, true);
             self.measure.outcome.unknown += 1;
         }
@@ -386,8 +392,8 @@ impl<'a, W: Workload> Worker<'a, W> {
         it.resume = Some(now + pause.min(PAUSE_MAX));
     }
 
-    /// Ends pauses, and gives up answers that take too long.
-    fn check_times(&mut self, now: Instant) {
+    /// Ends expired backoffs and times out slow requests.
+    fn check_timeouts(&mut self, now: Instant) {
         for client in 0..self.clients.len() {
             let it = &mut self.clients[client];
             match it.resume {
@@ -397,9 +403,9 @@ impl<'a, W: Workload> Worker<'a, W> {
                 }
                 Some(_) => {}
                 None if it.operation.is_some() && it.deadline <= now => {
-                    let patience = self.shared.plan.patience;
-                    let late = io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {patience:?}"));
-                    self.broken(client, &late, now);
+                    let timeout = self.shared.plan.timeout;
+                    let timed_out = io::Error::new(io::ErrorKind::TimedOut, format!("no response within {timeout:?}"));
+                    self.on_connection_error(client, &timed_out, now);
                 }
                 None => {}
             }

@@ -33,7 +33,7 @@ use rusqlite::ffi;
 
 use crate::checksum::{Checksums, FILE_CONTROL_STATUS, Verifier};
 use crate::wal_index::{self, Connected, FileIdentity};
-use crate::{has_low_limits, limits, room};
+use crate::{disk_space, has_low_limits, limits};
 
 /// The name of the VFS.
 pub const VFS: &CStr = c"d3b";
@@ -276,8 +276,12 @@ unsafe extern "C" fn open(
         note_full(code);
         if code == ffi::SQLITE_OK && !(*file).pMethods.is_null() {
             (*file).pMethods = watched((*file).pMethods, flags & TEMPORARY != 0);
-            let yields = flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !may_use_reserve(name);
-            state(file).write(FileState { connected: Connected::new(database, name, yields), role: Role::Unverified });
+            let respects_reserve =
+                flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) != 0 && !may_use_reserve(name);
+            state(file).write(FileState {
+                connected: Connected::new(database, name, respects_reserve),
+                role: Role::Unverified,
+            });
             match find_role(name, flags, database) {
                 Ok(role) => (*state(file)).role = role,
                 Err(code) => {
@@ -516,7 +520,7 @@ unsafe extern "C" fn index_unmap(file: *mut ffi::sqlite3_file, deletes_log: c_in
     }
 }
 
-/// Whether a file belongs to the catalogue or to the replica's log, for which [`room::kept_free`] is reserved.
+/// Whether a file belongs to the catalogue or to the replica's log, for which [`disk_space::reserve_bytes`] is reserved.
 ///
 /// # Safety
 /// The name must be valid.
@@ -527,17 +531,17 @@ unsafe fn may_use_reserve(name: ffi::sqlite3_filename) -> bool {
     name.starts_with(ID.as_bytes()) || name.starts_with(LOG_FILE.as_bytes())
 }
 
-/// Whether a database may write another `length` bytes without using the reserve ([`room::kept_free`]).
+/// Whether a database may write another `length` bytes without using the reserve ([`disk_space::reserve_bytes`]).
 fn stays_above_reserve(file: &Connected, length: u64) -> bool {
-    let reserve = room::kept_free().max(u64::from(has_low_limits()));
+    let reserve = disk_space::reserve_bytes().max(u64::from(has_low_limits()));
     let unchecked = UNCHECKED_BYTES.get() + length;
-    if !file.yields || reserve == 0 || unchecked < SPACE_CHECK_INTERVAL_BYTES && !has_low_limits() {
+    if !file.respects_reserve || reserve == 0 || unchecked < SPACE_CHECK_INTERVAL_BYTES && !has_low_limits() {
         UNCHECKED_BYTES.set(unchecked);
         return true;
     }
     UNCHECKED_BYTES.set(0);
     // SAFETY: the file is open, and every file that respects the reserve has a name.
-    room::free(unsafe { file.path() }) >= reserve
+    disk_space::free(unsafe { file.path() }) >= reserve
 }
 
 /// Records whether a write's result code indicates a full disk.
@@ -627,6 +631,8 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
         SYNC_FAILED.set(true);
         return ffi::SQLITE_IOERR_FSYNC;
     }
+    // On macOS, fsync does not flush the drive's cache. This flag makes SQLite use F_FULLFSYNC, as `File::sync_all` does.
+    let flags = if cfg!(target_os = "macos") { flags | ffi::SQLITE_SYNC_FULL } else { flags };
     // SAFETY: SQLite passes valid arguments for a file opened by `open`.
     let code = unsafe {
         let sync = || original(file).xSync.map_or(ffi::SQLITE_IOERR_FSYNC, |sync| sync(file, flags));

@@ -1,4 +1,4 @@
-//! The request that a task serves: its account, whether its client is still connected, and whether it was cancelled.
+//! Task-local request context: the author, the client connection and cancellation.
 
 use std::os::fd::RawFd;
 use std::sync::{Arc, OnceLock};
@@ -10,42 +10,43 @@ use tokio_util::sync::CancellationToken;
 
 use d3b::time::now_ms;
 
-/// How often a long request checks whether its client is still connected.
-const LOOK: Duration = Duration::from_millis(250);
+/// How often a long-running request checks whether its client is still connected.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
     static REQUEST: Arc<ClientRequest>;
 }
 
-/// A request of a client.
+/// Context of one client request.
 #[derive(Debug)]
 pub struct ClientRequest {
-    /// The id that its answer and the log have.
+    /// Request ID, included in the response and in log messages.
     pub id: String,
     pub author: Author,
-    /// What the author might do when the request arrived; `None` if it needs no rights.
+    /// The author's rights when the request arrived, or `None` if the request requires none.
     rights: Option<Rights>,
-    /// Whose share it uses of what is limited.
+    /// The client whose fair-share limits apply.
     client: Client,
     link: ClientLink,
 }
 
-/// The two ways in which a client gives a request up: it closes the connection, or it cancels the request.
+/// Detects that a client has abandoned a request, by disconnecting or by cancelling it.
 #[derive(Debug)]
 pub struct ClientLink {
     socket: RawFd,
-    /// Made when it is first needed. Most requests end before that.
+    /// Created lazily, because most requests finish without needing it.
     cancelled: OnceLock<CancellationToken>,
 }
 
 impl ClientLink {
-    /// The caller must keep the socket open until the whole answer is sent, also if the answer is a stream.
+    /// Creates a link for `socket`. The caller must keep the socket open until the entire response, streamed or not,
+    /// has been sent.
     #[must_use]
     pub fn new(socket: RawFd) -> ClientLink {
         ClientLink { socket, cancelled: OnceLock::new() }
     }
 
-    /// The same for a request that its client can reset, as in HTTP/2.
+    /// Like [`Self::new`], for a request that the client can reset, as in HTTP/2.
     #[must_use]
     pub fn resettable(socket: RawFd, reset: CancellationToken) -> ClientLink {
         ClientLink { socket, cancelled: reset.into() }
@@ -67,39 +68,39 @@ impl ClientRequest {
     }
 }
 
-/// Does the work of a request.
+/// Runs `work` with `request` as the current request.
 pub fn serve<R>(request: ClientRequest, work: impl Future<Output = R>) -> impl Future<Output = R> {
     REQUEST.scope(Arc::new(request), work)
 }
 
-/// Does work that outlives the request of this task. It uses the shares of the same client.
+/// Runs work that outlives the current request, under the same client's fair-share limits.
 pub fn detach<R>(work: impl Future<Output = R>) -> impl Future<Output = R> {
     // The kernel never reports a negative socket as closed.
     serve(ClientRequest::new(String::new(), Author::anyone(None), current_client(), None, ClientLink::new(-1)), work)
 }
 
-/// The request of this task.
+/// Returns the current task's request.
 pub(super) fn current() -> Option<Arc<ClientRequest>> {
     REQUEST.try_with(Arc::clone).ok()
 }
 
-/// Whose share the work of this task uses.
+/// Returns the client whose fair-share limits apply to the current task.
 pub(super) fn current_client() -> Client {
     REQUEST.try_with(|request| request.client.clone()).unwrap_or(Client::Host)
 }
 
-/// The request for which a streamed answer is made. Another task sends the answer, and makes it on the way.
+/// Carries the request context into a streamed response, which another task produces as it sends it.
 #[derive(Debug)]
-pub struct Answering(Option<Arc<ClientRequest>>);
+pub struct StreamContext(Option<Arc<ClientRequest>>);
 
-impl Answering {
-    /// The answer to the request of this task.
+impl StreamContext {
+    /// Captures the current task's request.
     #[must_use]
-    pub fn begin() -> Answering {
-        Answering(current())
+    pub fn begin() -> StreamContext {
+        StreamContext(current())
     }
 
-    /// Does a part of the work, as a part of the request.
+    /// Runs `work` in the context of the captured request.
     pub fn work<R>(&self, work: impl FnOnce() -> R) -> R {
         match &self.0 {
             Some(request) => REQUEST.sync_scope(Arc::clone(request), work),
@@ -108,7 +109,7 @@ impl Answering {
     }
 }
 
-/// Refuses to begin or to go on with anything for a request that was cancelled.
+/// Fails if the request has been cancelled.
 pub(super) fn check(request: Option<&ClientRequest>) -> Result<(), Rejection> {
     if request.and_then(|request| request.link.cancelled.get()).is_some_and(CancellationToken::is_cancelled) {
         return Err(Rejection::new(Code::Cancelled, "the request was cancelled"));
@@ -116,17 +117,17 @@ pub(super) fn check(request: Option<&ClientRequest>) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Refuses a request if its author has lost rights since it arrived, as far as this replica knows now.
+/// Fails if `accounts` shows that the author has lost rights since the request arrived.
 pub(super) fn check_rights(request: Option<&ClientRequest>, accounts: &Accounts) -> Result<(), Rejection> {
     let Some(request) = request.filter(|request| request.author.checked_at < accounts.changed) else { return Ok(()) };
     let Some(before) = &request.rights else { return Ok(()) };
     match accounts.rights_of(&request.author, now_ms()) {
         Some(rights) if rights.include_all_of(before) => Ok(()),
-        Some(_) => Err(Rejection::new(Code::Forbidden, "the account has lost rights since the request arrived")
-            .with_hint("send it again, if the account may still do it")),
+        Some(_) => Err(Rejection::new(Code::Forbidden, "the account's rights were reduced after the request arrived")
+            .with_hint("retry the request if the account is still authorized")),
         None => Err(Rejection::new(
             Code::Unauthorized,
-            "the account, its password or its token was changed or deleted since the request arrived",
+            "the account, its password or its token was changed or deleted after the request arrived",
         )),
     }
 }
@@ -139,11 +140,10 @@ pub(super) async fn cancelled(request: Option<&ClientRequest>) {
     }
 }
 
-/// Waits until a request is cancelled, or until its client has closed its side of the connection. A client that only
-/// shuts down its sending side looks the same. Such a client still gets its answer if the request takes less than
-/// [`LOOK`].
+/// Waits until the request is cancelled or the client disconnects. A half-closed connection is indistinguishable from a
+/// closed one, but such a client still receives a response if the request takes less than [`POLL_INTERVAL`].
 pub(super) async fn gone(request: Option<&ClientRequest>) {
-    while tokio::time::timeout(LOOK, cancelled(request)).await.is_err() {
+    while tokio::time::timeout(POLL_INTERVAL, cancelled(request)).await.is_err() {
         if request.is_some_and(|request| is_closed(request.link.socket)) {
             return;
         }
@@ -151,8 +151,13 @@ pub(super) async fn gone(request: Option<&ClientRequest>) {
 }
 
 fn is_closed(socket: RawFd) -> bool {
-    let mut poll = libc::pollfd { fd: socket, events: libc::POLLRDHUP, revents: 0 };
-    // SAFETY: the structure outlives the call, which does not wait, and changes nothing about the socket.
+    #[cfg(target_os = "linux")]
+    let events = libc::POLLRDHUP;
+    // macOS has no POLLRDHUP. It reports POLLHUP to callers that poll for input.
+    #[cfg(not(target_os = "linux"))]
+    let events = libc::POLLIN;
+    let mut poll = libc::pollfd { fd: socket, events, revents: 0 };
+    // SAFETY: `poll` outlives the call, which neither blocks nor modifies the socket.
     let found = unsafe { libc::poll(&raw mut poll, 1, 0) };
-    found > 0 && poll.revents != 0
+    found > 0 && poll.revents & !libc::POLLIN != 0
 }

@@ -1,12 +1,15 @@
-//! `DATA/applying`: the slots of the entries that this process is applying (the mark), the record of earlier processes that
-//! died while they applied entries ([`Deaths`]), and how far this replica's log must reach at least.
+//! The crash marker, used to detect poison entries.
 //!
-//! The mark is two numbers in a page of the file that is mapped into memory: the first and the last slot. While nothing is
-//! being applied, the last is 0, and the first is the last slot that the engine has taken. To set it takes two stores and no system
-//! call. The kernel keeps the page however the process dies. A power cut may lose it.
+//! `DATA/applying` stores the range of slots that this process is applying (the marker), the history of processes that
+//! crashed while applying entries ([`Deaths`]), and the slot that the log must at least reach.
 //!
-//! Databases do not wait for each other, so entries after the first one of the mark may have been answered. `DATA/answered` has a
-//! bit for each of the last entries that says so. The cluster never voids such an entry by itself.
+//! The marker is two memory-mapped words: the first and the last slot. When idle, the last is 0 and the first is the
+//! last slot submitted to the engine. Updating it takes two stores and no system call. The page survives any process
+//! crash, but may be lost in a power failure.
+//!
+//! Databases are applied independently, so entries after the marker's first slot may already have been acknowledged.
+//! `DATA/answered` is a bitmap that records this for recent entries. The cluster never automatically voids an
+//! acknowledged entry.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -21,77 +24,77 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::storage::disk::sync_directory;
 use d3b_driver::{Deaths, Found};
 
-/// The file in the data directory. It holds the mark (first slot, last slot), a checksum of the rest, the deaths, and the
-/// last slot that earlier processes gave to the engine.
+/// Name of the marker file. Layout: the marker (first slot, last slot), a checksum of the remainder, the crash history,
+/// and the last slot that earlier processes submitted to the engine.
 const FILE: &str = "applying";
-/// The name of the file until it is complete. Each process leaves one for the next, which may find the disk full: to write into
-/// a file that is long enough needs no room.
+/// Temporary name of the marker file. Each process leaves one behind, so that the next can start on a full disk:
+/// overwriting an existing file needs no free space.
 const TEMPORARY: &str = "applying.new";
-/// The file with the bits. Each of its numbers has them for a block of 32 slots, and in its upper half how often the
-/// file was filled before.
-const ANSWERED: &str = "answered";
-/// How many numbers that file has, twice over: a flipped bit must not make an acknowledged entry voidable. A later block takes the place of an earlier one, whose entries then count as answered.
+/// Name of the bitmap file. Each word has one bit for each of 32 slots in its lower half, and the ring's generation in
+/// its upper half.
+const ACKNOWLEDGED: &str = "answered";
+/// Number of words in the bitmap ring. Each is stored twice, so that a bit flip cannot make an acknowledged entry
+/// voidable. Entries whose block has been overwritten are treated as acknowledged.
 const BLOCKS: usize = 8 << 10;
-/// The number of bits of a slot in the mark. The others hold a checksum.
+/// Number of bits of a marker word that hold the slot. The rest hold a checksum.
 const SLOT_BITS: u32 = 48;
-/// The length of the mark, in bytes.
-const MARK: usize = 16;
-/// The length of the checksum, in bytes.
-const SUM: usize = 8;
+/// Size of the marker in bytes.
+const MARKER_BYTES: usize = 16;
+/// Size of the checksum in bytes.
+const CHECKSUM_BYTES: usize = 8;
 
-/// What an earlier process has left in the file.
+/// State left behind by the previous process.
 #[derive(Debug, Default)]
-struct Left {
-    /// The entries that it was applying when it ended.
+struct PreviousState {
+    /// The entries it was applying when it exited.
     mark: Option<RangeInclusive<Slot>>,
-    /// It may have answered every entry up to this slot.
+    /// Every entry up to this slot may have been acknowledged.
     answered: Slot,
     deaths: Deaths,
-    /// The last entry that this or an earlier process has given to the engine.
+    /// The last slot that it or any earlier process submitted to the engine.
     reached: Slot,
 }
 
-/// The last entry that earlier processes of this replica have given to the engine, as far as is known. The log
-/// had it on disk by then. The databases may not show it: their last transactions are undone if a process is killed.
+/// Returns the last slot known to have been submitted to the engine by an earlier process. The log was durable up to
+/// that slot. The databases may be behind it, because their last transactions roll back when a process is killed.
 pub(crate) fn reached(data_dir: &Path) -> io::Result<Slot> {
-    read(data_dir).map(|left| left.reached)
+    read(data_dir).map(|previous| previous.reached)
 }
 
-/// Forgets all of it. The replica has become a new cluster, whose log goes on where the old one ends here.
+/// Deletes the marker files. Used when the replica becomes a new cluster that continues from the end of its local log.
 pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
-    [FILE, ANSWERED].iter().try_for_each(|file| crate::storage::disk::remove_file(&data_dir.join(file)))
+    [FILE, ACKNOWLEDGED].iter().try_for_each(|file| crate::storage::disk::remove_file(&data_dir.join(file)))
 }
 
-/// The mapped file of this process.
+/// This process's memory-mapped crash marker.
 #[derive(Debug)]
-pub(crate) struct Marks {
+pub(crate) struct CrashMarker {
     map: MmapRaw,
     answered: MmapRaw,
     deaths: Deaths,
 }
 
-impl Marks {
-    /// Reads what the process before left behind, adds its mark to the deaths, and begins without a mark. The new file
-    /// is durable when this returns.
-    pub(crate) fn open(data_dir: &Path, durable: Slot, last: Slot) -> io::Result<Marks> {
-        let Left { mark, answered, deaths, reached } = read(data_dir)?;
-        let mut file = OpenOptions::new().read(true).append(true).create(true).open(data_dir.join(ANSWERED))?;
-        // Written, so that no later store finds the disk full.
+impl CrashMarker {
+    /// Adds the previous process's marker to the crash history and starts with an empty marker. The new file is durable
+    /// on return.
+    pub(crate) fn open(data_dir: &Path, durable: Slot, last: Slot) -> io::Result<CrashMarker> {
+        let PreviousState { mark, answered, deaths, reached } = read(data_dir)?;
+        let mut file = OpenOptions::new().read(true).append(true).create(true).open(data_dir.join(ACKNOWLEDGED))?;
+        // Allocate the blocks now, so that a later store cannot hit a full disk.
         file.write_all(&vec![0; (2 * 8 * BLOCKS).saturating_sub(file.metadata()?.len() as usize)])?;
         let bits = MmapRaw::map_raw(&file)?;
-        let was_answered = |slot: &Slot| {
-            let (cells, block, bit) = place(&bits, *slot);
+        let was_acknowledged = |slot: &Slot| {
+            let (cells, block, bit) = locate(&bits, *slot);
             let found = cells.map(|cell| cell.load(Ordering::Relaxed));
             found.iter().any(|found| found >> 32 > block || found >> 32 == block && found & bit != 0)
         };
-        let answered = mark.as_ref().map(|mark| *mark.start()).filter(was_answered).unwrap_or(answered);
-        let deaths = deaths.after(Found { mark, answered, boot: boot(), durable, last });
+        let answered = mark.as_ref().map(|mark| *mark.start()).filter(was_acknowledged).unwrap_or(answered);
+        let deaths = deaths.after(Found { mark, answered, boot: boot_id(), durable, last });
         let body = postcard::to_allocvec(&(&deaths, reached)).map_err(io::Error::other)?;
-        let mut bytes = vec![0; MARK];
+        let mut bytes = vec![0; MARKER_BYTES];
         bytes.extend_from_slice(&xxh3_64(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
-        // One rename replaces the old mark and the old deaths together: the next process must not count the same mark
-        // twice.
+        // Replace the marker and the history in one rename, so that the next process cannot count the same crash twice.
         let temporary = data_dir.join(TEMPORARY);
         let write = || {
             let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(&temporary)?;
@@ -102,40 +105,41 @@ impl Marks {
         write()?;
         std::fs::rename(&temporary, data_dir.join(FILE))?;
         if let Err(error) = write() {
-            tracing::debug!(%error, "the next start may find no room on the disk");
+            tracing::debug!(%error, "cannot preallocate the next crash marker; a restart on a full disk may fail");
         }
         sync_directory(data_dir)?;
         let file = OpenOptions::new().read(true).write(true).open(data_dir.join(FILE))?;
-        Ok(Marks { map: MmapRaw::map_raw(&file)?, answered: bits, deaths })
+        Ok(CrashMarker { map: MmapRaw::map_raw(&file)?, answered: bits, deaths })
     }
 
     pub(crate) fn deaths(&self) -> &Deaths {
         &self.deaths
     }
 
-    /// The entries that the engine is applying now.
+    /// Returns the range of entries being applied.
     pub(crate) fn get(&self) -> Option<RangeInclusive<Slot>> {
         let [first, end] = self.cells().map(|cell| unseal(cell.load(Ordering::Acquire)).unwrap_or_default());
         (end > Slot::ZERO).then_some(first..=end)
     }
 
-    /// Notes that the engine is about to apply these entries.
+    /// Records that the engine is about to apply these entries.
     pub(crate) fn set(&self, range: &RangeInclusive<Slot>) {
         let [first, end] = self.cells();
         first.store(seal(*range.start()), Ordering::Relaxed);
         end.store(seal(*range.end()), Ordering::Release);
     }
 
-    /// Notes that the engine is applying nothing, and may have answered everything up to a slot.
+    /// Records that the engine is idle and that entries up to `applied` may have been acknowledged.
     pub(crate) fn clear(&self, applied: Slot) {
         let [first, end] = self.cells();
         end.store(seal(Slot::ZERO), Ordering::Release);
         first.store(seal(applied), Ordering::Release);
     }
 
-    /// Notes that an entry has a result, before any client learns it. Only one thread at a time calls this.
-    pub(crate) fn set_answered(&self, slot: Slot) {
-        let (cells, block, bit) = place(&self.answered, slot);
+    /// Records that an entry has a result. Must be called before any client sees the result, and from one thread at a
+    /// time.
+    pub(crate) fn set_acknowledged(&self, slot: Slot) {
+        let (cells, block, bit) = locate(&self.answered, slot);
         for cell in cells {
             cell.store(cell.load(Ordering::Relaxed).max(block << 32) | bit, Ordering::Release);
         }
@@ -143,26 +147,27 @@ impl Marks {
 
     fn cells(&self) -> [&AtomicU64; 2] {
         let start = self.map.as_mut_ptr().cast::<u64>();
-        // SAFETY: a mapping begins at a page, so both numbers are aligned. The file is longer than the mark, no code
-        // truncates it, and it is mapped as long as `self` lives. Only these atomics touch the mark.
+        // SAFETY: the mapping is page-aligned, so both words are aligned. The file is longer than the marker, is never
+        // truncated, and stays mapped as long as `self` lives. The marker is accessed only through these atomics.
         unsafe { [AtomicU64::from_ptr(start), AtomicU64::from_ptr(start.add(1))] }
     }
 }
 
-/// Where [`ANSWERED`] has a slot: both copies of the number, its upper half, and the bit.
-fn place(answered: &MmapRaw, slot: Slot) -> ([&AtomicU64; 2], u64, u64) {
+/// Locates a slot in the [`ACKNOWLEDGED`] bitmap. Returns both copies of its word, its generation and its bit.
+fn locate(answered: &MmapRaw, slot: Slot) -> ([&AtomicU64; 2], u64, u64) {
     let block = slot.0 / 32;
-    // SAFETY: a mapping begins at a page, and has at least `2 * BLOCKS` numbers. Only these atomics touch them.
+    // SAFETY: the mapping is page-aligned and holds at least `2 * BLOCKS` words, which are accessed only through these
+    // atomics.
     let cell = |first| unsafe {
         AtomicU64::from_ptr(answered.as_mut_ptr().cast::<u64>().add(first + block as usize % BLOCKS))
     };
     ([0, BLOCKS].map(cell), block / BLOCKS as u64, 1 << (slot.0 % 32))
 }
 
-/// Reads the file. A damaged part counts as empty.
-fn read(data_dir: &Path) -> io::Result<Left> {
+/// Reads the marker file. Corrupt parts are treated as empty.
+fn read(data_dir: &Path) -> io::Result<PreviousState> {
     let bytes = match std::fs::read(data_dir.join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Left::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(PreviousState::default()),
         read => read?,
     };
     let slot = |at: usize| unseal(u64::from_ne_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
@@ -171,44 +176,60 @@ fn read(data_dir: &Path) -> io::Result<Left> {
         (Some(applied), Some(Slot::ZERO)) => (None, applied),
         _ => (None, Slot::ZERO),
     };
-    let body = bytes.get(MARK + SUM..).unwrap_or_default();
-    let sum = bytes.get(MARK..MARK + SUM).and_then(|sum| sum.try_into().ok()).map(u64::from_le_bytes);
+    let body = bytes.get(MARKER_BYTES + CHECKSUM_BYTES..).unwrap_or_default();
+    let sum = bytes
+        .get(MARKER_BYTES..MARKER_BYTES + CHECKSUM_BYTES)
+        .and_then(|sum| sum.try_into().ok())
+        .map(u64::from_le_bytes);
     let body = if sum == Some(xxh3_64(body)) { body } else { &[] };
     let (deaths, rest) = postcard::take_from_bytes(body).unwrap_or_default();
-    // Without the mark it is unknown what was acknowledged. Empty deaths assume the worst, as after a power cut.
+    // Without the marker, it is unknown what was acknowledged. An empty history assumes the worst, as after a power
+    // failure.
     let deaths = if slot(0).and(slot(8)).is_some() { deaths } else { Deaths::default() };
     let reached: Slot = postcard::from_bytes(rest).unwrap_or_default();
     let reached = reached.max(mark.as_ref().map_or(answered, |mark| *mark.end()));
-    Ok(Left { mark, answered, deaths, reached })
+    Ok(PreviousState { mark, answered, deaths, reached })
 }
 
-/// A number of the mark: a slot with its checksum, so that one store writes both.
+/// Packs a slot and its checksum into one word, so that a single store writes both.
 fn seal(slot: Slot) -> u64 {
-    // An odd factor spreads each bit of the slot into the upper bits, and leaves zero alone.
+    // An odd multiplier mixes every bit of the slot into the high bits, and maps zero to zero.
     slot.0 ^ (slot.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> SLOT_BITS << SLOT_BITS)
 }
 
-/// The slot of such a number; `None` if the number is damaged.
+/// Reverses [`seal`]. Returns `None` if the checksum does not match.
 fn unseal(number: u64) -> Option<Slot> {
     let slot = Slot(number & ((1 << SLOT_BITS) - 1));
     (seal(slot) == number).then_some(slot)
 }
 
-/// The id that the kernel gives to the time since the machine was switched on, if it can be read.
-fn boot() -> Option<String> {
+/// Returns the kernel's boot ID, if available.
+#[cfg(not(target_os = "macos"))]
+fn boot_id() -> Option<String> {
     Some(std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+}
+
+#[cfg(target_os = "macos")]
+fn boot_id() -> Option<String> {
+    let mut id = [0_u8; 64];
+    let mut length = id.len();
+    let name = c"kern.bootsessionuuid".as_ptr();
+    // SAFETY: the name is NUL-terminated, and the kernel writes at most `length` bytes to `id`.
+    let status = unsafe { libc::sysctlbyname(name, id.as_mut_ptr().cast(), &raw mut length, std::ptr::null_mut(), 0) };
+    let id = std::ffi::CStr::from_bytes_until_nul(&id).ok().filter(|_| status == 0)?;
+    Some(id.to_str().ok()?.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn open(directory: &Path, durable: u64) -> Marks {
-        Marks::open(directory, Slot(durable), Slot(20)).unwrap()
+    fn open(directory: &Path, durable: u64) -> CrashMarker {
+        CrashMarker::open(directory, Slot(durable), Slot(20)).unwrap()
     }
 
     #[test]
-    fn the_next_process_finds_what_was_being_applied() {
+    fn next_process_sees_entries_in_flight_at_crash() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         open(path, 3).set(&(Slot(5)..=Slot(5)));
@@ -217,12 +238,16 @@ mod tests {
         second.set(&(Slot(5)..=Slot(5)));
         drop(second);
         assert_eq!(open(path, 3).deaths().stall().map(|stall| stall.slot), Some(Slot(5)));
-        assert_eq!(open(path, 3).deaths().stall().map(|stall| stall.slot), Some(Slot(5)), "also without another death");
+        assert_eq!(
+            open(path, 3).deaths().stall().map(|stall| stall.slot),
+            Some(Slot(5)),
+            "persists without another crash"
+        );
         assert_eq!(open(path, 5).deaths().stall(), None);
     }
 
     #[test]
-    fn entries_that_were_applied_are_not_suspects() {
+    fn applied_entries_are_not_suspects() {
         let directory = tempfile::tempdir().unwrap();
         let marks = open(directory.path(), 3);
         marks.set(&(Slot(4)..=Slot(9)));
@@ -232,11 +257,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_answered_before_a_death_is_not_certain() {
+    fn entry_acknowledged_before_crash_is_not_voidable() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        // The first process dies after it has answered the clients of the entries up to 24. Two others die while they apply
-        // one entry again.
+        // The first process crashes after acknowledging entries up to 24. Two more crash while reapplying one entry.
         for (slot, certain) in [(24, false), (25, true)] {
             std::fs::write(path.join(FILE), b"").unwrap();
             open(path, 3).clear(Slot(24));
@@ -248,19 +272,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_answered_beside_a_long_entry_is_not_certain() {
+    fn entry_acknowledged_during_long_entry_is_not_voidable() {
         for (answered, certain) in [(30, false), (31, true), (30 + 32 * BLOCKS as u64, false)] {
             let directory = tempfile::tempdir().unwrap();
             let first = open(directory.path(), 3);
             first.set(&(Slot(25)..=Slot(answered)));
-            first.set_answered(Slot(answered));
+            first.set_acknowledged(Slot(answered));
             (0..2).for_each(|_| open(directory.path(), 3).set(&(Slot(30)..=Slot(30))));
             assert_eq!(open(directory.path(), 3).deaths().stall().unwrap().certain, certain, "{answered}");
         }
     }
 
     #[test]
-    fn what_was_applied_once_is_known_although_it_is_applied_again() {
+    fn reached_slot_survives_reapplying() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         assert_eq!(reached(path).unwrap(), Slot::ZERO);
@@ -275,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_of_the_mark_is_noticed() {
+    fn detects_bit_flip_in_marker() {
         for slot in [0, 1, 2, 77, 65_539, 123_456_789, (1 << SLOT_BITS) - 1] {
             let sealed = seal(Slot(slot));
             assert_eq!(unseal(sealed), Some(Slot(slot)));
@@ -284,26 +308,26 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_does_not_make_an_answered_entry_certain() {
-        for (file, at, mask) in [(FILE, 0, 1), (ANSWERED, 3, 1 << 6)] {
+    fn bit_flip_does_not_make_acknowledged_entry_voidable() {
+        for (file, at, mask) in [(FILE, 0, 1), (ACKNOWLEDGED, 3, 1 << 6)] {
             let directory = tempfile::tempdir().unwrap();
-            let first = Marks::open(directory.path(), Slot(3), Slot(20)).unwrap();
+            let first = CrashMarker::open(directory.path(), Slot(3), Slot(20)).unwrap();
             first.set(&(Slot(if file == FILE { 31 } else { 25 })..=Slot(31)));
-            if file == ANSWERED {
-                first.set_answered(Slot(30));
+            if file == ACKNOWLEDGED {
+                first.set_acknowledged(Slot(30));
             }
             drop(first);
             let mut bytes = std::fs::read(directory.path().join(file)).unwrap();
             bytes[at] ^= mask;
             std::fs::write(directory.path().join(file), bytes).unwrap();
-            let open = || Marks::open(directory.path(), Slot(3), Slot(31)).unwrap();
+            let open = || CrashMarker::open(directory.path(), Slot(3), Slot(31)).unwrap();
             (0..2).for_each(|_| open().set(&(Slot(30)..=Slot(30))));
             assert!(!open().deaths().stall().unwrap().certain, "{file}");
         }
     }
 
     #[test]
-    fn a_damaged_file_counts_as_empty() {
+    fn treats_corrupt_file_as_empty() {
         let directory = tempfile::tempdir().unwrap();
         for bytes in [&b""[..], b"short", &[255; 100]] {
             std::fs::write(directory.path().join(FILE), bytes).unwrap();
