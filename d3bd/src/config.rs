@@ -23,7 +23,7 @@ mod parse;
 
 use parse::{
     list, parse_address, parse_connections, parse_domain, parse_duration, parse_duration_or_none, parse_grace,
-    parse_origins, parse_rate, parse_replicas, parse_size, parse_snapshot_rate, read_key, read_token,
+    parse_origins, parse_rate, parse_replicas, parse_retention, parse_size, parse_snapshot_rate, read_key, read_token,
 };
 
 /// Prefix of d3bd's environment variables.
@@ -395,11 +395,7 @@ impl Merged {
     }
 
     fn backup(&self) -> Result<Option<d3b_replica::BackupSettings>, ConfigError> {
-        let keep = self.parse("backup.keep", |text| {
-            d3b::parse_duration(text)
-                .filter(|keep| keep.as_secs() > 0 && text.parse::<u64>().is_err())
-                .ok_or("must be a duration such as 30d or 12h")
-        })?;
+        let keep = self.parse("backup.keep", parse_retention)?;
         let log_bytes_max = self.parse("backup.log_max", parse_size)?;
         let keys = ["backup.url", "backup.endpoint", "backup.region", "backup.credentials_file", "backup.key_file"];
         let url = self.get("backup.url").trim_end_matches('/').to_owned();
@@ -442,7 +438,7 @@ impl Merged {
         };
         let settings = StoreSettings { url, endpoint, region, credentials_file: credentials.map(PathBuf::from) };
         let store =
-            self.parse(keys[0], |_| d3b_backup::store::open(&settings).map_err(d3b_backup::store::in_one_line))?;
+            self.parse(keys[0], |_| d3b_backup::store::open(&settings).map_err(d3b_backup::store::error_line))?;
         let read = |path: String| Cipher::read(path.as_ref()).map(Arc::new).map_err(|error| error.detail);
         Ok(Some((store, self.parse(keys[4], |_| key.map(read).transpose())?)))
     }

@@ -50,7 +50,8 @@ pub use operation::{
 };
 pub use rows::{RowSink, SinkClosed, Value, ValueRef};
 pub use splitmix::splitmix64;
-pub use text::{parse_duration, percent_encoded, shortened, truncate_bytes};
+pub use text::{percent_encoded, shortened, truncate_bytes};
+pub use time::parse_duration;
 
 /// Marks a mutation point: evaluates to `true` if a test has enabled the named [`mutants::Mutant`].
 ///

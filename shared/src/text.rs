@@ -1,11 +1,9 @@
-//! Helpers for texts.
-
-use std::time::Duration;
+//! String helpers.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 
-/// The beginning of a text: at most `length_max` bytes, and whole characters.
-pub fn beginning(text: &str, length_max: usize) -> &str {
+/// Truncates a string to at most `length_max` bytes, at a character boundary.
+pub fn truncate_bytes(text: &str, length_max: usize) -> &str {
     let mut end = text.len().min(length_max);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -13,27 +11,13 @@ pub fn beginning(text: &str, length_max: usize) -> &str {
     &text[..end]
 }
 
-/// The first characters of a text, with dots if it has more.
+/// Truncates a string to `characters_max` characters, appending `...` if anything was removed.
 pub fn shortened(text: &str, characters_max: usize) -> String {
     text.char_indices().nth(characters_max).map_or_else(|| text.to_owned(), |(end, _)| format!("{}...", &text[..end]))
 }
 
-/// A text as one segment of a URL's path, or as a value in its query string.
+/// Percent-encodes a string as a URL path segment or query value.
 pub fn percent_encoded(text: &str) -> PercentEncode<'_> {
     const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, ENCODED)
-}
-
-/// Reads a duration such as `500ms`, `5s` or `2m`. A number without a unit means seconds.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" | "" => 1_000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit_ms).map(Duration::from_millis)
 }

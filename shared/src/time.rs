@@ -1,21 +1,21 @@
-//! Times in milliseconds since 1970, and as RFC 3339.
+//! Conversions between Unix milliseconds and [RFC 3339](https://www.rfc-editor.org/rfc/rfc3339) timestamps.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The time of this machine's clock, in milliseconds since 1970.
+/// Returns the system time in milliseconds since the Unix epoch.
 #[must_use]
 pub fn now_ms() -> u64 {
     milliseconds(SystemTime::now())
 }
 
-/// A time in milliseconds since 1970; 0 for an earlier one.
+/// Converts a time to milliseconds since the Unix epoch. Earlier times become 0.
 #[must_use]
 pub fn milliseconds(time: SystemTime) -> u64 {
     u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Writes milliseconds since 1970 as RFC 3339 in UTC, for example `2026-11-23T08:15:41.000Z`. A time that is out of
-/// range for a calendar is written as its number.
+/// Formats Unix milliseconds as RFC 3339 in UTC, for example `2026-11-23T08:15:41.000Z`. Values outside the calendar
+/// range are formatted as plain numbers.
 #[must_use]
 pub fn rfc3339(time_ms: u64) -> String {
     match i64::try_from(time_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()) {
@@ -24,8 +24,8 @@ pub fn rfc3339(time_ms: u64) -> String {
     }
 }
 
-/// Reads a time as milliseconds since 1970; `None` if it is not valid. It may be RFC 3339, a date and time without an
-/// offset, which is UTC as in SQL, or seconds since 1970.
+/// Parses a time into Unix milliseconds. Accepts RFC 3339, a date and time without an offset (UTC, as in SQL), or Unix
+/// seconds. Returns `None` for anything else.
 #[must_use]
 pub fn parse(text: &str) -> Option<u64> {
     let in_utc =
@@ -35,12 +35,47 @@ pub fn parse(text: &str) -> Option<u64> {
     u64::try_from(time.as_millisecond()).ok()
 }
 
+/// Parses a duration such as `500ms`, `1.5s`, `1h 30m` or `30d`. A bare integer means seconds, and a day is 24 hours.
+///
+/// Accepts [jiff's friendly format](https://docs.rs/jiff/0.2/jiff/fmt/friendly/) and ISO 8601. Returns `None` for
+/// invalid or negative durations, and for months and years, which have no fixed length.
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let span = match text.parse::<i64>() {
+        Ok(seconds) => jiff::Span::new().try_seconds(seconds),
+        Err(_) => text.parse(),
+    };
+    span.ok()?.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{parse, rfc3339};
+    use super::*;
 
     #[test]
-    fn known_moments() {
+    fn parses_durations() {
+        for (text, ms) in [
+            ("0", 0),
+            ("0s", 0),
+            ("250ms", 250),
+            ("5", 5_000),
+            ("1.5s", 1_500),
+            ("2m", 120_000),
+            ("15min", 900_000),
+            ("1h 30m", 5_400_000),
+            ("PT2S", 2_000),
+            ("30d", 2_592_000_000),
+            ("1w", 604_800_000),
+        ] {
+            assert_eq!(parse_duration(text), Some(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "s", "-1", "-1s", "1s ago", "1mo", "1y", "2000-02-29", "99999999999999999999s"] {
+            assert_eq!(parse_duration(text), None, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn formats_and_parses_timestamps() {
         assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(rfc3339(951_782_400_007), "2000-02-29T00:00:00.007Z");
         assert_eq!(rfc3339(u64::MAX), u64::MAX.to_string());

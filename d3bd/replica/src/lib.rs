@@ -1,7 +1,16 @@
-//! One replica of d3b: threads, files and connections around the driver, which makes every decision.
+//! A d3b replica: the threads, files and connections that execute the driver's decisions.
 //!
-//! A process opens a replica ([`OpenReplica::open`]), starts it ([`OpenReplica::start`]), and sends requests to it through its
-//! [`Handle`]. [`offline`] holds the commands that work directly on a data directory.
+//! Open a replica with [`OpenReplica::open`], start it with [`OpenReplica::start`], and send it requests through its
+//! [`Handle`]. The [`offline`] module operates directly on a data directory.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `api` | Reads, writes, transactions and administration |
+//! | `storage` | The Paxos log, the blob store, snapshots and disk space |
+//! | `net` | The peer transport, TLS and joining a cluster |
+//! | `apply` | Applying chosen entries, checkpoints and garbage collection |
+//! | `backup` | Backup, restore and continuous backup |
+//! | `tasks` | The event loop and background maintenance |
 
 mod api;
 mod apply;
@@ -15,26 +24,26 @@ mod start;
 mod storage;
 mod tasks;
 
-pub use d3b_engine::{STACK_BYTES, ensure_patched_sqlite};
-pub use d3b_engine::overlay::Answered;
+pub use d3b_engine::overlay::StepResult;
 pub use d3b_engine::reader::shape::{ShapeChange, ShapeColumn, ShapePage, ShapePlan, ShapeRow};
 pub use d3b_engine::reader::{ChangedEntry, ChangesPage, DatabasePage, Inspection, SinkPage};
 pub use d3b_engine::{ChangedRow, ChangedTable, Changes};
+pub use d3b_engine::{STACK_BYTES, ensure_patched_sqlite};
 
-pub use api::fair_share::{Share, Shares};
+pub use api::fair_share::{Permit, PermitPool};
 pub use api::log::describe::EntryForm;
 pub use api::log::page::{LogQuery, PageAnchor};
 pub use api::open_transactions::{BeginOptions, IDLE_MAX as TRANSACTION_IDLE_MAX, TransactionId};
 pub use api::{
-    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, Recorded, SinkSlots, WriteAnswer,
-    WriteOptions, client, offline,
+    BlobUpload, Executed, Handle, Level, Measurements, MediaFile, ReadOptions, SinkSlots, StoredRequest, WriteOptions,
+    WriteResponse, client, offline,
 };
-pub use backup::RestoreWish;
-pub use backup::api::{BackupStream, RestoreAnswer};
+pub use backup::RestoreTarget;
+pub use backup::api::{BackupStream, RestoreResponse};
 pub use error::ReplicaError;
 pub use net::peer::{ClusterKey, KeyTooShort, PeerStream};
-pub use net::{handshakes, tls};
+pub use net::{handshakes, http_client, tls};
 pub use settings::{BackupSettings, MediaSettings, ReplicaSettings, is_address};
 pub use start::{Host, OpenReplica, ReplicaEnd, RunningReplica};
-pub use storage::disk::lacks_room;
+pub use storage::disk::is_out_of_space;
 pub use tasks::blocking::{BlockingTask, NoResult, blocking};

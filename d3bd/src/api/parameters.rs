@@ -263,14 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
-        assert_eq!(parse_duration("250ms"), Some(Duration::from_millis(250)));
-        assert_eq!(parse_duration("5"), Some(Duration::from_secs(5)));
-        assert_eq!(parse_duration("2m"), Some(Duration::from_secs(120)));
-        assert_eq!(parse_duration("1d"), Some(Duration::from_secs(86_400)));
-        for bad in ["", "s", "-1s", "1.5s", "1w", "99999999999999999999s"] {
-            assert_eq!(parse_duration(bad), None, "{bad:?}");
-        }
+    fn rejects_timeout_above_limit() {
         assert!(parse("timeout=2h").timeout().unwrap_err().detail.contains("at most"));
     }
 

@@ -1,37 +1,44 @@
-//! Tokens for shapes: JSON Web Tokens (RFC 7519) with HS256, whose claim `shapes` says what they grant.
+//! Shape tokens: HS256 [JSON Web Tokens](https://www.rfc-editor.org/rfc/rfc7519) whose `shapes` claim lists what they
+//! grant.
 //!
-//! The key is stored like a token, so it belongs to an account, is listed, expires and can be deleted. `kid` names it. An
-//! application that has a key signs a token for each of its users, and the cluster stores nothing for them.
+//! A signing key is stored like an ordinary token: it belongs to an account, is listed, expires and can be deleted. The
+//! `kid` header identifies it. An application with a key signs a token for each of its users, and the cluster stores
+//! nothing per user.
 //!
-//! A token must not read changes from before it existed, but the cluster cannot know when an application signed it. So a shape
-//! handle carries a [`HistoryBound`]: the server issues it with the first copy, and rejects any earlier offset.
+//! A token must not read changes that predate it, but the cluster cannot tell when an application signed it. A shape
+//! handle therefore carries a [`HistoryBound`], which the server issues with the initial snapshot. Earlier offsets are
+//! rejected.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use std::sync::LazyLock;
+
 use d3b::access::{Accounts, NewToken, Proof, Token};
 use d3b::shape::ShapeGrant;
 use d3b::{ApiError, Code, Digest, Slot};
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use serde::de::DeserializeOwned;
+use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, signature};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
-/// The id of a key begins with this. The stored digest of any other token signs nothing.
+/// Prefix of signing key IDs. The stored digests of other tokens are never accepted as keys.
 const KEY_PREFIX: &str = "key-";
 
-#[derive(Deserialize)]
-struct JwtHeader {
-    alg: String,
-    kid: String,
-}
+/// Accepts only HS256. [`verify`] checks `exp` and `nbf` itself, together with the expiry of the key.
+static VALIDATION: LazyLock<Validation> = LazyLock::new(|| {
+    let mut validation = Validation::new(Algorithm::HS256);
+    validation.required_spec_claims.clear();
+    validation.validate_exp = false;
+    validation.validate_aud = false;
+    validation
+});
 
 #[derive(Serialize, Deserialize)]
 struct Claims {
     shapes: Vec<ShapeGrant>,
-    /// When the token expires, in seconds since 1970.
+    /// Expiry, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     exp: Option<u64>,
-    /// When it begins to be valid.
+    /// Start of validity, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     nbf: Option<u64>,
     /// Whether the key was created together with this token.
@@ -45,7 +52,7 @@ pub(crate) struct ShapeAccess {
     pub grants: Vec<ShapeGrant>,
     #[debug(skip)]
     key: Digest,
-    /// The slot that created the token; `None` if an application has signed it.
+    /// The slot that created the token, or `None` if an application signed it.
     created: Option<Slot>,
 }
 
@@ -57,7 +64,8 @@ pub(crate) struct HistoryBound {
 }
 
 impl ShapeAccess {
-    /// The bound for a client whose copy starts at a slot. `scope` identifies the cluster, the shape and the grant.
+    /// Returns the bound for a client whose snapshot starts at slot `copy`. `scope` identifies the cluster, shape and
+    /// grant.
     pub(crate) fn bound(&self, scope: &str, copy: Slot) -> HistoryBound {
         // Clients that share a token get equal handles, so that caches can collapse their requests.
         let slot = self.created.map_or(copy, |created| created.min(copy));
@@ -65,7 +73,7 @@ impl ShapeAccess {
         HistoryBound { slot, mac: u128::from_be_bytes(mac[..16].try_into().expect("SHA-256 has 32 bytes")) }
     }
 
-    /// Whether a bound that a client presents is authentic, and allows an offset.
+    /// Whether a bound presented by a client is authentic and permits `offset`.
     pub(crate) fn allows(&self, scope: &str, bound: &HistoryBound, offset: Slot) -> bool {
         bound.slot <= offset
             && self.history_mac(scope, bound.slot).verify_truncated_left(&bound.mac.to_be_bytes()).is_ok()
@@ -73,16 +81,17 @@ impl ShapeAccess {
 
     fn history_mac(&self, scope: &str, slot: Slot) -> Hmac<sha2::Sha256> {
         // A JWT's signing input has no spaces, so this is never a valid token signature.
-        mac(&self.key.to_string(), &format!("history {slot} {scope}"))
+        Hs256::new(self.key.to_string().as_bytes()).0.chain_update(format!("history {slot} {scope}"))
     }
 }
 
-/// Other tokens have no dots.
-pub(crate) fn is_one(token: &str) -> bool {
+/// Whether `token` looks like a JWT. Ordinary tokens contain no dots.
+pub(crate) fn is_shape_token(token: &str) -> bool {
     token.contains('.')
 }
 
-/// Turns a new token into a signing key, and returns the key. It is no digest of anything, so it opens no other route.
+/// Converts a new token into a signing key and returns the key. The stored value is random rather than the digest of a
+/// secret, so the key cannot be used as a bearer token.
 pub(crate) fn make_key(new: &mut NewToken) -> Result<String, ApiError> {
     new.id.insert_str(0, KEY_PREFIX);
     getrandom::fill(&mut new.secret.0).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
@@ -92,42 +101,150 @@ pub(crate) fn make_key(new: &mut NewToken) -> Result<String, ApiError> {
 pub(crate) fn sign(key: &str, stored: &NewToken, shapes: Vec<ShapeGrant>) -> String {
     let claims =
         Claims { shapes, exp: stored.expires_ms.map(|expires_ms| expires_ms / 1_000), nbf: None, own_key: true };
-    let parts = [json!({ "alg": "HS256", "typ": "JWT", "kid": stored.id }), json!(claims)];
-    let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(mac(key, &signed).finalize().into_bytes()))
+    let mut header = Header::new(Algorithm::HS256);
+    header.kid = Some(stored.id.clone());
+    Hs256::install();
+    let token = EncodingKey::from_secret(key.as_bytes()).and_then(|key| jsonwebtoken::encode(&header, &claims, &key));
+    token.expect("the key is not empty and the claims are serializable")
 }
 
-/// Returns the key that has signed a token, what the token proves, and what it grants.
+/// Verifies a token, and returns its signing key, its proof of authentication and its grants.
 pub(crate) fn verify<'a>(
     token: &str,
     accounts: &'a Accounts,
     now_ms: u64,
 ) -> Result<(&'a NewToken, Proof, ShapeAccess), ApiError> {
-    let refusal = |cause: &str| ApiError::new(Code::Unauthorized, format!("the token {cause}"));
-    let malformed = |cause: String| refusal(&format!("is no token for shapes: {cause}"));
-    let (signed, signature) = token.rsplit_once('.').unwrap_or_default();
-    let (header, claims) = signed.split_once('.').unwrap_or_default();
-    let JwtHeader { alg, kid } = decode(header).map_err(malformed)?;
-    let key = accounts.tokens.values().find(|key| key.new.id == kid && kid.starts_with(KEY_PREFIX));
-    let signature = URL_SAFE_NO_PAD.decode(signature).unwrap_or_default();
-    let has_signed = |key: &&Token| mac(&key.new.secret.to_string(), signed).verify_slice(&signature).is_ok();
-    let Some(Token { new: key, slot, .. }) = key.filter(|_| alg == "HS256").filter(has_signed) else {
-        return Err(refusal("has a wrong signature, or its key was deleted"));
+    let unauthorized = |cause: &str| ApiError::new(Code::Unauthorized, format!("invalid shape token: {cause}"));
+    // An unknown key and a bad signature must be indistinguishable.
+    let bad_signature = || unauthorized("the signature is wrong or the signing key was deleted");
+    let rejected = |error: jsonwebtoken::errors::Error| match error.kind() {
+        ErrorKind::Json(_) | ErrorKind::InvalidToken => unauthorized(&error.to_string()),
+        _ => bad_signature(),
     };
-    let Claims { shapes, exp, nbf, own_key } = decode(claims).map_err(malformed)?;
+    let kid = jsonwebtoken::decode_header(token).map_err(rejected)?.kid;
+    let kid = kid.ok_or_else(|| unauthorized("the header has no \"kid\""))?;
+    let key = accounts.tokens.values().find(|key| key.new.id == kid && kid.starts_with(KEY_PREFIX));
+    let Token { new: key, slot, .. } = key.ok_or_else(bad_signature)?;
+    let Claims { shapes, exp, nbf, own_key } = decode(token, &key.secret.to_string()).map_err(rejected)?;
     let expires_ms = exp.map(|seconds| seconds.saturating_mul(1_000)).into_iter().chain(key.expires_ms).min();
     let proof = Proof::Token { id: kid, expires_ms };
     if proof.has_expired(now_ms) || nbf.is_some_and(|seconds| now_ms / 1_000 < seconds) {
-        return Err(refusal("has expired, or is not valid yet"));
+        return Err(unauthorized("it has expired or is not valid yet"));
     }
     Ok((key, proof, ShapeAccess { grants: shapes, key: key.secret, created: own_key.then_some(*slot) }))
 }
 
-fn decode<T: DeserializeOwned>(part: &str) -> Result<T, String> {
-    let json = URL_SAFE_NO_PAD.decode(part).map_err(|error| error.to_string())?;
-    serde_json::from_slice(&json).map_err(|error| error.to_string())
+fn decode(token: &str, key: &str) -> jsonwebtoken::errors::Result<Claims> {
+    Hs256::install();
+    Ok(jsonwebtoken::decode(token, &DecodingKey::from_secret(key.as_bytes())?, &VALIDATION)?.claims)
 }
 
-fn mac(key: &str, signed: &str) -> Hmac<sha2::Sha256> {
-    Hmac::new_from_slice(key.as_bytes()).expect("HMAC takes keys of any length").chain_update(signed)
+/// An HMAC-only backend for `jsonwebtoken`. Its built-in backends would add aws-lc or the RSA and elliptic curve crates.
+struct Hs256(Hmac<sha2::Sha256>);
+
+impl Hs256 {
+    fn new(key: &[u8]) -> Hs256 {
+        Hs256(Hmac::new_from_slice(key).expect("HMAC accepts keys of any length"))
+    }
+
+    fn install() {
+        static PROVIDER: CryptoProvider = CryptoProvider {
+            signer_factory: |_, key| Ok(Box::new(Hs256::new(key.as_bytes()))),
+            verifier_factory: |_, key| Ok(Box::new(Hs256::new(key.try_get_as_bytes()?))),
+            key_utils: KeyUtils::new_unimplemented(),
+        };
+        // Fails only if it is already installed.
+        let _ = PROVIDER.install_default();
+    }
+}
+
+impl signature::Signer<Vec<u8>> for Hs256 {
+    fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
+        Ok(self.0.clone().chain_update(message).finalize().into_bytes().to_vec())
+    }
+}
+
+impl signature::Verifier<Vec<u8>> for Hs256 {
+    fn verify(&self, message: &[u8], tag: &Vec<u8>) -> Result<(), signature::Error> {
+        self.0.clone().chain_update(message).verify_slice(tag).map_err(|_| signature::Error::new())
+    }
+}
+
+impl JwtSigner for Hs256 {
+    fn algorithm(&self) -> Algorithm {
+        Algorithm::HS256
+    }
+}
+
+impl JwtVerifier for Hs256 {
+    fn algorithm(&self) -> Algorithm {
+        Algorithm::HS256
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const SECRET: Digest = Digest([7; 32]);
+
+    fn stored_key(id: &str, expires_ms: Option<u64>) -> NewToken {
+        let account = "root".parse().unwrap();
+        NewToken { id: id.to_owned(), account, secret: SECRET, note: String::new(), expires_ms, is_session: false }
+    }
+
+    fn accounts_with(new: NewToken) -> Accounts {
+        let token = Token { new, created_ms: 0, slot: Slot(5), parent: None };
+        Accounts { tokens: [(SECRET, token)].into(), ..Accounts::default() }
+    }
+
+    /// Signs a token without `jsonwebtoken`, as an application would.
+    fn app_token(alg: &str, kid: &str, key: &str, claims: &Value) -> String {
+        let parts = [&json!({ "alg": alg, "kid": kid }), claims];
+        let input = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let tag = Hs256::new(key.as_bytes()).0.chain_update(&input).finalize().into_bytes();
+        format!("{input}.{}", URL_SAFE_NO_PAD.encode(tag))
+    }
+
+    #[test]
+    fn verifies_own_token_until_key_expires() {
+        let key = stored_key("key-a", Some(9_000));
+        let token = sign(&SECRET.to_string(), &key, Vec::new());
+        let accounts = accounts_with(key);
+        assert_eq!(verify(&token, &accounts, 8_999).unwrap().2.created, Some(Slot(5)));
+        assert!(verify(&token, &accounts, 9_000).is_err());
+    }
+
+    #[test]
+    fn enforces_exp_and_nbf_without_leeway() {
+        let accounts = accounts_with(stored_key("key-a", None));
+        let signed = |claims| app_token("HS256", "key-a", &SECRET.to_string(), &claims);
+        let token = signed(json!({ "shapes": [], "nbf": 2, "exp": 4, "aud": "app", "sub": 7 }));
+        assert_eq!(
+            [1_999, 2_000, 3_999, 4_000].map(|now| verify(&token, &accounts, now).is_ok()),
+            [false, true, true, false]
+        );
+        assert!(verify(&signed(json!({ "shapes": [] })), &accounts, 0).is_ok());
+        assert!(verify(&signed(json!({ "shapes": [], "exp": "4" })), &accounts, 0).is_err());
+    }
+
+    #[test]
+    fn rejects_wrong_algorithm_key_or_key_id() {
+        let secret = SECRET.to_string();
+        let is_valid = |stored: &str, alg, kid, key: &str| {
+            let token = app_token(alg, kid, key, &json!({ "shapes": [] }));
+            verify(&token, &accounts_with(stored_key(stored, None)), 0).is_ok()
+        };
+        assert!(is_valid("key-a", "HS256", "key-a", &secret));
+        for alg in ["none", "HS512", "RS256"] {
+            assert!(!is_valid("key-a", alg, "key-a", &secret), "{alg}");
+        }
+        assert!(!is_valid("key-a", "HS256", "key-a", "another key"));
+        assert!(!is_valid("key-a", "HS256", "key-b", &secret));
+        assert!(!is_valid("a", "HS256", "a", &secret), "an ordinary token is not a signing key");
+    }
 }

@@ -1,4 +1,4 @@
-//! What the values of settings look like.
+//! Parsers for setting values.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use d3b::ReplicaId;
 use d3b_replica::{ClusterKey, is_address};
 
-/// The longest duration that a setting takes: beyond it there is only overflow.
+/// Upper limit for durations, to avoid overflow in time arithmetic.
 const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
-/// The shortest grace period: a file must outlive the way from its acknowledgement into the log.
+/// A file must survive from the time its upload is acknowledged until the log references it.
 const GRACE_MIN: Duration = Duration::from_secs(1);
 
-/// Less than that a second, and nine replicas that share it would seem silent to each other.
+/// Below this rate, nine replicas sharing the limit would time out waiting for data.
 const SNAPSHOT_RATE_MIN: u64 = 1 << 20;
 
 pub(super) fn list(text: &str) -> Vec<String> {
@@ -24,7 +24,7 @@ pub(super) fn parse_origins(text: &str) -> Result<Vec<String>, String> {
         Some(("http" | "https", host)) if !host.is_empty() && !host.contains(['/', '*']) => {
             Ok(text.to_ascii_lowercase())
         }
-        _ => Err(format!("{text:?} must be the beginning of a page's URL, such as https://app.example")),
+        _ => Err(format!("{text:?} must be a web origin, such as https://app.example")),
     };
     list(text).into_iter().map(parse).collect()
 }
@@ -37,13 +37,13 @@ pub(super) fn parse_domain(text: &str) -> Result<Option<String>, String> {
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     if !domain.split('.').all(is_label) || !domain.contains(char::is_alphabetic) {
-        return Err("must be a host name without a scheme, a port or a star, such as db.example".to_owned());
+        return Err("must be a host name without a scheme, port or wildcard, such as db.example".to_owned());
     }
     Ok(Some(domain))
 }
 
 pub(super) fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| "must be an address and a port, such as 127.0.0.1:8055 or [::1]:8055".to_owned())
+    text.parse().map_err(|_| "must be an IP address and port, such as 127.0.0.1:8055 or [::1]:8055".to_owned())
 }
 
 pub(super) fn parse_replicas(text: &str) -> Result<BTreeMap<ReplicaId, String>, String> {
@@ -56,7 +56,7 @@ pub(super) fn parse_replicas(text: &str) -> Result<BTreeMap<ReplicaId, String>, 
             return Err(format!("{address:?} must be HOST:PORT"));
         }
         if replicas.insert(id, address.to_owned()).is_some() {
-            return Err(format!("replica {id} is named twice"));
+            return Err(format!("replica {id} is listed twice"));
         }
     }
     let mut addresses: Vec<_> = replicas.values().collect();
@@ -65,17 +65,16 @@ pub(super) fn parse_replicas(text: &str) -> Result<BTreeMap<ReplicaId, String>, 
         return Err(format!("two replicas have the address {}", pair[0]));
     }
     if replicas.len() > 9 {
-        return Err(format!("a cluster has at most 9 replicas, not {}", replicas.len()));
+        return Err(format!("too many replicas: {} exceeds the limit of 9", replicas.len()));
     }
     Ok(replicas)
 }
 
-/// Reads a token from its file.
 pub(super) fn read_token(path: &str) -> Result<Option<String>, String> {
     if path.is_empty() {
         return Ok(None);
     }
-    let token = std::fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"))?;
+    let token = std::fs::read_to_string(path).map_err(|error| format!("cannot read the file: {error}"))?;
     Ok(Some(token.trim().to_owned()))
 }
 
@@ -83,25 +82,32 @@ pub(super) fn read_key(path: &str) -> Result<Option<ClusterKey>, String> {
     if path.is_empty() {
         return Ok(None);
     }
-    let contents = std::fs::read(path).map_err(|error| format!("cannot be read: {error}"))?;
+    let contents = std::fs::read(path).map_err(|error| format!("cannot read the file: {error}"))?;
     ClusterKey::parse(&contents).map(Some).map_err(|error| error.to_string())
 }
 
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    text.parse::<jiff::SignedDuration>()
-        .ok()
-        .and_then(|duration| Duration::try_from(duration).ok())
-        .filter(|duration| !duration.is_zero() && *duration <= DURATION_MAX)
-        .ok_or_else(|| "must be a duration above zero and up to 366 days, such as 50ms, 2s or 15min".to_owned())
+/// Settings require a unit: `50` could be meant as either seconds or milliseconds.
+fn duration_with_unit(text: &str) -> Option<Duration> {
+    d3b::parse_duration(text).filter(|_| text.parse::<i64>().is_err())
 }
 
-/// A duration, or `None` for 0.
+pub(super) fn parse_retention(text: &str) -> Result<Duration, &'static str> {
+    duration_with_unit(text).filter(|keep| keep.as_secs() > 0).ok_or("must be a duration such as 30d or 12h")
+}
+
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
+    duration_with_unit(text)
+        .filter(|duration| !duration.is_zero() && *duration <= DURATION_MAX)
+        .ok_or_else(|| "must be a duration greater than zero and up to 366 days, such as 50ms, 2s or 15min".to_owned())
+}
+
+/// Parses a duration, where 0 means `None`.
 pub(super) fn parse_duration_or_none(text: &str) -> Result<Option<Duration>, String> {
     if matches!(text, "0" | "0s" | "0ms") { Ok(None) } else { parse_duration(text).map(Some) }
 }
 
 pub(super) fn parse_connections(text: &str) -> Result<u64, String> {
-    text.parse().ok().filter(|count| *count >= 16).ok_or_else(|| "must be a whole number, and at least 16".to_owned())
+    text.parse().ok().filter(|count| *count >= 16).ok_or_else(|| "must be an integer of at least 16".to_owned())
 }
 
 pub(super) fn parse_grace(text: &str) -> Result<Duration, String> {
@@ -109,7 +115,7 @@ pub(super) fn parse_grace(text: &str) -> Result<Duration, String> {
     if grace < GRACE_MIN { Err(format!("must be at least {GRACE_MIN:?}")) } else { Ok(grace) }
 }
 
-/// A number of bytes, with `KiB`, `MiB`, `GiB` or `TiB` after it, or without.
+/// Parses a byte count with an optional `KiB`, `MiB`, `GiB` or `TiB` suffix.
 pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic()).trim_end();
     let shift = match text[digits.len()..].trim() {
@@ -122,18 +128,18 @@ pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     };
     let number = digits.parse::<u64>().ok().filter(|number| *number > 0);
     let bytes = number.and_then(|number| number.checked_mul(1 << shift?));
-    bytes.ok_or_else(|| "must be a number of bytes above zero, such as 500MiB or 64GiB".to_owned())
+    bytes.ok_or_else(|| "must be a number of bytes greater than zero, such as 500MiB or 64GiB".to_owned())
 }
 
-/// A size for each second, or none at all.
+/// Parses bytes per second. Unlike [`parse_size`], accepts 0.
 pub(super) fn parse_rate(text: &str) -> Result<u64, String> {
     if text == "0" { Ok(0) } else { parse_size(text) }
 }
 
-/// The same for snapshots: a replica that fetches one gives up on a peer that is too slow.
+/// Like [`parse_rate`], but with a minimum, because a replica abandons a snapshot that arrives too slowly.
 pub(super) fn parse_snapshot_rate(text: &str) -> Result<u64, String> {
     match parse_rate(text)? {
-        rate if rate > 0 && rate < SNAPSHOT_RATE_MIN => Err("must be 0, or at least 1MiB".to_owned()),
+        rate if rate > 0 && rate < SNAPSHOT_RATE_MIN => Err("must be 0 or at least 1MiB".to_owned()),
         rate => Ok(rate),
     }
 }

@@ -79,7 +79,7 @@ fn rejects_invalid_values() {
     let flags = |id: &str, replicas: &str| given(&[("replica.id", id), ("peer.replicas", replicas)]);
     check_error(merge(flags("0", ""), &[]), "must be a number from 1 up");
     check_error(merge(flags("2", "1=127.0.0.1:1"), &[]), "does not include this replica");
-    check_error(merge(flags("1", "1=127.0.0.1:1,1=127.0.0.1:2"), &[]), "named twice");
+    check_error(merge(flags("1", "1=127.0.0.1:1,1=127.0.0.1:2"), &[]), "listed twice");
     check_error(merge(flags("1", "1=127.0.0.1:1,2=127.0.0.1:1"), &[]), "two replicas have the address");
     check_error(merge(flags("1", "1=127.0.0.1"), &[]), "must be HOST:PORT");
     check_error(merge(Flags::default(), &[("D3BD_PAXOS_HEARTBEAT", "fast")]), "must be a duration");

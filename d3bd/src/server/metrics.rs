@@ -1,6 +1,6 @@
-//! `/metrics`: what this replica measures, in the text format of Prometheus.
+//! `/metrics`: this replica's metrics in the
+//! [Prometheus text format](https://prometheus.io/docs/instrumenting/exposition_formats/).
 
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -8,194 +8,208 @@ use d3b::api::{ClusterInfo, ReplicaInfo};
 use d3b_replica::Measurements;
 use d3b_replica::metrics::Histogram;
 use hyper::StatusCode;
+use prometheus::TextEncoder;
+use prometheus::proto::{self, MetricFamily, MetricType};
 
-/// The requests for one operation.
-struct CountedRequests {
-    /// The method and the path of the operation, as labels with a comma at the end.
-    labels: String,
+/// Request metrics for one route.
+struct RouteMetrics {
+    method: String,
+    path: String,
     duration: Histogram,
-    /// By the first digit of the status, from 1.
+    /// Response counts by status class, 1xx to 5xx.
     by_class: [AtomicU64; 5],
 }
 
-/// The requests for each operation. The last element counts those for no operation.
-pub(crate) struct RequestCounters(Vec<CountedRequests>);
+/// Request metrics by route. The last element counts requests that matched no route.
+pub(crate) struct RequestCounters(Vec<RouteMetrics>);
 
 impl RequestCounters {
-    /// `operations` are the methods and the paths in the table of the routes.
-    pub(crate) fn new<'a>(operations: impl Iterator<Item = (&'a str, &'a str)>) -> RequestCounters {
-        let counted = |(method, path)| CountedRequests {
-            labels: format!("method=\"{method}\",path=\"{path}\","),
+    /// `routes` yields the method and path of each route, in route table order.
+    pub(crate) fn new<'a>(routes: impl Iterator<Item = (&'a str, &'a str)>) -> RequestCounters {
+        let routes = routes.chain([("other", "other")]).map(|(method, path)| RouteMetrics {
+            method: method.to_owned(),
+            path: path.to_owned(),
             duration: Histogram::new(),
             by_class: Default::default(),
-        };
-        RequestCounters(operations.chain([("other", "other")]).map(counted).collect())
+        });
+        RequestCounters(routes.collect())
     }
 
-    /// Counts a request. `operation` is the place of its operation in the table of the routes.
-    pub(crate) fn count(&self, operation: Option<usize>, status: StatusCode, took: Duration) {
-        let counted = &self.0[operation.unwrap_or(self.0.len() - 1)];
-        counted.duration.add(took);
-        if let Some(class) = counted.by_class.get(usize::from(status.as_u16() / 100).wrapping_sub(1)) {
+    /// Records a request. `route` is an index into the route table.
+    pub(crate) fn count(&self, route: Option<usize>, status: StatusCode, elapsed: Duration) {
+        let route = &self.0[route.unwrap_or(self.0.len() - 1)];
+        route.duration.add(elapsed);
+        if let Some(class) = route.by_class.get(usize::from(status.as_u16() / 100).wrapping_sub(1)) {
             class.fetch_add(1, Relaxed);
         }
     }
 
-    /// Writes the requests by operation. Operations without a request are left out.
-    fn write(&self, page: &mut Page) {
-        let name = "d3b_http_requests_total";
-        page.begin(name, "counter", "Answered requests, by operation and class of the status.");
-        for CountedRequests { labels, by_class, .. } in &self.0 {
-            for (class, count) in by_class.iter().enumerate() {
-                let count = count.load(Relaxed);
-                if count > 0 {
-                    let _ = writeln!(page.0, "{name}{{{labels}status=\"{}xx\"}} {count}", class + 1);
-                }
+    /// Adds samples for the routes that have received requests.
+    fn collect(&self, scrape: &mut Scrape) {
+        for RouteMetrics { method, path, duration, by_class } in &self.0 {
+            let counts = by_class.each_ref().map(|count| count.load(Relaxed));
+            for (class, count) in (1..).zip(counts).filter(|(_, count)| *count > 0) {
+                let labels = [("method", &**method), ("path", path), ("status", &format!("{class}xx"))];
+                scrape.counter("d3b_http_requests_total", "HTTP requests by route and status class.", &labels, count);
             }
-        }
-        let name = "d3b_http_request_duration_seconds";
-        page.begin(name, "histogram", "Time from the head of a request to the head of its answer, by operation.");
-        for CountedRequests { labels, duration, by_class } in &self.0 {
-            if by_class.iter().any(|count| count.load(Relaxed) > 0) {
-                page.buckets(name, labels, duration);
+            if counts != [0; 5] {
+                let help = "Time from request headers to response headers, by route.";
+                scrape.histogram(
+                    "d3b_http_request_duration_seconds",
+                    help,
+                    &[("method", method), ("path", path)],
+                    duration,
+                );
             }
         }
     }
 }
 
-/// The text of an answer. Writing to a string cannot fail.
-struct Page(String);
+type Labels<'a> = &'a [(&'a str, &'a str)];
 
-impl Page {
-    fn begin(&mut self, name: &str, kind: &str, help: &str) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+/// The samples collected for one scrape, grouped by metric name.
+#[derive(Default)]
+struct Scrape(Vec<MetricFamily>);
+
+impl Scrape {
+    fn gauge(&mut self, name: &str, help: &str, labels: Labels<'_>, value: u64) {
+        let mut gauge = proto::Gauge::default();
+        gauge.set_value(value as f64);
+        self.add(name, help, MetricType::GAUGE, labels).set_gauge(gauge);
     }
 
-    fn gauge(&mut self, name: &str, help: &str, value: u64) {
-        self.begin(name, "gauge", help);
-        let _ = writeln!(self.0, "{name} {value}");
+    fn counter(&mut self, name: &str, help: &str, labels: Labels<'_>, value: u64) {
+        let mut counter = proto::Counter::default();
+        counter.set_value(value as f64);
+        self.add(name, help, MetricType::COUNTER, labels).set_counter(counter);
     }
 
-    fn counter(&mut self, name: &str, help: &str, value: u64) {
-        self.begin(name, "counter", help);
-        let _ = writeln!(self.0, "{name} {value}");
-    }
-
-    fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
-        self.begin(name, "histogram", help);
-        self.buckets(name, "", histogram);
-    }
-
-    /// `labels` is empty or ends with a comma.
-    fn buckets(&mut self, name: &str, labels: &str, histogram: &Histogram) {
-        let mut count = 0;
-        for (bound, cumulated) in histogram.cumulated() {
-            let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
-            let _ = writeln!(self.0, "{name}_bucket{{{labels}le=\"{bound}\"}} {cumulated}");
-            count = cumulated;
+    fn histogram(&mut self, name: &str, help: &str, labels: Labels<'_>, source: &Histogram) {
+        let mut histogram = proto::Histogram::default();
+        let mut buckets = Vec::new();
+        for (bound, count) in source.cumulative_counts() {
+            if bound.is_finite() {
+                let mut bucket = proto::Bucket::default();
+                bucket.set_upper_bound(bound);
+                bucket.set_cumulative_count(count);
+                buckets.push(bucket);
+            } else {
+                histogram.set_sample_count(count);
+            }
         }
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.trim_end_matches(',')) };
-        let _ = writeln!(self.0, "{name}_sum{labels} {}\n{name}_count{labels} {count}", histogram.seconds());
+        histogram.set_bucket(buckets);
+        histogram.set_sample_sum(source.seconds());
+        self.add(name, help, MetricType::HISTOGRAM, labels).set_histogram(histogram);
+    }
+
+    fn add(&mut self, name: &str, help: &str, kind: MetricType, labels: Labels<'_>) -> &mut proto::Metric {
+        let index = self.0.iter().position(|family| family.name() == name).unwrap_or_else(|| {
+            let mut family = MetricFamily::default();
+            family.set_name(name.to_owned());
+            family.set_help(help.to_owned());
+            family.set_field_type(kind);
+            self.0.push(family);
+            self.0.len() - 1
+        });
+        let labels = labels.iter().map(|&(name, value)| {
+            let mut label = proto::LabelPair::default();
+            label.set_name(name.to_owned());
+            label.set_value(value.to_owned());
+            label
+        });
+        let samples = self.0[index].mut_metric();
+        samples.push(proto::Metric::from_label(labels.collect()));
+        samples.last_mut().expect("a sample was just pushed")
     }
 }
 
+/// Renders the response body for `/metrics`.
 pub(crate) fn text(cluster: &ClusterInfo, measured: &Measurements, requests: &RequestCounters) -> String {
-    let mut page = Page(String::new());
-    state(&mut page, cluster);
-    requests.write(&mut page);
-    let help = "Time from the proposal of a write to its outcome.";
-    page.histogram("d3b_proposal_duration_seconds", help, measured.proposals);
-    let help = "Writes that were proposed and got no outcome.";
-    page.counter("d3b_proposal_failures_total", help, measured.proposals_failed);
-    let help = "Time to write a batch to the log, with its fsync.";
-    page.histogram("d3b_log_write_duration_seconds", help, measured.log_writes);
-    page.histogram("d3b_apply_duration_seconds", "Time to apply a batch of entries.", measured.applies);
-    let help = "Commits of transactions that were refused because of another write.";
-    page.counter("d3b_transaction_conflicts_total", help, measured.conflicts);
-    let help = "Reads that run on this replica and take longer than microseconds.";
-    page.gauge("d3b_reads_running", help, measured.reads_running);
-    page.begin(
-        "d3b_queue_length",
-        "gauge",
-        "What waits: events of the driver, writes, and reads for their read index.",
-    );
+    let mut scrape = Scrape::default();
+    collect_cluster(&mut scrape, cluster);
+    requests.collect(&mut scrape);
+    for (name, help, histogram) in [
+        ("d3b_proposal_duration_seconds", "Time from proposing a write to its outcome.", measured.proposals),
+        ("d3b_log_write_duration_seconds", "Time to write and fsync a log batch.", measured.log_writes),
+        ("d3b_apply_duration_seconds", "Time to apply a batch of entries.", measured.applies),
+    ] {
+        scrape.histogram(name, help, &[], histogram);
+    }
+    for (name, help, value) in [
+        ("d3b_proposal_failures_total", "Proposed writes that ended without an outcome.", measured.proposals_failed),
+        ("d3b_transaction_conflicts_total", "Commits rejected because of a write conflict.", measured.conflicts),
+    ] {
+        scrape.counter(name, help, &[], value);
+    }
+    for (name, help, value) in [
+        ("d3b_reads_running", "Reads in progress, excluding those that take microseconds.", measured.reads_running),
+        ("d3b_transactions_open", "Open interactive transactions.", measured.transactions_open as u64),
+        ("d3b_databases_open", "Databases open for writing.", measured.databases_open),
+        ("d3b_log_size_bytes", "Approximate size of the replicated log.", measured.log_bytes),
+        ("d3b_media_absent_files", "Large media files missing from the media bucket.", measured.media_absent),
+        ("d3b_media_failing", "1 if the media bucket is failing.", measured.is_media_failing.into()),
+    ] {
+        scrape.gauge(name, help, &[], value);
+    }
     for (queue, length) in measured.queues {
-        let _ = writeln!(page.0, "d3b_queue_length{{queue=\"{queue}\"}} {length}");
+        let help = "Queued driver events, writes and read index requests.";
+        scrape.gauge("d3b_queue_length", help, &[("queue", queue)], length as u64);
     }
-    page.gauge("d3b_transactions_open", "Interactive transactions.", measured.transactions_open as u64);
-    page.gauge("d3b_databases_open", "Databases that are open for writing.", measured.databases_open);
-    page.gauge("d3b_log_size_bytes", "The size of the replicated log, roughly.", measured.log_bytes);
-    page.gauge("d3b_media_absent_files", "Large media files that their bucket lacks.", measured.media_absent);
-    page.gauge("d3b_media_failing", "1 while the bucket for media fails.", measured.is_media_failing.into());
-    page.begin("d3b_disk_free_bytes", "gauge", "Free space on the disk of the data directory.");
-    if let Some((free, _)) = measured.disk {
-        let _ = writeln!(page.0, "d3b_disk_free_bytes {free}");
+    if let Some((free, size)) = measured.disk {
+        scrape.gauge("d3b_disk_free_bytes", "Free space on the data directory's file system.", &[], free);
+        scrape.gauge("d3b_disk_size_bytes", "Size of the data directory's file system.", &[], size);
     }
-    page.begin("d3b_disk_size_bytes", "gauge", "The size of that disk.");
-    if let Some((_, size)) = measured.disk {
-        let _ = writeln!(page.0, "d3b_disk_size_bytes {size}");
-    }
-    page.0
+    TextEncoder::new().encode_to_string(&scrape.0).expect("every family has a name and a sample")
 }
 
-/// The state of the replica and of the cluster.
-fn state(page: &mut Page, cluster: &ClusterInfo) {
+/// Adds the gauges for replica and cluster state.
+fn collect_cluster(scrape: &mut Scrape, cluster: &ClusterInfo) {
     let is = |state: &str| u64::from(cluster.state == state);
     let own = cluster.replicas.iter().find(|replica| replica.id == cluster.replica);
     let stalled = own.is_some_and(|own| own.stalled.is_some());
     let disk_full = own.is_some_and(|own| own.disk_full);
-    let numbers = [
-        ("d3b_applied_slot", "The last slot that is applied here.", cluster.applied),
-        ("d3b_commit_slot", "The last slot that is known to be chosen.", cluster.commit),
-        ("d3b_epoch", "The number of the cluster's configuration.", cluster.epoch),
-        ("d3b_leads", "1 while this replica leads.", is("leader")),
-        ("d3b_reader", "1 if this replica is a read replica.", u64::from(own.is_some_and(ReplicaInfo::is_reader))),
-        ("d3b_has_leader", "1 while this replica knows of a leader.", u64::from(cluster.leader.is_some())),
-        ("d3b_quarantined", "1 while this replica is quarantined.", is("quarantined")),
-        ("d3b_evicted", "1 while this replica may not vote, because its disk went back in time.", is("evicted")),
-        ("d3b_stalled", "1 while this replica does not apply an entry that ended its processes.", u64::from(stalled)),
-        ("d3b_disk_full", "1 while this replica refuses writes, because its disk is full.", u64::from(disk_full)),
-        (
-            "d3b_databases_out_of_service",
-            "Databases that are out of service on this replica.",
-            cluster.corrupt.len() as u64,
-        ),
-        ("d3b_divergent", "How often the data of a database differs from a peer's.", cluster.divergent.len() as u64),
-    ];
-    for (name, help, value) in numbers {
-        page.gauge(name, help, value);
+    let sinks = cluster.sinks.unwrap_or_default();
+    for (name, help, value) in [
+        ("d3b_applied_slot", "Last slot applied on this replica.", cluster.applied),
+        ("d3b_commit_slot", "Last slot known to be chosen.", cluster.commit),
+        ("d3b_epoch", "Cluster configuration epoch.", cluster.epoch),
+        ("d3b_leads", "1 if this replica is the leader.", is("leader")),
+        ("d3b_reader", "1 if this replica is a read replica.", own.is_some_and(ReplicaInfo::is_reader).into()),
+        ("d3b_has_leader", "1 if this replica has a known leader.", cluster.leader.is_some().into()),
+        ("d3b_quarantined", "1 if this replica is quarantined.", is("quarantined")),
+        ("d3b_evicted", "1 if this replica may not vote because its disk was rolled back.", is("evicted")),
+        ("d3b_stalled", "1 if this replica is stalled on a poison entry.", stalled.into()),
+        ("d3b_disk_full", "1 if this replica rejects writes because its disk is full.", disk_full.into()),
+        ("d3b_databases_out_of_service", "Databases out of service on this replica.", cluster.corrupt.len() as u64),
+        ("d3b_divergent", "Data mismatches between this replica and its peers.", cluster.divergent.len() as u64),
+        ("d3b_sinks", "Configured webhook sinks.", sinks.count),
+        ("d3b_sinks_failing", "Sinks whose last delivery attempt failed.", sinks.failing),
+        ("d3b_sinks_paused", "Sinks paused by an admin or a restore.", sinks.paused),
+        ("d3b_sink_backlog_bytes", "Size of the largest sink backlog.", sinks.backlog_bytes),
+        ("d3b_sink_backlog_age_seconds", "Age of the oldest undelivered change.", sinks.backlog_age_ms / 1_000),
+        ("d3b_sink_gaps", "Gaps in the change stream that sinks have reported to their receivers.", sinks.gaps),
+    ] {
+        scrape.gauge(name, help, &[], value);
     }
-    let mut replicas = |name: &str, help: &str, value: &dyn Fn(&ReplicaInfo) -> Option<u64>| {
-        page.begin(name, "gauge", help);
-        for replica in &cluster.replicas {
-            if let Some(value) = value(replica) {
-                let _ = writeln!(page.0, "{name}{{replica=\"{}\"}} {value}", replica.id);
-            }
+    for ReplicaInfo { id, role, reachable, lag, .. } in &cluster.replicas {
+        let replica = ("replica", &*id.to_string());
+        let help = "1 if the member is reachable in both directions.";
+        scrape.gauge("d3b_replica_reachable", help, &[replica], (*reachable).into());
+        let help = "1 for the member's role: voter, learner or reader.";
+        scrape.gauge("d3b_replica_role", help, &[replica, ("role", role)], 1);
+        if let Some(lag) = lag {
+            scrape.gauge("d3b_replica_lag_slots", "Chosen slots that the member has not applied.", &[replica], *lag);
         }
-    };
-    let help = "1 while messages go to the member and come from it.";
-    replicas("d3b_replica_reachable", help, &|replica| Some(replica.reachable.into()));
-    replicas("d3b_replica_lag_slots", "Chosen slots that the member has not applied.", &|replica| replica.lag);
-    page.begin("d3b_replica_role", "gauge", "1 for the role of the member: voter, learner or reader.");
-    for ReplicaInfo { id, role, .. } in &cluster.replicas {
-        let _ = writeln!(page.0, "d3b_replica_role{{replica=\"{id}\",role=\"{role}\"}} 1");
     }
     if let Some(backup) = &cluster.backup {
-        page.gauge("d3b_backup_age_seconds", "Every write that is older can be restored.", backup.age_ms / 1_000);
-        page.gauge("d3b_backup_failing", "1 while a step of the backup fails.", backup.problem.is_some().into());
+        let help = "Backup lag: all writes older than this can be restored.";
+        scrape.gauge("d3b_backup_age_seconds", help, &[], backup.age_ms / 1_000);
+        scrape.gauge("d3b_backup_failing", "1 if a backup step is failing.", &[], backup.problem.is_some().into());
     }
-    let sinks = cluster.sinks.unwrap_or_default();
-    page.gauge("d3b_sinks", "Webhooks to which the cluster sends changes.", sinks.count);
-    page.gauge("d3b_sinks_failing", "Sinks whose last attempt has failed.", sinks.failing);
-    page.gauge("d3b_sinks_paused", "Sinks that an admin or a restore has paused.", sinks.paused);
-    page.gauge("d3b_sink_backlog_bytes", "The largest backlog of a sink.", sinks.backlog_bytes);
-    page.gauge("d3b_sink_backlog_age_seconds", "The oldest change in a backlog.", sinks.backlog_age_ms / 1_000);
-    page.gauge("d3b_sink_gaps", "How often the sinks have told their receivers of missing changes.", sinks.gaps);
-    let name = "d3b_certificate_expiry_timestamp_seconds";
-    page.begin(name, "gauge", "When the certificate expires.");
     for certificate in &cluster.certificates {
         let expires = d3b::time::parse(&certificate.expires).unwrap_or_default() / 1_000;
-        let _ = writeln!(page.0, "{name}{{purpose=\"{}\"}} {expires}", certificate.purpose);
+        let labels = [("purpose", &*certificate.purpose)];
+        scrape.gauge("d3b_certificate_expiry_timestamp_seconds", "Certificate expiry as Unix time.", &labels, expires);
     }
 }
 
@@ -246,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn every_number_has_a_name_and_a_meaning() {
+    fn encodes_gauges_counters_and_histograms() {
         let lines = [
             "d3b_leads 1",
             "d3b_backup_age_seconds 2",
@@ -263,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_counted_by_operation() {
+    fn counts_requests_by_route() {
         let requests = RequestCounters::new([("GET", "/a"), ("POST", "/b/{db}")].into_iter());
         requests.count(Some(1), StatusCode::OK, Duration::from_micros(200));
         requests.count(Some(1), StatusCode::CONFLICT, Duration::from_secs(60));
@@ -278,11 +292,11 @@ mod tests {
         ];
         let text = sample("leader", &requests);
         check_lines(&text, &lines.each_ref().map(String::as_str));
-        assert!(!text.contains("\"/a\""), "nothing has asked for /a: {text}");
+        assert!(!text.contains("\"/a\""), "/a received no requests: {text}");
     }
 
     #[test]
-    fn the_manual_says_what_to_do_about_each_alert() {
+    fn manual_documents_every_alert() {
         let read = |file| std::fs::read_to_string(format!("{}/../{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();
         let rules = read("packaging/alerts.yml");
         let manual = read("man/d3b-recovery.7");
@@ -295,8 +309,10 @@ mod tests {
 
     /// The dashboard, the alerts and the manual must only name metrics that exist.
     #[test]
-    fn every_metric_that_is_named_exists() {
-        let text = sample("leader", &none());
+    fn referenced_metrics_exist() {
+        let requests = none();
+        requests.count(None, StatusCode::OK, Duration::ZERO);
+        let text = sample("leader", &requests);
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
         let metrics: BTreeSet<String> = types
             .flat_map(|(name, kind)| match kind {

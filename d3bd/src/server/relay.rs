@@ -7,18 +7,20 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use d3b::{ApiError, Code, DatabaseName, ReplicaId};
-use d3b_replica::{Handle, Share, Shares};
+use d3b_replica::http_client::{PeerConnector, peer_uri};
+use d3b_replica::{Handle, Permit, PermitPool};
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{CONNECTION, HOST, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE};
+use hyper::header::{CONNECTION, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE};
 use hyper::{HeaderMap, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::capture_connection;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::{Deserialize, Serialize};
 
 use super::body::RelayedBody;
@@ -38,8 +40,10 @@ static OF_CONNECTION: [HeaderName; 6] =
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The routes that write to the catalogue, and name no database.
 const OF_CATALOGUE: [&str; 5] = ["/v1/accounts", "/v1/tokens", "/v1/session", "/v1/restore", "/v1/sinks"];
-/// How many connections are kept for the next requests.
+/// Maximum number of idle connections per replica.
 const IDLE_MAX: usize = 64;
+/// Kept short so that a write is unlikely to be sent over a dead connection, which would leave its outcome unknown.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The databases without which a request cannot be answered.
 pub(crate) enum Concern {
@@ -76,16 +80,23 @@ pub(crate) struct RelayedFor {
 
 /// Has requests answered by other replicas.
 pub(crate) struct Relays {
-    places: Shares,
-    idle: IdleRelays,
+    places: PermitPool,
+    client: Client<PeerConnector, RelayedBody>,
 }
 
-/// Connections for the next requests, and the replicas at their other ends.
-type IdleRelays = Arc<Mutex<Vec<(ReplicaId, SendRequest<RelayedBody>)>>>;
-
 impl Relays {
-    pub(crate) fn new() -> Relays {
-        Relays { places: Shares::new("places for requests that other replicas answer", 512), idle: Arc::default() }
+    pub(crate) fn new(handle: Handle) -> Relays {
+        let connector = PeerConnector(Arc::new(move |to| {
+            let handle = handle.clone();
+            Box::pin(async move { handle.relay().open_relay(to).await })
+        }));
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(IDLE_MAX)
+            .set_host(false)
+            .build(connector);
+        Relays { places: PermitPool::new("places for requests that other replicas answer", 512), client }
     }
 
     /// Has a request answered by the first replica that would. Returns the body if there is none.
@@ -94,7 +105,7 @@ impl Relays {
         handle: &Handle,
         head: &Head,
         caller: &Caller,
-        mut body: RelayedBody,
+        body: RelayedBody,
     ) -> Result<warp::reply::Response, RelayedBody> {
         let Ok(place) = self.places.take(&caller.client(), 1) else { return Err(body) };
         let client = RelayedFor {
@@ -103,91 +114,60 @@ impl Relays {
             default_database: head.default_database.clone(),
         };
         let client = serde_json::to_vec(&client).expect("plain data is JSON");
-        for to in handle.relay().stand_ins() {
-            let Some(mut connection) = self.find(handle, to, head).await else { continue };
-            let mut request = request(head, body);
+        for to in handle.relay().relay_targets() {
+            if !self.probe(to, head).await {
+                continue;
+            }
+            let mut request = request(to, head, body);
             *request.headers_mut() = without_connection(head.headers.clone());
             request.headers_mut().insert(&RELAYED_FOR, HeaderValue::from_bytes(&client).expect("JSON is plain text"));
             let mut lost = Box::pin(handle.relay().lost(to));
-            let answer = tokio::select! {
-                answer = connection.try_send_request(request) => answer,
+            let response = tokio::select! {
+                response = self.client.request(request) => response,
                 () = &mut lost => return Ok(error::response(broken(to))),
             };
-            match answer {
-                Ok(answer) => {
-                    self.keep(to, connection);
-                    return Ok(respond(answer, lost, place));
+            return Ok(match response {
+                Ok(response) => respond(response, lost, place),
+                // The request was never sent, so it is safe to retry.
+                Err(error) if error.is_connect() => {
+                    let detail = format!("cannot connect to replica {to} to forward this request");
+                    error::response(ApiError::new(Code::NotReady, detail))
                 }
-                Err(mut error) => match error.take_message() {
-                    Some(unsent) => body = unsent.into_body(),
-                    None => return Ok(error::response(broken(to))),
-                },
-            }
+                Err(_) => error::response(broken(to)),
+            });
         }
         Err(body)
     }
 
-    /// Finds a connection to another replica that would answer a request. `None` if it would not.
-    async fn find(&self, handle: &Handle, to: ReplicaId, head: &Head) -> Option<SendRequest<RelayedBody>> {
-        loop {
-            let known = {
-                let mut idle = lock(&self.idle);
-                let at = idle.iter().rposition(|(other, _)| *other == to);
-                at.map(|at| idle.swap_remove(at).1)
+    /// Asks a replica whether it can serve a request.
+    async fn probe(&self, to: ReplicaId, head: &Head) -> bool {
+        // The peer may have just closed an idle connection, so retry once.
+        for _ in 0..2 {
+            let mut probe = request(to, head, Empty::new().map_err(|never| match never {}).boxed());
+            let mut connection = capture_connection(&mut probe);
+            // Connecting has its own timeout.
+            let timeout = async {
+                drop(connection.wait_for_connection_metadata().await);
+                tokio::time::sleep(PATIENCE).await;
             };
-            let is_new = known.is_none();
-            let mut connection = match known {
-                Some(connection) => connection,
-                None => {
-                    let stream = handle.relay().open_relay(to).await.ok()?;
-                    let (connection, driven) = http1::handshake(TokioIo::new(stream)).await.ok()?;
-                    tokio::spawn(driven);
-                    connection
-                }
-            };
-            let question = request(head, Empty::new().map_err(|never| match never {}).boxed());
-            let asked = async {
-                let would = connection.send_request(question).await?.status() == StatusCode::NO_CONTENT;
-                connection.ready().await.map(|()| would)
-            };
-            match tokio::time::timeout(PATIENCE, asked).await {
-                Ok(Ok(true)) => return Some(connection),
-                Ok(Ok(false)) => {
-                    self.keep(to, connection);
-                    return None;
-                }
-                // The other replica has closed the connection, because it was idle.
-                Ok(Err(_)) if !is_new => {}
-                Ok(Err(_)) | Err(_) => return None,
+            tokio::select! {
+                response = self.client.request(probe) => match response {
+                    Ok(response) => return response.status() == StatusCode::NO_CONTENT,
+                    Err(error) if error.is_connect() => break,
+                    Err(_) => {}
+                },
+                () = timeout => break,
             }
         }
-    }
-
-    /// Keeps a connection for the next request, as soon as the answer to this one has ended.
-    fn keep(&self, to: ReplicaId, mut connection: SendRequest<RelayedBody>) {
-        let idle = Arc::clone(&self.idle);
-        tokio::spawn(async move {
-            if connection.ready().await.is_ok() {
-                let mut idle = lock(&idle);
-                idle.retain(|(_, connection)| !connection.is_closed());
-                if idle.len() < IDLE_MAX {
-                    idle.push((to, connection));
-                }
-            }
-        });
+        false
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each change is a single call, so a panic leaves nothing half done.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// A request with the method and the path of another one.
-fn request(head: &Head, body: RelayedBody) -> Request<RelayedBody> {
+/// Builds a request to replica `to` with the method, path and query of `head`.
+fn request(to: ReplicaId, head: &Head, body: RelayedBody) -> Request<RelayedBody> {
     let mut request = Request::new(body);
-    (*request.method_mut(), *request.uri_mut()) = (head.method.clone(), head.uri.clone());
-    request.headers_mut().insert(HOST, HeaderValue::from_static("peer"));
+    *request.method_mut() = head.method.clone();
+    *request.uri_mut() = peer_uri(to, &head.uri);
     request
 }
 
@@ -200,7 +180,7 @@ fn without_connection(mut headers: HeaderMap) -> HeaderMap {
 fn respond(
     answer: Response<Incoming>,
     lost: Pin<Box<dyn Future<Output = ()> + Send>>,
-    place: Share,
+    place: Permit,
 ) -> warp::reply::Response {
     let (parts, body) = answer.into_parts();
     let pieces =

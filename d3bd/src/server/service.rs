@@ -71,8 +71,8 @@ impl Layer {
         let shared = Arc::new(shared);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         Layer {
+            relays: Relays::new(shared.handle.clone()),
             shared,
-            relays: Relays::new(),
             pages,
             proxies,
             addressing,
@@ -170,8 +170,8 @@ impl Layer {
         let Some(client) = headers.remove(&RELAYED_FOR) else {
             let is_stopping = *self.shared.drain.borrow();
             let would = match found.map(|index| Concern::of(&ROUTES[index], uri.path())) {
-                Ok(Concern::Database(db)) => self.shared.handle.relay().may_stand_in(Some(&db)).await,
-                Ok(Concern::All) => self.shared.handle.relay().may_stand_in(None).await,
+                Ok(Concern::Database(db)) => self.shared.handle.relay().can_serve_relayed(Some(&db)).await,
+                Ok(Concern::All) => self.shared.handle.relay().can_serve_relayed(None).await,
                 Ok(Concern::Nothing) | Err(_) => false,
             };
             let status = if would && !is_stopping { StatusCode::NO_CONTENT } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -308,7 +308,7 @@ fn complete(body: Bytes) -> RelayedBody {
 
 /// Writes the problem of a response out, in the form that its client reads.
 fn write_out(response: Response, head: &Head, is_libsql: bool) -> Response {
-    let write = if is_libsql { hrana::problem::write_out } else { error::write_out };
+    let write = if is_libsql { hrana::error::write_out } else { error::write_out };
     write(response, &head.request_id)
 }
 

@@ -81,7 +81,7 @@ impl Delivery {
                 batches: VecDeque::new(),
                 is_streaming: false,
             },
-            Err(problem) => return self.set_problem(Some(problem.detail)),
+            Err(error) => return self.set_error(Some(error.detail)),
         };
         let mut written = self.outbox.handle.databases().watch(&self.sink.db);
         let mut failures = 0;
@@ -89,8 +89,8 @@ impl Delivery {
             let slot = *written.borrow_and_update();
             let has_sent_all = match self.step(&mut state, slot).await {
                 Ok(has_sent_all) => has_sent_all,
-                Err(SendFailure { problem, retry_after }) => {
-                    self.set_problem(Some(problem));
+                Err(SendFailure { message, retry_after }) => {
+                    self.set_error(Some(message));
                     state.release();
                     sleep(backoff(failures, retry_after, getrandom::u32().unwrap_or_default())).await;
                     failures += 1;
@@ -98,7 +98,7 @@ impl Delivery {
                 }
             };
             failures = 0;
-            self.set_problem(None);
+            self.set_error(None);
             if has_sent_all {
                 state.is_streaming = false;
                 sleep(BATCH_DELAY).await;
@@ -153,7 +153,7 @@ impl Delivery {
             if state.is_streaming { (PREPARED_BYTES_MAX / 4, PREPARED_BYTES_MAX) } else { (BODY_BYTES_MAX, 0) };
         let encode = move |read: SinkPage| (pack(&sink, &read, from, pack_max), read.page.next > written);
         let slots = SinkSlots { from: from.slot, written };
-        self.outbox.handle.sinks().read((&self.sink.db, id), slots, read_max, encode).await
+        self.outbox.handle.sinks().read(&self.sink.db, id, slots, read_max, encode).await
     }
 
     /// Sends the first batch.
@@ -187,10 +187,10 @@ impl Delivery {
             sleep(MEASURE_DELAY).await;
             let written = *writes.borrow_and_update();
             let from = progress.borrow().next;
-            match sinks.backlog((&self.sink.db, id), SinkSlots { from, written }).await {
+            match sinks.backlog(&self.sink.db, id, SinkSlots { from, written }).await {
                 Ok(backlog) => self.update(|progress| progress.backlog = backlog),
                 // Change data capture is disabled, and only a new entry can enable it.
-                Err(problem) if problem.code == Code::Precondition => {}
+                Err(error) if error.code == Code::Precondition => {}
                 Err(_) => continue,
             }
             tokio::select! {
@@ -200,7 +200,7 @@ impl Delivery {
         }
     }
 
-    fn set_problem(&self, problem: Option<String>) {
+    fn set_error(&self, problem: Option<String>) {
         let sink = self.sink.id;
         let db = &self.sink.db;
         let was_failing = self.progress.borrow().problem.is_some();

@@ -1,128 +1,158 @@
-//! Posts requests to the receiver of a sink, over one connection that is kept.
+//! The HTTP client for a webhook sink. It keeps one connection alive, follows no redirects and uses no proxy.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use d3b::ApiError;
 use d3b::sink::{SinkFormat, SinkTarget};
 use d3b::tls::ClientTls;
+use d3b_replica::http_client::{ScopedExecutor, describe};
 use data_encoding::BASE64;
+use futures_util::future::BoxFuture;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper::{HeaderMap, Method, Request, Response, Uri};
-use hyper_util::rt::TokioIo;
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use sha2::Sha256;
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-use tokio_util::either::Either;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::DropGuard;
 
 use crate::server::error::bad_request;
 
-/// How long a receiver may take until the head of its answer, with the time to connect.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The body of an answer means nothing. If it is longer or later than this, the connection is closed.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
-const ANSWER_BODY_TIMEOUT: Duration = Duration::from_millis(200);
-/// The most bytes that URL, table, headers, secret and certificates of a sink may have together.
+/// Timeout for connecting and receiving the response headers.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The response body is ignored. If it exceeds these limits, the connection is closed instead of being reused.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_millis(200);
+/// Limit for the combined size of a sink's URL, table, headers, secret and CA certificates.
 const TARGET_BYTES_MAX: usize = 16 << 10;
-/// A longer part of a path is not shown: many services put a secret there.
-const SHOWN_SEGMENT_MAX: usize = 15;
-/// Headers that a sink sets by itself, or that would change how a request is read.
+/// Longer path segments are redacted, because many services put a secret there.
+const VISIBLE_SEGMENT_MAX: usize = 15;
+/// Headers that the sink sets itself or that affect message framing.
 const RESERVED: [&str; 8] =
     ["host", "connection", "content-length", "content-encoding", "transfer-encoding", "te", "upgrade", "expect"];
 
-/// Each search for an address takes a thread, and cannot be cancelled. So a name server that hangs must not get all threads.
+/// A DNS lookup occupies a thread and cannot be cancelled, so an unresponsive name server must not exhaust the pool.
 static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
 static PUBLIC_CAS: LazyLock<Arc<ClientConfig>> =
-    LazyLock::new(|| ClientTls::default().config().expect("the default reads no file"));
+    LazyLock::new(|| ClientTls::default().config().expect("the default TLS configuration reads no files"));
 
-/// The receiver of a sink.
+/// A sink's HTTP endpoint.
 pub(crate) struct Webhook {
-    /// Without the brackets of an IPv6 address.
-    host: String,
-    port: u16,
-    /// With the query.
-    path: Uri,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
+    url: Uri,
+    tls: Arc<ClientConfig>,
     headers: HeaderMap,
     signer: Option<Hmac<Sha256>>,
-    connection: Option<WebhookConnection>,
+    connection: Option<WebhookClient>,
 }
 
-/// Dropping it closes the connection.
-struct WebhookConnection {
-    sender: SendRequest<Full<Bytes>>,
-    _driver: AbortOnDropHandle<hyper::Result<()>>,
+/// Dropping it closes its connections.
+struct WebhookClient {
+    client: Client<HttpsConnector<HttpConnector<Resolver>>, Full<Bytes>>,
+    _tasks: DropGuard,
 }
 
-/// Why the receiver has not acknowledged a request.
+impl WebhookClient {
+    fn new(tls: Arc<ClientConfig>) -> WebhookClient {
+        let mut tcp = HttpConnector::new_with_resolver(Resolver);
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        let (executor, tasks) = ScopedExecutor::new();
+        let client = Client::builder(executor).pool_max_idle_per_host(1).build(HttpsConnector::from((tcp, tls)));
+        WebhookClient { client, _tasks: tasks }
+    }
+}
+
+/// Resolves host names with the system resolver, limited by [`LOOKUPS`].
+#[derive(Clone)]
+struct Resolver;
+
+impl tower_service::Service<Name> for Resolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        Box::pin(async move {
+            let permit = LOOKUPS.acquire().await;
+            let lookup = d3b_replica::blocking(move || {
+                let _permit = permit;
+                (name.as_str(), 0).to_socket_addrs()
+            });
+            lookup.await.map_err(io::Error::other)?
+        })
+    }
+}
+
+/// A failed delivery attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SendFailure {
-    /// It has no secret and no text of the receiver, and is the same for each attempt that fails in the same way.
-    pub problem: String,
-    /// How long the receiver has asked to wait.
+    /// Contains no secrets and no text from the receiver, and is identical for repeated failures of the same kind.
+    pub message: String,
+    /// The receiver's `Retry-After` value.
     pub retry_after: Option<Duration>,
 }
 
 impl From<String> for SendFailure {
-    fn from(problem: String) -> SendFailure {
-        SendFailure { problem, retry_after: None }
+    fn from(message: String) -> SendFailure {
+        SendFailure { message, retry_after: None }
     }
 }
 
 impl From<ApiError> for SendFailure {
-    fn from(problem: ApiError) -> SendFailure {
-        problem.detail.into()
+    fn from(error: ApiError) -> SendFailure {
+        error.detail.into()
     }
 }
 
 impl Webhook {
-    /// Checks a target. Does not connect.
+    /// Validates a target without connecting.
     ///
     /// # Errors
-    /// `bad-request`, which repeats no secret.
+    ///
+    /// Returns `bad-request` if the target is invalid. The message never includes secrets.
     pub(crate) fn new(target: &SinkTarget) -> Result<Webhook, ApiError> {
         let SinkTarget { url, format, table, headers, secret, ca } = target;
         let texts =
             [table, secret, ca].into_iter().flatten().chain([url]).chain(headers.keys()).chain(headers.values());
         if texts.map(String::len).sum::<usize>() > TARGET_BYTES_MAX {
-            return Err(bad_request(format!("the settings of a sink have at most {TARGET_BYTES_MAX} bytes")));
+            return Err(bad_request(format!("sink settings exceed {TARGET_BYTES_MAX} bytes")));
         }
-        let bad_url = || bad_request("that is not the URL of a receiver").with_hint("write https://HOST[:PORT]/PATH");
+        let bad_url = || bad_request("invalid webhook URL").with_hint("use https://HOST[:PORT]/PATH");
         let url: Uri = url.parse().map_err(|_| bad_url())?;
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (url.scheme_str(), url.authority()) else {
             return Err(bad_url());
         };
         if authority.as_str().contains('@') {
-            return Err(bad_request("the URL of a receiver has no account or password")
+            return Err(bad_request("the webhook URL must not contain credentials")
                 .with_hint("send them in a header: Authorization: Basic ..."));
         }
-        let host = authority.host().trim_matches(['[', ']']).to_owned();
-        let name = ServerName::try_from(host.clone()).map_err(|_| bad_url())?;
-        let port = match (authority.as_str() == authority.host(), scheme) {
-            (true, "http") => 80,
-            (true, _) => 443,
-            (false, _) => authority.port_u16().ok_or_else(bad_url)?,
-        };
+        ServerName::try_from(authority.host().trim_matches(['[', ']'])).map_err(|_| bad_url())?;
+        if authority.as_str() != authority.host() && authority.port_u16().is_none() {
+            return Err(bad_url());
+        }
         let tls = match (scheme, ca) {
-            ("http", None) => None,
-            ("http", Some(_)) => return Err(bad_request("certificates of CAs need a URL with https")),
-            (_, None) => Some((Arc::clone(&PUBLIC_CAS).into(), name)),
-            (_, Some(ca)) => Some((trusting(ca)?, name)),
+            (_, None) => Arc::clone(&PUBLIC_CAS),
+            ("http", Some(_)) => return Err(bad_request("CA certificates require an https URL")),
+            (_, Some(ca)) => tls_config(ca)?,
         };
-        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let path = format!("{}{query}", url.path()).parse().map_err(|_| bad_url())?;
         let mut all = HeaderMap::new();
         all.insert(HOST, authority.as_str().parse().map_err(|_| bad_url())?);
         all.insert(USER_AGENT, HeaderValue::from_static(concat!("d3b/", env!("CARGO_PKG_VERSION"))));
@@ -136,29 +166,34 @@ impl Webhook {
             all.insert(name, value);
         }
         let signer = secret.as_deref().map(signer).transpose()?;
-        Ok(Webhook { host, port, path, tls, headers: all, signer, connection: None })
+        Ok(Webhook { url, tls, headers: all, signer, connection: None })
     }
 
-    /// Sends a body with the headers of Standard Webhooks and some more. Succeeds if the receiver answers with 2xx.
+    /// POSTs a body with the [Standard Webhooks](https://www.standardwebhooks.com/) headers and `extra_headers`.
+    /// Succeeds on a 2xx response.
     pub(super) async fn post(
         &mut self,
         id: &str,
-        more: &[(&'static str, &str)],
+        extra_headers: &[(&'static str, &str)],
         body: Bytes,
     ) -> Result<(), SendFailure> {
         let mut request = Request::new(Full::new(body.clone()));
-        (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.path.clone());
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = self.url.clone();
         *request.headers_mut() = self.headers.clone();
         let time = (d3b::time::now_ms() / 1_000).to_string();
         let signature = self.signer.as_ref().map(|signer| sign(signer, &format!("{id}.{time}."), &body));
         let signature = signature.as_deref().map(|signature| ("webhook-signature", signature));
-        for (name, value) in [("webhook-id", id), ("webhook-timestamp", &time)].iter().chain(&signature).chain(more) {
-            request.headers_mut().insert(*name, value.parse().expect("these values are made of plain text"));
+        for (name, value) in
+            [("webhook-id", id), ("webhook-timestamp", &time)].iter().chain(&signature).chain(extra_headers)
+        {
+            request.headers_mut().insert(*name, value.parse().expect("header values are ASCII"));
         }
-        let late = |_| format!("the receiver has not answered within {} s", ANSWER_TIMEOUT.as_secs());
-        let (connection, answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.send(request)).await.map_err(late)??;
-        let (head, body) = answer.into_parts();
-        let rest = tokio::time::timeout(ANSWER_BODY_TIMEOUT, Limited::new(body, ANSWER_BYTES_MAX).collect());
+        let timed_out = |_| format!("the receiver did not respond within {} s", RESPONSE_TIMEOUT.as_secs());
+        let (connection, response) =
+            tokio::time::timeout(RESPONSE_TIMEOUT, self.send(request)).await.map_err(timed_out)??;
+        let (head, body) = response.into_parts();
+        let rest = tokio::time::timeout(RESPONSE_BODY_TIMEOUT, Limited::new(body, RESPONSE_BYTES_MAX).collect());
         if matches!(rest.await, Ok(Ok(_))) {
             self.connection = Some(connection);
         }
@@ -166,10 +201,10 @@ impl Webhook {
             return Ok(());
         }
         let seconds = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-        // The headers and the rows are meant for this receiver only.
-        let redirect = if head.status.is_redirection() { ", and sinks follow no redirects" } else { "" };
-        let problem = format!("the receiver has answered {}{redirect}", head.status);
-        Err(SendFailure { problem, retry_after: seconds.map(Duration::from_secs) })
+        // Following a redirect would leak the headers and rows to another host.
+        let redirect = if head.status.is_redirection() { " (redirects are not followed)" } else { "" };
+        let message = format!("the receiver responded with {}{redirect}", head.status);
+        Err(SendFailure { message, retry_after: seconds.map(Duration::from_secs) })
     }
 
     /// Closes the connection, if there is one.
@@ -177,62 +212,42 @@ impl Webhook {
         self.connection = None;
     }
 
-    async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<(WebhookConnection, Response<Incoming>), String> {
-        // The receiver may close a kept connection at any moment. That is no failure.
-        if let Some(mut kept) = self.connection.take()
-            && kept.sender.ready().await.is_ok()
-            && let Ok(answer) = kept.sender.send_request(request.clone()).await
+    async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<(WebhookClient, Response<Incoming>), String> {
+        // The receiver may close a keep-alive connection at any time, so retry on a new one.
+        if let Some(reused) = self.connection.take()
+            && let Ok(response) = reused.client.request(request.clone()).await
         {
-            return Ok((kept, answer));
+            return Ok((reused, response));
         }
-        let mut connection = self.connect().await.map_err(|error| {
-            let cause = d3b::tls::error_in(&error).map_or_else(|| error.to_string(), d3b::tls::describe);
-            format!("cannot connect to the receiver: {}", d3b::shortened(&cause, 200))
+        let fresh = WebhookClient::new(Arc::clone(&self.tls));
+        let response = fresh.client.request(request).await.map_err(|error| {
+            let cause = d3b::shortened(&describe(&error), 200);
+            if error.is_connect() {
+                format!("cannot connect to the receiver: {cause}")
+            } else {
+                format!("no response from the receiver: {cause}")
+            }
         })?;
-        let answer = connection.sender.send_request(request).await;
-        Ok((connection, answer.map_err(|error| format!("the receiver has given no answer: {error}"))?))
-    }
-
-    async fn connect(&self) -> std::io::Result<WebhookConnection> {
-        let stream = TcpStream::connect(&self.addresses().await?[..]).await?;
-        stream.set_nodelay(true)?;
-        let stream = match &self.tls {
-            None => Either::Left(stream),
-            Some((connector, name)) => Either::Right(Box::new(connector.connect(name.clone(), stream).await?)),
-        };
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)?;
-        Ok(WebhookConnection { sender, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) })
-    }
-
-    async fn addresses(&self) -> std::io::Result<Vec<SocketAddr>> {
-        if let Ok(address) = self.host.parse::<IpAddr>() {
-            return Ok(vec![(address, self.port).into()]);
-        }
-        let place = LOOKUPS.acquire().await;
-        let name = (self.host.clone(), self.port);
-        let found = d3b_replica::blocking(move || {
-            let _place = place;
-            name.to_socket_addrs().map(Iterator::collect)
-        });
-        found.await.map_err(std::io::Error::other)?
+        Ok((fresh, response))
     }
 }
 
-/// A URL without the parts that may be secrets.
-pub(crate) fn shown_url(url: &str) -> String {
+/// Redacts the parts of a URL that may contain secrets.
+pub(crate) fn redact_url(url: &str) -> String {
     let Ok(url) = url.parse::<Uri>() else { return "***".to_owned() };
-    let segments = url.path().split('/').map(|segment| if segment.len() > SHOWN_SEGMENT_MAX { "***" } else { segment });
+    let segments =
+        url.path().split('/').map(|segment| if segment.len() > VISIBLE_SEGMENT_MAX { "***" } else { segment });
     let scheme = url.scheme_str().unwrap_or_default();
     let authority = url.authority().map_or("", |it| it.as_str());
     format!("{scheme}://{authority}{}{}", segments.collect::<Vec<_>>().join("/"), url.query().map_or("", |_| "?***"))
 }
 
 fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), ApiError> {
-    let name: HeaderName = name.parse().map_err(|_| bad_request("the name of a header is one word"))?;
+    let name: HeaderName = name.parse().map_err(|_| bad_request("invalid header name"))?;
     if RESERVED.contains(&name.as_str()) || ["webhook-", "d3b-"].iter().any(|own| name.as_str().starts_with(own)) {
-        return Err(bad_request(format!("a sink cannot be given the header {name}")));
+        return Err(bad_request(format!("header {name} is reserved and cannot be set on a sink")));
     }
-    let value = value.parse().map_err(|_| bad_request(format!("the header {name} is not one line of text")))?;
+    let value = value.parse().map_err(|_| bad_request(format!("invalid value for header {name}")))?;
     Ok((name, value))
 }
 
@@ -240,8 +255,8 @@ fn signer(secret: &str) -> Result<Hmac<Sha256>, ApiError> {
     let key = secret.strip_prefix("whsec_").and_then(|key| BASE64.decode(key.as_bytes()).ok());
     let signer = key.filter(|key| (24..=64).contains(&key.len())).and_then(|key| Hmac::new_from_slice(&key).ok());
     signer.ok_or_else(|| {
-        bad_request("a secret is whsec_ and then 24 to 64 bytes in base64")
-            .with_hint("echo whsec_$(head -c 32 /dev/urandom | base64) makes one")
+        bad_request("the secret must be whsec_ followed by 24 to 64 base64-encoded bytes")
+            .with_hint("generate one with: echo whsec_$(head -c 32 /dev/urandom | base64)")
     })
 }
 
@@ -249,39 +264,93 @@ fn sign(signer: &Hmac<Sha256>, head: &str, body: &[u8]) -> String {
     format!("v1,{}", BASE64.encode(&signer.clone().chain_update(head).chain_update(body).finalize().into_bytes()))
 }
 
-/// Trusts only the CAs whose certificates are in a text.
-fn trusting(pem: &str) -> Result<TlsConnector, ApiError> {
-    let refused = || bad_request("the CAs of a receiver are certificates in PEM format");
+/// Builds a TLS configuration that trusts only the CAs in `pem`.
+fn tls_config(pem: &str) -> Result<Arc<ClientConfig>, ApiError> {
+    let invalid = || bad_request("the CA must be one or more PEM-encoded certificates");
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        roots.add(certificate.map_err(|_| refused())?).map_err(|_| refused())?;
+        roots.add(certificate.map_err(|_| invalid())?).map_err(|_| invalid())?;
     }
     let config = Some(roots).filter(|roots| !roots.is_empty()).and_then(|it| d3b::tls::client_config(it, None).ok());
-    Ok(Arc::new(config.ok_or_else(refused)?).into())
+    Ok(Arc::new(config.ok_or_else(invalid)?))
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
     use super::*;
 
     fn to(url: &str) -> SinkTarget {
         SinkTarget { url: url.to_owned(), ..SinkTarget::default() }
     }
 
-    #[test]
-    fn a_url_names_host_port_and_path() {
-        for (url, expected) in [
-            ("http://a.example", "a.example 80 /"),
-            ("https://a.example?x=1", "a.example 443 /?x=1"),
-            ("http://[::1]:81/a/b", "::1 81 /a/b"),
-        ] {
-            let Webhook { host, port, path, .. } = Webhook::new(&to(url)).unwrap();
-            assert_eq!(format!("{host} {port} {path}"), expected);
+    /// Returns a listener and a webhook whose URL is `template` with `PORT` replaced by the listener's port.
+    async fn receiver(template: &str) -> (TcpListener, Webhook) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = template.replace("PORT", &listener.local_addr().unwrap().port().to_string());
+        (listener, Webhook::new(&to(&url)).unwrap())
+    }
+
+    /// Reads a request without a body, writes `response`, and returns the request head.
+    async fn serve(stream: &mut TcpStream, response: &str) -> String {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap().into());
         }
+        stream.write_all(response.as_bytes()).await.unwrap();
+        head
+    }
+
+    const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\n\r\n";
+
+    #[tokio::test]
+    async fn reuses_connection_and_retries_when_it_breaks() {
+        let (listener, mut webhook) = receiver("http://localhost:PORT?x=1").await;
+        let server = async {
+            let mut first = listener.accept().await.unwrap().0;
+            let head = serve(&mut first, NO_CONTENT).await;
+            assert!(head.starts_with("POST /?x=1 HTTP/1.1\r\n") && head.contains("host: localhost:"), "{head}");
+            serve(&mut first, "").await;
+            drop(first);
+            let mut second = listener.accept().await.unwrap().0;
+            assert!(serve(&mut second, NO_CONTENT).await.contains("webhook-id: two"));
+            assert_eq!(second.read(&mut [0]).await.unwrap(), 0, "close() must close the connection");
+        };
+        let client = async {
+            webhook.post("one", &[], Bytes::new()).await.unwrap();
+            webhook.post("two", &[], Bytes::new()).await.unwrap();
+            webhook.close();
+        };
+        tokio::join!(server, client);
+    }
+
+    #[tokio::test]
+    async fn does_not_follow_redirects() {
+        let (listener, mut webhook) = receiver("http://127.0.0.1:PORT/a").await;
+        let response = "HTTP/1.1 307 Temporary Redirect\r\nlocation: /b\r\nretry-after: 7\r\ncontent-length: 0\r\n\r\n";
+        let server = async { serve(&mut listener.accept().await.unwrap().0, response).await };
+        let failure = tokio::join!(server, webhook.post("one", &[], Bytes::new())).1.unwrap_err();
+        assert!(failure.message.contains("307"), "{failure:?}");
+        assert_eq!(failure.retry_after, Some(Duration::from_secs(7)));
+    }
+
+    #[tokio::test]
+    async fn reports_tls_error_when_receiver_speaks_plain_http() {
+        let (listener, mut webhook) = receiver("https://127.0.0.1:PORT/").await;
+        let server = async {
+            let mut stream = listener.accept().await.unwrap().0;
+            stream.write_all(NO_CONTENT.as_bytes()).await.unwrap();
+            stream
+        };
+        let failure = tokio::join!(server, webhook.post("one", &[], Bytes::new())).1.unwrap_err();
+        let cause = d3b::tls::describe(&tokio_rustls::rustls::InvalidMessage::InvalidContentType.into());
+        assert_eq!(failure.message, format!("cannot connect to the receiver: {cause}"));
     }
 
     #[test]
-    fn a_bad_target_is_refused_without_its_secrets() {
+    fn rejects_invalid_target_without_leaking_secrets() {
         let urls =
             ["", "hush", "/hush", "ftp://a/hush", "http://", "http://me:hush@a/", "http://a:99999/hush", "http://a b/"];
         let with_header = |name: &str, value: &str| SinkTarget {
@@ -298,20 +367,20 @@ mod tests {
             SinkTarget { ca: Some("hush".to_owned()), ..to("https://a") },
         ];
         for target in urls.map(to).iter().chain(&others) {
-            let problem = Webhook::new(target).err().unwrap_or_else(|| panic!("{} {:?}", target.url, target.headers));
-            assert!(!format!("{problem:?}").contains("hush"), "{problem:?}");
+            let error = Webhook::new(target).err().unwrap_or_else(|| panic!("{} {:?}", target.url, target.headers));
+            assert!(!format!("{error:?}").contains("hush"), "{error:?}");
         }
     }
 
     #[test]
-    fn what_may_be_a_secret_in_a_url_is_not_shown() {
-        assert_eq!(shown_url("http://a:81/hooks/shop"), "http://a:81/hooks/shop");
-        assert_eq!(shown_url("https://a/in/0123456789abcdef/x?key=1"), "https://a/in/***/x?***");
+    fn redacts_secrets_in_url() {
+        assert_eq!(redact_url("http://a:81/hooks/shop"), "http://a:81/hooks/shop");
+        assert_eq!(redact_url("https://a/in/0123456789abcdef/x?key=1"), "https://a/in/***/x?***");
     }
 
-    /// The expected value comes from the library `standardwebhooks` for Python.
+    /// The expected value was computed with the Python `standardwebhooks` library.
     #[test]
-    fn signatures_are_those_of_standard_webhooks() {
+    fn signature_matches_standard_webhooks() {
         let signer = signer(&format!("whsec_{}", BASE64.encode(&[7; 32]))).unwrap();
         assert_eq!(sign(&signer, "one.1700000000.", b"{}\n"), "v1,5ENuy4NHKRa00/CP/3Z3AtTHzOaJqskio7ZWo4JM/7s=");
     }

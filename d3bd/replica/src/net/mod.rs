@@ -1,6 +1,7 @@
 //! Networking between replicas: the peer transport, its HTTP service, TLS and joining a cluster.
 
 pub mod handshakes;
+pub mod http_client;
 pub(crate) mod join;
 pub(crate) mod peer;
 pub(crate) mod service;

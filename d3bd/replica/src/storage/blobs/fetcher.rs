@@ -1,5 +1,5 @@
-//! Fetches blobs from peers. Concurrent requests for a blob share one fetch, an interrupted fetch is resumed, and a
-//! blob is accepted only if its digest is right.
+//! Fetches blobs from peers. Concurrent requests for a blob share one fetch, interrupted fetches are resumed, and a
+//! blob is accepted only if its digest matches.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,48 +11,46 @@ use d3b::{BlobReference, Digest, ReplicaId};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt as _, Stream};
 use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::body::{Body, Incoming};
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{HOST, RANGE};
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use tokio::sync::Semaphore;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::BlobStore;
 use super::partial::Partial;
+use crate::net::http_client::send;
 use crate::net::peer::PeerStream;
 use crate::tasks::blocking::{NoResult, blocking, on_own_thread};
 
 const CONCURRENT_MAX: usize = 4;
-/// A peer that sends nothing for this long has failed; the next source is asked.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How many bytes are hashed and written at once.
-const PIECE: usize = 1 << 20;
+/// If a peer sends nothing for this long, the next source is tried.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of bytes to hash and write at a time.
+const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FetchError {
-    /// The list of sources is empty.
-    #[error("there is no other replica to fetch it from")]
+    #[error("no other replica to fetch from")]
     NoSource,
-    #[error("replica {0} does not have it")]
+    #[error("replica {0} does not have the file")]
     Missing(ReplicaId),
-    /// The connection failed, or the peer gave an unexpected answer.
-    #[error("replica {replica}: {problem}")]
-    Connection { replica: ReplicaId, problem: String },
-    /// The received bytes have another digest than the blob. They were removed.
-    #[error("what replica {0} sent has another digest")]
+    /// The connection failed or the response was unexpected.
+    #[error("replica {replica}: {reason}")]
+    Connection { replica: ReplicaId, reason: String },
+    /// The received data did not match the digest and was discarded.
+    #[error("digest mismatch in the data from replica {0}")]
     Digest(ReplicaId),
-    /// The peer sent more bytes than the blob has. They were removed.
-    #[error("replica {0} sent more than it was asked for")]
-    TooMuch(ReplicaId),
-    /// This replica's disk refused the blob.
-    #[error("it cannot be written here: {0}")]
+    /// The peer sent more bytes than the blob's size. They were discarded.
+    #[error("replica {0} sent more data than requested")]
+    ExcessData(ReplicaId),
+    /// A local write failed.
+    #[error("cannot write the file locally: {0}")]
     Disk(String),
-    #[error("the bucket may have it: {0}")]
+    #[error("cannot check the bucket: {0}")]
     Bucket(String),
     /// The shared fetch ended without a result.
-    #[error("the fetch was given up")]
-    GivenUp,
+    #[error("the fetch was aborted")]
+    Aborted,
 }
 
 impl From<io::Error> for FetchError {
@@ -67,27 +65,27 @@ impl From<NoResult> for FetchError {
     }
 }
 
-/// Opens an authenticated stream to a peer, which serves its blobs on it.
+/// Opens an authenticated HTTP stream to a peer.
 pub type Connect = Arc<dyn Fn(ReplicaId) -> BoxFuture<'static, io::Result<PeerStream>> + Send + Sync>;
 
 type SharedFetch = Shared<BoxFuture<'static, Result<(), FetchError>>>;
 
-/// Fetches blobs; clones share the fetches that are under way.
+/// Fetches blobs. Clones share in-flight fetches.
 #[derive(Clone)]
 pub struct Fetcher {
     store: BlobStore,
     connect: Connect,
-    under_way: Arc<Mutex<HashMap<Digest, SharedFetch>>>,
-    places: Arc<Semaphore>,
+    in_flight: Arc<Mutex<HashMap<Digest, SharedFetch>>>,
+    permits: Arc<Semaphore>,
 }
 
 impl Fetcher {
     #[must_use]
     pub fn new(store: BlobStore, connect: Connect) -> Fetcher {
-        Fetcher { store, connect, under_way: Arc::default(), places: Arc::new(Semaphore::new(CONCURRENT_MAX)) }
+        Fetcher { store, connect, in_flight: Arc::default(), permits: Arc::new(Semaphore::new(CONCURRENT_MAX)) }
     }
 
-    /// Sends another request to a peer, on a connection of its own, and returns the answer or what has failed.
+    /// Sends an arbitrary request to a peer on a new connection.
     pub(crate) async fn ask(
         &self,
         to: ReplicaId,
@@ -96,35 +94,36 @@ impl Fetcher {
         send(&self.connect, to, request).await
     }
 
-    /// Gets the whole body at a path of a peer; `None` if that fails, or if the body is larger than `bytes_max`.
+    /// Returns the body of a GET request to a peer, or `None` on failure or if it exceeds `bytes_max`.
     pub(crate) async fn get(&self, from: ReplicaId, path: &str, bytes_max: usize) -> Option<Bytes> {
         let request = Request::get(path).header(HOST, "peer").body(Empty::new()).ok()?;
-        let answer = self.ask(from, request).await.ok().filter(|answer| answer.status().is_success())?;
-        Some(Limited::new(answer.into_body(), bytes_max).collect().await.ok()?.to_bytes())
+        let response = self.ask(from, request).await.ok().filter(|response| response.status().is_success())?;
+        Some(Limited::new(response.into_body(), bytes_max).collect().await.ok()?.to_bytes())
     }
 
-    /// Makes sure that a blob is on this replica's disk. Asks the sources one after the other.
+    /// Ensures that a blob is on the local disk, trying each source in turn.
     ///
     /// # Errors
-    /// Why the last source failed.
+    ///
+    /// Returns the last source's error if all of them fail.
     pub async fn fetch(&self, reference: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
-        let begin = || {
+        let start = || {
             let fetcher = self.clone();
             let sources = sources.to_vec();
-            // The fetch runs on its own task, so that it goes on for the others if one caller stops waiting.
+            // Spawn the fetch, so that it continues for other callers if one stops waiting.
             let task = tokio::spawn(async move {
                 let result = fetcher.fetch_from_any(reference, &sources).await;
-                fetcher.under_way.lock().expect("no panic while held").remove(&reference.digest);
+                fetcher.in_flight.lock().expect("mutex poisoned").remove(&reference.digest);
                 result
             });
-            task.map(|result| result.unwrap_or(Err(FetchError::GivenUp))).boxed().shared()
+            task.map(|result| result.unwrap_or(Err(FetchError::Aborted))).boxed().shared()
         };
         let fetch =
-            self.under_way.lock().expect("no panic while held").entry(reference.digest).or_insert_with(begin).clone();
+            self.in_flight.lock().expect("mutex poisoned").entry(reference.digest).or_insert_with(start).clone();
         fetch.await
     }
 
-    /// Makes sure that a media file is on this disk, or belongs into the bucket and is there.
+    /// Ensures that a media file is either on the local disk or safely in the bucket.
     pub(crate) async fn secure(&self, blob: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
         let Some(bucket) = self.store.bucket() else { return self.fetch(blob, sources).await };
         let asked = Arc::clone(&bucket);
@@ -136,11 +135,11 @@ impl Fetcher {
         }
         let Err(error) = self.fetch(blob, sources).await else { return Ok(()) };
         let found = on_own_thread(move || settled.and_then(|_| bucket.download(blob, &store))).await?;
-        if found.map_err(|problem| FetchError::Bucket(problem.detail))? { Ok(()) } else { Err(error) }
+        if found.map_err(|error| FetchError::Bucket(error.detail))? { Ok(()) } else { Err(error) }
     }
 
     async fn fetch_from_any(&self, reference: BlobReference, sources: &[ReplicaId]) -> Result<(), FetchError> {
-        let _place = self.places.acquire().await.map_err(|_| FetchError::GivenUp)?;
+        let _permit = self.permits.acquire().await.map_err(|_| FetchError::Aborted)?;
         if self.store.contains(&reference.digest) {
             return Ok(());
         }
@@ -148,8 +147,8 @@ impl Fetcher {
         for source in sources {
             result = self.fetch_from(reference, *source).await;
             if let Err(FetchError::Digest(_)) = result {
-                // The removed bytes may have begun with a part from another source, of an earlier, interrupted fetch.
-                // So this source gets a second chance.
+                // The discarded data may have included a prefix from an interrupted fetch from another source, so retry
+                // this one once.
                 result = self.fetch_from(reference, *source).await;
             }
             if result.is_ok() {
@@ -162,30 +161,36 @@ impl Fetcher {
     async fn fetch_from(&self, reference: BlobReference, source: ReplicaId) -> Result<(), FetchError> {
         let store = self.store.clone();
         let mut partial = blocking(move || Partial::open(&store, &reference)).await??;
-        // An earlier process may have received all bytes and ended before the file was moved into its place.
+        // An earlier process may have received every byte but exited before installing the file.
         while partial.length() < reference.size {
             let left = reference.size - partial.length();
-            let answer = self.request(reference.digest, partial.length(), left, source).await?;
-            let arrived =
-                if partial.length() == 0 { self.store.travelling().claim(answer.headers()).await } else { None };
+            let response = self.request(reference.digest, partial.length(), left, source).await?;
+            let arrived = if partial.length() == 0 {
+                self.store.forwarded_uploads().claim(response.headers()).await
+            } else {
+                None
+            };
             let Some(arrived) = arrived else {
-                partial = self.receive(answer.into_body(), partial, reference.size, source).await?;
+                partial = self.receive(response.into_body(), partial, reference.size, source).await?;
                 break;
             };
-            // The peer has forwarded the blob while it was received. Only what is missing is asked for.
-            drop(answer);
+            // The peer forwarded the blob during the upload, so request only the remainder.
+            drop(response);
             let store = self.store.clone();
             partial = blocking(move || arrived.name(&store, &reference.digest)).await??;
         }
         if partial.length() < reference.size {
-            return Err(FetchError::Connection { replica: source, problem: "the connection was cut".to_owned() });
+            return Err(FetchError::Connection {
+                replica: source,
+                reason: "connection closed before the end of the file".to_owned(),
+            });
         }
         let store = self.store.clone();
-        let right = blocking(move || partial.finish(&store, &reference.digest)).await??;
-        if right { Ok(()) } else { Err(FetchError::Digest(source)) }
+        let is_intact = blocking(move || partial.finish(&store, &reference.digest)).await??;
+        if is_intact { Ok(()) } else { Err(FetchError::Digest(source)) }
     }
 
-    /// Appends what the peer sends to the partial file.
+    /// Appends the response body to the partial file.
     async fn receive(
         &self,
         mut body: Incoming,
@@ -193,17 +198,17 @@ impl Fetcher {
         size: u64,
         source: ReplicaId,
     ) -> Result<Partial, FetchError> {
-        let mut piece = Vec::with_capacity(PIECE);
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         loop {
             let frame = next_frame(&mut body, source).await;
             let more = matches!(frame, Ok(Some(_)));
-            piece.extend_from_slice(frame.as_ref().ok().and_then(Option::as_ref).map_or(&[], |bytes| bytes));
-            if partial.length() + piece.len() as u64 > size {
+            chunk.extend_from_slice(frame.as_ref().ok().and_then(Option::as_ref).map_or(&[], |bytes| bytes));
+            if partial.length() + chunk.len() as u64 > size {
                 blocking(move || std::fs::remove_file(partial.path())).await??;
-                return Err(FetchError::TooMuch(source));
+                return Err(FetchError::ExcessData(source));
             }
-            if piece.len() >= PIECE || !more {
-                let full = std::mem::replace(&mut piece, Vec::with_capacity(PIECE));
+            if chunk.len() >= CHUNK_BYTES || !more {
+                let full = std::mem::replace(&mut chunk, Vec::with_capacity(CHUNK_BYTES));
                 let store = self.store.clone();
                 let write = move || {
                     partial.write(&full, &store)?;
@@ -211,21 +216,22 @@ impl Fetcher {
                 };
                 partial = blocking(write).await??;
             }
-            // An error is returned only after the bytes before it were written, so that the next attempt resumes there.
+            // Write the bytes received so far before returning an error, so that the next attempt resumes from there.
             if frame?.is_none() {
                 return Ok(partial);
             }
         }
     }
 
-    /// The size of a blob, from the first source that has it.
+    /// Returns a blob's size, from the first source that has it.
     ///
     /// # Errors
-    /// Why the last source failed.
+    ///
+    /// Returns the last source's error if all of them fail.
     pub async fn length(&self, digest: Digest, sources: &[ReplicaId]) -> Result<u64, FetchError> {
-        let (answer, replica) = self.request_from_any(digest, 0, 0, sources).await?;
-        let unknown = FetchError::Connection { replica, problem: "its answer has no length".to_owned() };
-        answer.size_hint().exact().ok_or(unknown)
+        let (response, replica) = self.request_from_any(digest, 0, 0, sources).await?;
+        let unknown = FetchError::Connection { replica, reason: "the response has no content length".to_owned() };
+        response.size_hint().exact().ok_or(unknown)
     }
 
     async fn request_from_any(
@@ -237,7 +243,8 @@ impl Fetcher {
     ) -> Result<(Incoming, ReplicaId), FetchError> {
         let mut result = Err(FetchError::NoSource);
         for source in sources {
-            result = self.request(digest, offset, length, *source).await.map(|answer| (answer.into_body(), *source));
+            result =
+                self.request(digest, offset, length, *source).await.map(|response| (response.into_body(), *source));
             if result.is_ok() {
                 break;
             }
@@ -245,7 +252,7 @@ impl Fetcher {
         result
     }
 
-    /// Asks a peer for `length` bytes of a blob, beginning at `from`.
+    /// Requests `length` bytes of a blob, starting at `from`.
     async fn request(
         &self,
         digest: Digest,
@@ -253,26 +260,27 @@ impl Fetcher {
         length: u64,
         source: ReplicaId,
     ) -> Result<Response<Incoming>, FetchError> {
-        let failed = |problem: String| FetchError::Connection { replica: source, problem };
+        let failed = |reason: String| FetchError::Connection { replica: source, reason };
         let mut request = Request::get(format!("/blobs/{digest}")).header(HOST, "peer");
         if length > 0 {
             request = request.header(RANGE, format!("bytes={from}-{}", from + length - 1));
         }
         let request = request.body(Empty::<Bytes>::new()).map_err(|error| failed(error.to_string()))?;
-        let answer = tokio::time::timeout(SILENCE_MAX, send(&self.connect, source, request)).await;
-        let answer = answer.map_err(|_| failed("no answer in time".to_owned()))?.map_err(failed)?;
-        match answer.status() {
-            StatusCode::OK if from == 0 => Ok(answer),
-            StatusCode::PARTIAL_CONTENT => Ok(answer),
+        let response = tokio::time::timeout(IDLE_TIMEOUT, send(&self.connect, source, request)).await;
+        let response = response.map_err(|_| failed("request timed out".to_owned()))?.map_err(failed)?;
+        match response.status() {
+            StatusCode::OK if from == 0 => Ok(response),
+            StatusCode::PARTIAL_CONTENT => Ok(response),
             StatusCode::NOT_FOUND => Err(FetchError::Missing(source)),
-            status => Err(failed(format!("the answer was {status}"))),
+            status => Err(failed(format!("unexpected HTTP status {status}"))),
         }
     }
 
-    /// Streams a part of a blob from a peer, without storing it here.
+    /// Streams a range of a blob from a peer, without storing it locally.
     ///
     /// # Errors
-    /// Why the last source failed.
+    ///
+    /// Returns the last source's error if all of them fail.
     pub async fn open_remote(
         &self,
         digest: Digest,
@@ -293,32 +301,12 @@ impl Fetcher {
     }
 }
 
-/// Sends a request to a peer on a connection of its own, and returns the answer or what has failed. Dropping the future
-/// closes the connection.
-pub(crate) async fn send<B>(connect: &Connect, to: ReplicaId, request: Request<B>) -> Result<Response<Incoming>, String>
-where
-    B: Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + Unpin + 'static,
-{
-    let stream = connect(to).await.map_err(|error| error.to_string())?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.map_err(|error| error.to_string())?;
-    let connection = AbortOnDropHandle::new(tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "a stream to a peer ended");
-        }
-    }));
-    let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
-    // The body of the answer is still to come.
-    connection.detach();
-    Ok(answer)
-}
-
 async fn next_frame(body: &mut Incoming, source: ReplicaId) -> Result<Option<Bytes>, FetchError> {
-    let failed = |problem: String| FetchError::Connection { replica: source, problem };
+    let failed = |reason: String| FetchError::Connection { replica: source, reason };
     loop {
-        let frame = tokio::time::timeout(SILENCE_MAX, body.frame())
+        let frame = tokio::time::timeout(IDLE_TIMEOUT, body.frame())
             .await
-            .map_err(|_| failed("it stopped sending".to_owned()))?;
+            .map_err(|_| failed("timed out reading the response body".to_owned()))?;
         match frame {
             None => return Ok(None),
             Some(Err(error)) => return Err(failed(error.to_string())),
@@ -342,9 +330,9 @@ pub(super) mod tests {
     use super::*;
     use crate::api::open_transactions::Transactions;
     use crate::net::service::PeerService;
-    use crate::tasks::throttle::Rate;
+    use crate::tasks::throttle::RateLimiter;
 
-    /// A peer that serves a store, and the number of connections to it.
+    /// Starts a peer that serves `store`. Also returns its connection count.
     async fn peer(store: BlobStore) -> (Connect, Arc<AtomicUsize>) {
         peer_that(store, Arc::new(|_| None)).await
     }
@@ -394,93 +382,104 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn concurrent_requests_share_one_fetch() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let reference = put(&there, &bytes());
-        let (connect, connections) = peer(there).await;
-        let fetcher = Fetcher::new(here.clone(), connect);
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let reference = put(&remote_store, &bytes());
+        let (connect, connections) = peer(remote_store).await;
+        let fetcher = Fetcher::new(local_store.clone(), connect);
         let asked = (0..8).map(|_| fetcher.fetch(reference, SOURCE));
         assert!(futures_util::future::join_all(asked).await.iter().all(Result::is_ok));
         assert_eq!(connections.load(Ordering::Relaxed), 1);
-        assert!(std::fs::read(here.path(&reference.digest).unwrap()).unwrap() == bytes());
+        assert!(std::fs::read(local_store.path(&reference.digest).unwrap()).unwrap() == bytes());
     }
 
     #[tokio::test]
-    async fn a_blob_whose_rate_is_bounded_comes_no_faster() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let reference = put(&there, &bytes());
-        let rate = Arc::new(Rate::new(16 << 20));
-        let (connect, _) = peer_that(there, Arc::new(move |_| Some(Arc::clone(&rate)))).await;
-        let began = std::time::Instant::now();
-        Fetcher::new(here.clone(), connect).fetch(reference, SOURCE).await.unwrap();
+    async fn honors_rate_limit() {
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let reference = put(&remote_store, &bytes());
+        let rate = Arc::new(RateLimiter::new(16 << 20));
+        let (connect, _) = peer_that(remote_store, Arc::new(move |_| Some(Arc::clone(&rate)))).await;
+        let started_at = std::time::Instant::now();
+        Fetcher::new(local_store.clone(), connect).fetch(reference, SOURCE).await.unwrap();
         // A lower bound only, so that a slow machine cannot fail this test.
-        assert!(began.elapsed() >= Duration::from_millis(600), "{:?}", began.elapsed());
-        assert!(std::fs::read(here.path(&reference.digest).unwrap()).unwrap() == bytes());
+        assert!(started_at.elapsed() >= Duration::from_millis(600), "{:?}", started_at.elapsed());
+        assert!(std::fs::read(local_store.path(&reference.digest).unwrap()).unwrap() == bytes());
     }
 
     #[tokio::test]
-    async fn a_fetch_that_was_cut_off_is_resumed() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let reference = put(&there, &bytes());
-        std::fs::write(here.partial_path(&reference.digest), &bytes()[..1_234_567]).unwrap();
-        let (connect, _) = peer(there).await;
-        Fetcher::new(here.clone(), connect).fetch(reference, SOURCE).await.unwrap();
-        assert!(std::fs::read(here.path(&reference.digest).unwrap()).unwrap() == bytes());
+    async fn resumes_interrupted_fetch() {
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let reference = put(&remote_store, &bytes());
+        std::fs::write(local_store.partial_path(&reference.digest), &bytes()[..1_234_567]).unwrap();
+        let (connect, _) = peer(remote_store).await;
+        Fetcher::new(local_store.clone(), connect).fetch(reference, SOURCE).await.unwrap();
+        assert!(std::fs::read(local_store.path(&reference.digest).unwrap()).unwrap() == bytes());
     }
 
     #[tokio::test]
-    async fn a_fetch_that_was_cut_off_at_its_very_end_is_finished() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let reference = put(&there, &bytes());
-        std::fs::write(here.partial_path(&reference.digest), bytes()).unwrap();
-        let (connect, connections) = peer(there).await;
-        Fetcher::new(here.clone(), connect).fetch(reference, SOURCE).await.unwrap();
-        assert!(here.contains(&reference.digest));
-        assert_eq!(connections.load(Ordering::Relaxed), 0, "there was nothing left to ask for");
+    async fn finishes_fetch_interrupted_after_last_byte() {
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let reference = put(&remote_store, &bytes());
+        std::fs::write(local_store.partial_path(&reference.digest), bytes()).unwrap();
+        let (connect, connections) = peer(remote_store).await;
+        Fetcher::new(local_store.clone(), connect).fetch(reference, SOURCE).await.unwrap();
+        assert!(local_store.contains(&reference.digest));
+        assert_eq!(connections.load(Ordering::Relaxed), 0, "nothing was left to request");
     }
 
     #[tokio::test]
-    async fn bytes_with_another_digest_are_thrown_away_and_fetched_anew() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let reference = put(&there, &bytes());
-        std::fs::write(here.partial_path(&reference.digest), b"rotten").unwrap();
-        let (connect, _) = peer(there).await;
-        let fetcher = Fetcher::new(here.clone(), connect);
+    async fn refetches_after_digest_mismatch() {
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let reference = put(&remote_store, &bytes());
+        std::fs::write(local_store.partial_path(&reference.digest), b"rotten").unwrap();
+        let (connect, _) = peer(remote_store).await;
+        let fetcher = Fetcher::new(local_store.clone(), connect);
         fetcher.fetch(reference, SOURCE).await.unwrap();
-        assert!(std::fs::read(here.path(&reference.digest).unwrap()).unwrap() == bytes());
+        assert!(std::fs::read(local_store.path(&reference.digest).unwrap()).unwrap() == bytes());
     }
 
     #[tokio::test]
-    async fn a_peer_with_other_bytes_is_not_believed() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let reference = put(&there, &bytes());
-        std::fs::write(there.path(&reference.digest).unwrap(), vec![7; 12_000_000]).unwrap();
-        let (connect, _) = peer(there.clone()).await;
-        let fetcher = Fetcher::new(here.clone(), connect);
+    async fn rejects_corrupt_blob_from_peer() {
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let reference = put(&remote_store, &bytes());
+        std::fs::write(remote_store.path(&reference.digest).unwrap(), vec![7; 12_000_000]).unwrap();
+        let (connect, _) = peer(remote_store.clone()).await;
+        let fetcher = Fetcher::new(local_store.clone(), connect);
         assert!(fetcher.fetch(reference, SOURCE).await.is_err());
-        assert!(!here.contains(&reference.digest) && !there.contains(&reference.digest), "both know that it is wrong");
+        assert!(
+            !local_store.contains(&reference.digest) && !remote_store.contains(&reference.digest),
+            "both sides detect the corruption"
+        );
     }
 
     #[tokio::test]
-    async fn a_peer_without_it_says_so() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let (connect, _) = peer(there).await;
+    async fn reports_missing_blob() {
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let (connect, _) = peer(remote_store).await;
         let reference = BlobReference { digest: Digest::of(b"nowhere"), size: 7 };
-        let error = Fetcher::new(here, connect).fetch(reference, SOURCE).await.unwrap_err();
+        let error = Fetcher::new(local_store, connect).fetch(reference, SOURCE).await.unwrap_err();
         assert!(matches!(error, FetchError::Missing(ReplicaId(2))));
     }
 
     #[tokio::test]
-    async fn a_part_is_streamed_through() {
-        let ((_one, there), (_two, here)) = (store(), store());
-        let reference = put(&there, &bytes());
-        let (connect, _) = peer(there).await;
-        let fetcher = Fetcher::new(here.clone(), connect);
+    async fn streams_range_without_storing_it() {
+        let (_remote_dir, remote_store) = store();
+        let (_local_dir, local_store) = store();
+        let reference = put(&remote_store, &bytes());
+        let (connect, _) = peer(remote_store).await;
+        let fetcher = Fetcher::new(local_store.clone(), connect);
         let mut stream = std::pin::pin!(fetcher.open_remote(reference.digest, 1_000, 500_000, SOURCE).await.unwrap());
         let mut streamed = Vec::new();
-        while let Some(piece) = stream.next().await {
-            streamed.extend_from_slice(&piece.unwrap());
+        while let Some(chunk) = stream.next().await {
+            streamed.extend_from_slice(&chunk.unwrap());
         }
         assert!(streamed == bytes()[1_000..501_000]);
-        assert!(!here.contains(&reference.digest));
+        assert!(!local_store.contains(&reference.digest));
     }
 }

@@ -1,5 +1,5 @@
-//! Blobs: all data that is too large for the log, such as uploaded databases and media files. A blob is immutable and
-//! named by its SHA-256, so equal content is stored once. All of them are transferred between replicas in the same way.
+//! The blob store, for data that is too large for the log, such as uploaded databases and media files. Blobs are
+//! immutable and content-addressed by SHA-256, so identical content is stored once.
 
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ mod store;
 mod stream;
 mod writeback;
 
+pub(crate) use crate::net::http_client::send;
 pub(crate) use bucket::{Census, MediaBucket};
-pub(crate) use fetcher::send;
 pub use fetcher::{Connect, FetchError, Fetcher};
 pub use forward::Forwarder;
 pub use prefetch::Prefetcher;
 pub use server::{BlobBody, OnServed, answer, status};
-pub use store::{BlobStore, BlobWriter, Kept};
+pub use store::{BlobPin, BlobStore, BlobWriter};
 pub use stream::{blob_stream, file_stream};
 
-/// Returns the replicas to ask for a blob, in this order.
+/// Returns the replicas to fetch from, in order of preference.
 pub type Sources = Arc<dyn Fn() -> Vec<ReplicaId> + Send + Sync>;
