@@ -1,4 +1,4 @@
-//! Completes the names of databases, tables, media files and others in a shell. clap completes everything else.
+//! Dynamic shell completion of database, table, media file and other names. clap completes everything else.
 
 use std::time::Duration;
 
@@ -14,19 +14,23 @@ use crate::error::{CliError, at};
 use crate::session::Session;
 use crate::sql::tables::Tables;
 
-/// How long a shell may wait for names.
+/// Timeout for fetching names.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The script with which a shell asks `d3bctl` how a command may go on.
+/// Returns the script that registers `d3bctl` completion with a shell.
+///
+/// # Errors
+///
+/// Fails if clap cannot write the script.
 pub fn script(shell: clap_complete::Shell) -> Result<Vec<u8>, CliError> {
     let mut script = Vec::new();
     let shells = Shells::builtins();
-    let shell = shells.completer(&shell.to_string()).expect("clap knows its shells");
+    let shell = shells.completer(&shell.to_string()).expect("clap supports its own shells");
     shell.write_registration("COMPLETE", "d3bctl", "d3bctl", "d3bctl", &mut script).map_err(at("the script"))?;
     Ok(script)
 }
 
-/// The definition of the command line, in which arguments know their possible names.
+/// Returns the command-line definition with dynamic completers attached.
 pub fn command() -> Command {
     with_names(cli::command(), "")
 }
@@ -40,10 +44,10 @@ fn with_names(command: Command, group: &str) -> Command {
     })
 }
 
-/// Finds the names that an argument can have.
+/// Fetches the candidates for an argument.
 type NameSource = fn(&TypedLine) -> Result<Vec<String>, CliError>;
 
-/// The source for an argument of the command `name` in `group`.
+/// Returns the completer for an argument of the command `name` in `group`.
 fn source(group: &str, name: &str, argument: &Arg) -> Option<NameSource> {
     Some(match (group, name, argument.get_value_names()?.first()?.as_str()) {
         (_, _, "CONTEXT") => |_| Ok(Contexts::load()?.by_name.into_keys().collect()),
@@ -63,20 +67,20 @@ fn source(group: &str, name: &str, argument: &Arg) -> Option<NameSource> {
     })
 }
 
-/// Without an answer, there is nothing to complete.
+/// Returns no candidates on error.
 fn candidates(source: NameSource) -> Vec<CompletionCandidate> {
     let names = TypedLine::typed().and_then(|line| source(&line).ok());
     names.unwrap_or_default().into_iter().map(CompletionCandidate::new).collect()
 }
 
-/// The command line that the user has typed so far.
+/// The command line typed so far.
 struct TypedLine {
     globals: Globals,
     matches: ArgMatches,
 }
 
 impl TypedLine {
-    /// Reads it from the arguments of this process, after two dashes.
+    /// Parses the process arguments that follow `--`.
     fn typed() -> Option<TypedLine> {
         let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
         let matches = cli::command().ignore_errors(true).try_get_matches_from(words).ok()?;
@@ -86,13 +90,13 @@ impl TypedLine {
     fn session(&self) -> Result<Session, CliError> {
         let mut globals = contexts::complete(&self.globals)?;
         if globals.needs_password() {
-            // The user must not be asked while a shell completes.
+            // Never prompt during completion.
             globals.as_account = None;
         }
         Session::new(Settings::new(&Globals { timeout: Some(WAIT_MAX), verbose: false, show_curl: false, ..globals })?)
     }
 
-    /// The database that the command line names.
+    /// Returns the database named on the command line.
     fn db(&self) -> Result<String, CliError> {
         let mut matches = &self.matches;
         while let Some((_, subcommand)) = matches.subcommand() {
@@ -101,10 +105,10 @@ impl TypedLine {
         Ok(matches.try_get_one("db").ok().flatten().cloned().unwrap_or_default())
     }
 
-    /// A member of each item of a list that the server sends.
+    /// Fetches a list from the server and extracts `member` from each item.
     fn list(&self, segments: &[&str], list: &str, member: &str) -> Result<Vec<String>, CliError> {
-        let answer: Value = self.session()?.get(segments)?;
-        let items = answer[list].as_array().into_iter().flatten();
+        let body: Value = self.session()?.get(segments)?;
+        let items = body[list].as_array().into_iter().flatten();
         Ok(items.map(|item| item[member].as_str().map_or_else(|| item[member].to_string(), str::to_owned)).collect())
     }
 }

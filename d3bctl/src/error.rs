@@ -1,4 +1,4 @@
-//! Errors of commands: each has a cause, an exit code, and often a hint. d3bctl(1) documents the exit codes.
+//! Command errors, each with a cause, an exit code and usually a hint. See d3bctl(1) for the exit codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use d3b::client::ClientError;
 use d3b::{ApiError, Code};
 
-/// The reader of the output has closed the pipe: 128 plus SIGPIPE, as a shell reports it.
+/// Exit code for a closed output pipe: 128 plus SIGPIPE, as a shell reports it.
 pub const EXIT_PIPE: u8 = 141;
 
-/// What to do about a database that exists already.
-pub const REPLACE: &str = "d3bctl upload --replace replaces it";
+/// The hint for a database that already exists.
+pub const REPLACE: &str = "use d3bctl upload --replace to replace it";
 
-/// The kind of an error that d3bctl finds by itself. Its number is the exit code.
+/// The kind of an error detected by d3bctl itself. The discriminant is the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     /// The request, the SQL or a local file was rejected.
@@ -20,13 +20,13 @@ pub enum Exit {
     Usage = 2,
     Unreachable = 3,
     NotFound = 5,
-    /// Something exists already, or is not as expected.
+    /// Something already exists, or a precondition failed.
     Conflict = 6,
     NoQuorum = 7,
     Timeout = 8,
-    /// Data is damaged.
+    /// Data is corrupt.
     Integrity = 9,
-    /// A replica cannot serve, or differs from the others.
+    /// A replica is unavailable or has diverged.
     Unhealthy = 10,
     /// Ctrl-C: 128 plus SIGINT.
     Interrupted = 130,
@@ -42,7 +42,7 @@ impl Exit {
     }
 }
 
-/// An error of the command line that clap does not find.
+/// Creates a usage error, for cases that clap does not catch.
 pub fn usage(cause: impl ToString) -> CliError {
     Exit::Usage.error(cause)
 }
@@ -51,64 +51,64 @@ pub fn rejected(cause: impl ToString) -> CliError {
     Exit::Rejected.error(cause)
 }
 
-/// Why a command failed.
+/// A command error.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// An error that only the user has to understand. `code` is the exit code.
+    /// An error that is only displayed, never matched on. `code` is the exit code.
     #[error("{cause}")]
     Failed { code: u8, cause: String, hint: Option<String> },
-    /// An error with its place in a file or statement.
-    #[error("{}{error}", .place.name)]
-    At { place: Box<ErrorPlace>, error: Box<CliError> },
-    /// An error of a local file.
+    /// An error with its location in a file or statement.
+    #[error("{}{error}", .location.name)]
+    At { location: Box<ErrorLocation>, error: Box<CliError> },
+    /// A local file error.
     #[error("{}", .path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("the output cannot be written")]
+    #[error("cannot write output")]
     Output(#[source] io::Error),
-    #[error("standard input cannot be read")]
+    #[error("cannot read standard input")]
     Input(#[source] io::Error),
-    /// A download is not what the server sent.
-    #[error("the download is damaged: {0}")]
+    /// A download failed verification.
+    #[error("download is corrupt: {0}")]
     Corrupt(DownloadCorruption),
 }
 
-/// Where an error is, and what may help. Each part may be empty.
+/// An error's location and a suggested correction. Every part is optional.
 #[derive(Debug, Default)]
-pub struct ErrorPlace {
-    /// Such as `line 7: `.
+pub struct ErrorLocation {
+    /// A prefix such as `line 7: `.
     pub name: String,
-    /// The line of the statement, with a mark below the place.
+    /// The offending source line, with carets under the error.
     pub excerpt: Option<String>,
-    /// The name that the user may have meant.
+    /// A similar name that the user may have meant.
     pub suggestion: Option<String>,
 }
 
-impl ErrorPlace {
-    /// A place with only a name, such as `line 7`.
-    pub fn named(name: &str) -> ErrorPlace {
-        ErrorPlace { name: format!("{name}: "), ..ErrorPlace::default() }
+impl ErrorLocation {
+    /// Creates a location from a label such as `line 7`.
+    pub fn named(name: &str) -> ErrorLocation {
+        ErrorLocation { name: format!("{name}: "), ..ErrorLocation::default() }
     }
 
     pub fn of(self, error: CliError) -> CliError {
-        CliError::At { place: Box::new(self), error: Box::new(error) }
+        CliError::At { location: Box::new(self), error: Box::new(error) }
     }
 }
 
-/// How a download differs from what the server announced.
+/// How a download differs from what the server declared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DownloadCorruption {
-    #[error("it has {found} bytes instead of {expected}")]
+    #[error("expected {expected} bytes, received {found}")]
     Size { expected: u64, found: u64 },
-    #[error("its SHA-256 is {found} instead of {expected}")]
+    #[error("expected SHA-256 {expected}, received {found}")]
     Digest { expected: d3b::Digest, found: d3b::Digest },
-    #[error("the file was replaced while it was fetched")]
+    #[error("the file was replaced during the download")]
     Replaced,
 }
 
 impl CliError {
-    /// A condition did not become true in time.
+    /// Creates the error for a condition that was not met in time.
     pub fn timed_out(cause: &str) -> CliError {
         Exit::Timeout.with_hint(format!("timed out: {cause}"), "allow more time with --timeout")
     }
@@ -116,23 +116,23 @@ impl CliError {
     pub fn no_such_table(schema: &crate::cli::TableArguments) -> CliError {
         let db = &schema.db;
         let table = schema.table.as_deref().unwrap_or_default();
-        let hint = "leave out TABLE to see the whole schema";
-        Exit::NotFound.with_hint(format!("the database {db} has no table or view {table}"), hint)
+        let hint = "omit TABLE to see the whole schema";
+        Exit::NotFound.with_hint(format!("database {db} has no table or view {table}"), hint)
     }
 
-    /// The problem that a replica has answered with.
-    pub fn problem(&self) -> Option<&ApiError> {
-        if let CliError::Client(ClientError::ApiError { problem, .. }) = self { Some(problem) } else { None }
+    /// Returns the server's error response, if this is one.
+    pub fn api_error(&self) -> Option<&ApiError> {
+        if let CliError::Client(ClientError::ApiError { error, .. }) = self { Some(error) } else { None }
     }
 
-    /// Whether a replica has answered with this code.
+    /// Returns true if the server responded with `code`.
     pub fn is(&self, code: Code) -> bool {
-        self.problem().is_some_and(|problem| problem.code == code)
+        self.api_error().is_some_and(|error| error.code == code)
     }
 
-    /// The index of the statement that has failed in a batch.
+    /// Returns the index of the failed statement in a batch.
     pub fn statement(&self) -> Option<usize> {
-        self.problem()?.statement?.try_into().ok()
+        self.api_error()?.statement?.try_into().ok()
     }
 
     pub fn exit_code(&self) -> u8 {
@@ -146,11 +146,11 @@ impl CliError {
         }
     }
 
-    /// What the user can do about the error.
+    /// Returns a suggested fix.
     pub fn hint(&self) -> Option<String> {
         let no_quorum = "d3bctl cluster status shows which replicas are down; --level stale reads without a majority";
         match self {
-            // The hints of the server are about HTTP. These have a better form for the user of `d3bctl`.
+            // The server's hints refer to HTTP, so substitute d3bctl equivalents.
             _ if self.is(Code::NoQuorum) => Some(no_quorum.to_owned()),
             _ if self.is(Code::Exists) => Some(REPLACE.to_owned()),
             CliError::Client(error) => error.hint(),
@@ -162,7 +162,7 @@ impl CliError {
     }
 }
 
-/// For `map_err`: adds the path to an error of a file.
+/// Returns a `map_err` adapter that attaches a path to an I/O error.
 pub fn at(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> CliError {
     let path = path.into();
     move |source| CliError::File { path, source }

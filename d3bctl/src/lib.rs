@@ -1,7 +1,7 @@
-//! `d3bctl`, the command line of d3b. It uses the HTTP API of d3bd and nothing else of it.
+//! `d3bctl`, the d3b command-line client. It talks to d3bd only through the HTTP API.
 //!
-//! [`cli`] parses the command line, [`config`] validates the global options, and [`cmd`] runs the command. [`bench`] is the
-//! load generator, which the benchmarks in `tests/` use too.
+//! [`cli`] parses the command line, [`config`] resolves the global options, and [`cmd`] runs the command. [`mod@bench`]
+//! is the load generator, which the benchmarks in `tests/` also use.
 
 pub mod bench;
 pub mod cli;

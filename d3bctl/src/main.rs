@@ -1,4 +1,4 @@
-//! `d3bctl`: runs the command, and reports its error.
+//! The `d3bctl` entry point.
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -16,7 +16,7 @@ use d3bctl::session::Session;
 use d3bctl::signals;
 
 fn main() -> ExitCode {
-    // A shell that completes a command runs d3bctl with the variable COMPLETE. Then this ends the process.
+    // If a shell invoked us for completion (COMPLETE is set), this prints the candidates and exits.
     CompleteEnv::with_factory(completion::command).complete();
     let cli = cli::parse();
     let interactive = std::io::stderr().is_terminal();
@@ -24,7 +24,7 @@ fn main() -> ExitCode {
     let color = colored(cli.globals.color, interactive);
     let Err(error) = run(&cli) else { return ExitCode::SUCCESS };
     let code = error.exit_code();
-    // When a reader such as head(1) closes the pipe, that is not an error to report.
+    // Stay silent when a reader such as head(1) closes the pipe.
     if code != EXIT_PIPE {
         report(&error, color, cli.globals.verbose);
     }
@@ -40,6 +40,6 @@ fn run(cli: &Cli) -> Result<(), CliError> {
     let session = Session::new(Settings::new(&contexts::complete(&cli.globals)?)?)?;
     let mut output = Output::new(&session.settings);
     let result = cmd::run(command, &session, &mut output);
-    // Flushes also after an error, so that the output before it is not lost.
+    // Flush even after an error, so that earlier output is not lost.
     result.and(output.flush())
 }

@@ -1,4 +1,4 @@
-//! The session of one command: its settings, the client, and how requests are made and sent.
+//! A command's session: its settings, its HTTP client, and helpers to build and send requests.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::output::curl;
 use crate::output::progress::Indicator;
 use crate::signals;
 
-/// The database that keeps the outcomes of uploading, dropping and restoring databases.
+/// The database that stores the outcomes of database uploads, drops and restores.
 pub const CATALOGUE: &str = d3b::DatabaseName::CATALOGUE;
 
-/// How long to wait for one particular replica to answer a simple question.
+/// Timeout for a simple request to one specific replica.
 const QUICK_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
@@ -29,6 +29,11 @@ pub struct Session {
 }
 
 impl Session {
+    /// Creates a session.
+    ///
+    /// # Errors
+    ///
+    /// Returns a usage error if the credentials are not a valid header value.
     pub fn new(settings: Settings) -> Result<Session, CliError> {
         let agent = concat!("d3bctl/", env!("CARGO_PKG_VERSION"));
         let mut client = HttpClient::new(settings.endpoints.clone(), &settings.tls, agent);
@@ -41,22 +46,26 @@ impl Session {
         Ok(Session { settings, client })
     }
 
-    /// The same session with other credentials.
+    /// Returns a copy of the session with different credentials.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Session::new`].
     pub fn with_credentials(&self, credentials: Credentials) -> Result<Session, CliError> {
         Session::new(self.settings.clone().with_credentials(credentials))
     }
 
-    /// Says in the user's terms why the cluster has refused the credentials. Other errors stay as they are.
+    /// Rewrites authentication errors in terms of logins. Other errors are returned unchanged.
     pub fn explain(&self, error: CliError) -> CliError {
         credentials::explain(error, self.settings.credentials.as_ref(), &self.settings.endpoints)
     }
 
-    /// A quick read at the level of the command.
+    /// Builds a short read at the command's consistency level.
     pub fn read(&self, segments: &[&str]) -> Request {
         self.at_level(Request::get(segments)).waiting(self.settings.wait(), true)
     }
 
-    /// A read at the level of the command that may take long. Without `--timeout`, it may take `default`.
+    /// Builds a potentially slow read at the command's consistency level. `default` applies if `--timeout` is not set.
     pub fn long_read(&self, request: Request, default: Duration) -> Request {
         let probe = match self.settings.level {
             ReadLevel::Linearizable => "readyz",
@@ -74,80 +83,120 @@ impl Session {
         }
     }
 
-    /// A read that a replica answers from its own state, at no particular level.
+    /// Builds a read of a replica's local state, with no consistency level.
     pub fn local(&self, segments: &[&str]) -> Request {
         Request::get(segments).waiting(self.settings.wait(), false)
     }
 
-    /// A simple question to one particular replica, sent once.
+    /// Configures a simple request to one specific replica, without retries.
     pub fn quick(&self, request: Request) -> Request {
         request.waiting(self.settings.wait().min(QUICK_MAX), false).once()
     }
 
-    /// A write with an idempotency key. `db` is the database that keeps its outcome.
+    /// Marks a request as a write with an idempotency key. `db` stores its outcome.
     pub fn change(&self, request: Request, db: &str) -> Request {
         request.write(&self.key(), db).waiting(self.settings.wait(), true)
     }
 
-    /// Refuses `--idempotency-key`, for a command that makes several writes.
-    pub fn refuse_key(&self) -> Result<(), CliError> {
-        let cause = "--idempotency-key names one write, but this command makes several";
+    /// Rejects `--idempotency-key` for commands that perform several writes.
+    ///
+    /// # Errors
+    ///
+    /// Returns a usage error if the option is set.
+    pub fn reject_key(&self) -> Result<(), CliError> {
+        let cause = "--idempotency-key identifies a single write, but this command performs several";
         if self.settings.key.is_some() { Err(usage(cause)) } else { Ok(()) }
     }
 
-    /// The key of `--idempotency-key`, or a new one.
+    /// Returns the `--idempotency-key` value, or a new key.
     pub fn key(&self) -> IdempotencyKey {
         self.settings.key.clone().unwrap_or_else(|| {
             IdempotencyKey::new(uuid::Uuid::now_v7().to_string()).expect("a UUID is printable ASCII")
         })
     }
 
-    /// A client for one member of the cluster, whose HTTP address may be unknown.
+    /// Returns a client for one cluster member.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member's HTTP address is unknown.
     pub fn client_of(&self, replica: &ReplicaInfo) -> Result<HttpClient, CliError> {
         let endpoint: Option<Endpoint> = replica.http.as_ref().and_then(|http| http.parse().ok());
-        let endpoint = endpoint.ok_or_else(|| Exit::Timeout.error("its HTTP address is not known"))?;
+        let endpoint = endpoint.ok_or_else(|| Exit::Timeout.error("the replica's HTTP address is unknown"))?;
         Ok(self.client.only(&endpoint))
     }
 
-    /// Asks one member of the cluster a simple question, and parses the answer.
+    /// Sends a simple request to one cluster member and parses the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is unknown, the request fails, or the response is not a `T`.
     pub fn ask<T: DeserializeOwned>(&self, replica: &ReplicaInfo, request: Request) -> Result<T, CliError> {
         Ok(self.send_with(&self.client_of(replica)?, &self.quick(request))?.json()?)
     }
 
     /// Sends a read.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`HttpClient::send`].
     pub fn send(&self, request: &Request) -> Result<Response, CliError> {
         self.send_with(&self.client, request)
     }
 
-    /// Sends a read with another client than that of the session.
+    /// Sends a read using `client` instead of the session's own.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`HttpClient::send`].
     pub fn send_with(&self, client: &HttpClient, request: &Request) -> Result<Response, CliError> {
         self.show_curl(client, request, &[]);
         Ok(client.send(request)?)
     }
 
-    /// Sends a read that a replica answers from its own state, and parses the answer.
+    /// Sends a [local](Session::local) read and parses the response.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request fails or the response is not a `T`.
     pub fn get<T: DeserializeOwned>(&self, segments: &[&str]) -> Result<T, CliError> {
         Ok(self.send(&self.local(segments))?.json()?)
     }
 
-    /// The cluster, as the replica sees it that answers first.
+    /// Returns the cluster as seen by the first replica that responds.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Session::get`].
     pub fn cluster(&self) -> Result<ClusterInfo, CliError> {
         self.get(&["v1", "cluster"])
     }
 
-    /// The names of the databases, for suggestions: the first thousand.
+    /// Returns the first thousand database names, for suggestions.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Session::get`].
     pub fn database_names(&self) -> Result<Vec<String>, CliError> {
         let request = self.quick(Request::get(&["v1", "db"]).parameter("limit", "1000"));
         let list: DatabaseList = self.client.send(&request)?.json()?;
         Ok(list.databases.into_iter().map(|database| database.name).collect())
     }
 
-    /// Sends a write. With `--dry-run` it only shows the request, and returns `None`.
+    /// Sends a write. With `--dry-run`, prints the request and returns `None`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`HttpClient::send`].
     pub fn write(&self, request: &Request) -> Result<Option<Response>, CliError> {
         self.write_with(&self.client, request, &[])
     }
 
-    /// Sends a write with a large body, and shows its progress. The cluster may take `wait` after the last byte.
+    /// Sends a write with a large body and shows progress. `wait` is the default timeout after the last byte.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`HttpClient::send`].
     pub fn upload(
         &self,
         request: Request,
@@ -160,7 +209,11 @@ impl Session {
         self.write_with(&self.client, &request.probing("readyz").reporting(progress.setter()), curl)
     }
 
-    /// Sends a write with another client. `curl` are the arguments with which curl sends the body, if it is not in memory.
+    /// Sends a write using `client`. `curl` holds the curl arguments for the body, if it should not be printed inline.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`HttpClient::send`].
     pub fn write_with(
         &self,
         client: &HttpClient,
@@ -176,9 +229,9 @@ impl Session {
             return Ok(None);
         }
         signals::set_pending_write(request.key.as_ref().map(|key| key.hint(endpoint.as_str())));
-        let answer = client.send(request);
+        let response = client.send(request);
         signals::set_pending_write(None);
-        Ok(Some(answer?))
+        Ok(Some(response?))
     }
 
     fn show_curl(&self, client: &HttpClient, request: &Request, curl: &[String]) {
@@ -187,7 +240,7 @@ impl Session {
         }
     }
 
-    /// Prints a note for people, which is not part of the output.
+    /// Prints an informational message to standard error, unless quiet or non-interactive.
     pub fn note(&self, text: &str) {
         if !self.settings.flags.quiet && (self.settings.interactive || self.settings.flags.verbose) {
             print_error(text);
@@ -197,6 +250,6 @@ impl Session {
 
 /// Prints a line to standard error.
 pub fn print_error(line: &str) {
-    // There is nowhere to report that standard error is closed.
+    // If standard error is closed, there is nowhere to report that.
     let _ = writeln!(std::io::stderr(), "{line}");
 }

@@ -1,6 +1,7 @@
-//! SIGINT, SIGTERM and SIGHUP: a command that is interrupted removes its incomplete files, and says which write is pending.
+//! Handles SIGINT, SIGTERM and SIGHUP. An interrupted command removes its incomplete files and reports any write in
+//! flight.
 //!
-//! A thread waits for the signals with `sigwait`, so there is no signal handler, and nothing here has to be
+//! A dedicated thread waits for signals with `sigwait`. There is no signal handler, so nothing here has to be
 //! async-signal-safe.
 
 use std::collections::BTreeSet;
@@ -14,72 +15,72 @@ use std::time::{Duration, Instant};
 
 use d3b::client::HttpClient;
 
-/// Incomplete files, which are removed when the process is interrupted.
+/// Incomplete files to remove on interrupt.
 static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-/// While a write has no answer: how to ask for its outcome.
+/// While a write is in flight, a hint on how to look up its outcome.
 static PENDING_WRITE: Mutex<Option<String>> = Mutex::new(None);
 
-/// Two signals within this time count as one. timeout(1) signals both the process and its group.
+/// Signals within this interval count as one, because timeout(1) signals both the process and its group.
 const SAME_SIGNAL: Duration = Duration::from_millis(300);
 /// Whether the next signal only sets [`STOP`].
 static GRACEFUL: AtomicBool = AtomicBool::new(false);
-/// Whether a signal has asked the command to stop.
+/// Set when a signal has requested a graceful stop.
 static STOP: AtomicBool = AtomicBool::new(false);
-/// The client whose requests Ctrl-C ends, instead of the process.
+/// If set, Ctrl-C aborts this client's requests instead of exiting.
 static INTERRUPTIBLE: Mutex<Option<HttpClient>> = Mutex::new(None);
-/// The hint to print if the process is interrupted before the command has cleaned up.
+/// A hint to print if the process is interrupted before cleanup.
 static LEFTOVERS: Mutex<Option<String>> = Mutex::new(None);
 
-/// While this value lives, the file is removed if the process is interrupted.
+/// A guard that removes a file if the process is interrupted while it is alive.
 #[derive(Debug)]
 pub struct Unfinished(PathBuf);
 
 impl Unfinished {
     #[must_use]
     pub fn new(path: &Path) -> Unfinished {
-        UNFINISHED.lock().expect("no panic while held").insert(path.to_owned());
+        UNFINISHED.lock().expect("lock poisoned").insert(path.to_owned());
         Unfinished(path.to_owned())
     }
 }
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        UNFINISHED.lock().expect("no panic while held").remove(&self.0);
+        UNFINISHED.lock().expect("lock poisoned").remove(&self.0);
     }
 }
 
-/// Sets the hint for a write that has no answer yet.
+/// Sets or clears the hint for the write in flight.
 pub fn set_pending_write(write: Option<String>) {
-    *PENDING_WRITE.lock().expect("no panic while held") = write;
+    *PENDING_WRITE.lock().expect("lock poisoned") = write;
 }
 
-/// Lets a command stop by itself: the first signal sets the returned flag, and only the next one ends the process. Then
-/// `leftovers` is printed as a hint.
+/// Enables graceful stop: the first signal sets the returned flag. A second signal exits, printing `leftovers` as a
+/// hint.
 pub fn stop_gracefully(leftovers: String) -> &'static AtomicBool {
-    *LEFTOVERS.lock().expect("no panic while held") = Some(leftovers);
+    *LEFTOVERS.lock().expect("lock poisoned") = Some(leftovers);
     GRACEFUL.store(true, Ordering::Release);
     &STOP
 }
 
-/// Ends the effect of [`stop_gracefully`]: the next signal ends the process.
+/// Undoes [`stop_gracefully`], so that the next signal exits.
 pub fn stop_at_once() {
     GRACEFUL.store(false, Ordering::Release);
-    *LEFTOVERS.lock().expect("no panic while held") = None;
+    *LEFTOVERS.lock().expect("lock poisoned") = None;
 }
 
-/// Lets Ctrl-C end only the requests of a client, see [`HttpClient::stop`]. With `None` it ends the process again.
+/// Makes Ctrl-C abort the client's requests (see [`HttpClient::stop`]) instead of exiting. `None` restores the default.
 pub fn set_interruptible(client: Option<HttpClient>) {
-    *INTERRUPTIBLE.lock().expect("no panic while held") = client;
+    *INTERRUPTIBLE.lock().expect("lock poisoned") = client;
 }
 
-/// Ends the requests of the client that is interruptible. Returns false if there is none.
+/// Aborts the interruptible client's requests. Returns false if there is no such client.
 fn interrupt_requests() -> bool {
-    let client = INTERRUPTIBLE.lock().expect("no panic while held").clone();
+    let client = INTERRUPTIBLE.lock().expect("lock poisoned").clone();
     client.inspect(HttpClient::stop).is_some()
 }
 
-/// Starts the thread that waits for the signals. Must be called before any other thread starts, because threads inherit the
-/// signal mask.
+/// Starts the signal thread. Must be called before any other thread is spawned, because threads inherit the signal
+/// mask.
 pub fn install(interactive: bool) {
     // SAFETY: the set is initialized by sigemptyset before it is read; the calls touch nothing else.
     let set = unsafe {
@@ -90,7 +91,7 @@ pub fn install(interactive: bool) {
             libc::sigaddset(&raw mut set, signal);
         }
         if libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) != 0 {
-            // The signals then end the process by their default action.
+            // Fall back to the default signal actions.
             return;
         }
         set
@@ -107,13 +108,13 @@ pub fn install(interactive: bool) {
                 STOP.store(true, Ordering::Release);
                 stopped = Some(Instant::now());
             } else if stopped.is_none_or(|stopped| stopped.elapsed() > SAME_SIGNAL) {
-                end(signal, interactive);
+                exit(signal, interactive);
             }
         }
     });
 }
 
-/// A command line for `sh`. It gets the signals that this process blocks, so that Ctrl-C ends it.
+/// Builds an `sh -c` command with all signals unblocked, so that Ctrl-C reaches it.
 pub fn program(line: &str) -> Command {
     let mut command = Command::new("sh");
     command.arg("-c").arg(line);
@@ -129,27 +130,27 @@ pub fn program(line: &str) -> Command {
     command
 }
 
-/// Cleans up and ends the process with the exit code of an interrupted one.
-fn end(signal: i32, interactive: bool) {
-    // The lock is never released, so no other thread can complete or create a file any more.
-    let unfinished = UNFINISHED.lock().expect("no panic while held");
+/// Cleans up and exits with status 128 plus the signal number.
+fn exit(signal: i32, interactive: bool) {
+    // The lock is never released, so no other thread can create or complete a file.
+    let unfinished = UNFINISHED.lock().expect("lock poisoned");
     for path in unfinished.iter() {
         // Another thread may have removed it.
         let _ = std::fs::remove_file(path);
     }
     let mut text = String::new();
     if interactive {
-        // Overwrites the progress bar, and the ^C that the terminal shows.
+        // Erase the progress bar and the echoed ^C.
         text.push_str("\r\x1b[K");
     }
     text.push_str("interrupted\n");
-    if let Some(hint) = PENDING_WRITE.lock().expect("no panic while held").take() {
+    if let Some(hint) = PENDING_WRITE.lock().expect("lock poisoned").take() {
         text.push_str(&format!("hint: a write may have taken effect: {hint}\n"));
     }
-    if let Some(leftovers) = LEFTOVERS.lock().expect("no panic while held").take() {
+    if let Some(leftovers) = LEFTOVERS.lock().expect("lock poisoned").take() {
         text.push_str(&format!("hint: {leftovers}\n"));
     }
-    // If standard error is closed, there is still the exit code.
+    // If standard error is closed, the exit code still reports the interrupt.
     let _ = std::io::stderr().write_all(text.as_bytes());
     // SAFETY: _exit takes a number and does not return; nothing is left to clean up.
     unsafe { libc::_exit(128 + signal) };

@@ -1,7 +1,7 @@
-//! The manual page d3bctl(1) is up to date. The sections up to OPTIONS are generated from the definition of the command line,
-//! and the rest is in `man/written/d3bctl.1`.
+//! Checks that the d3bctl(1) man page is up to date. The sections up to OPTIONS are generated from the clap definition,
+//! and the rest comes from `man/written/d3bctl.1`.
 //!
-//! `D3B_WRITE_MANUAL=1 cargo test --workspace --test manual` writes the page.
+//! Regenerate it with `D3B_WRITE_MANUAL=1 cargo test --workspace --test manual`.
 
 use std::path::Path;
 
@@ -11,12 +11,12 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace")
 }
 
-/// Escapes a text for roff.
+/// Escapes text for roff.
 fn roff(text: &str) -> String {
     text.replace('\\', "\\e").replace('-', "\\-")
 }
 
-/// The options that every command takes.
+/// Returns the global options.
 fn globals(command: &Command) -> Vec<Arg> {
     command.get_arguments().filter(|argument| argument.is_global_set()).cloned().collect()
 }
@@ -28,7 +28,7 @@ fn generated() -> String {
     man.render_title(&mut page).unwrap();
     man.render_name_section(&mut page).unwrap();
     let page = String::from_utf8(page).unwrap().replace("1  d3b", "1 \"\" d3b");
-    // clap_mangen defines the apostrophe in each section. Once is enough.
+    // clap_mangen repeats its apostrophe definition in every section. Keep only the first.
     let apostrophe: Vec<&str> = page.lines().take(2).collect();
     let lines = page.lines().enumerate().filter(|(n, line)| *n < 2 || !apostrophe.contains(line));
     let mut page: String = lines.map(|(_, line)| format!("{line}\n")).collect();
@@ -41,17 +41,20 @@ fn generated() -> String {
     }
     page.push_str(".SH COMMANDS\n");
     describe(&mut page, &command, "");
-    page.push_str(".SH OPTIONS\nEvery command has these options. Arguments after two dashes are not options.\n");
+    page.push_str(
+        ".SH OPTIONS\nThese options apply to every command. Arguments after two dashes are never treated as \
+         options.\n",
+    );
     for argument in globals(&command) {
         option(&mut page, &argument);
     }
-    page.push_str(".TP\n.B \\-h, \\-\\-help\nPrint help, also that of a command.\n");
+    page.push_str(".TP\n.B \\-h, \\-\\-help\nPrint help for d3bctl or for a command.\n");
     page.push_str(".TP\n.B \\-V, \\-\\-version\nPrint the version of d3bctl.\n");
     page.push_str(&std::fs::read_to_string(root().join("man/written/d3bctl.1")).unwrap());
     page
 }
 
-/// Adds the commands, each with its own arguments and options.
+/// Appends each subcommand with its arguments and options.
 fn describe(page: &mut String, command: &Command, path: &str) {
     for subcommand in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
         let path = format!("{path}{} ", subcommand.get_name());
@@ -111,20 +114,20 @@ fn option(page: &mut String, argument: &Arg) {
     }
 }
 
-/// The values that an argument can have. For a flag, clap would return true and false.
+/// Returns an argument's possible values. Skips flags, for which clap would list true and false.
 fn possible_values(argument: &Arg) -> Vec<clap::builder::PossibleValue> {
     if argument.get_action().takes_values() { argument.get_possible_values() } else { Vec::new() }
 }
 
 #[test]
-fn the_page_is_up_to_date() {
+fn man_page_is_up_to_date() {
     let path = root().join("man/d3bctl.1");
     if std::env::var_os("D3B_WRITE_MANUAL").is_some() {
         std::fs::write(&path, generated()).unwrap();
     }
     let page = std::fs::read_to_string(&path).unwrap_or_default();
     let command = "D3B_WRITE_MANUAL=1 cargo test --workspace --test manual";
-    assert!(page == generated(), "man/d3bctl.1 is out of date; write it with {command}");
+    assert!(page == generated(), "man/d3bctl.1 is out of date; regenerate it with {command}");
 }
 
 /// Collects all commands, options, values and environment variables.
@@ -149,14 +152,14 @@ fn every_command_flag_variable_and_code_is_in_the_page() {
     let page = generated();
     let mut wanted = Vec::new();
     collect_words(&d3bctl::cli::command(), "", &mut wanted);
-    // It is a command, and has commands below it.
+    // `backup` is both a command and a command group.
     wanted.push(".SS backup [FILE]".to_owned());
     wanted.extend(d3b::Code::ALL.iter().map(|code| roff(code.name())));
     let missing: Vec<&String> = wanted.iter().filter(|word| !page.contains(*word)).collect();
     assert!(missing.is_empty(), "man/d3bctl.1 does not mention {missing:?}");
 }
 
-/// The paragraphs of the section on exit codes, by code.
+/// Returns the EXIT STATUS paragraphs, keyed by exit code.
 fn exit_codes(page: &str) -> std::collections::BTreeMap<u8, String> {
     let section = page.split(".SH EXIT STATUS\n").nth(1).and_then(|rest| rest.split(".SH ").next()).unwrap();
     let paragraphs = section.split(".TP\n.B ").skip(1);

@@ -1,4 +1,4 @@
-//! Who may do what: accounts with their rights, and the authors of writes.
+//! Access control: accounts, their rights, and the authors of writes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -10,16 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AccountName, DatabaseName, Digest, Slot};
 
-/// What an account may do. Each role includes the ones before it.
+/// An account's permission level. Each role includes the preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum Role {
-    /// Reads databases and their media.
+    /// Can read databases and their media.
     Reader,
-    /// Also writes to databases, and creates new ones.
+    /// Can also write to databases and create new ones.
     Writer,
-    /// Also replaces and drops databases. An admin of all databases also manages the accounts and the cluster.
+    /// Can also replace and drop databases. An admin of all databases can also manage accounts and the cluster.
     Admin,
 }
 
@@ -34,26 +34,26 @@ impl std::str::FromStr for Role {
     fn from_str(text: &str) -> Result<Role, crate::InvalidId> {
         Role::ALL.into_iter().find(|role| role.to_string() == text).ok_or_else(|| crate::InvalidId {
             what: "role",
-            problem: format!("must be reader, writer or admin, not {text:?}"),
+            reason: format!("must be reader, writer or admin, not {text:?}"),
         })
     }
 }
 
-/// The rights of an account.
+/// An account's rights.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Rights {
-    /// Its role.
+    /// The granted role.
     pub role: Role,
-    /// The databases for which it has the role. Empty means all databases.
+    /// The databases the role applies to. Empty means all databases.
     pub databases: Vec<DatabaseName>,
 }
 
 impl Rights {
-    /// All rights.
+    /// Unrestricted rights.
     pub const ADMIN: Rights = Rights { role: Role::Admin, databases: Vec::new() };
 
-    /// Whether they include a role for a database. The catalogue tells about all databases and the people who use them, so
-    /// it is for admins of all databases.
+    /// Returns true if these rights grant `role` on `db`. The catalogue describes every database and its users, so only
+    /// admins of all databases can access it.
     #[must_use]
     pub fn include(&self, role: Role, db: &DatabaseName) -> bool {
         if db.is_catalogue() {
@@ -62,13 +62,13 @@ impl Rights {
         self.role >= role && (self.databases.is_empty() || self.databases.contains(db))
     }
 
-    /// Whether they include a role for all databases.
+    /// Returns true if these rights grant `role` on all databases.
     #[must_use]
     pub fn include_everywhere(&self, role: Role) -> bool {
         self.role >= role && self.databases.is_empty()
     }
 
-    /// Whether they include everything that other rights include.
+    /// Returns true if these rights are a superset of `other`.
     #[must_use]
     pub fn include_all_of(&self, other: &Rights) -> bool {
         let has = |db| self.databases.contains(db);
@@ -77,7 +77,7 @@ impl Rights {
     }
 }
 
-/// For example "writer of shop, blog".
+/// Formats as, for example, "writer of shop, blog".
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.databases.iter().map(DatabaseName::as_str).collect();
@@ -86,19 +86,19 @@ impl fmt::Display for Rights {
     }
 }
 
-/// Who sent a request.
+/// The identity behind a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Identity {
-    /// Anyone: the cluster had no accounts when the request was checked.
+    /// Anonymous: the cluster had no accounts when the request was authorized.
     Anyone,
-    /// An account.
+    /// An authenticated account.
     Account(AccountName),
-    /// Root or the daemon's own user, through the Unix socket. It may do everything.
+    /// Root or the daemon's own user, connected over the Unix socket. Has all rights.
     Operator,
 }
 
 impl Identity {
-    /// What lists and logs show: the name of the account, or `(operator)`.
+    /// Returns the display name for lists and logs: the account name, or `(operator)`.
     pub fn name(&self) -> Option<String> {
         match self {
             Identity::Anyone => None,
@@ -108,45 +108,45 @@ impl Identity {
     }
 }
 
-/// Who sent a write, and from where. The log keeps it.
+/// The sender of a write, as recorded in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Author {
-    /// Who sent it.
+    /// The sender's identity.
     pub identity: Identity,
-    /// The address that it came from; `None` for the Unix socket.
+    /// The client address, or `None` for the Unix socket.
     pub address: Option<IpAddr>,
-    /// What has proved that it is the account.
+    /// The credential that authenticated the account.
     pub proof: Proof,
-    /// The last change of the accounts that the replica knew when it checked the author's rights. If they have changed since,
-    /// the rights are checked again when the write is applied.
+    /// The slot of the latest account change the replica had applied when it authorized the write. If accounts have
+    /// changed since, the write is authorized again when it is applied.
     pub checked_at: Slot,
 }
 
 impl Author {
-    /// A user without an account, at an address.
+    /// Creates an anonymous author.
     pub fn anyone(address: Option<IpAddr>) -> Author {
         Author { identity: Identity::Anyone, address, proof: Proof::None, checked_at: Slot::ZERO }
     }
 }
 
-/// What proves that a request comes from an account. It contains no secret.
+/// A reference to the credential that authenticated a request. Contains no secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proof {
-    /// No account is named.
+    /// No credential.
     None,
     /// The password with this [`PasswordHash::id`].
     Password(u64),
     /// A token.
     Token {
-        /// Its id.
+        /// Token ID.
         id: String,
-        /// When it expires, in milliseconds since 1970; `None` for never.
+        /// Expiry time in milliseconds since the Unix epoch, or `None` if it never expires.
         expires_ms: Option<u64>,
     },
 }
 
 impl Proof {
-    /// When it expires, in milliseconds since 1970; `None` for never.
+    /// Expiry time in milliseconds since the Unix epoch, or `None` if it never expires.
     pub fn expires_ms(&self) -> Option<u64> {
         match self {
             Proof::Token { expires_ms, .. } => *expires_ms,
@@ -154,7 +154,7 @@ impl Proof {
         }
     }
 
-    /// The token's ID, if it is a token.
+    /// Returns the token ID, if the credential is a token.
     pub fn token_id(&self) -> Option<&str> {
         match self {
             Proof::Token { id, .. } => Some(id),
@@ -162,24 +162,24 @@ impl Proof {
         }
     }
 
-    /// Caps the expiry of a token that this credential creates at the credential's own.
+    /// Caps a new token's expiry so that it does not outlive this credential.
     pub fn cap_expiry(&self, expires_ms: Option<u64>) -> Option<u64> {
         expires_ms.into_iter().chain(self.expires_ms()).min()
     }
 
-    /// Whether it has expired.
+    /// Returns true if the credential has expired.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.expires_ms().is_some_and(|expires_ms| expires_ms <= now_ms)
     }
 }
 
-/// The hash of a password in the PHC format. Its value is never shown.
+/// A password hash in PHC string format. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
 pub struct PasswordHash(#[debug(skip)] pub String);
 
 impl PasswordHash {
-    /// Differs for each time that a password is set, because each hash has its own salt.
+    /// Identifies this hash. Changes whenever the password is set, because each hash has its own salt.
     pub fn id(&self) -> u64 {
         let Digest(bytes) = Digest::of(self.0.as_bytes());
         u64::from_le_bytes(bytes[..8].try_into().expect("a digest has 32 bytes"))
@@ -189,119 +189,119 @@ impl PasswordHash {
 /// A token to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewToken {
-    /// Names the token in lists.
+    /// Public token ID.
     pub id: String,
-    /// The account that it acts for.
+    /// The account the token belongs to.
     pub account: AccountName,
-    /// The digest of the secret that its user sends.
+    /// Digest of the token's secret.
     pub secret: Digest,
-    /// What it is for, in the words of its user.
+    /// User-supplied description.
     pub note: String,
-    /// When it expires, in milliseconds since 1970; `None` for never.
+    /// Expiry time in milliseconds since the Unix epoch, or `None` if it never expires.
     pub expires_ms: Option<u64>,
-    /// Whether it belongs to a login in a browser.
+    /// True for a browser session.
     pub is_session: bool,
 }
 
 impl NewToken {
-    /// What a request with this token proves.
+    /// Returns the proof for requests authenticated with this token.
     pub fn proof(&self) -> Proof {
         Proof::Token { id: self.id.clone(), expires_ms: self.expires_ms }
     }
 }
 
-/// A change to the accounts and tokens.
+/// A change to accounts or tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange {
-    /// Creates an account. The first one is an admin of all databases, and switches access control on.
+    /// Creates an account. The first account is an admin of all databases and enables access control.
     CreateAccount {
-        /// The name of the new account.
+        /// Name of the new account.
         name: AccountName,
-        /// Its password.
+        /// Password hash.
         password: PasswordHash,
-        /// Its rights.
+        /// Role and databases.
         rights: Rights,
     },
-    /// Changes an account. What is `None` stays as it is.
+    /// Updates an account. Fields that are `None` are unchanged.
     ChangeAccount {
-        /// The name of the account.
+        /// Account name.
         name: AccountName,
-        /// Its new password. It revokes all tokens of the account, except those in `kept`.
+        /// New password. Revokes all of the account's tokens except those in `keep_tokens`.
         password: Option<PasswordHash>,
-        /// The ids of tokens that a new password does not end.
-        kept: Vec<String>,
-        /// Its new rights.
+        /// IDs of tokens that survive a password change.
+        keep_tokens: Vec<String>,
+        /// New rights.
         rights: Option<Rights>,
     },
-    /// Deletes an account with its tokens.
+    /// Deletes an account and its tokens.
     DeleteAccount {
-        /// The name of the account.
+        /// Account name.
         name: AccountName,
     },
     /// Creates a token.
     CreateToken(NewToken),
     /// Deletes a token and its descendants.
     DeleteToken {
-        /// The id of the token.
+        /// Token ID.
         id: String,
-        /// The account that it acts for.
+        /// The account the token belongs to.
         account: AccountName,
     },
 }
 
-/// An account, as replicas know it.
+/// A stored account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account {
-    /// Its password.
+    /// Password hash.
     pub password: PasswordHash,
-    /// Its rights.
+    /// Role and databases.
     pub rights: Rights,
-    /// When it was created, in milliseconds since 1970.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// The slot that created or restored it in this cluster.
     pub slot: Slot,
 }
 
-/// A token, as replicas know it.
+/// A stored token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
     /// The token as it was created.
     pub new: NewToken,
-    /// When it was created, in milliseconds since 1970.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// The slot that created or restored it in this cluster.
     pub slot: Slot,
-    /// The ID of the token that created it; `None` if a password or the operator did.
+    /// ID of the token that created this one, or `None` if it was created with a password or by the operator.
     pub parent: Option<String>,
 }
 
-/// All accounts and tokens of a cluster. Without an account, everybody may do everything.
+/// All accounts and tokens in a cluster. If there are no accounts, access is unrestricted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Accounts {
-    /// The last slot that has changed them.
+    /// The slot of the latest change.
     pub changed: Slot,
-    /// The accounts by name.
+    /// Accounts by name.
     pub by_name: HashMap<AccountName, Account>,
-    /// The tokens by the digest of their secrets.
+    /// Tokens by secret digest.
     pub tokens: HashMap<Digest, Token>,
 }
 
 impl Accounts {
-    /// The token with a secret, unless it has expired.
+    /// Looks up an unexpired token by its secret.
     pub fn token(&self, secret: &str, now_ms: u64) -> Option<&NewToken> {
         let token = &self.tokens.get(&Digest::of(secret.as_bytes()))?.new;
         token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token)
     }
 
-    /// Whether a name means the same account here and in a backup, or no account in either.
+    /// Returns true if `name` refers to the same account here and in `backup`, or exists in neither.
     pub fn agree_on(&self, backup: &Accounts, name: &str) -> bool {
         let Ok(name) = AccountName::new(name) else { return true };
         let created = |accounts: &Accounts| accounts.by_name.get(&name).map(|account| account.created_ms);
         created(self) == created(backup)
     }
 
-    /// The IDs of the tokens that have lost their creator's authority: an ancestor is gone, or created a token for another
-    /// account and is no longer an admin of all databases.
+    /// Returns the IDs of tokens that have lost their creator's authority: an ancestor was deleted, or it created a
+    /// token for another account and is no longer an admin of all databases.
     pub fn orphaned_tokens(&self) -> BTreeSet<&str> {
         let mut children: HashMap<Option<&str>, Vec<&NewToken>> = HashMap::new();
         for token in self.tokens.values() {
@@ -319,7 +319,7 @@ impl Accounts {
         orphans
     }
 
-    /// The rights that an author has by these accounts; `None` if what proved the author's identity is not valid any more.
+    /// Returns the author's current rights, or `None` if the author's credential is no longer valid.
     pub fn rights_of(&self, author: &Author, now_ms: u64) -> Option<Rights> {
         let name = match &author.identity {
             Identity::Operator => return Some(Rights::ADMIN),
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_are_for_some_databases_or_all() {
+    fn rights_are_scoped_to_databases() {
         let shop = DatabaseName::new("shop").unwrap();
         let blog = DatabaseName::new("blog").unwrap();
         let some = Rights { role: Role::Writer, databases: vec![shop.clone()] };
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_are_read_as_they_are_written() {
+    fn role_round_trip() {
         for role in Role::ALL {
             assert_eq!(role.to_string().parse(), Ok(role));
             assert_eq!(serde_json::to_value(role).unwrap(), serde_json::json!(role.to_string()));

@@ -1,6 +1,6 @@
-//! The JSON bodies of the HTTP API (`/v1`). d3b-http(7) describes the routes.
+//! JSON request and response bodies of the HTTP API (`/v1`). See d3b-http(7) for the routes.
 //!
-//! Rows have no type here: [`crate::json`] writes them directly from SQLite's values.
+//! Rows have no type here: [`crate::json`] serializes them directly from SQLite values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,60 +14,61 @@ pub mod history;
 pub mod log;
 pub mod sinks;
 
-/// The answer of `GET /v1/db`: all databases but the catalogue, or one page of them.
+/// Response to `GET /v1/db`: all databases except the catalogue, or one page of them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DatabaseList {
     /// The databases, ordered by name.
     pub databases: Vec<DatabaseInfo>,
-    /// The parameter `after` of the next page; `None` if there is none.
+    /// The `after` parameter for the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
 
-/// The answer of `GET /v1/db/{db}`.
+/// Response to `GET /v1/db/{db}`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DatabaseInfo {
-    /// The name that its user chose.
+    /// The database name.
     pub name: String,
-    /// Its [`DatabaseId`](crate::DatabaseId): 64 hexadecimal digits.
+    /// The [`DatabaseId`](crate::DatabaseId), as 64 hexadecimal digits.
     pub id: String,
-    /// The text that was given as owner when it was uploaded.
+    /// The owner specified at upload.
     pub owner: String,
-    /// The size of its file on the answering replica, in bytes.
+    /// File size on the responding replica, in bytes.
     pub size: u64,
-    /// The last slot that changed it, as far as the answering replica has applied the log.
+    /// The last slot that changed the database, among those the responding replica has applied.
     pub slot: u64,
-    /// The log time of its creation (RFC 3339).
+    /// Creation time, in log time (RFC 3339).
     pub created: String,
-    /// A hash chain over all changes to it, in hexadecimal. After the same slot it is the same on every replica.
+    /// A hash chain over all changes, in hexadecimal. Identical on every replica at the same slot.
     pub fingerprint: String,
-    /// The number of its media files.
+    /// The number of media files.
     pub media: u64,
-    /// What SQLite finds wrong with it.
+    /// A problem reported by SQLite's integrity check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub complaint: Option<Complaint>,
-    /// The functions, collations, modules and tokenizers that its schema uses and d3b lacks, such as `collation unicase`. Statements
-    /// that need them fail. Lists of databases leave this out.
+    pub complaint: Option<IntegrityWarning>,
+    /// Functions, collations, modules and tokenizers that the schema uses but d3b does not provide, such as `collation
+    /// unicase`. Statements that need them fail. Omitted from database lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
 }
 
-/// What SQLite finds wrong with a database that is served all the same, because no replica has a better copy. Usually its
-/// users have caused it: a full-text index lags behind its table, or rows violate a constraint that was added later.
+/// An integrity problem in a database that is still served because no replica has a better copy. The cause is usually
+/// in the application: a full-text index is out of sync with its table, or rows violate a constraint that was added
+/// later.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Complaint {
-    /// The first complaint, as SQLite words it.
+pub struct IntegrityWarning {
+    /// The first problem, as reported by SQLite.
     pub problem: String,
-    /// What helps.
+    /// A suggested fix.
     pub hint: String,
 }
 
-/// The answer of `PUT /v1/db/{db}/file` and `DELETE /v1/db/{db}`.
+/// Response to `PUT /v1/db/{db}/file` and `DELETE /v1/db/{db}`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DatabaseChange {
-    /// The name of the database.
+    /// The database name.
     pub name: String,
-    /// The id of the database.
+    /// The database ID.
     pub id: String,
     /// Whether an older database was replaced or dropped.
     pub replaced: bool,
@@ -75,10 +76,10 @@ pub struct DatabaseChange {
     pub slot: u64,
 }
 
-/// The answer of `GET /v1/db/{db}/schema`.
+/// Response to `GET /v1/db/{db}/schema`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Schema {
-    /// Tables, indexes, views and triggers in the order of their creation, without the tables of d3b itself.
+    /// Tables, indexes, views and triggers in creation order, excluding d3b's internal tables.
     pub objects: Vec<SchemaObject>,
 }
 
@@ -98,7 +99,7 @@ pub struct SchemaObject {
 /// A media file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MediaInfo {
-    /// The id of the file in its database.
+    /// The file ID, unique within the database.
     pub file_id: String,
     /// The size in bytes.
     pub size: u64,
@@ -110,17 +111,17 @@ pub struct MediaInfo {
     pub slot: u64,
 }
 
-/// The answer of `GET /v1/db/{db}/media`: one page of the list.
+/// Response to `GET /v1/db/{db}/media`: one page of the list.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MediaList {
-    /// The files of this page, ordered by id.
+    /// The files of this page, ordered by ID.
     pub media: Vec<MediaInfo>,
-    /// The parameter `after` of the next page; `None` on the last page.
+    /// The `after` parameter for the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
 
-/// The answer of `GET /v1/db/{db}/requests/{key}`: the outcome of the write with this idempotency key.
+/// Response to `GET /v1/db/{db}/requests/{key}`: the outcome of the write with this idempotency key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RequestOutcome {
     /// The idempotency key.
@@ -131,31 +132,31 @@ pub struct RequestOutcome {
     pub time: String,
     /// `ok` or an error code.
     pub outcome: String,
-    /// The body that the write itself was answered with: results, or a problem.
+    /// The original response body: results or an error.
     pub answer: serde_json::Value,
 }
 
-/// The answer of `GET /v1/log`.
+/// Response to `GET /v1/log`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct LogPage {
     /// The entries of this page, ordered by slot.
     pub entries: Vec<LogEntryInfo>,
-    /// The first slot that the answering replica still has in its log.
+    /// The first slot still in the responding replica's log.
     pub base: u64,
-    /// The last slot that the answering replica knows to be chosen.
+    /// The responding replica's highest known chosen slot.
     pub commit: u64,
-    /// If the log has more entries to search: the next page has entries before this slot, or from it on if the request had
-    /// `from`.
+    /// Set if there are more entries to search. The next page holds entries before this slot, or starts at this slot if
+    /// the request used `from`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<u64>,
 }
 
-/// An entry of the Paxos log, as the answering replica has it.
+/// A Paxos log entry, as stored on the responding replica.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct LogEntryInfo {
     /// The slot.
     pub slot: u64,
-    /// With `group=true`: the last slot, if this stands for several entries, such as those of an import. `slot` is the first.
+    /// With `group=true`, the last slot of a group of entries, such as an import. `slot` is the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_slot: Option<u64>,
     /// The ballot at which the replica accepted the entry: `round.replica`.
@@ -167,60 +168,61 @@ pub struct LogEntryInfo {
     /// The name of the database that the entry changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub db: Option<String>,
-    /// Whether that database was dropped or replaced since, so that another one may have its name.
+    /// Whether the database has since been dropped or replaced, so that its name may now refer to a different one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone: bool,
     /// The text of each statement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sql: Vec<String>,
-    /// The arguments of each statement, as a client sends them. Absent if no statement has any, and in lists that were not
-    /// asked for them.
+    /// The arguments of each statement, in request format. Absent if no statement has any, and in lists unless
+    /// requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<serde_json::Value>,
-    /// Whether a list has cut long texts or arguments, or has counted statements instead of showing each. `/v1/log/{slot}`
-    /// has the entry in full.
+    /// Whether long SQL or arguments were truncated, or statements were aggregated. `/v1/log/{slot}` returns the full
+    /// entry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shortened: bool,
-    /// If statements were counted: for how many of them each text in `sql` stands. A text that stands for several is what they
-    /// begin with, such as `INSERT INTO toys`, and its arguments are `null`.
+    /// If statements were aggregated, how many statements each item in `sql` represents. An item that represents
+    /// several is their common prefix, such as `INSERT INTO toys`, and its arguments are `null`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub counts: Vec<u64>,
-    /// If statements were counted: the number of all, including those that `sql` leaves out.
+    /// If statements were aggregated, their total number, including any omitted from `sql`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statements: Option<u64>,
-    /// What the entry does besides SQL, for people: `upload cat.jpg, 48213 bytes, sha256 9f86...`.
+    /// A human-readable description of any non-SQL change: `upload cat.jpg, 48213 bytes, sha256 9f86...`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<String>,
     /// Log time, RFC 3339 with milliseconds.
     pub time: String,
-    /// The account that sent the write; `(operator)` for the system's administrator on the machine itself.
+    /// The account that sent the write, or `(operator)` for the local system administrator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
-    /// The address that the write came from.
+    /// The client address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The idempotency key of the write. Absent if its client gave none.
+    /// The write's idempotency key. Absent if the client sent none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// `ok` or an error code. Known after the entry was applied: for the last 16,384 entries, and as long as the key is kept.
+    /// `ok` or an error code. Available once the entry is applied: for the last 16,384 entries, and while its
+    /// idempotency key is retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<String>,
-    /// The fingerprint of the database after this entry. Known as long as the outcome.
+    /// The database fingerprint after this entry. Available as long as `outcome` is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
-    /// When the answering replica took each step with the entry. Absent in lists.
+    /// When the entry passed each stage on the responding replica. Absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steps: Option<EntrySteps>,
 }
 
-/// When a replica took each step with an entry: RFC 3339 with milliseconds, by its own clock. A time is absent if the step
-/// is still to come, was taken before the replica started, or is long past.
+/// When an entry passed each stage on a replica, by its local clock (RFC 3339 with milliseconds). A time is absent if
+/// the stage is still pending, predates the replica's start, or is too old to be retained.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EntrySteps {
-    /// When the entry was durable in the replica's log.
+    /// When the entry became durable in the replica's log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written: Option<String>,
-    /// When the replica learned that the entry is chosen.
+    /// When the replica learned that the entry was chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<String>,
     /// When the entry was applied.
@@ -228,76 +230,77 @@ pub struct EntrySteps {
     pub applied: Option<String>,
 }
 
-/// The answer of `GET /v1/requests`: what runs on the answering replica now, without what takes only microseconds.
+/// Response to `GET /v1/requests`: the requests in flight on the responding replica, except those that take only
+/// microseconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RequestList {
-    /// The requests, the oldest first.
+    /// The requests, oldest first.
     pub requests: Vec<RunningRequest>,
 }
 
-/// A statement or another operation that runs on a replica.
+/// A statement or other operation in flight on a replica.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RunningRequest {
-    /// The id of the request, as in its answer's `D3b-Request-Id` and in the log of the replica.
+    /// The request ID, as shown in the `D3b-Request-Id` response header and the server log.
     pub id: String,
-    /// The account that sent the request; `(operator)` for the system's administrator on the machine itself.
+    /// The account that sent the request, or `(operator)` for the local system administrator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
-    /// The name of the database.
+    /// The database name.
     pub db: String,
-    /// When the operation began, RFC 3339 with milliseconds.
+    /// Start time, RFC 3339 with milliseconds.
     pub since: String,
-    /// `read`, or `write` for what was proposed and cannot be cancelled.
+    /// `read`, or `write` for an operation that has been proposed and cannot be cancelled.
     pub kind: String,
-    /// The text of the statement, or what the request does besides SQL. A long text is cut.
+    /// The SQL text, or a description of a non-SQL operation. Truncated if long.
     pub statement: String,
 }
 
-/// The answer of `DELETE /v1/requests/{id}`.
+/// Response to `DELETE /v1/requests/{id}`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Cancelled {
-    /// The id of the request that ends now.
+    /// The ID of the cancelled request.
     pub cancelled: String,
 }
 
-/// The answer of `GET /v1/admin/debug`: what a bug report needs to know of a replica.
+/// Response to `GET /v1/admin/debug`: diagnostics for a bug report.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DebugInfo {
-    /// Each setting with its value and its source, as `d3bd print-config` prints them.
+    /// Each setting with its value and source, as printed by `d3bd print-config`.
     pub settings: String,
-    /// The newest lines of the log of the process.
+    /// The most recent lines of the server log.
     pub log: Vec<String>,
 }
 
-/// The answer of `GET /v1/cluster`: the cluster, as the answering replica sees it.
+/// Response to `GET /v1/cluster`: the responding replica's view of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterInfo {
-    /// The id of the cluster; empty while it is being formed.
+    /// The cluster ID. Empty while the cluster is forming.
     pub cluster: String,
-    /// The id of the answering replica.
+    /// The ID of the responding replica.
     pub replica: u32,
-    /// The id of the leader, if the replica knows one.
+    /// The leader's ID, if known.
     pub leader: Option<u32>,
     /// The highest ballot that the replica has promised.
     pub ballot: String,
-    /// The number of the configuration. Each change of the members raises it by one.
+    /// The configuration number, incremented by each membership change.
     pub epoch: u64,
-    /// The lowest id that no member ever had.
+    /// The lowest replica ID that has never been used.
     #[serde(default)]
     pub next_id: u32,
     /// The [`DiskId`](crate::DiskId) of the replica.
     #[serde(default)]
     pub disk: String,
-    /// The version of the SQL semantics with which the cluster executes new entries.
+    /// The execution version (SQL semantics) used for new entries.
     #[serde(default)]
     pub execution: u32,
-    /// The release of SQLite that counts: its results are those that clients get.
+    /// The active SQLite version, which produces the results that clients receive.
     #[serde(default)]
     pub sqlite: String,
-    /// The snapshot that the replica needs, if it needs one.
+    /// Snapshot transfer progress, if the replica needs a snapshot.
     #[serde(default)]
     pub catching_up: Option<CatchingUp>,
-    /// The last slot that the replica knows to be chosen.
+    /// The replica's highest known chosen slot.
     pub commit: u64,
     /// The last slot that the replica has applied.
     pub applied: u64,
@@ -305,132 +308,134 @@ pub struct ClusterInfo {
     pub state: String,
     /// All members.
     pub replicas: Vec<ReplicaInfo>,
-    /// Databases whose fingerprints differ between replicas. There should be none.
+    /// Databases whose fingerprints differ between replicas. Normally empty.
     #[serde(default)]
     pub divergent: Vec<Divergence>,
-    /// Databases that the replica does not serve, because its files of them are damaged.
+    /// Databases that are out of service on this replica because their files are corrupt.
     #[serde(default, rename = "damaged")]
     pub corrupt: Vec<OutOfServiceDatabase>,
-    /// By the names of databases, what SQLite finds wrong with them. At most 100, and only those that the caller may read.
+    /// Integrity problems by database name. Limited to 100, and to databases the caller can read.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub complaints: BTreeMap<String, Complaint>,
-    /// The certificates of the replica, if it uses TLS.
+    pub complaints: BTreeMap<String, IntegrityWarning>,
+    /// The replica's certificates, if it uses TLS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<Certificate>,
-    /// The continuous backup, if the replica has the settings for one.
+    /// Continuous backup status, if configured on this replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<backup::BackupStatus>,
-    /// The sinks, if there are any.
+    /// Sink status, if there are any sinks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sinks: Option<sinks::SinkSummary>,
-    /// Why the replica cannot use the bucket for media files. Only admins get the cause.
+    /// Why the replica cannot use the media bucket. Only admins see the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_problem: Option<String>,
 }
 
-/// The end of a certificate of the answering replica.
+/// The expiry of one of the responding replica's certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Certificate {
     /// `http` or `peers`.
     pub purpose: String,
-    /// When it expires, RFC 3339.
+    /// Expiry time, RFC 3339.
     pub expires: String,
-    /// The days until then; negative afterwards.
+    /// Days until expiry. Negative once expired.
     pub days_left: i64,
 }
 
-/// A database that is damaged on one replica.
+/// A database that is corrupt on one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OutOfServiceDatabase {
-    /// The id of the database.
+    /// The database ID.
     pub id: String,
-    /// What is wrong with its file, for people.
+    /// A human-readable description of the corruption.
     pub problem: String,
 }
 
-/// A member of the cluster, as the answering replica sees it.
+/// The responding replica's view of a cluster member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ReplicaInfo {
-    /// The id of the member.
+    /// The replica ID.
     pub id: u32,
-    /// Its address for HTTP, known after it has connected once.
+    /// The HTTP address. Available once the member has connected.
     pub http: Option<String>,
-    /// Its address for other replicas.
+    /// The peer address.
     pub peer: String,
     /// `voter`, or `learner` until it has caught up. A `reader` follows the log and never votes.
     pub role: String,
-    /// The member that is removed when this one becomes a voter.
+    /// The member to be removed when this one becomes a voter.
     #[serde(default)]
     pub replaces: Option<u32>,
-    /// The number of files that it still has to fetch, by its last report.
+    /// The number of files the member still has to fetch, as last reported.
     #[serde(default)]
     pub files_missing: Option<u64>,
-    /// The last slot that it has applied, by its last report.
+    /// The member's last applied slot, as last reported.
     pub applied: Option<u64>,
-    /// The number of chosen slots that it has not applied yet.
+    /// The number of chosen slots the member has not yet applied.
     pub lag: Option<u64>,
-    /// Whether the answering replica has heard from it within the last seconds, and can connect to it.
+    /// Whether the responding replica has heard from the member in the last few seconds and can connect to it.
     pub reachable: bool,
-    /// Why it is not reachable, if that has lasted for some seconds.
+    /// Why the member is unreachable, once that has lasted a few seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<LinkProblem>,
-    /// The slot at which it is stalled. The entry there ended its process twice, so it applies nothing from that slot on.
+    /// The slot of a poison entry that crashed the member twice. The member applies nothing from this slot on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled: Option<u64>,
-    /// The slots of entries that it repeatedly fails to apply. Only their databases are out of service there.
+    /// Slots of entries that the member repeatedly fails to apply. Only the affected databases are out of service
+    /// there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<u64>,
-    /// Whether writes are refused there or wait, because its disk is full.
+    /// Whether the member is rejecting or delaying writes because its disk is full.
     #[serde(default)]
     pub disk_full: bool,
-    /// Its release of SQLite, by its last report.
+    /// The member's SQLite version, as last reported.
     #[serde(default)]
     pub sqlite: Option<String>,
-    /// Whether other replicas answer its clients, because its SQLite does not count or its databases are not compared yet.
+    /// Whether the member relays requests to other replicas, because its SQLite version is not the active one or its
+    /// databases have not been compared yet.
     #[serde(default)]
     pub relays: bool,
 }
 
 impl ReplicaInfo {
-    /// Whether it is a read replica, on which the cluster does not depend.
+    /// Returns true for a read replica, which the cluster does not depend on.
     #[must_use]
     pub fn is_reader(&self) -> bool {
         self.role == "reader"
     }
 }
 
-/// What is wrong with the connections between two replicas.
+/// A connectivity problem between two replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LinkProblem {
-    /// Which direction fails, and why.
+    /// Which direction is failing, and why.
     pub problem: String,
-    /// What helps.
+    /// A suggested fix.
     pub hint: String,
 }
 
-/// The progress of a replica that fetches a snapshot.
+/// Progress of a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct CatchingUp {
-    /// The id of the replica that gives the snapshot.
+    /// The ID of the replica sending the snapshot.
     pub from: u32,
     /// The bytes received so far.
     pub bytes: u64,
-    /// The size of the snapshot in bytes; 0 while the other replica still takes it.
+    /// The snapshot size in bytes, or 0 while the sender is still creating it.
     pub of: u64,
 }
 
-/// Completes a sentence that begins with the name of the replica.
+/// Formats as a predicate to follow the replica's name.
 impl fmt::Display for CatchingUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let CatchingUp { from, bytes, of } = self;
         match of {
-            0 => write!(f, "waits for a snapshot from replica {from}"),
-            _ => write!(f, "fetches a snapshot: {} of {} from replica {from}", ByteSize(*bytes), ByteSize(*of)),
+            0 => write!(f, "is waiting for a snapshot from replica {from}"),
+            _ => write!(f, "is fetching a snapshot: {} of {} from replica {from}", ByteSize(*bytes), ByteSize(*of)),
         }
     }
 }
 
-/// A number of bytes, written for people.
+/// Formats a byte count with binary units.
 #[derive(Debug, Clone, Copy)]
 pub struct ByteSize(pub u64);
 
@@ -444,15 +449,15 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// The body of `POST /v1/cluster/replicas`: a replica to add, which runs on a fresh disk.
+/// The body of `POST /v1/cluster/replicas`. The new replica must be running with a fresh data directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddReplica {
-    /// The id of the new replica. No member ever had it.
+    /// The new replica's ID, which must never have been used.
     pub id: u32,
-    /// Its [`ClusterInfo::disk`]. That also tells whether it is a reader.
+    /// The new replica's [`ClusterInfo::disk`], which also encodes whether it is a read replica.
     pub disk: String,
-    /// Its address for other replicas.
+    /// The peer address.
     pub peer: String,
     /// The member to remove when the new replica becomes a voter.
     #[serde(default)]
@@ -463,113 +468,114 @@ pub struct AddReplica {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TransferRequest {
-    /// The id of the next leader. If it is `None`, the leader chooses.
+    /// The ID of the next leader. If omitted, the current leader picks one.
     #[serde(default)]
     pub to: Option<u32>,
 }
 
-/// The answer to a change of the members or of the leader.
+/// Response to a membership change or leadership transfer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MembersChanged {
-    /// The slot of the configuration in force.
+    /// The slot of the current configuration.
     pub slot: u64,
     /// The cluster after the change.
     pub cluster: ClusterInfo,
 }
 
-/// A database whose fingerprint differs between two replicas after the same slot.
+/// A database whose fingerprint differs between two replicas at the same slot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Divergence {
-    /// The id of the database.
+    /// The database ID.
     pub id: String,
-    /// The slot after which the fingerprints were compared.
+    /// The slot at which the fingerprints were compared.
     pub slot: u64,
-    /// The fingerprint on the answering replica.
+    /// The fingerprint on the responding replica.
     pub here: String,
-    /// The id of the other replica.
+    /// The ID of the other replica.
     pub replica: u32,
     /// The fingerprint on the other replica.
     pub there: String,
 }
 
-/// The answer of `POST /v1/admin/rebuild`.
+/// Response to `POST /v1/admin/rebuild`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Rebuild {
-    /// The id of the replica that is being rebuilt.
+    /// The ID of the replica that is being rebuilt.
     pub replica: u32,
-    /// Always true: the rebuild has begun.
+    /// Always true: the rebuild has started.
     pub begun: bool,
 }
 
-/// The answer of `POST /v1/admin/snapshot`.
+/// Response to `POST /v1/admin/snapshot`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Snapshotted {
-    /// The id of the answering replica.
+    /// The ID of the responding replica.
     pub replica: u32,
-    /// The last slot that is durable in all databases of the replica.
+    /// The last slot that is durable in all of the replica's databases.
     pub slot: u64,
 }
 
-/// The answer of `POST /v1/admin/compact`.
+/// Response to `POST /v1/admin/compact`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Compacted {
-    /// The id of the answering replica.
+    /// The ID of the responding replica.
     pub replica: u32,
-    /// The first slot that is still in the log of the replica.
+    /// The first slot still in the replica's log.
     pub base: u64,
 }
 
-/// The answer of `POST /v1/admin/verify`: how the databases of a replica compare with those of the others.
+/// Response to `POST /v1/admin/verify`: how a replica's databases compare with those of its peers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Verified {
-    /// The id of the answering replica.
+    /// The ID of the responding replica.
     pub replica: u32,
     /// As in [`ClusterInfo::state`].
     pub state: String,
     /// The last slot that the replica has applied.
     pub applied: u64,
-    /// The number of databases that the replica has, including the catalogue.
+    /// The number of databases on the replica, including the catalogue.
     pub databases: u64,
-    /// For each other replica, how many databases were found equal.
+    /// The number of matching databases for each peer.
     pub compared: Vec<Compared>,
-    /// Databases that were found to differ. There should be none.
+    /// Databases found to differ. Normally empty.
     pub divergent: Vec<Divergence>,
-    /// The state of the log, with `log=true`.
+    /// The result of verifying the log, with `log=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<LogVerified>,
 }
 
-/// How many databases are equal on two replicas.
+/// The number of databases that match between two replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Compared {
-    /// The id of the other replica.
+    /// The ID of the other replica.
     pub replica: u32,
-    /// At least this many databases had the same fingerprint after the same slot, since the answering replica started.
+    /// A lower bound on the databases found to have the same fingerprint at the same slot since the responding replica
+    /// started.
     pub databases: u64,
 }
 
-/// The result of reading a log from end to end.
+/// The result of scanning the entire log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogVerified {
     /// The first slot in the log.
     pub base: u64,
     /// The last slot in the log.
     pub last: u64,
-    /// The first damaged record, if there is one.
+    /// The first corrupt record, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub corrupt: Option<LogCorruption>,
 }
 
-/// A record of the log that is missing, or does not match its checksum.
+/// A log record that is missing or fails its checksum.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogCorruption {
     /// The slot of the record.
     pub slot: u64,
-    /// What is wrong with the record, for people.
+    /// A human-readable description of the corruption.
     pub problem: String,
 }
 
-/// The answer of `GET /version`.
+/// Response to `GET /version`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Version {
     /// The version of d3bd.
@@ -580,14 +586,14 @@ pub struct Version {
     pub execution: u32,
 }
 
-/// The answer of `POST /v1/restore`.
+/// Response to `POST /v1/restore`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Restore {
-    /// The slot of the restore in the log of this cluster.
+    /// The slot of the restore in this cluster's log.
     pub slot: u64,
-    /// The id of the cluster that the backup is from.
+    /// The ID of the cluster the backup was taken from.
     pub cluster: String,
-    /// The slot in the log of that cluster as of which everything was restored.
+    /// The restore point, as a slot in the source cluster's log.
     pub restored_slot: u64,
     /// The log time of `restored_slot` (RFC 3339).
     pub restored_time: String,
@@ -597,40 +603,41 @@ pub struct Restore {
     pub media: u64,
     /// Credentials that are valid again, including any that were deleted or changed after `restored_slot`.
     pub revived: access::CredentialList,
-    /// Credentials that were not restored: accounts whose names exist in this cluster, their tokens, and descendants of those.
+    /// Credentials that were not restored: accounts whose names already exist in this cluster, their tokens, and those
+    /// tokens' descendants.
     pub skipped: access::CredentialList,
     /// Databases that were not restored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<CorruptDatabase>,
     /// Databases that were restored from a copy that the backup marks as corrupt. Their rows may be wrong.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unverified: Vec<LeftOut>,
+    pub unverified: Vec<CorruptDatabase>,
 }
 
 /// A corrupt database in a backup or a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct LeftOut {
-    /// The id of the database.
+pub struct CorruptDatabase {
+    /// The database ID.
     pub id: String,
-    /// The name of the database.
+    /// The database name.
     pub name: String,
-    /// What is wrong with its file, for people.
+    /// A human-readable description of the corruption.
     pub problem: String,
 }
 
-/// The answer to a write that only tells where it is in the log.
+/// Response to a write that returns only its log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct SlotAnswer {
+pub struct SlotResponse {
     /// The slot of the change.
     pub slot: u64,
 }
 
-/// The answer of `POST /v1/db/{db}/transactions`.
+/// Response to `POST /v1/db/{db}/transactions`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Begun {
-    /// The id of the open transaction.
+pub struct OpenedTransaction {
+    /// The ID of the open transaction.
     pub transaction: String,
-    /// When it ends if it gets no statement (RFC 3339).
+    /// When the transaction expires if it stays idle (RFC 3339).
     pub expires: String,
 }
 
@@ -644,11 +651,11 @@ mod tests {
     }
 
     #[test]
-    fn sizes_have_units_for_people() {
-        check(0, 0, "waits for a snapshot from replica 1");
-        check(0, 1_023, "fetches a snapshot: 0 B of 1023 B from replica 1");
-        check(1 << 10, (1 << 30) - 1, "fetches a snapshot: 1.0 KiB of 1024.0 MiB from replica 1");
-        check(412 << 20, 3 << 29, "fetches a snapshot: 412.0 MiB of 1.5 GiB from replica 1");
-        check(1 << 40, u64::MAX, "fetches a snapshot: 1.0 TiB of 16777216.0 TiB from replica 1");
+    fn formats_sizes_with_units() {
+        check(0, 0, "is waiting for a snapshot from replica 1");
+        check(0, 1_023, "is fetching a snapshot: 0 B of 1023 B from replica 1");
+        check(1 << 10, (1 << 30) - 1, "is fetching a snapshot: 1.0 KiB of 1024.0 MiB from replica 1");
+        check(412 << 20, 3 << 29, "is fetching a snapshot: 412.0 MiB of 1.5 GiB from replica 1");
+        check(1 << 40, u64::MAX, "is fetching a snapshot: 1.0 TiB of 16777216.0 TiB from replica 1");
     }
 }

@@ -1,71 +1,69 @@
-//! Commands: what entries of the log carry.
+//! Commands, the payload of log entries.
 //!
-//! The replica that receives a request encodes the command once. The log keeps these bytes, and every replica decodes them.
+//! The replica that receives a request encodes the command once. The log stores those bytes, and every replica decodes
+//! them.
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use crate::{Author, Counters, DatabaseName, Digest, IdempotencyKey, KeyedOperation, Operation, ReplicaId};
 
-/// The first byte of every encoded command.
+/// The version byte at the start of every encoded command.
 const VERSION: u8 = 1;
 
-/// The room with which the buffer of an encoded command begins.
-const USUAL_BYTES: usize = 256;
+/// Initial capacity of the encoding buffer.
+const INITIAL_CAPACITY: usize = 256;
 
-/// The prefix of the keys that replicas make for operations that came without one.
-pub const REPLICAS_KEY: &str = "d3bd-";
+/// Prefix of the idempotency keys that replicas generate for operations that have none.
+pub const GENERATED_KEY_PREFIX: &str = "d3bd-";
 
-/// An operation and the request that it came from.
+/// An operation and the request it came from.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Command {
     /// The request that proposed the command.
     pub origin: Origin,
-    /// Who sent it. `None` for operations of replicas themselves.
+    /// The sender, or `None` for operations initiated by a replica.
     pub author: Option<Author>,
-    /// If it is there, the cluster recognizes a repetition by it, and stores nothing under the key.
+    /// If set, duplicates are detected by this number, and nothing is stored under the idempotency key.
     pub serial: Option<Serial>,
-    /// What the client's connection remembers of earlier operations.
+    /// The client connection's counters before this operation.
     pub counters: Counters,
     /// The operation with its idempotency key.
     pub keyed: KeyedOperation,
 }
 
-/// The number of a write that its client gave no idempotency key. The replica that received the write may send it to the
-/// cluster several times, always with the same number.
+/// A sequence number for a write without a client-supplied idempotency key. The receiving replica may submit the write
+/// several times, always with the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Serial {
-    /// Counts such writes of one process, from 1.
+    /// Per-process sequence number, starting at 1.
     pub number: u64,
-    /// The process does not send any write with a lower number again.
+    /// The process will never resend a write with a lower number.
     pub oldest: u64,
 }
 
-/// Identifies a client's request at the replica that took it. A process never uses one twice.
+/// Identifies a client request on the receiving replica. Unique within a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ticket(pub u64);
 
-/// Names a request, so that the replica which received it can answer it when the command is applied.
+/// Identifies a request, so that the receiving replica can respond once the command is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Origin {
     /// The replica that received the request.
     pub replica: ReplicaId,
-    /// A number that is different for each process of that replica.
+    /// Distinguishes the replica's processes across restarts.
     pub incarnation: u64,
     /// The number of the request within that process.
     pub ticket: Ticket,
 }
 
 impl Origin {
-    /// The key of an operation that came without one. It has no date, because the replica's clock may be wrong by hours.
-    /// The cluster compares dates with log time, and would refuse a key with a date in the future.
-    ///
-    /// # Panics
-    /// Never: the key is well formed.
+    /// Generates an idempotency key for an operation that has none. The key has no timestamp: the replica's clock may
+    /// be off by hours, and the cluster rejects keys dated later than log time.
     pub fn key(&self) -> IdempotencyKey {
-        // Every replica makes the key of every write, and `format!` would take ten times as long.
+        // Hot path: every replica builds a key for every write, and `format!` is ten times slower.
         let mut key = String::with_capacity(64);
-        key.push_str(REPLICAS_KEY);
+        key.push_str(GENERATED_KEY_PREFIX);
         key.push_str(itoa::Buffer::new().format(self.replica.0));
         for (number, digits_min) in [(self.incarnation, 16), (self.ticket.0, 1)] {
             let digits = (u64::BITS - number.leading_zeros()).div_ceil(4).max(digits_min) as usize;
@@ -76,36 +74,36 @@ impl Origin {
     }
 }
 
-/// Why bytes are not a command. Every replica refuses an entry with such bytes in the same way.
+/// An error decoding a command. All replicas reject such an entry identically.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// There are no bytes.
+    /// The input is empty.
     #[error("the command is empty")]
     Empty,
     /// A newer version of d3b encoded the command.
-    #[error("the command has version {0}, but this version of d3b reads version {VERSION}")]
+    #[error("unsupported command version {0}: this version of d3b reads version {VERSION}")]
     Version(u8),
     /// The bytes after the version cannot be decoded.
-    #[error("the command is malformed: {0}")]
+    #[error("malformed command: {0}")]
     Malformed(postcard::Error),
     /// The command has a [`Serial`], which only plain SQL may have.
-    #[error("the command has a serial number, and is no plain SQL")]
+    #[error("the command has a serial number but is not plain SQL")]
     Serial,
-    /// There are bytes after the command.
-    #[error("there are {0} bytes after the command")]
+    /// The command is followed by trailing bytes.
+    #[error("{0} trailing bytes after the command")]
     Trailing(usize),
 }
 
-/// How the cluster recognizes a repetition of a command.
+/// How the cluster detects duplicates of a command.
 #[derive(Serialize, Deserialize)]
-enum Repeated {
-    /// By the idempotency key, and the digest of the request.
+enum Deduplication {
+    /// By idempotency key and request digest.
     Key(IdempotencyKey, Digest),
     Serial(Serial),
 }
 
-/// What stands before the operation in an encoded command. It begins with [`earliest_ms`].
-type CommandHead = (u64, Repeated, Counters, Option<Author>, Origin);
+/// The fields that precede the operation in an encoded command. The first is [`earliest_ms`].
+type CommandHead = (u64, Deduplication, Counters, Option<Author>, Origin);
 
 /// Encodes a command for the log.
 pub fn encode(command: &Command) -> Vec<u8> {
@@ -114,81 +112,83 @@ pub fn encode(command: &Command) -> Vec<u8> {
         Operation::Transaction(transaction) => transaction.steps.iter().map(|step| step.time_ms).max().unwrap_or(0),
         _ => 0,
     };
-    let repeated = serial.map_or_else(|| Repeated::Key(key.clone(), *request), Repeated::Serial);
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let deduplication = serial.map_or_else(|| Deduplication::Key(key.clone(), *request), Deduplication::Serial);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
-    postcard::to_io(&(earliest_ms, repeated, counters, author, origin, operation), bytes)
-        .expect("a command is made of what postcard can write")
+    postcard::to_io(&(earliest_ms, deduplication, counters, author, origin, operation), bytes)
+        .expect("command is serializable")
 }
 
-/// Decodes what [`encode`] returned.
+/// Decodes the output of [`encode`].
 ///
 /// # Errors
-/// The bytes are something else.
+///
+/// Returns a [`DecodeError`] if the bytes are not exactly one valid command of the current version.
 pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
     let (&version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if version != VERSION {
         return Err(DecodeError::Version(version));
     }
-    let (((_, repeated, counters, author, origin), operation), rest): ((CommandHead, Operation), _) =
+    let (((_, deduplication, counters, author, origin), operation), rest): ((CommandHead, Operation), _) =
         postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
     if !rest.is_empty() {
         return Err(DecodeError::Trailing(rest.len()));
     }
-    let (key, request, serial) = match repeated {
-        Repeated::Key(key, request) => (key, request, None),
-        Repeated::Serial(_) if !matches!(operation, Operation::Sql { media: None, .. }) => {
+    let (key, request, serial) = match deduplication {
+        Deduplication::Key(key, request) => (key, request, None),
+        Deduplication::Serial(_) if !matches!(operation, Operation::Sql { media: None, .. }) => {
             return Err(DecodeError::Serial);
         }
-        Repeated::Serial(serial) => (origin.key(), Digest([0; 32]), Some(serial)),
+        Deduplication::Serial(serial) => (origin.key(), Digest([0; 32]), Some(serial)),
     };
     Ok(Command { origin, author, serial, counters, keyed: KeyedOperation { key, request, operation } })
 }
 
-/// The number of the variant [`Operation::Script`].
+/// The variant index of [`Operation::Script`].
 const SCRIPT: u32 = 5;
 
-/// Whether an encoded command is a script. Reads only its beginning.
+/// Returns true if the encoded command is a script. Decodes only a prefix.
 pub fn is_script(bytes: &[u8]) -> bool {
     let head = postcard::take_from_bytes::<(CommandHead, u32)>(bytes.get(1..).unwrap_or_default());
     matches!(head, Ok(((_, SCRIPT), _)))
 }
 
-/// The first statement of an encoded command that has a [`Serial`], and so is plain SQL. Reads only its beginning.
+/// Returns the first statement of an encoded command that has a [`Serial`], and is therefore plain SQL. Decodes only a
+/// prefix.
 pub fn first_sql(bytes: &[u8]) -> Option<&str> {
-    // The variant of the operation, its database, the number of its statements, and the text of the first one.
+    // Operation variant, database name, statement count, first statement.
     match postcard::take_from_bytes::<(CommandHead, (u32, &str, usize, &str))>(bytes.get(1..)?).ok()? {
-        (((_, Repeated::Serial(_), ..), (0, _, 1.., sql)), _) => Some(sql),
+        (((_, Deduplication::Serial(_), ..), (0, _, 1.., sql)), _) => Some(sql),
         _ => None,
     }
 }
 
-/// The idempotency key of an encoded command, if it has one, and the database that it writes to. Reads only the beginning
-/// of the command. `None` for changes of the catalogue and of accounts, and for bytes that are not a command.
+/// Returns the idempotency key, if any, and the target database of an encoded command. Decodes only a prefix. Returns
+/// `None` for catalogue changes, account changes and invalid input.
 pub fn target(bytes: &[u8]) -> Option<(Option<IdempotencyKey>, DatabaseName)> {
-    /// The variants of [`Operation`] that begin with the name of a database.
+    /// The [`Operation`] variants whose first field is a database name.
     const WITH_DATABASE: [u32; 4] = [0, 2, 4, SCRIPT];
     let (_, body) = bytes.split_first().filter(|(version, _)| **version == VERSION)?;
-    let (((_, repeated, ..), variant), rest): ((CommandHead, u32), _) = postcard::take_from_bytes(body).ok()?;
+    let (((_, deduplication, ..), variant), rest): ((CommandHead, u32), _) = postcard::take_from_bytes(body).ok()?;
     if !WITH_DATABASE.contains(&variant) {
         return None;
     }
     let (db, _) = postcard::take_from_bytes(rest).ok()?;
-    match repeated {
-        Repeated::Key(key, _) => Some((Some(key), db)),
-        Repeated::Serial(_) => Some((None, db)),
+    match deduplication {
+        Deduplication::Key(key, _) => Some((Some(key), db)),
+        Deduplication::Serial(_) => Some((None, db)),
     }
 }
 
-/// Whether the operation of an encoded command may name a file, or leave one without a reference. Writes with a [`Serial`] are
-/// plain SQL and do not, so most commands need not be decoded to know it.
+/// Returns true if the encoded command may add or drop a file reference. Writes with a [`Serial`] are plain SQL and
+/// never do, so most commands need no full decode.
 pub fn may_concern_files(bytes: &[u8]) -> bool {
-    let head = bytes.get(1..).map(postcard::take_from_bytes::<(u64, Repeated)>);
-    !matches!(head, Some(Ok(((_, Repeated::Serial(_)), _))))
+    let head = bytes.get(1..).map(postcard::take_from_bytes::<(u64, Deduplication)>);
+    !matches!(head, Some(Ok(((_, Deduplication::Serial(_)), _))))
 }
 
-/// The earliest log time that the entry of an encoded command may have, in milliseconds since 1970: the latest one that the
-/// client of a transaction has seen. 0 if every time will do.
+/// Returns the minimum log time for the command's entry, in milliseconds since the Unix epoch. For a transaction this
+/// is the latest time its client observed; otherwise it is 0.
 pub fn earliest_ms(bytes: &[u8]) -> u64 {
     match bytes.split_first() {
         Some((&VERSION, body)) => postcard::take_from_bytes(body).map_or(0, |(time, _)| time),
@@ -201,8 +201,8 @@ mod tests {
     use super::*;
     use crate::access::Proof;
     use crate::{
-        AccessChange, AccountName, AnswerDigest, Arguments, CatalogueChange, DatabaseName, FileId, Identity,
-        MediaChange, Shown, Slot, Statement, Transaction, TransactionStep, Value,
+        AccessChange, AccountName, Arguments, CatalogueChange, DatabaseName, FileId, Identity, MediaChange,
+        ResultDigest, ResultParts, Slot, Statement, Transaction, TransactionStep, Value,
     };
 
     fn command() -> Command {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_decoded_as_it_was_encoded() {
+    fn round_trip() {
         assert_eq!(decode(&encode(&command())), Ok(command()));
         let identity = Identity::Account(AccountName::new("ada").unwrap());
         let proof = Proof::Token { id: "a1".to_owned(), expires_ms: None };
@@ -246,12 +246,12 @@ mod tests {
         let numbered = decode(&bytes).unwrap();
         assert_eq!((numbered.serial, numbered.author), (serial, signed.author));
         assert_eq!(numbered.keyed.operation, signed.keyed.operation);
-        assert_eq!(numbered.keyed.key.as_str(), "d3bd-2-0000000000000007-9", "its own key is not in the bytes");
+        assert_eq!(numbered.keyed.key.as_str(), "d3bd-2-0000000000000007-9", "the original key is not encoded");
     }
 
     #[test]
-    fn the_target_is_read_without_the_rest() {
-        let Operation::Sql { db, statements, .. } = command().keyed.operation else { panic!("it has SQL") };
+    fn decodes_target_from_prefix() {
+        let Operation::Sql { db, statements, .. } = command().keyed.operation else { panic!("expected SQL") };
         let sql = |media| Operation::Sql {
             db: db.clone(),
             statements: statements.clone(),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_of_a_transaction_is_not_earlier_than_its_statements() {
+    fn earliest_time_is_latest_step_time() {
         let step = |time_ms| TransactionStep {
             statement: Statement {
                 sql: "SELECT 1".to_owned(),
@@ -300,8 +300,8 @@ mod tests {
             time_ms,
             seed: 1,
             reads: true,
-            shown: Shown::ALL,
-            answer: AnswerDigest([0; 16]),
+            shown: ResultParts::ALL,
+            answer: ResultDigest([0; 16]),
         };
         let db = DatabaseName::new("shop").unwrap();
         let counters = Counters::default();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_an_error_and_never_a_panic() {
+    fn rejects_garbage_without_panicking() {
         let bytes = encode(&command());
         let numbered = encode(&Command { serial: Some(Serial { number: 1, oldest: 1 }), ..command() });
         for bytes in [&bytes, &numbered] {

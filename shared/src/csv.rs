@@ -1,29 +1,28 @@
-//! Rows as comma-separated values (RFC 4180). NULL is an empty field, and empty text is a quoted one (`""`). BLOBs are
-//! base64.
+//! CSV encoding and decoding ([RFC 4180](https://www.rfc-editor.org/rfc/rfc4180)). NULL is an empty field, an empty
+//! string is `""`, and BLOBs are base64.
 
 use std::io::{BufRead, Read as _, Write as _};
 
 use crate::ValueRef;
 use crate::json::{write_base64, write_separated};
 
-/// The longest record that [`Reader`] accepts, in bytes.
+/// Maximum record size accepted by [`Reader`], in bytes.
 const RECORD_BYTES_MAX: u64 = 64 << 20;
 
-/// A record that cannot be read.
+/// An error reading a record.
 #[derive(Debug, thiserror::Error)]
-#[error("line {line}: {problem}")]
-pub struct Unreadable {
-    /// The number of the line, from 1.
+#[error("line {line}: {reason}")]
+pub struct CsvError {
+    /// The 1-based line number.
     pub line: u64,
-    /// What is wrong with it, for people.
-    pub problem: String,
+    /// A description of the error.
+    pub reason: String,
 }
 
-/// A record: the number of its first line, and its fields. A field without any character, not even quotes, is `None`.
+/// A record's starting line number and its fields. An empty, unquoted field is `None`.
 pub type CsvRecord = (u64, Vec<Option<String>>);
 
-/// Reads records that are separated by line ends. A field in quotes may contain separators, line ends and doubled
-/// quotes.
+/// Reads newline-separated records. Quoted fields may contain separators, newlines and doubled quotes.
 #[derive(Debug)]
 pub struct Reader<R> {
     input: R,
@@ -32,45 +31,46 @@ pub struct Reader<R> {
     line: u64,
 }
 
-/// Where a reader is within a field.
+/// Parser state within a field.
 #[derive(Clone, Copy, PartialEq)]
-enum FieldPlace {
+enum FieldState {
     Start,
     Plain,
     Quoted,
-    /// After a quote in a quoted field: its end, or the first of two quotes.
+    /// After a quote inside a quoted field: either the closing quote or the first of a pair.
     Quote,
 }
 
 impl<R: BufRead> Reader<R> {
-    /// Reads fields with this separator: a comma, or a tab.
+    /// Creates a reader with the given field separator, a comma or a tab.
     pub fn new(input: R, separator: u8) -> Reader<R> {
         Reader { input, separator, line: 0 }
     }
 
-    /// The next record; `None` at the end.
+    /// Reads the next record, or returns `None` at the end of input.
     ///
     /// # Errors
-    /// The input cannot be read, or is not in this format.
-    pub fn record(&mut self) -> Result<Option<CsvRecord>, Unreadable> {
+    ///
+    /// Fails on I/O errors, invalid quoting, invalid UTF-8, or a record of 64 MiB or more.
+    pub fn record(&mut self) -> Result<Option<CsvRecord>, CsvError> {
         let first = self.line + 1;
-        let fail = |line, problem: String| Err(Unreadable { line, problem });
+        let fail = |line, reason: String| Err(CsvError { line, reason });
         let mut fields = Vec::new();
         let mut field = Vec::new();
-        let mut place = FieldPlace::Start;
+        let mut state = FieldState::Start;
         let mut size = 0;
         let mut line = Vec::new();
         loop {
             line.clear();
             match (&mut self.input).take(RECORD_BYTES_MAX).read_until(b'\n', &mut line) {
-                Ok(0) if place == FieldPlace::Quoted => return fail(first, "a quote is not closed".to_owned()),
+                Ok(0) if state == FieldState::Quoted => return fail(first, "unterminated quoted field".to_owned()),
                 Ok(0) => return Ok(None),
                 Ok(read) => size += read as u64,
                 Err(error) => return fail(self.line + 1, error.to_string()),
             }
             self.line += 1;
             if size >= RECORD_BYTES_MAX {
-                return fail(first, format!("it is longer than {} MiB", RECORD_BYTES_MAX >> 20));
+                return fail(first, format!("record is longer than {} MiB", RECORD_BYTES_MAX >> 20));
             }
             let mut bytes = line.as_slice();
             if self.line == 1 {
@@ -79,28 +79,28 @@ impl<R: BufRead> Reader<R> {
             let content = bytes.strip_suffix(b"\n").unwrap_or(bytes);
             let content = content.strip_suffix(b"\r").unwrap_or(content);
             for byte in content {
-                place = match (place, *byte) {
-                    (FieldPlace::Start, b'"') => FieldPlace::Quoted,
-                    (FieldPlace::Quoted, b'"') => FieldPlace::Quote,
-                    (FieldPlace::Start | FieldPlace::Plain | FieldPlace::Quote, byte) if byte == self.separator => {
-                        fields.push(text(&mut field, place, self.line)?);
-                        FieldPlace::Start
+                state = match (state, *byte) {
+                    (FieldState::Start, b'"') => FieldState::Quoted,
+                    (FieldState::Quoted, b'"') => FieldState::Quote,
+                    (FieldState::Start | FieldState::Plain | FieldState::Quote, byte) if byte == self.separator => {
+                        fields.push(text(&mut field, state, self.line)?);
+                        FieldState::Start
                     }
-                    (FieldPlace::Quote, byte) if byte != b'"' => {
-                        return fail(self.line, "there is text after the end of a quoted field".to_owned());
+                    (FieldState::Quote, byte) if byte != b'"' => {
+                        return fail(self.line, "unexpected text after a closing quote".to_owned());
                     }
-                    (FieldPlace::Quoted | FieldPlace::Quote, byte) => {
+                    (FieldState::Quoted | FieldState::Quote, byte) => {
                         field.push(byte);
-                        FieldPlace::Quoted
+                        FieldState::Quoted
                     }
-                    (FieldPlace::Start | FieldPlace::Plain, byte) => {
+                    (FieldState::Start | FieldState::Plain, byte) => {
                         field.push(byte);
-                        FieldPlace::Plain
+                        FieldState::Plain
                     }
                 };
             }
-            if place != FieldPlace::Quoted {
-                fields.push(text(&mut field, place, self.line)?);
+            if state != FieldState::Quoted {
+                fields.push(text(&mut field, state, self.line)?);
                 return Ok(Some((first, fields)));
             }
             field.extend_from_slice(&bytes[content.len()..]);
@@ -108,14 +108,14 @@ impl<R: BufRead> Reader<R> {
     }
 }
 
-/// Takes the text of a field that ends at this place.
-fn text(field: &mut Vec<u8>, place: FieldPlace, line: u64) -> Result<Option<String>, Unreadable> {
+/// Takes the completed field out of the buffer.
+fn text(field: &mut Vec<u8>, state: FieldState, line: u64) -> Result<Option<String>, CsvError> {
     let text = String::from_utf8(std::mem::take(field));
-    let text = text.map_err(|_| Unreadable { line, problem: "it is not UTF-8".to_owned() })?;
-    Ok((place != FieldPlace::Start).then_some(text))
+    let text = text.map_err(|_| CsvError { line, reason: "field is not valid UTF-8".to_owned() })?;
+    Ok((state != FieldState::Start).then_some(text))
 }
 
-/// Writes the line with the names of the columns, or nothing if there are none.
+/// Writes the header line, unless there are no columns.
 pub fn write_header(out: &mut Vec<u8>, names: &[String]) {
     if !names.is_empty() {
         write_separated(out, names, |out, name| write_text(out, name));
@@ -123,13 +123,13 @@ pub fn write_header(out: &mut Vec<u8>, names: &[String]) {
     }
 }
 
-/// Writes the line of a row.
+/// Writes one row.
 pub fn write_row(out: &mut Vec<u8>, values: &[ValueRef<'_>]) {
     write_separated(out, values, |out, value| match value {
         ValueRef::Null => {}
-        ValueRef::Integer(integer) => write!(out, "{integer}").expect("writing into memory does not fail"),
-        // The shortest text that reads back as the same number. Infinities are `inf` and `-inf`.
-        ValueRef::Real(real) => write!(out, "{real:?}").expect("writing into memory does not fail"),
+        ValueRef::Integer(integer) => write!(out, "{integer}").expect("writing to a Vec cannot fail"),
+        // Debug gives the shortest representation that round-trips. Infinities are `inf` and `-inf`.
+        ValueRef::Real(real) => write!(out, "{real:?}").expect("writing to a Vec cannot fail"),
         ValueRef::Text(text) => write_text(out, text),
         ValueRef::Blob(bytes) => write_base64(out, bytes),
     });
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_read_as_they_were_written() {
+    fn round_trip() {
         let values = [ValueRef::Null, ValueRef::Text("".into()), ValueRef::Text("a\r\n\"b\",c".into())];
         let mut out = Vec::new();
         write_row(&mut out, &values);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_other_programs_are_read() {
+    fn reads_third_party_files() {
         check("", &[]);
         check("\u{feff}a,b\n1,5\" pipe", &[(1, &[Some("a"), Some("b")]), (2, &[Some("1"), Some("5\" pipe")])]);
         check("a\n\n\"\"\n", &[(1, &[Some("a")]), (2, &[None]), (3, &[Some("")])]);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_cannot_be_read_has_a_line() {
+    fn errors_report_line_number() {
         for (text, line) in [(&b"a\n\"b\nc"[..], 2), (b"a\n\"b\"c", 2), (b"a\n\n\xff", 3)] {
             let mut reader = Reader::new(text, b',');
             let error = std::iter::repeat_with(|| reader.record()).find_map(Result::err).unwrap();

@@ -8,37 +8,38 @@ use crate::error::InvalidId;
 use crate::hex::hex_id;
 
 hex_id! {
-    /// A SHA-256 digest. It names every blob.
+    /// A SHA-256 digest. Blobs are addressed by their digest.
     Digest, 32, "sha256 digest"
 }
 
 impl Digest {
-    /// The digest of these bytes.
+    /// Hashes `bytes`.
     pub fn of(bytes: &[u8]) -> Digest {
         Digest(sha2::Sha256::digest(bytes).into())
     }
 
-    /// The value of a `Repr-Digest` header (RFC 9530) for a body with this digest.
+    /// Formats the digest as a `Repr-Digest` header value ([RFC 9530](https://www.rfc-editor.org/rfc/rfc9530)).
     pub fn to_repr_digest(&self) -> String {
         format!("sha-256=:{}:", STANDARD.encode(self.0))
     }
 
-    /// Reads the `sha-256` member of a `Repr-Digest` or `Content-Digest` header (RFC 9530); `None` if there is none.
+    /// Parses the `sha-256` member of a `Repr-Digest` or `Content-Digest` header (RFC 9530), if present.
     ///
     /// # Errors
-    /// The `sha-256` member is not 32 bytes of base64 between colons.
+    ///
+    /// Fails if the member is not 32 base64-encoded bytes between colons.
     pub fn from_repr_digest(header: &str) -> Result<Option<Digest>, InvalidId> {
         let Some(member) = header.split(',').find_map(|member| member.trim().strip_prefix("sha-256=")) else {
             return Ok(None);
         };
         let text = member.strip_prefix(':').and_then(|rest| rest.strip_suffix(':'));
         let bytes = text.and_then(|text| STANDARD.decode(text).ok()?.try_into().ok());
-        let problem = || format!("must be sha-256=:BASE64: with 32 bytes, not {member:?}");
-        Ok(Some(Digest(bytes.ok_or_else(|| InvalidId { what: "Repr-Digest", problem: problem() })?)))
+        let reason = || format!("must be sha-256=:BASE64: with 32 bytes, not {member:?}");
+        Ok(Some(Digest(bytes.ok_or_else(|| InvalidId { what: "Repr-Digest", reason: reason() })?)))
     }
 }
 
-/// Digests a stream of any length, piece by piece.
+/// An incremental SHA-256 hasher that also counts its input.
 #[derive(Debug, Clone, Default)]
 pub struct Hasher {
     sha256: sha2::Sha256,
@@ -46,23 +47,23 @@ pub struct Hasher {
 }
 
 impl Hasher {
-    /// A hasher without any bytes yet.
+    /// Creates an empty hasher.
     pub fn new() -> Hasher {
         Hasher::default()
     }
 
-    /// Adds the next bytes.
+    /// Feeds bytes to the hasher.
     pub fn update(&mut self, bytes: &[u8]) {
         self.sha256.update(bytes);
         self.length += bytes.len() as u64;
     }
 
-    /// The number of bytes so far.
+    /// Returns the number of bytes hashed so far.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// The digest of all bytes.
+    /// Returns the digest.
     pub fn finish(self) -> Digest {
         Digest(self.sha256.finalize().into())
     }
@@ -73,13 +74,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_digest_of_abc_is_that_of_the_standard() {
+    fn matches_standard_test_vector() {
         let expected = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!(Digest::of(b"abc").to_string(), expected);
     }
 
     #[test]
-    fn pieces_give_the_digest_of_the_whole() {
+    fn incremental_hash_matches_one_shot() {
         let mut hasher = Hasher::new();
         hasher.update(b"a");
         hasher.update(b"bc");

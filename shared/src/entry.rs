@@ -1,35 +1,35 @@
-//! What the engine gets for each entry of the log, and what it returns.
+//! The engine's input and output for each log entry.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{DatabaseId, Origin, Outcome, Slot};
 
-/// How much room an operation may take, so that it fits on the disks of the replicas. The leader chooses it when it proposes the
-/// entry. So every replica refuses the same operations, whatever its own disk has left.
+/// The disk space an operation may use. The leader fixes it when proposing the entry, so all replicas reject the same
+/// operations regardless of their own free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WriteBudget {
-    /// What the operation may take on each disk, in bytes, with all copies that SQLite makes.
+    /// Maximum disk usage per replica in bytes, including all copies that SQLite makes.
     pub bytes: u64,
-    /// The size of the largest database, in bytes. The pages that an operation changes cannot have more.
+    /// The size of the largest database in bytes, which bounds the pages an operation can modify.
     pub database: u64,
 }
 
 /// A chosen entry, with everything that the engine needs to apply it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChosenEntry<'a> {
-    /// The slot. The engine gets entries without gaps between their slots.
+    /// The slot. The engine receives entries in slot order, without gaps.
     pub slot: Slot,
-    /// Log time, in milliseconds since 1970. It never falls along the log, and is the current time for SQL.
+    /// Log time, in milliseconds since the Unix epoch. Never decreases, and serves as the current time in SQL.
     pub time_ms: u64,
     /// The seed for random numbers in SQL.
     pub seed: u64,
-    /// The version of the SQL semantics with which to apply the entry; see `d3b_engine::EXECUTION`.
+    /// The execution version (SQL semantics) for this entry; see `d3b_engine::EXECUTION`.
     pub execution: u32,
-    /// What the operation may write; `None` if only the usual limits hold, because the disks have ample room.
+    /// The write budget, or `None` if there is ample free space and only the normal limits apply.
     pub budget: Option<WriteBudget>,
-    /// An encoded [`Command`](crate::Command); `None` for an entry that does nothing.
+    /// An encoded [`Command`](crate::Command), or `None` for a no-op.
     pub command: Option<&'a [u8]>,
-    /// Whether the cluster has voided the entry. The engine refuses a voided entry without executing it.
+    /// Whether the entry has been voided. The engine rejects a voided entry without executing it.
     pub voided: bool,
 }
 
@@ -38,21 +38,21 @@ pub struct ChosenEntry<'a> {
 pub struct Applied {
     /// The slot of the entry.
     pub slot: Slot,
-    /// The request that proposed the command; `None` if the entry does nothing or cannot be decoded.
+    /// The request that proposed the command, or `None` if the entry is a no-op or cannot be decoded.
     pub origin: Option<Origin>,
-    /// The database that the command meant at this slot, if there was one.
+    /// The database the command resolved to at this slot, if any.
     pub database: Option<DatabaseId>,
-    /// The outcome. `None` if the entry does nothing, or if this replica applied it before a restart and its answer is no
-    /// longer kept.
+    /// The outcome, or `None` if the entry is a no-op, or was applied before a restart and its result is no longer
+    /// stored.
     pub outcome: Option<Outcome>,
-    /// The slot at which the operation was executed. It is an earlier one if the request was repeated.
+    /// The slot at which the operation was executed. Earlier than `slot` for a duplicate request.
     pub executed_at: Slot,
-    /// The fingerprint of the database after this entry; `None` if the entry concerns no database.
+    /// The database fingerprint after this entry, or `None` if the entry affects no database.
     pub fingerprint: Option<[u8; 16]>,
 }
 
 impl Applied {
-    /// The result of an entry that does nothing.
+    /// Returns the result of a no-op entry.
     #[must_use]
     pub fn nothing(slot: Slot) -> Applied {
         Applied { slot, origin: None, database: None, outcome: None, executed_at: slot, fingerprint: None }
@@ -70,13 +70,13 @@ pub struct FailedEntry {
     pub is_promised: bool,
 }
 
-/// What the file of a database says about its fingerprint.
+/// The result of reading a fingerprint from a database file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChainRead {
-    /// The last slot that has changed the database, and the fingerprint after it.
+pub enum FingerprintRead {
+    /// The last slot that changed the database, and the fingerprint at that slot.
     After(Slot, [u8; 16]),
-    /// The database is not served, or cannot be read now.
+    /// The database is out of service or temporarily unreadable.
     Unserved,
-    /// There is no such file.
+    /// The file does not exist.
     Gone,
 }

@@ -1,6 +1,6 @@
-//! Error codes, in one table with their HTTP status and the exit code of `d3bctl`, and errors as users see them.
+//! API errors, and the table that maps each error code to an HTTP status and a `d3bctl` exit code.
 //!
-//! Programs decide by the [`Code`]; its texts are for people.
+//! Programs should match on the [`Code`]. Titles and details are for humans.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ macro_rules! codes {
             /// All codes.
             pub const ALL: &'static [Code] = &[$(Code::$variant),*];
 
-            /// The name, which `urn:d3b:problem:NAME` ends with.
+            /// Returns the `NAME` in `urn:d3b:reason:NAME`.
             pub fn name(self) -> &'static str {
                 match self { $(Code::$variant => $name),* }
             }
@@ -29,22 +29,22 @@ macro_rules! codes {
                 match self { $(Code::$variant => $status),* }
             }
 
-            /// The exit code of `d3bctl` after this error.
+            /// Returns the `d3bctl` exit code for this error.
             pub fn exit_code(self) -> u8 {
                 match self { $(Code::$variant => $exit),* }
             }
 
-            /// Whether a client tries again.
+            /// Returns the retry policy.
             pub fn retry(self) -> Retry {
                 match self { $(Code::$variant => Retry::$retry),* }
             }
 
-            /// A short description, the same for every error with this code.
+            /// Returns a short, fixed description of the code.
             pub fn title(self) -> &'static str {
                 match self { $(Code::$variant => $title),* }
             }
 
-            /// The code with this name.
+            /// Looks up a code by name.
             pub fn from_name(name: &str) -> Option<Code> {
                 match name { $($name => Some(Code::$variant),)* _ => None }
             }
@@ -54,119 +54,119 @@ macro_rules! codes {
 
 codes! {
     /// The request is malformed.
-    BadRequest = "bad-request", 400, 1, Never, "The request is malformed";
-    /// SQLite refused the statement.
-    SqlError = "sql-error", 400, 1, Never, "The SQL statement is in error";
-    /// Credentials are missing or wrong.
-    Unauthorized = "unauthorized", 401, 4, Never, "Credentials are missing or wrong";
-    /// The credentials do not allow the request, or it comes from a foreign web page.
-    Forbidden = "forbidden", 403, 4, Never, "This is not allowed";
-    /// A replicated database cannot run this statement, such as `ATTACH`.
-    StatementDenied = "statement-denied", 403, 1, Never, "This statement is not allowed here";
-    /// There is no such route or resource.
-    NotFound = "not-found", 404, 5, Never, "There is no such resource";
-    /// There is no database with this name.
-    DatabaseNotFound = "db-not-found", 404, 5, Never, "There is no such database";
-    /// There is no media file with this id.
-    MediaNotFound = "media-not-found", 404, 5, Never, "There is no such media file";
-    /// The log was cut above this slot.
-    SlotCompacted = "slot-compacted", 410, 5, Never, "The log no longer holds this slot";
-    /// The route exists, but not with this method.
-    MethodNotAllowed = "method-not-allowed", 405, 1, Never, "The method is not allowed here";
-    /// The client sent the request too slowly, or a read did not end in time.
-    RequestTimeout = "request-timeout", 408, 8, Elsewhere, "The request took too long";
-    /// The statement violates a constraint of the schema.
-    Constraint = "constraint", 409, 1, Never, "A constraint was violated";
-    /// The database exists already, or the cluster to restore into is not empty.
-    Exists = "exists", 409, 6, Never, "It exists already";
-    /// A statement of a batch did not meet its [`Expectation`](crate::Expectation).
-    ExpectationFailed = "expectation-failed", 409, 6, Never, "An expectation was not met";
-    /// The idempotency key is older than keys are kept, or its time is in the future.
-    KeyExpired = "key-expired", 409, 6, Never, "The idempotency key has expired";
-    /// A precondition of the request does not hold.
-    Precondition = "precondition", 412, 6, Never, "A precondition does not hold";
-    /// A body, statement, batch or result is larger than allowed.
-    TooLarge = "too-large", 413, 1, Never, "It is too large";
+    BadRequest = "bad-request", 400, 1, Never, "Malformed request";
+    /// SQLite rejected the statement.
+    SqlError = "sql-error", 400, 1, Never, "SQL error";
+    /// Credentials are missing or invalid.
+    Unauthorized = "unauthorized", 401, 4, Never, "Missing or invalid credentials";
+    /// The credentials do not permit the request, or it comes from a disallowed web origin.
+    Forbidden = "forbidden", 403, 4, Never, "Permission denied";
+    /// The statement is not supported in a replicated database, for example `ATTACH`.
+    StatementDenied = "statement-denied", 403, 1, Never, "Statement not allowed";
+    /// The route or resource does not exist.
+    NotFound = "not-found", 404, 5, Never, "Resource not found";
+    /// The database does not exist.
+    DatabaseNotFound = "db-not-found", 404, 5, Never, "Database not found";
+    /// The media file does not exist.
+    MediaNotFound = "media-not-found", 404, 5, Never, "Media file not found";
+    /// The slot has been removed by log compaction.
+    SlotCompacted = "slot-compacted", 410, 5, Never, "Log slot compacted";
+    /// The route does not support this method.
+    MethodNotAllowed = "method-not-allowed", 405, 1, Never, "Method not allowed";
+    /// The client sent the request too slowly, or a read timed out.
+    RequestTimeout = "request-timeout", 408, 8, Elsewhere, "Request timed out";
+    /// The statement violates a schema constraint.
+    Constraint = "constraint", 409, 1, Never, "Constraint violation";
+    /// The database already exists, or the target cluster of a restore is not empty.
+    Exists = "exists", 409, 6, Never, "Already exists";
+    /// A statement in a batch did not meet its [`Expectation`](crate::Expectation).
+    ExpectationFailed = "expectation-failed", 409, 6, Never, "Expectation not met";
+    /// The idempotency key is older than the retention period, or is dated in the future.
+    KeyExpired = "key-expired", 409, 6, Never, "Idempotency key expired";
+    /// A precondition failed.
+    Precondition = "precondition", 412, 6, Never, "Precondition failed";
+    /// A body, statement, batch or result exceeds its size limit.
+    TooLarge = "too-large", 413, 1, Never, "Size limit exceeded";
     /// The route does not accept this content type.
-    UnsupportedMediaType = "unsupported-media-type", 415, 1, Never, "The content type is not supported here";
+    UnsupportedMediaType = "unsupported-media-type", 415, 1, Never, "Unsupported content type";
     /// The `Range` header cannot be satisfied.
-    Range = "range", 416, 1, Never, "The range cannot be satisfied";
-    /// The `Host` header names another server.
-    WrongHost = "wrong-host", 421, 1, Never, "The request names another host";
+    Range = "range", 416, 1, Never, "Range not satisfiable";
+    /// The `Host` header does not match this server.
+    WrongHost = "wrong-host", 421, 1, Never, "Wrong host";
     /// The uploaded file is not a database that d3b can serve.
-    NotADatabase = "not-a-database", 422, 1, Never, "The file is not a usable SQLite database";
-    /// The idempotency key was used with another request.
-    KeyReused = "key-reused", 422, 6, Never, "The idempotency key belongs to another request";
-    /// The bytes received do not have the announced digest.
-    DigestMismatch = "digest-mismatch", 422, 9, Never, "The digest does not match";
+    NotADatabase = "not-a-database", 422, 1, Never, "Not a usable SQLite database";
+    /// The idempotency key was already used for a different request.
+    KeyReused = "key-reused", 422, 6, Never, "Idempotency key reused";
+    /// The received bytes do not match the declared digest.
+    DigestMismatch = "digest-mismatch", 422, 9, Never, "Digest mismatch";
     /// A queue is full. Try again later.
-    Overloaded = "overloaded", 429, 7, Later, "Too much is under way";
+    Overloaded = "overloaded", 429, 7, Later, "Server overloaded";
     /// A bug in d3b.
     #[default]
-    Internal = "internal", 500, 10, Never, "An internal error";
-    /// This replica reaches no majority of the replicas.
-    NoQuorum = "no-quorum", 503, 7, Later, "No majority of replicas can be reached";
-    /// This replica cannot serve now: it starts, stops, is stalled, or does not belong to the cluster.
-    NotReady = "not-ready", 503, 7, Later, "This replica is not ready";
-    /// The catalogue of this replica differs from that of the majority.
-    Quarantined = "quarantined", 503, 10, Elsewhere, "This replica is quarantined";
-    /// The database is damaged on this replica.
-    DatabaseFenced = "database-fenced", 503, 10, Elsewhere, "This database is fenced on this replica";
-    /// The write may have taken effect or not. The same request with the same key tells.
-    OutcomeUnknown = "outcome-unknown", 504, 8, Later, "The outcome is unknown";
+    Internal = "internal", 500, 10, Never, "Internal error";
+    /// This replica cannot reach a majority of replicas.
+    NoQuorum = "no-quorum", 503, 7, Later, "No quorum";
+    /// This replica is starting, shutting down, blocked by a poison entry, or not a cluster member.
+    NotReady = "not-ready", 503, 7, Later, "Replica not ready";
+    /// This replica's catalogue differs from the majority's.
+    Quarantined = "quarantined", 503, 10, Elsewhere, "Replica quarantined";
+    /// The database is corrupt on this replica.
+    DatabaseFenced = "database-fenced", 503, 10, Elsewhere, "Database out of service on this replica";
+    /// The write may or may not have taken effect. Retry with the same idempotency key to find out.
+    OutcomeUnknown = "outcome-unknown", 504, 8, Later, "Outcome unknown";
     /// The disk is full. The write was not proposed.
-    DiskFull = "disk-full", 507, 10, Elsewhere, "The disk is full";
-    /// The cluster refused the operation, because it ended the process of every replica that applied it.
-    Voided = "voided", 422, 1, Never, "The operation failed on every replica and was voided";
-    /// Something that the transaction has read was changed by another write. Run the transaction again.
-    Conflict = "conflict", 409, 6, Never, "The transaction is in conflict with another write";
-    /// There is no such open transaction. After a commit this means that nothing of it took effect.
-    TransactionNotFound = "transaction-not-found", 404, 5, Never, "There is no such open transaction";
-    /// A client has cancelled the request with `DELETE /v1/requests/{id}`.
-    Cancelled = "cancelled", 409, 1, Never, "The request was cancelled";
+    DiskFull = "disk-full", 507, 10, Elsewhere, "Disk full";
+    /// The cluster voided the operation because it crashed every replica that applied it.
+    Voided = "voided", 422, 1, Never, "Operation voided after failing on every replica";
+    /// A concurrent write changed data that the transaction read. Retry the transaction.
+    Conflict = "conflict", 409, 6, Never, "Transaction conflict";
+    /// The transaction is not open. In response to a commit, this means that none of it took effect.
+    TransactionNotFound = "transaction-not-found", 404, 5, Never, "Transaction not found";
+    /// The request was cancelled with `DELETE /v1/requests/{id}`.
+    Cancelled = "cancelled", 409, 1, Never, "Request cancelled";
 }
 
-/// Whether a client sends its request again after an error.
+/// Whether a client should retry after an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// The answer is final.
+    /// Do not retry.
     Never,
-    /// Another replica may serve it.
+    /// Retry on a different replica.
     Elsewhere,
-    /// Any replica may serve it after a pause.
+    /// Retry on any replica after a backoff.
     Later,
 }
 
-/// An error as users see it: `application/problem+json` (RFC 9457).
+/// A user-facing error, sent as `application/reason+json` ([RFC 9457](https://www.rfc-editor.org/rfc/rfc9457)).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema, thiserror::Error)]
 #[error("{detail}")]
 pub struct ApiError {
     /// The kind of error.
     #[serde(skip)]
     pub code: Code,
-    /// The cause, for people.
+    /// A human-readable description.
     pub detail: String,
-    /// What the user can do about it.
+    /// A suggested fix.
     pub hint: Option<String>,
-    /// The name of the database concerned.
+    /// The name of the affected database.
     pub db: Option<String>,
     /// SQLite's extended result code.
     pub sqlite_code: Option<i32>,
-    /// Where the error is in the statement, in bytes.
+    /// The byte offset of the error in the statement.
     pub offset: Option<u32>,
-    /// The index of the statement in its batch, from 0.
+    /// The 0-based index of the statement in its batch.
     pub statement: Option<u32>,
-    /// The id of the request in the log of the replica.
+    /// The request ID, as shown in the server log.
     pub request_id: Option<String>,
-    /// The key with which the client can ask for the outcome later.
+    /// The key for looking up the outcome later.
     pub idempotency_key: Option<String>,
-    /// The value of `Retry-After`, in seconds; not part of the JSON.
+    /// The `Retry-After` value in seconds. Not included in the JSON.
     #[serde(skip)]
     pub retry_after: Option<u32>,
 }
 
 impl ApiError {
-    /// A problem with a cause and nothing else. With status 429 and 503, `retry_after` is one second.
+    /// Creates an error. For status 429 and 503, `retry_after` defaults to one second.
     pub fn new(code: Code, detail: impl Into<String>) -> ApiError {
         let retry_after = matches!(code.status(), 429 | 503).then_some(1);
         ApiError { code, detail: detail.into(), retry_after, ..ApiError::default() }
@@ -179,23 +179,24 @@ impl ApiError {
         self
     }
 
-    /// Sets the name of the database concerned.
+    /// Sets the name of the affected database.
     #[must_use]
     pub fn with_db(mut self, db: impl Into<String>) -> ApiError {
         self.db = Some(db.into());
         self
     }
 
-    /// The JSON body, without members that are `None`.
+    /// Returns the JSON body, omitting members that are `None`.
     pub fn to_json(&self) -> serde_json::Value {
-        let (r#type, title) = (format!("urn:d3b:problem:{}", self.code), self.code.title().to_owned());
+        let r#type = format!("urn:d3b:problem:{}", self.code);
+        let title = self.code.title().to_owned();
         let mut json =
             serde_json::json!(ApiErrorBody { r#type, title, status: self.code.status(), rest: self.clone() });
-        json.as_object_mut().expect("a struct is an object").retain(|_, value| !value.is_null());
+        json.as_object_mut().expect("a struct serializes to an object").retain(|_, value| !value.is_null());
         json
     }
 
-    /// Reads what [`ApiError::to_json`] made; `None` for anything else, such as the error page of a proxy.
+    /// Parses the output of [`ApiError::to_json`]. Returns `None` for anything else, such as a proxy's error page.
     pub fn from_json(bytes: &[u8]) -> Option<ApiError> {
         let body: ApiErrorBody = serde_json::from_slice(bytes).ok()?;
         let code = Code::from_name(body.r#type.strip_prefix("urn:d3b:problem:")?)?;
@@ -203,7 +204,7 @@ impl ApiError {
     }
 }
 
-/// An error in JSON (RFC 9457).
+/// An error response body (RFC 9457).
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Problem")]
 pub struct ApiErrorBody {
@@ -214,14 +215,14 @@ pub struct ApiErrorBody {
     rest: ApiError,
 }
 
-/// A text is not an identifier of the expected kind.
+/// An error parsing an identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} {problem}")]
+#[error("{what} {reason}")]
 pub struct InvalidId {
-    /// The kind of identifier, in the words of users: "database name".
+    /// The user-facing name of the identifier type, such as "database name".
     pub what: &'static str,
-    /// The rule that the text breaks, as the end of a sentence: "must not be empty".
-    pub problem: String,
+    /// The violated rule, phrased to follow `what`, such as "must not be empty".
+    pub reason: String,
 }
 
 impl From<InvalidId> for ApiError {
@@ -243,13 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_survives_its_json() {
-        let mut problem =
+    fn json_round_trip() {
+        let mut error =
             ApiError::new(Code::SqlError, "near \"SELEC\": syntax error").with_hint("check it").with_db("shop");
-        problem.sqlite_code = Some(1);
-        problem.statement = Some(2);
-        let bytes = serde_json::to_vec(&problem.to_json()).unwrap();
-        assert_eq!(ApiError::from_json(&bytes), Some(problem));
+        error.sqlite_code = Some(1);
+        error.statement = Some(2);
+        let bytes = serde_json::to_vec(&error.to_json()).unwrap();
+        assert_eq!(ApiError::from_json(&bytes), Some(error));
         assert_eq!(ApiError::from_json(b"<html>"), None);
     }
 }

@@ -1,8 +1,8 @@
-//! Identifiers of a fixed number of bytes.
+//! Fixed-length binary identifiers.
 
 use crate::InvalidId;
 
-/// Declares an identifier of `$n` bytes: hexadecimal digits in text and JSON, plain bytes in binary formats.
+/// Declares an `$n`-byte identifier, encoded as hexadecimal in text and JSON and as raw bytes in binary formats.
 macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident, $n:literal, $what:literal) => {
         $(#[$doc])*
@@ -47,9 +47,9 @@ macro_rules! hex_id {
 }
 pub(crate) use hex_id;
 
-/// Reads exactly `N` bytes from hexadecimal digits of either case.
+/// Parses exactly `N` bytes of case-insensitive hexadecimal.
 pub(crate) fn parse_hex<const N: usize>(what: &'static str, text: &str) -> Result<[u8; N], InvalidId> {
-    let invalid = || InvalidId { what, problem: format!("must be {} hexadecimal digits, not {text:?}", 2 * N) };
+    let invalid = || InvalidId { what, reason: format!("must be {} hexadecimal digits, not {text:?}", 2 * N) };
     let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).map_err(|_| invalid())?;
     bytes.try_into().map_err(|_| invalid())
 }

@@ -27,14 +27,14 @@ impl Slot {
         Slot(self.0 + 1)
     }
 
-    /// The slot before this one; [`Slot::ZERO`] for itself.
+    /// The preceding slot, saturating at [`Slot::ZERO`].
     #[must_use]
     pub fn previous(self) -> Slot {
         Slot(self.0.saturating_sub(1))
     }
 }
 
-/// The number of a replica in its cluster, from 1. A cluster never uses an id twice.
+/// A replica's ID within its cluster, starting at 1. IDs are never reused.
 #[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReplicaId(pub u32);
@@ -45,56 +45,56 @@ impl FromStr for ReplicaId {
     fn from_str(text: &str) -> Result<Self, InvalidId> {
         match text.parse::<u32>() {
             Ok(id) if id > 0 => Ok(ReplicaId(id)),
-            _ => Err(InvalidId { what: "replica id", problem: format!("must be a number from 1 up, not {text:?}") }),
+            _ => Err(InvalidId { what: "replica ID", reason: format!("must be a positive integer, not {text:?}") }),
         }
     }
 }
 
 hex_id! {
-    /// Made once, when a cluster is formed. Replicas refuse frames and files with another cluster's id.
-    ClusterId, 16, "cluster id"
+    /// Generated once, when a cluster is formed. Replicas reject frames and files with a different cluster ID.
+    ClusterId, 16, "cluster ID"
 }
 
 hex_id! {
-    /// Made when a data directory is formatted. A replica that comes back with another disk id must not vote: its disk was
-    /// exchanged, and with it the promises that were on it.
-    DiskId, 16, "disk id"
+    /// Generated when a data directory is formatted. A replica that returns with a different disk ID must not vote,
+    /// because it has lost the promises stored on the old disk.
+    DiskId, 16, "disk ID"
 }
 
 impl DiskId {
-    /// The id of a reader's disk begins with these bytes. So the role goes wherever the disk is named, and neither a
-    /// restart nor a request can change it.
+    /// Prefix of a read replica's disk ID. The role travels with the ID, so no restart or request can change it.
     const READER: &[u8] = b"reader";
 
-    /// This id, changed into that of a disk which is formatted for a reader.
+    /// Converts this ID into a read replica's disk ID.
     #[must_use]
     pub fn for_reader(mut self) -> DiskId {
         self.0[..Self::READER.len()].copy_from_slice(Self::READER);
         self
     }
 
-    /// Whether the disk was formatted for a reader: a replica that follows the log and never votes.
+    /// Returns true if the disk was formatted for a read replica, which follows the log but never votes.
     #[must_use]
     pub fn is_for_reader(self) -> bool {
         self.0.starts_with(Self::READER)
     }
 }
 
-/// The id of a database on disk and between replicas: a hash, see [`DatabaseId::derive`].
+/// A database's internal ID, used on disk and between replicas. See [`DatabaseId::derive`].
 #[derive(Debug, Display, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DatabaseId(pub Digest);
 
 impl DatabaseId {
-    /// The id of the catalogue, which is the same in every cluster.
+    /// Returns the catalogue's ID, which is the same in every cluster.
     pub fn catalogue() -> DatabaseId {
         static CATALOGUE: LazyLock<DatabaseId> = LazyLock::new(|| DatabaseId::derive(&DatabaseName::catalogue(), ""));
         *CATALOGUE
     }
 
-    /// The id of a new database: SHA-256 over a domain tag, the name, and `unique`, which names the request that creates it
-    /// (its idempotency key, or the file id that a client of the original API chose). So a database that is dropped and
-    /// created again gets a new id.
+    /// Derives a new database's ID as the SHA-256 of a domain tag, the name and `unique`.
+    ///
+    /// `unique` identifies the creating request: its idempotency key, or the client-chosen file ID in the original API.
+    /// A database that is dropped and recreated therefore has a new ID.
     pub fn derive(name: &DatabaseName, unique: &str) -> DatabaseId {
         let mut hasher = Hasher::new();
         hasher.update(b"d3b database id v1\0");
@@ -113,7 +113,7 @@ impl FromStr for DatabaseId {
     }
 }
 
-/// Declares an identifier that is a text which is not empty, and which `$check` accepts.
+/// Declares a non-empty string identifier validated by `$check`.
 macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident, $what:literal, $check:path) => {
         $(#[$doc])*
@@ -122,18 +122,19 @@ macro_rules! text_id {
         pub struct $name(String);
 
         impl $name {
-            /// Validates the text.
+            /// Validates and wraps a string.
             ///
             /// # Errors
-            /// The rule that the text breaks.
+            ///
+            /// Returns the rule that the string violates.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidId> {
                 let text = text.into();
                 let checked = if text.is_empty() { Err("must not be empty".to_owned()) } else { $check(&text) };
-                checked.map_err(|problem| InvalidId { what: $what, problem })?;
+                checked.map_err(|reason| InvalidId { what: $what, reason })?;
                 Ok($name(text))
             }
 
-            /// The text.
+            /// Returns the identifier as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -156,23 +157,23 @@ macro_rules! text_id {
 }
 
 text_id! {
-    /// The name that a user gives a database: 1 to 64 characters without `/` and control characters, not starting with `.`.
+    /// A database name: 1 to 64 characters, without `/` or control characters, and not starting with `.`.
     ///
-    /// Names are compared character by character: `Shop` is not `shop`, and a composed `é` is not a decomposed one. Case
-    /// folding and normalization would depend on the version of Unicode, which may differ between replicas.
+    /// Names are compared exactly: `Shop` differs from `shop`, and a composed `é` from a decomposed one. Case folding
+    /// and normalization would depend on the Unicode version, which may differ between replicas.
     DatabaseName, "database name", check_database_name
 }
 
 impl DatabaseName {
-    /// The name of the catalogue, which no other database can have.
+    /// The reserved name of the catalogue.
     pub const CATALOGUE: &'static str = "schemas";
 
-    /// [`DatabaseName::CATALOGUE`] as a name.
+    /// Returns [`DatabaseName::CATALOGUE`] as a `DatabaseName`.
     pub fn catalogue() -> DatabaseName {
         DatabaseName(Self::CATALOGUE.to_owned())
     }
 
-    /// The name, percent-encoded as one segment of a URL's path.
+    /// Returns the name percent-encoded as a URL path segment.
     pub fn in_path(&self) -> impl fmt::Display + '_ {
         crate::percent_encoded(&self.0)
     }
@@ -192,15 +193,15 @@ fn check_database_name(text: &str) -> Result<(), String> {
         return Err("must not start with a dot".to_owned());
     }
     match text.chars().find(|c| *c == '/' || c.is_control()) {
-        Some(c) => Err(format!("must not hold {c:?}")),
+        Some(c) => Err(format!("must not contain {c:?}")),
         None => Ok(()),
     }
 }
 
 text_id! {
-    /// The id of a media file in its database: 1 to 255 bytes of UTF-8 without control characters.
+    /// A media file's ID within its database: 1 to 255 bytes of UTF-8 without control characters.
     ///
-    /// It is a key in a table, never a path: on disk, a file is named by its digest.
+    /// It is a table key and is never used as a path. On disk, files are named by digest.
     FileId, "file_id", check_file_id
 }
 
@@ -209,19 +210,20 @@ fn check_file_id(text: &str) -> Result<(), String> {
         return Err(format!("must have at most 255 bytes, not {}", text.len()));
     }
     match text.chars().find(|c| c.is_control()) {
-        Some(c) => Err(format!("must not hold control characters such as {c:?}")),
+        Some(c) => Err(format!("must not contain control characters such as {c:?}")),
         None => Ok(()),
     }
 }
 
 text_id! {
-    /// Names a write, so that the cluster executes it once however often it is sent: 1 to 128 printable ASCII characters.
-    /// A UUIDv7 is advised.
+    /// Identifies a write so that it is executed once, however often it is retried: 1 to 128 printable ASCII
+    /// characters. A UUIDv7 is recommended.
     IdempotencyKey, "idempotency key", check_idempotency_key
 }
 
 impl IdempotencyKey {
-    /// The time in a UUIDv7 key, in milliseconds since 1970; `None` for any other key.
+    /// Returns the timestamp of a UUIDv7 key ([RFC 9562](https://www.rfc-editor.org/rfc/rfc9562)) in milliseconds since
+    /// the Unix epoch, or `None` for other keys.
     pub fn uuid_v7_time_ms(&self) -> Option<u64> {
         let uuid = uuid::Uuid::try_parse(&self.0).ok().filter(|uuid| uuid.get_version_num() == 7)?;
         let bytes = uuid.as_bytes();
@@ -233,15 +235,15 @@ fn check_idempotency_key(text: &str) -> Result<(), String> {
     if text.len() > 128 {
         return Err("must have at most 128 characters".to_owned());
     }
-    // Without an early end, the compiler checks many bytes at once.
+    // No early exit, so that the compiler can vectorize the loop.
     if !text.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte)) {
-        return Err("may hold printable ASCII characters only".to_owned());
+        return Err("must contain only printable ASCII characters".to_owned());
     }
     Ok(())
 }
 
 text_id! {
-    /// The name of an account: 1 to 64 characters without `:`, `/` and control characters.
+    /// An account name: 1 to 64 characters without `:`, `/` or control characters.
     AccountName, "account name", check_account_name
 }
 
@@ -251,21 +253,21 @@ fn check_account_name(text: &str) -> Result<(), String> {
         return Err(format!("must have 1 to 64 characters, not {length}"));
     }
     match text.chars().find(|c| matches!(c, ':' | '/') || c.is_control()) {
-        Some(c) => Err(format!("must not hold {c:?}")),
+        Some(c) => Err(format!("must not contain {c:?}")),
         None => Ok(()),
     }
 }
 
-/// A release of SQLite, as `SQLITE_VERSION_NUMBER` writes it.
+/// An SQLite version, encoded like `SQLITE_VERSION_NUMBER`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Release(pub u32);
+pub struct SqliteVersion(pub u32);
 
-impl Release {
-    /// The release of files that name none: that of d3b 0.1.0.
-    pub const FIRST: Release = Release(3_054_001);
+impl SqliteVersion {
+    /// The version shipped with d3b 0.1.0, assumed for files that do not record one.
+    pub const FIRST: SqliteVersion = SqliteVersion(3_054_001);
 }
 
-impl fmt::Display for Release {
+impl fmt::Display for SqliteVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.0 / 1_000_000, self.0 / 1_000 % 1_000, self.0 % 1_000)
     }
@@ -297,8 +299,8 @@ mod tests {
     }
 
     #[test]
-    fn file_ids_are_text_without_controls() {
-        assert!(FileId::new("../../etc/passwd").is_ok(), "a file id is a key, not a path");
+    fn validates_file_ids() {
+        assert!(FileId::new("../../etc/passwd").is_ok(), "a file ID is a key, not a path");
         assert!(FileId::new("k\u{e4}tzchen.jpg").is_ok());
         for bad in ["", "a\nb", "a\u{7f}", &"x".repeat(256)] {
             assert!(FileId::new(bad).is_err(), "{bad:?}");
@@ -306,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_uuid_v7_holds_its_time() {
+    fn extracts_uuid_v7_timestamp() {
         let key = IdempotencyKey::new("0199f0c2-0000-7000-8000-000000000000").unwrap();
         assert_eq!(key.uuid_v7_time_ms(), Some(0x0199_f0c2_0000));
         assert_eq!(IdempotencyKey::new("order 17").unwrap().uuid_v7_time_ms(), None);
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn the_id_of_a_database_depends_on_name_and_request() {
+    fn database_id_depends_on_name_and_request() {
         let shop = DatabaseName::new("shop").unwrap();
         assert_eq!(DatabaseId::derive(&shop, "k1"), DatabaseId::derive(&shop, "k1"));
         assert_ne!(DatabaseId::derive(&shop, "k1"), DatabaseId::derive(&shop, "k2"));

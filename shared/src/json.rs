@@ -1,7 +1,7 @@
-//! SQL values as JSON, in both directions and exactly: integers keep all 64 bits.
+//! Lossless conversion between SQL values and JSON. Integers keep all 64 bits.
 //!
-//! JSON has no bytes and no infinities. So a BLOB is `{"$blob":"BASE64"}`, and an infinity is `{"$real":"inf"}`. Arrays and
-//! other objects are not SQL values. They are refused without parsing what is in them, so deep nesting does no harm.
+//! JSON has no binary type or infinities, so a BLOB is `{"$blob":"BASE64"}` and infinity is `{"$real":"inf"}`. Arrays
+//! and other objects are rejected without parsing their contents, so deep nesting is harmless.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -14,54 +14,58 @@ use serde_json::value::RawValue;
 use crate::text::shortened;
 use crate::{Arguments, Value, ValueRef};
 
-/// How many characters of a client's text an error message shows.
-const SHOWN_MAX: usize = 40;
+/// Maximum characters of client input quoted in an error message.
+const QUOTED_CHARS_MAX: usize = 40;
 
-/// Why JSON is not an SQL value, or not a list of arguments.
+/// An error converting JSON to an SQL value or argument list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JsonError {
-    /// An integer does not fit 64 bits.
-    #[error("the integer {0} does not fit 64 bits; write it as text, or with a decimal point as an inexact number")]
+    /// An integer does not fit in 64 bits.
+    #[error(
+        "integer {0} does not fit in 64 bits; pass it as a string, or add a decimal point for an approximate \
+         value"
+    )]
     IntegerTooLarge(String),
     /// A number is too large for a 64-bit float.
-    #[error("the number {0} is beyond 64-bit floats; an infinity is {{\"$real\":\"inf\"}}")]
+    #[error("number {0} is out of range for a 64-bit float; for infinity, use {{\"$real\":\"inf\"}}")]
     RealTooLarge(String),
     /// SQLite has no NaN.
-    #[error("SQLite has no NaN: it would become NULL; use null")]
+    #[error("SQLite has no NaN and would store NULL; use null instead")]
     NotANumber,
     /// `$real` is not an infinity.
-    #[error("\"$real\" takes \"inf\" or \"-inf\", not {0}; other numbers are written as such")]
+    #[error("\"$real\" must be \"inf\" or \"-inf\", not {0}; pass finite values as JSON numbers")]
     Real(String),
     /// `$blob` is not base64.
-    #[error("\"$blob\" takes a string of padded base64: {0}")]
+    #[error("\"$blob\" must be a padded base64 string: {0}")]
     Blob(String),
     /// An array is not an SQL value.
     #[error("an array is not an SQL value; pass JSON as a string")]
     Array,
     /// An object is not an SQL value.
     #[error(
-        "an object is not an SQL value, other than {{\"$blob\":BASE64}} and {{\"$real\":\"inf\"}}; pass JSON as a string"
+        "an object is not an SQL value, except for {{\"$blob\":BASE64}} and {{\"$real\":\"inf\"}}; pass JSON as \
+         a string"
     )]
     Object,
     /// The arguments are neither an array nor an object.
-    #[error("arguments are an array of values, or an object of names and values")]
+    #[error("arguments must be an array of values or an object of named values")]
     NotArguments,
-    /// The name of an argument has no prefix.
-    #[error("the name {0:?} must begin with the sign that it has in the statement: \":\", \"@\" or \"$\"")]
-    NameWithoutSign(String),
+    /// An argument name has no prefix.
+    #[error("argument name {0:?} must include its prefix from the statement: \":\", \"@\" or \"$\"")]
+    MissingPrefix(String),
     /// Two arguments have the same name.
-    #[error("the argument {0:?} is given twice")]
-    NameTwice(String),
+    #[error("duplicate argument {0:?}")]
+    DuplicateName(String),
     /// One argument is not an SQL value.
-    #[error("argument {place}: {problem}")]
+    #[error("argument {position}: {cause}")]
     Argument {
-        /// The name of the argument, or its number, from 1.
-        place: String,
-        /// Why it is not an SQL value.
-        problem: Box<JsonError>,
+        /// The argument's name or 1-based position.
+        position: String,
+        /// The underlying error.
+        cause: Box<JsonError>,
     },
-    /// The text is not JSON.
-    #[error("this is not JSON: {0}")]
+    /// The input is not valid JSON.
+    #[error("invalid JSON: {0}")]
     Syntax(String),
 }
 
@@ -71,11 +75,11 @@ impl From<serde_json::Error> for JsonError {
     }
 }
 
-/// Replaces each lone surrogate in JSON, such as `\ud83d`, by U+FFFD. JavaScript writes one if `slice` has cut an emoji in two,
-/// and UTF-8 cannot hold it. All offsets stay as they are.
+/// Replaces each lone surrogate escape, such as `\ud83d`, with U+FFFD, preserving all offsets. JavaScript produces them
+/// when `slice` splits an emoji, and UTF-8 cannot represent them.
 pub fn well_formed(json: &str) -> Cow<'_, str> {
     let unit = |at: usize| u16::from_str_radix(json.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
-    let mut mended = Cow::Borrowed(json);
+    let mut fixed = Cow::Borrowed(json);
     let mut escape_end = 0;
     for (at, _) in json.match_indices('\\') {
         if at < escape_end {
@@ -84,17 +88,18 @@ pub fn well_formed(json: &str) -> Cow<'_, str> {
         escape_end = at + 2;
         match unit(at) {
             Some(0xd800..0xdc00) if matches!(unit(at + 6), Some(0xdc00..0xe000)) => escape_end = at + 12,
-            Some(0xd800..0xe000) => mended.to_mut().replace_range(at..at + 6, "\\ufffd"),
+            Some(0xd800..0xe000) => fixed.to_mut().replace_range(at..at + 6, "\\ufffd"),
             Some(_) | None => {}
         }
     }
-    mended
+    fixed
 }
 
-/// Reads one value. As in SQLite, `true` is 1 and `false` is 0.
+/// Parses one value. As in SQLite, `true` is 1 and `false` is 0.
 ///
 /// # Errors
-/// The JSON is not an SQL value.
+///
+/// Fails if the JSON does not represent an SQL value.
 pub fn parse_value(raw: &RawValue) -> Result<Value, JsonError> {
     let text = raw.get();
     match text.as_bytes().first() {
@@ -111,10 +116,17 @@ pub fn parse_value(raw: &RawValue) -> Result<Value, JsonError> {
 
 fn parse_number(text: &str) -> Result<Value, JsonError> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-') {
-        return text.parse().map(Value::Integer).map_err(|_| JsonError::IntegerTooLarge(shortened(text, SHOWN_MAX)));
+        return text
+            .parse()
+            .map(Value::Integer)
+            .map_err(|_| JsonError::IntegerTooLarge(shortened(text, QUOTED_CHARS_MAX)));
     }
-    let real: f64 = text.parse().map_err(|_| JsonError::Syntax(shortened(text, SHOWN_MAX)))?;
-    if real.is_finite() { Ok(Value::Real(real)) } else { Err(JsonError::RealTooLarge(shortened(text, SHOWN_MAX))) }
+    let real: f64 = text.parse().map_err(|_| JsonError::Syntax(shortened(text, QUOTED_CHARS_MAX)))?;
+    if real.is_finite() {
+        Ok(Value::Real(real))
+    } else {
+        Err(JsonError::RealTooLarge(shortened(text, QUOTED_CHARS_MAX)))
+    }
 }
 
 fn parse_tagged(text: &str) -> Result<Value, JsonError> {
@@ -125,24 +137,26 @@ fn parse_tagged(text: &str) -> Result<Value, JsonError> {
     let inner = inner.get();
     match tag.as_str() {
         "$blob" => {
-            let text: String = serde_json::from_str(inner).map_err(|_| JsonError::Blob(shortened(inner, SHOWN_MAX)))?;
+            let text: String =
+                serde_json::from_str(inner).map_err(|_| JsonError::Blob(shortened(inner, QUOTED_CHARS_MAX)))?;
             STANDARD.decode(text).map(Value::Blob).map_err(|error| JsonError::Blob(error.to_string()))
         }
         "$real" => match inner {
             "\"inf\"" => Ok(Value::Real(f64::INFINITY)),
             "\"-inf\"" => Ok(Value::Real(f64::NEG_INFINITY)),
             "\"nan\"" => Err(JsonError::NotANumber),
-            other => Err(JsonError::Real(shortened(other, SHOWN_MAX))),
+            other => Err(JsonError::Real(shortened(other, QUOTED_CHARS_MAX))),
         },
         _ => Err(JsonError::Object),
     }
 }
 
-/// Reads the arguments of a statement: an array for `?1`, `?2`, ..., or an object of names and values. `None` and `null`
-/// mean that there are none.
+/// Parses statement arguments: an array for `?1`, `?2`, ..., or an object of named values. `None` and `null` mean no
+/// arguments.
 ///
 /// # Errors
-/// The JSON has another form, or an argument is not an SQL value.
+///
+/// Fails if the JSON has any other shape, a name is invalid or repeated, or an argument is not an SQL value.
 pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
     let Some(text) = raw.map(RawValue::get).filter(|text| *text != "null") else {
         return Ok(Arguments::default());
@@ -159,10 +173,10 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
             let mut names = std::collections::BTreeSet::new();
             for (name, _) in &members {
                 if !name.starts_with([':', '@', '$']) {
-                    return Err(JsonError::NameWithoutSign(shortened(name, SHOWN_MAX)));
+                    return Err(JsonError::MissingPrefix(shortened(name, QUOTED_CHARS_MAX)));
                 }
                 if !names.insert(name.as_str()) {
-                    return Err(JsonError::NameTwice(shortened(name, SHOWN_MAX)));
+                    return Err(JsonError::DuplicateName(shortened(name, QUOTED_CHARS_MAX)));
                 }
             }
             let values = members.iter().map(|(name, value)| Ok((name.clone(), parse_argument(name, value)?)));
@@ -172,12 +186,12 @@ pub fn parse_arguments(raw: Option<&RawValue>) -> Result<Arguments, JsonError> {
     }
 }
 
-fn parse_argument(place: impl fmt::Display, value: &RawValue) -> Result<Value, JsonError> {
-    let place = || shortened(&place.to_string(), SHOWN_MAX);
-    parse_value(value).map_err(|problem| JsonError::Argument { place: place(), problem: Box::new(problem) })
+fn parse_argument(position: impl fmt::Display, value: &RawValue) -> Result<Value, JsonError> {
+    let position = || shortened(&position.to_string(), QUOTED_CHARS_MAX);
+    parse_value(value).map_err(|cause| JsonError::Argument { position: position(), cause: Box::new(cause) })
 }
 
-/// The members of an object in their order, including those with equal names.
+/// An object's members in order, including duplicate names.
 #[derive(Debug)]
 pub struct ObjectMembers<'a>(pub Vec<(String, &'a RawValue)>);
 
@@ -205,11 +219,11 @@ pub enum Integers {
     /// As numbers of up to 64 bits.
     #[default]
     Numbers,
-    /// As strings, for readers whose numbers have only 53 bits, such as JavaScript.
+    /// As strings, for clients such as JavaScript whose numbers have only 53 bits of precision.
     Strings,
 }
 
-/// How to write BLOBs and infinities, which JSON does not have.
+/// How to write BLOBs and infinities, which JSON cannot represent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum NonJsonValues {
     /// As `{"$blob":"BASE64"}` and `{"$real":"inf"}`, which [`parse_value`] reads back.
@@ -233,13 +247,13 @@ impl Style {
     pub const LEGACY: Style = Style { integers: Integers::Numbers, non_json: NonJsonValues::Legacy };
 }
 
-/// Writes JSON that is one line for every reader.
+/// Serializes a value as single-line JSON.
 pub fn write(out: &mut Vec<u8>, value: &(impl serde::Serialize + ?Sized)) {
-    value.serialize(&mut serde_json::Serializer::with_formatter(out, OneLine)).expect("our own types are JSON");
+    value.serialize(&mut serde_json::Serializer::with_formatter(out, OneLine)).expect("value serializes to JSON");
 }
 
-/// Also escapes the line breaks of Unicode. JSON allows them in strings, but Python's `splitlines` and Java's `Scanner` end a
-/// line there.
+/// Also escapes Unicode line separators. JSON allows them in strings, but Python's `splitlines` and Java's `Scanner`
+/// treat them as line breaks.
 struct OneLine;
 
 impl serde_json::ser::Formatter for OneLine {
@@ -257,9 +271,9 @@ impl serde_json::ser::Formatter for OneLine {
     }
 }
 
-/// Writes a string with its quotes.
+/// Writes a quoted, escaped string.
 pub fn write_string(out: &mut Vec<u8>, text: &str) {
-    // Without an early end, the compiler checks many bytes at once.
+    // No early exit, so that the compiler can vectorize the loop.
     let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\');
     if !text.bytes().fold(true, |all, byte| all & is_plain(byte)) {
         return write(out, text);
@@ -301,7 +315,7 @@ pub fn write_value(out: &mut Vec<u8>, value: &ValueRef<'_>, style: Style) {
 
 fn write_real(out: &mut Vec<u8>, real: f64, non_json: NonJsonValues) {
     if real.is_finite() {
-        serde_json::to_writer(out, &real).expect("writing a number into memory does not fail");
+        serde_json::to_writer(out, &real).expect("writing to a Vec cannot fail");
     } else if real.is_infinite() && non_json == NonJsonValues::Tagged {
         out.extend_from_slice(if real > 0.0 { b"{\"$real\":\"inf\"}" } else { b"{\"$real\":\"-inf\"}" });
     } else {
@@ -312,9 +326,9 @@ fn write_real(out: &mut Vec<u8>, real: f64, non_json: NonJsonValues) {
 /// Writes bytes as base64 with padding, without quotes.
 pub fn write_base64(out: &mut Vec<u8>, bytes: &[u8]) {
     let start = out.len();
-    let length = base64::encoded_len(bytes.len(), true).expect("a value that is in memory has a base64 that fits it");
+    let length = base64::encoded_len(bytes.len(), true).expect("base64 length fits in usize");
     out.resize(start + length, 0);
-    STANDARD.encode_slice(bytes, &mut out[start..]).expect("the space was measured");
+    STANDARD.encode_slice(bytes, &mut out[start..]).expect("buffer was resized to fit");
 }
 
 /// Writes a row as an array.
@@ -329,7 +343,7 @@ pub fn write_list<I: IntoIterator>(out: &mut Vec<u8>, items: I, write: impl Fn(&
     out.push(b']');
 }
 
-/// Writes items with commas between them.
+/// Writes comma-separated items.
 pub(crate) fn write_separated<I: IntoIterator>(out: &mut Vec<u8>, items: I, write: impl Fn(&mut Vec<u8>, I::Item)) {
     for (index, item) in items.into_iter().enumerate() {
         if index > 0 {
@@ -340,12 +354,12 @@ pub(crate) fn write_separated<I: IntoIterator>(out: &mut Vec<u8>, items: I, writ
 }
 
 /// Writes an array of strings.
-pub fn write_strings(out: &mut Vec<u8>, texts: &[String]) {
-    write_list(out, texts, |out, text| write_string(out, text));
+pub fn write_strings(out: &mut Vec<u8>, strings: &[String]) {
+    write_list(out, strings, |out, text| write_string(out, text));
 }
 
-/// The names of the columns of a result, encoded once to write many rows as objects. Of columns with equal names, only the
-/// last one is written.
+/// Pre-encoded column names for writing rows as objects. If a name occurs more than once, only the last such column is
+/// written.
 #[derive(Debug, Clone, Default)]
 pub struct ObjectKeys {
     /// `"name":`, or `None` where a later column has the same name.
@@ -393,7 +407,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_refused(text: &str, expected: &str) {
+    fn check_rejected(text: &str, expected: &str) {
         let error = parse_value(&raw(text)).expect_err(text).to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
@@ -426,17 +440,17 @@ mod tests {
     }
 
     #[test]
-    fn other_json_is_refused_with_a_reason() {
-        check_refused("9223372036854775808", "does not fit 64 bits");
-        check_refused("-9223372036854775809", "does not fit 64 bits");
-        check_refused("1e999", "beyond 64-bit floats");
-        check_refused("[1]", "an array is not an SQL value");
-        check_refused("{}", "an object is not an SQL value");
-        check_refused("{\"$blob\":\"AA==\",\"x\":1}", "an object is not an SQL value");
-        check_refused("{\"$blob\":\"A\"}", "base64");
-        check_refused("{\"$blob\":7}", "base64");
-        check_refused("{\"$real\":\"nan\"}", "no NaN");
-        check_refused("{\"$real\":1}", "\"inf\" or \"-inf\"");
+    fn rejects_other_json_with_reason() {
+        check_rejected("9223372036854775808", "does not fit in 64 bits");
+        check_rejected("-9223372036854775809", "does not fit in 64 bits");
+        check_rejected("1e999", "out of range for a 64-bit float");
+        check_rejected("[1]", "an array is not an SQL value");
+        check_rejected("{}", "an object is not an SQL value");
+        check_rejected("{\"$blob\":\"AA==\",\"x\":1}", "an object is not an SQL value");
+        check_rejected("{\"$blob\":\"A\"}", "base64");
+        check_rejected("{\"$blob\":7}", "base64");
+        check_rejected("{\"$real\":\"nan\"}", "no NaN");
+        check_rejected("{\"$real\":1}", "\"inf\" or \"-inf\"");
     }
 
     #[test]
@@ -451,11 +465,11 @@ mod tests {
     }
 
     #[test]
-    fn deep_json_is_refused_without_parsing_it() {
+    fn rejects_deep_json_without_parsing() {
         let deep = "[".repeat(1_000) + &"]".repeat(1_000);
-        check_refused(&deep, "an array is not an SQL value");
+        check_rejected(&deep, "an array is not an SQL value");
         let tagged = "{\"$blob\":".repeat(1_000) + "1" + &"}".repeat(1_000);
-        check_refused(&tagged, "base64");
+        check_rejected(&tagged, "base64");
         let arguments = parse_arguments(Some(&raw(&deep)));
         assert!(matches!(arguments, Err(JsonError::Argument { .. })), "{arguments:?}");
     }
@@ -471,19 +485,19 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_arguments_refused(text: &str, expected: &str) {
+    fn check_arguments_rejected(text: &str, expected: &str) {
         let error = parse_arguments(Some(&raw(text))).expect_err(text).to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
 
     #[test]
     fn errors_name_the_argument() {
-        check_arguments_refused("[1,[]]", "argument 2: an array");
-        check_arguments_refused("{\":n\":{}}", "argument :n: an object");
-        check_arguments_refused("{\"n\":1}", "must begin with the sign");
-        check_arguments_refused("{\":n\":1,\":n\":2}", "given twice");
-        check_arguments_refused("7", "an array of values");
-        check_arguments_refused("\"[1]\"", "an array of values");
+        check_arguments_rejected("[1,[]]", "argument 2: an array");
+        check_arguments_rejected("{\":n\":{}}", "argument :n: an object");
+        check_arguments_rejected("{\"n\":1}", "must include its prefix");
+        check_arguments_rejected("{\":n\":1,\":n\":2}", "duplicate argument");
+        check_arguments_rejected("7", "an array of values");
+        check_arguments_rejected("\"[1]\"", "an array of values");
     }
 
     #[test]
@@ -500,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn written_values_are_read_back() {
+    fn round_trip() {
         let values = [
             Value::Null,
             Value::Integer(-1),
@@ -527,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_equal_names_is_written() {
+    fn last_duplicate_column_wins() {
         let keys = ObjectKeys::new(&["id".to_owned(), "n".to_owned(), "id".to_owned()]);
         let mut out = Vec::new();
         keys.write_object(

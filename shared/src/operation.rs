@@ -1,6 +1,6 @@
-//! Operations, which replicas agree on and apply, and their outcomes.
+//! Replicated operations and their outcomes.
 //!
-//! The HTTP layer builds operations. [`crate::command`] encodes them for the log.
+//! The HTTP layer builds operations, and [`crate::command`] encodes them for the log.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,12 +23,12 @@ impl Default for Arguments {
     }
 }
 
-/// What a statement of a batch must do. If it does something else, the whole batch is rolled back.
+/// An assertion about a statement in a batch. If it fails, the whole batch is rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expectation {
-    /// It changes exactly this number of rows.
+    /// The statement changes exactly this many rows.
     RowsAffected(u64),
-    /// It returns exactly this number of rows.
+    /// The statement returns exactly this many rows.
     RowsReturned(u64),
 }
 
@@ -37,14 +37,14 @@ pub enum Expectation {
 pub struct Statement {
     /// The text of exactly one statement.
     pub sql: String,
-    /// The values of its parameters.
+    /// Values for the statement's parameters.
     pub arguments: Arguments,
-    /// What it must do, if it matters.
+    /// An optional assertion about the result.
     pub expect: Option<Expectation>,
 }
 
 impl Statement {
-    /// The length of the text and its arguments, in bytes.
+    /// Returns the combined size of the SQL text and arguments, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         let size = |value: &Value| value.as_ref().size();
@@ -56,7 +56,7 @@ impl Statement {
     }
 }
 
-/// Refers to a file in the blob stores of the replicas. The log never contains the bytes of a file.
+/// A reference to a file in the replicas' blob stores. File contents are never stored in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobReference {
     /// SHA-256 of the bytes.
@@ -65,21 +65,21 @@ pub struct BlobReference {
     pub size: u64,
 }
 
-/// A change to the media of a database, in the same atomic step as the SQL of the operation.
+/// A media change, applied atomically with the operation's SQL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MediaChange {
-    /// Stores a file. It replaces an older file with the same id.
+    /// Stores a file, replacing any file with the same ID.
     Upload {
-        /// The id of the file in its database.
+        /// The file ID, unique within the database.
         file_id: FileId,
         /// The content of the file.
         blob: BlobReference,
         /// The media type, such as `image/jpeg`.
         media_type: String,
     },
-    /// Removes a file; `media-not-found` if there is none.
+    /// Deletes a file. Fails with `media-not-found` if it does not exist.
     Delete {
-        /// The id of the file in its database.
+        /// The file ID, unique within the database.
         file_id: FileId,
     },
 }
@@ -89,7 +89,7 @@ pub enum MediaChange {
 pub enum InsertMode {
     /// Creates or replaces the database.
     Replace,
-    /// Creates the database; `exists` if there is one.
+    /// Creates the database. Fails with `exists` if it already exists.
     CreateOnly,
 }
 
@@ -98,141 +98,143 @@ pub enum InsertMode {
 pub enum CatalogueChange {
     /// Creates or replaces a database.
     Upload {
-        /// The name of the database, never that of the catalogue.
+        /// The database name. Never the catalogue's.
         name: DatabaseName,
-        /// The account that created it, or any text in a cluster without accounts.
+        /// The creating account, or an arbitrary string in a cluster without accounts.
         owner: String,
-        /// The column `fileid` of the catalogue.
+        /// The value of the catalogue's `fileid` column.
         file_id: FileId,
         /// The SQLite file; `None` creates an empty database.
         blob: Option<BlobReference>,
-        /// Whether it may replace a database.
+        /// Whether an existing database may be replaced.
         mode: InsertMode,
     },
-    /// Drops a database with its media; `db-not-found` if there is none.
+    /// Drops a database and its media. Fails with `db-not-found` if it does not exist.
     Delete {
-        /// The name of the database.
+        /// The database name.
         name: DatabaseName,
         /// Whether its idempotency keys are discarded instead of being passed to the next database with this name. Set if the
         /// database is out of service, because its keys may be unreadable on every replica.
         discard_keys: bool,
     },
-    /// Uploads a database by the original API: the client sends the `INSERT INTO tables ...` itself. The statement must
-    /// change exactly one row, whose `fileid` is `file_id`. Otherwise it is rolled back: `bad-request`.
+    /// Uploads a database through the original API, where the client supplies the `INSERT INTO tables ...`. The
+    /// statement must change exactly one row, whose `fileid` is `file_id`. Otherwise it is rolled back with
+    /// `bad-request`.
     RawUpload {
-        /// The statement of the client.
+        /// The client's statement.
         statement: Statement,
-        /// The file id that the client chose.
+        /// The client-chosen file ID.
         file_id: FileId,
         /// The SQLite file.
         blob: BlobReference,
     },
-    /// Drops a database by the original API, with a `DELETE FROM tables ...` under the same rule.
+    /// Drops a database through the original API, using a `DELETE FROM tables ...` subject to the same rule.
     RawDelete {
-        /// The statement of the client.
+        /// The client's statement.
         statement: Statement,
-        /// The file id that the client chose.
+        /// The client-chosen file ID.
         file_id: FileId,
     },
-    /// Restores a backup into a cluster without databases; `exists` if it has one.
+    /// Restores a backup into an empty cluster. Fails with `exists` if the cluster has a database.
     Restore {
         /// A [`RestoreManifest`](crate::restore::RestoreManifest): the list of the files in the backup.
         manifest: BlobReference,
     },
-    /// Creates a database from its file in a backup; `exists` if there is one with that name.
+    /// Creates a database from a backup. Fails with `exists` if the name is taken.
     RestoreDatabase {
         /// The new name.
         name: DatabaseName,
         /// The owner in the backup.
         owner: String,
-        /// The column `fileid` of the catalogue.
+        /// The value of the catalogue's `fileid` column.
         file_id: FileId,
-        /// The SQLite file, including the tables of d3b itself.
+        /// The SQLite file, including d3b's internal tables.
         blob: BlobReference,
-        /// The media files that it names.
+        /// The media files the database references.
         media: Vec<BlobReference>,
     },
 }
 
-/// What a connection of SQLite remembers of earlier statements, for its functions of these names.
+/// Per-connection state behind the SQLite functions of the same names.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// The rowid of the last `INSERT`; 0 if there was none.
+    /// The rowid of the last `INSERT`, or 0.
     pub last_insert_rowid: i64,
-    /// How many rows the last `INSERT`, `UPDATE` or `DELETE` has changed.
+    /// Rows changed by the last `INSERT`, `UPDATE` or `DELETE`.
     pub changes: i64,
-    /// How many rows all statements have changed, with those of triggers.
+    /// Rows changed by all statements, including triggers.
     pub total_changes: i64,
 }
 
-/// The parts of an answer that its client gets. What it does not get may change until the commit.
+/// The parts of a result that the client received. Other parts may change before the commit without causing a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shown {
-    /// The rows, and the names of their columns.
+pub struct ResultParts {
+    /// The rows and their column names.
     pub rows: bool,
-    /// The names and types of the columns, the number of changed rows, and the last rowid.
+    /// The column names and types, the number of changed rows, and the last rowid.
     pub summary: bool,
 }
 
-impl Shown {
-    /// The client gets everything.
-    pub const ALL: Shown = Shown { rows: true, summary: true };
-    /// The client only learns whether the statement has succeeded, and if not, why.
-    pub const NOTHING: Shown = Shown { rows: false, summary: false };
+impl ResultParts {
+    /// The client receives the full result.
+    pub const ALL: ResultParts = ResultParts { rows: true, summary: true };
+    /// The client receives only success or the error.
+    pub const NOTHING: ResultParts = ResultParts { rows: false, summary: false };
 }
 
-/// A digest of what a client saw as the answer to one statement of a transaction.
+/// A digest of the result that a client saw for one statement in a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AnswerDigest(pub [u8; 16]);
+pub struct ResultDigest(pub [u8; 16]);
 
 /// One statement of a [`Transaction`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TransactionStep {
-    /// The statement. It expects nothing.
+    /// The statement. It has no expectation.
     pub statement: Statement,
-    /// The log time that the statement saw, in milliseconds since 1970. If that of the commit is earlier, it counts.
+    /// The log time the statement observed, in milliseconds since the Unix epoch. If the commit's log time is earlier,
+    /// that is used instead.
     pub time_ms: u64,
-    /// The seed of its random values.
+    /// The seed for the statement's random values.
     pub seed: u64,
-    /// Whether it only reads.
+    /// Whether the statement is read-only.
     pub reads: bool,
-    /// Which parts of the answer the client got.
-    pub shown: Shown,
-    /// What the client saw.
-    pub answer: AnswerDigest,
+    /// The parts of the result that the client received.
+    pub shown: ResultParts,
+    /// The digest of what the client received.
+    pub answer: ResultDigest,
 }
 
-/// An interactive transaction that its client commits.
+/// An interactive transaction submitted for commit.
 ///
-/// The client has run it on a private copy of the database. Every replica runs the steps again, at the slot of this
-/// operation. If a step gives another answer than the client saw, nothing takes effect: `conflict`.
+/// The client ran it on a private overlay of the database. Every replica re-executes the steps at this operation's
+/// slot. If any result differs from what the client saw, the transaction fails with `conflict` and has no effect.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Transaction {
     /// The database that had this name when the transaction began.
     pub db: DatabaseName,
-    /// The private copy was of the database after this slot.
+    /// The slot the overlay was based on.
     pub began: Slot,
     /// Whether SQLite enforces foreign keys.
     pub foreign_keys: bool,
-    /// What the client's connection remembered when the transaction began.
+    /// The connection's counters when the transaction began.
     pub counters: Counters,
-    /// The statements that the client has run. Empty for a transaction that its client gives up: it is refused, so that
-    /// an older request with the same key cannot take effect later.
+    /// The statements the client ran. Empty for an abandoned transaction, which is rejected so that an earlier request
+    /// with the same key cannot take effect later.
     pub steps: Vec<TransactionStep>,
 }
 
-/// One atomic step of the replicated state machine. All of it takes effect, or nothing.
+/// One atomic step of the replicated state machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Operation {
-    /// SQL on one database, with at most one change to its media.
+    /// SQL on one database, with at most one media change.
     Sql {
-        /// The name that the database has at the slot of this operation.
+        /// The database name, resolved at this operation's slot.
         db: DatabaseName,
         /// The statements, in order. Empty only if `media` is set.
         statements: Vec<Statement>,
-        /// Whether SQLite checks foreign keys at the end, and not after each statement.
+        /// Whether foreign keys are checked at the end instead of after each statement.
         deferred_foreign_keys: bool,
-        /// The file that is stored or removed in the same step.
+        /// A file to store or delete in the same step.
         media: Option<MediaChange>,
     },
     /// A change to the catalogue.
@@ -241,32 +243,32 @@ pub enum Operation {
     Transaction(Transaction),
     /// A change to the accounts.
     Access(AccessChange),
-    /// Begins or ends to keep the changes of rows, for programs that follow them.
+    /// Enables or disables change data capture.
     KeepChanges {
-        /// The database that had this name when the request came.
+        /// The database that had this name when the request arrived.
         db: DatabaseName,
-        /// Whether they are kept from now on. If not, those that are there are dropped.
+        /// Whether to record row changes. Disabling discards those already recorded.
         keep: bool,
     },
-    /// An SQL text of any length, with transactions and settings of its own.
+    /// An SQL script of any length, which may contain its own transactions and PRAGMAs.
     Script {
-        /// The name that the database has at the slot of this operation.
+        /// The database name, resolved at this operation's slot.
         db: DatabaseName,
         /// The statements.
         text: ScriptText,
     },
-    /// A change to the sinks, from [`SINKS_EXECUTION`](crate::sink::SINKS_EXECUTION) on.
+    /// A change to the sinks. Requires execution version [`SINKS_EXECUTION`](crate::sink::SINKS_EXECUTION).
     Sink(SinkChange),
     /// Makes every replica compute a digest of a database's contents at this slot, for comparison. It changes nothing, not even the
     /// slot of the database, so a build that cannot decode it stays consistent.
     Compare {
-        /// The name that the database has at the slot of this operation.
+        /// The database name, resolved at this operation's slot.
         db: DatabaseName,
     },
 }
 
 impl Operation {
-    /// The database whose table `sqlite_d3b_requests` keeps the key and the answer of this operation.
+    /// Returns the database whose `sqlite_d3b_requests` table stores this operation's key and outcome.
     #[must_use]
     pub fn database(&self) -> DatabaseName {
         match self {
@@ -279,8 +281,7 @@ impl Operation {
         }
     }
 
-    /// The database that this operation is about: the one that a change of the catalogue names, or else
-    /// [`Operation::database`].
+    /// Returns the affected database: the one named by a catalogue change, or otherwise [`Operation::database`].
     #[must_use]
     pub fn subject(&self) -> DatabaseName {
         match self {
@@ -293,14 +294,14 @@ impl Operation {
         }
     }
 
-    /// Whether it may change accounts or tokens.
+    /// Returns true if the operation may change accounts or tokens.
     #[must_use]
     pub fn changes_accounts(&self) -> bool {
         matches!(self, Operation::Access(_) | Operation::Catalogue(CatalogueChange::Restore { .. }))
     }
 
-    /// Whether it may concern other databases than [`Operation::subject`]: rights hold for all, and only its SQL tells which database
-    /// a raw client means.
+    /// Returns true if the operation may affect databases other than [`Operation::subject`]. Account changes affect all
+    /// databases, and a raw operation names its target only in its SQL.
     #[must_use]
     pub fn may_concern_any(&self) -> bool {
         match self {
@@ -319,19 +320,19 @@ impl Operation {
         }
     }
 
-    /// Whether a replica can only apply it with [`Operation::blob`] on its disk. A media file may come later.
+    /// Returns true if [`Operation::blob`] must be on the local disk before applying. Media files may arrive later.
     #[must_use]
     pub fn needs_blob_to_apply(&self) -> bool {
         matches!(self, Operation::Catalogue(_) | Operation::Script { text: ScriptText::Blob(_), .. })
     }
 
-    /// Whether it may leave a blob without a reference.
+    /// Returns true if the operation may leave a blob unreferenced.
     #[must_use]
     pub fn may_release_blobs(&self) -> bool {
         matches!(self, Operation::Sql { media: Some(_), .. }) || self.needs_blob_to_apply()
     }
 
-    /// Its statements, if it is SQL on one database and nothing else.
+    /// Returns the statements, if the operation consists solely of SQL on one database.
     pub fn only_statements(&self) -> Option<impl Iterator<Item = &Statement>> {
         let (statements, steps): (&[Statement], &[TransactionStep]) = match self {
             Operation::Sql { statements, media: None, .. } => (statements, &[]),
@@ -349,7 +350,7 @@ impl Operation {
         Some(statements.iter().chain(steps.iter().map(|step| &step.statement)))
     }
 
-    /// The blob that must be on the disks of a majority before this operation is proposed.
+    /// Returns the blob that a majority must store before this operation is proposed.
     #[must_use]
     pub fn blob(&self) -> Option<BlobReference> {
         match self {
@@ -375,9 +376,9 @@ impl Operation {
 /// An operation with its idempotency key, ready to be proposed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct KeyedOperation {
-    /// The key of the client, or one that the replica made which received the request.
+    /// The client's key, or one generated by the receiving replica.
     pub key: IdempotencyKey,
-    /// Digest over route, database and body. It tells a repeated request from a different one with the same key.
+    /// Digest of the route, database and body. Distinguishes a retry from a different request with the same key.
     pub request: Digest,
     /// The operation.
     pub operation: Operation,
@@ -386,53 +387,53 @@ pub struct KeyedOperation {
 /// The result of one statement.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct StatementResult {
-    /// The names of the columns, in order. Two columns may have the same name. Empty if the statement returns no rows.
+    /// Column names in order, possibly with duplicates. Empty if the statement returns no rows.
     pub columns: Vec<String>,
     /// The declared type of each column, or "".
     pub types: Vec<String>,
     /// The rows of a `RETURNING` clause, or of a read in a batch.
     pub rows: Vec<Vec<Value>>,
-    /// Rows that the statement inserted, updated or deleted, without triggers, as `sqlite3_changes64` counts them.
+    /// Rows inserted, updated or deleted, excluding triggers, as counted by `sqlite3_changes64`.
     pub rows_affected: u64,
-    /// What the connection remembers after the statement.
+    /// The connection's counters after the statement.
     pub counters: Counters,
 }
 
-/// The answer of an operation that took effect.
+/// The result of a successful operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum OperationResult {
     /// The result of each statement.
     Results(Vec<StatementResult>),
-    /// The database of the catalogue that was created, replaced or dropped.
+    /// The database that was created, replaced or dropped.
     Catalogue {
-        /// The id of the database.
+        /// The database ID.
         id: DatabaseId,
-        /// The name of the database.
+        /// The database name.
         name: DatabaseName,
         /// Whether an older database was replaced or dropped.
         replaced: bool,
     },
 }
 
-/// Why an operation was refused. Every replica refuses it in the same way, and nothing of it takes effect.
+/// Why an operation was rejected. Rejections are identical on every replica, and the operation has no effect.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Rejection {
     /// The kind of error.
     pub code: Code,
-    /// The cause, for people.
+    /// A human-readable description.
     pub detail: String,
-    /// What the user can do about it.
+    /// A suggested fix.
     pub hint: Option<String>,
-    /// SQLite's extended result code, if SQLite refused.
+    /// SQLite's extended result code, if the error came from SQLite.
     pub sqlite_code: Option<i32>,
-    /// Where the error is in the statement, in bytes.
+    /// The byte offset of the error in the statement.
     pub offset: Option<u32>,
-    /// The index of the statement in its batch, from 0.
+    /// The 0-based index of the statement in its batch.
     pub statement: Option<u32>,
 }
 
 impl Rejection {
-    /// A rejection with a cause and nothing else.
+    /// Creates a rejection with only a code and a description.
     #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Rejection {
         Rejection { code, detail: detail.into(), hint: None, sqlite_code: None, offset: None, statement: None }
@@ -447,13 +448,13 @@ impl Rejection {
 }
 
 impl From<ApiError> for Rejection {
-    fn from(problem: ApiError) -> Rejection {
+    fn from(error: ApiError) -> Rejection {
         Rejection {
-            hint: problem.hint,
-            sqlite_code: problem.sqlite_code,
-            offset: problem.offset,
-            statement: problem.statement,
-            ..Rejection::new(problem.code, problem.detail)
+            hint: error.hint,
+            sqlite_code: error.sqlite_code,
+            offset: error.offset,
+            statement: error.statement,
+            ..Rejection::new(error.code, error.detail)
         }
     }
 }
@@ -471,4 +472,4 @@ impl From<Rejection> for ApiError {
 }
 
 /// The outcome of an operation: the same on every replica, and stored with its idempotency key.
-pub type Outcome = Result<Answer, Rejection>;
+pub type Outcome = Result<OperationResult, Rejection>;

@@ -1,40 +1,40 @@
-//! What d3b does with each PRAGMA of SQLite. `docs/sql.md` has the same table for users.
+//! How d3b handles each SQLite PRAGMA. `docs/reference/sql.md` has the same table for users.
 //!
-//! SQLite ignores a PRAGMA that it does not know, and so does d3b.
+//! Like SQLite, d3b ignores unknown PRAGMAs.
 
 use crate::sql::{SqlToken, words};
 
-/// What d3b does with a PRAGMA.
+/// How d3b handles a PRAGMA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PragmaRule {
-    /// SQLite answers it from the schema or the rows.
-    Answered,
-    /// SQLite answers it in a read. The answer describes one replica, so writes and transactions cannot ask.
+    /// Executed by SQLite. The result depends only on the schema and rows.
+    Deterministic,
+    /// Executed by SQLite in reads only. The result is replica-specific, so writes and transactions cannot use it.
     Local,
-    /// A number in the file. Setting it is a write.
+    /// A number stored in the database file. Setting it is a write.
     Stored,
-    /// A property of the file. SQLite answers it, and setting it has no effect.
+    /// A property of the database file. It can be queried, but setting it has no effect.
     Fixed,
-    /// It changes what writes do, until the end of its batch, transaction or stream.
+    /// Changes the behavior of writes until the end of the batch, transaction or stream.
     Switch,
-    /// A setting that d3b chooses itself. Asking gives this SQL value, and setting it has no effect.
+    /// A setting managed by d3b. Querying returns this SQL value, and setting it has no effect.
     Setting(&'static str),
-    /// A command without effect. This statement gives its answer.
+    /// A command that has no effect. This statement supplies its result.
     Command(&'static str),
-    /// A flag that must keep this value, for this reason.
+    /// A flag that must keep the given value, with the reason.
     Only(bool, &'static str),
-    /// It is refused, for this reason.
-    Refused(&'static str),
+    /// Not allowed, with the reason.
+    Denied(&'static str),
 }
 
-use PragmaRule::{Answered, Command, Fixed, Local, Only, Refused, Setting, Stored, Switch};
+use PragmaRule::{Command, Denied, Deterministic, Fixed, Local, Only, Setting, Stored, Switch};
 
 /// A statement that does nothing, and has no columns.
 pub const NO_OPERATION: &str = "PRAGMA no_operation";
 
-const DEPRECATED: &str = "SQLite has deprecated it, and it would change the answers to other clients";
+const DEPRECATED: &str = "it is deprecated in SQLite and would change other clients' results";
 
-/// All PRAGMAs of the bundled SQLite, ordered by name.
+/// All PRAGMAs in the bundled SQLite, sorted by name.
 pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("analysis_limit", Setting("0")),
     ("application_id", Stored),
@@ -43,7 +43,10 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("busy_timeout", Setting("0")),
     ("cache_size", Setting("-2000")),
     ("cache_spill", Setting("483")),
-    ("case_sensitive_like", Only(false, "indexes and constraints with LIKE would become wrong; GLOB respects case")),
+    (
+        "case_sensitive_like",
+        Only(false, "it would invalidate indexes and constraints that use LIKE; use GLOB for case-sensitive matching"),
+    ),
     ("cell_size_check", Setting("1")),
     ("checkpoint_fullfsync", Setting("0")),
     ("collation_list", Local),
@@ -55,8 +58,8 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("defer_foreign_keys", Switch),
     ("empty_result_callbacks", Setting("0")),
     ("encoding", Fixed),
-    ("foreign_key_check", Answered),
-    ("foreign_key_list", Answered),
+    ("foreign_key_check", Deterministic),
+    ("foreign_key_list", Deterministic),
     ("foreign_keys", Switch),
     ("freelist_count", Local),
     ("full_column_names", Only(false, DEPRECATED)),
@@ -65,9 +68,9 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("hard_heap_limit", Setting("0")),
     ("ignore_check_constraints", Switch),
     ("incremental_vacuum", Command(NO_OPERATION)),
-    ("index_info", Answered),
-    ("index_list", Answered),
-    ("index_xinfo", Answered),
+    ("index_info", Deterministic),
+    ("index_list", Deterministic),
+    ("index_xinfo", Deterministic),
     ("integrity_check", Local),
     ("journal_mode", Setting("'wal'")),
     ("journal_size_limit", Setting("-1")),
@@ -91,29 +94,29 @@ pub const PRAGMAS: &[(&str, PragmaRule)] = &[
     ("shrink_memory", Command(NO_OPERATION)),
     ("soft_heap_limit", Setting("0")),
     ("synchronous", Setting("2")),
-    ("table_info", Answered),
-    ("table_list", Answered),
-    ("table_xinfo", Answered),
+    ("table_info", Deterministic),
+    ("table_list", Deterministic),
+    ("table_xinfo", Deterministic),
     ("temp_store", Setting("0")),
-    ("temp_store_directory", Refused("it names a directory of the server")),
+    ("temp_store_directory", Denied("it refers to a directory on the server")),
     ("threads", Setting("0")),
     ("trusted_schema", Setting("0")),
     ("user_version", Stored),
     ("wal_autocheckpoint", Setting("1000")),
     ("wal_checkpoint", Command("SELECT 0 AS busy, 0 AS log, 0 AS checkpointed")),
-    ("writable_schema", Only(false, "a mistake in the schema would damage the database; use ALTER TABLE")),
+    ("writable_schema", Only(false, "a mistake in the schema would corrupt the database; use ALTER TABLE")),
 ];
 
-/// The settings that SQLite also answers when they are set.
+/// Settings for which SQLite also returns a row when they are set.
 const ECHOED: &str = "analysis_limit busy_timeout hard_heap_limit journal_mode journal_size_limit locking_mode \
     max_page_count mmap_size secure_delete soft_heap_limit threads wal_autocheckpoint";
 
-/// The rule of a PRAGMA, whose name is in lower case; `None` if SQLite does not know it.
+/// Returns the rule for a lowercase PRAGMA name, or `None` if SQLite has no such PRAGMA.
 pub fn rule(name: &str) -> Option<PragmaRule> {
     PRAGMAS.iter().find(|(known, _)| *known == name).map(|(_, rule)| *rule)
 }
 
-/// Reads the value of a flag as SQLite does.
+/// Parses a boolean PRAGMA value the way SQLite does.
 pub fn is_true(value: &str) -> bool {
     ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
         || value
@@ -125,14 +128,14 @@ pub fn is_true(value: &str) -> bool {
 /// A PRAGMA statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pragma {
-    /// The name, in lower case and without its schema.
+    /// The lowercase name, without a schema qualifier.
     pub name: String,
     /// The value or argument, without quotes.
     pub value: Option<String>,
 }
 
 impl Pragma {
-    /// `None` if the text is not one PRAGMA, or names another schema than `main` and `temp`.
+    /// Parses a single PRAGMA statement. Returns `None` for other SQL, and for schemas other than `main` and `temp`.
     pub fn parse(sql: &str) -> Option<Pragma> {
         let words = words(sql, "PRAGMA", 8)?;
         let is_schema = |token: &SqlToken<'_>| token.names("main") || token.names("temp");
@@ -155,12 +158,12 @@ impl Pragma {
         Some(Pragma { name: name.name()?.to_ascii_lowercase(), value })
     }
 
-    /// Whether it changes the database.
+    /// Returns true if the PRAGMA modifies the database.
     pub fn writes(&self) -> bool {
         self.value.is_some() && rule(&self.name) == Some(Stored)
     }
 
-    /// For a PRAGMA without effect: a statement that gives its answer, the same on every replica.
+    /// For a PRAGMA that has no effect, returns a deterministic statement that produces its result.
     pub fn substitute(&self) -> Option<String> {
         let name = self.name.as_str();
         Some(match (rule(name)?, &self.value) {
@@ -169,7 +172,7 @@ impl Pragma {
                 format!("SELECT {} AS timeout", value.as_ref().and_then(|it| it.parse::<u32>().ok()).unwrap_or(0))
             }
             (Setting(_), Some(_)) if !ECHOED.split(' ').any(|known| known == name) => NO_OPERATION.to_owned(),
-            (Setting(answer), _) => format!("SELECT {answer} AS {}", name.trim_start_matches("default_")),
+            (Setting(result), _) => format!("SELECT {result} AS {}", name.trim_start_matches("default_")),
             _ => return None,
         })
     }

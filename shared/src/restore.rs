@@ -1,34 +1,33 @@
-//! The list of the files that a restore brings into a cluster. The list is a blob itself, so that the entry in the log stays
-//! small.
+//! The manifest of files that a restore brings into a cluster. It is stored as a blob to keep the log entry small.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{BlobReference, DatabaseId, DatabaseName, Slot};
 
-/// The first byte of every encoded list.
+/// The version byte at the start of every encoded manifest.
 const VERSION: u8 = 1;
-/// The largest list that is read, enough for more than a million files.
+/// Maximum manifest size. Large enough for more than a million files.
 pub const BYTES_MAX: u64 = 256 << 20;
 
 /// The state to restore from a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePoint {
-    /// The state at its end. Of several archives, this is the end of the first one.
+    /// The end of the backup. With several archives, the end of the first one.
     End,
     /// The state after this slot.
     Slot(u64),
-    /// The last state at this log time, in milliseconds since 1970.
+    /// The latest state at or before this log time, in milliseconds since the Unix epoch.
     Time(u64),
 }
 
 /// The files to restore, all as of the same slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreManifest {
-    /// The id of the cluster that was backed up, for people.
+    /// The source cluster's ID. Informational.
     pub cluster: String,
-    /// The slot in the log of that cluster, for people.
+    /// The slot in the source cluster's log. Informational.
     pub slot: Slot,
-    /// The file of the catalogue.
+    /// The catalogue file.
     pub catalogue: BlobReference,
     /// The databases in the catalogue.
     pub databases: Vec<RestoredDatabase>,
@@ -39,35 +38,36 @@ pub struct RestoreManifest {
 /// A database to restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredDatabase {
-    /// The id that the database had. It gets a new one.
+    /// The database's original ID. The restore assigns a new one.
     pub id: DatabaseId,
-    /// The name of the database.
+    /// The database name.
     pub name: DatabaseName,
-    /// The SQLite file, including the tables of d3b itself.
+    /// The SQLite file, including d3b's internal tables.
     pub file: BlobReference,
 }
 
-/// Why bytes are not a [`RestoreManifest`].
+/// An error decoding a [`RestoreManifest`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreManifestError {
-    /// A newer version of d3b encoded the list.
-    #[error("the list of files to restore has version {0}, but this version of d3b reads version {VERSION}")]
+    /// The manifest was encoded by a newer version of d3b.
+    #[error("unsupported restore manifest version {0}: this version of d3b reads version {VERSION}")]
     Version(u8),
     /// The bytes cannot be decoded.
-    #[error("the list of files to restore is malformed")]
+    #[error("malformed restore manifest")]
     Malformed,
 }
 
 impl RestoreManifest {
-    /// Encodes the list.
+    /// Encodes the manifest.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).expect("plain data can be written")
+        postcard::to_extend(self, vec![VERSION]).expect("manifest is serializable")
     }
 
-    /// Decodes what [`RestoreManifest::encode`] returned.
+    /// Decodes the output of [`RestoreManifest::encode`].
     ///
     /// # Errors
-    /// The bytes are something else.
+    ///
+    /// Fails if the bytes are malformed or have an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<RestoreManifest, RestoreManifestError> {
         match bytes.split_first() {
             Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
@@ -79,7 +79,7 @@ impl RestoreManifest {
         }
     }
 
-    /// The catalogue, then all databases: the files that a replica needs to apply the restore.
+    /// Returns the files a replica needs in order to apply the restore: the catalogue, then every database.
     pub fn files(&self) -> impl Iterator<Item = BlobReference> + '_ {
         std::iter::once(self.catalogue).chain(self.databases.iter().map(|database| database.file))
     }

@@ -1,4 +1,4 @@
-//! SQL values, and the receiver of the rows of a read.
+//! SQL values, and the sink that receives query rows.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ pub enum Value {
     Null,
     /// A 64-bit signed integer.
     Integer(i64),
-    /// A 64-bit float, never NaN: SQLite turns that into NULL.
+    /// A 64-bit float. Never NaN, which SQLite converts to NULL.
     Real(f64),
     /// Text.
     Text(String),
@@ -41,7 +41,7 @@ pub enum ValueRef<'a> {
     Integer(i64),
     /// A 64-bit float.
     Real(f64),
-    /// Text. It is owned only if bytes that are not UTF-8 had to be replaced.
+    /// Text. Owned only if invalid UTF-8 had to be replaced.
     Text(Cow<'a, str>),
     /// Bytes.
     Blob(&'a [u8]),
@@ -59,7 +59,7 @@ impl ValueRef<'_> {
         }
     }
 
-    /// The size in bytes, by which results are limited.
+    /// Returns the size in bytes, as counted against result limits.
     pub fn size(&self) -> usize {
         match self {
             ValueRef::Null => 1,
@@ -70,26 +70,28 @@ impl ValueRef<'_> {
     }
 }
 
-/// The receiver of a result wants no more rows: its client hung up, or the result is as large as allowed.
+/// The sink accepts no more rows, because the client disconnected or the result reached its size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the receiver of the rows has closed")]
+#[error("row sink is closed")]
 pub struct SinkClosed;
 
-/// Receives the rows of a read one by one, so that a result of any size needs little memory.
+/// Receives query rows one at a time, so that results of any size use bounded memory.
 pub trait RowSink: Send {
-    /// Called once, before the first row, with the names of the columns and their declared types ("" if there is none).
+    /// Called once before the first row, with the column names and declared types ("" if none).
     ///
     /// # Errors
-    /// [`SinkClosed`] ends the read.
+    ///
+    /// Return [`SinkClosed`] to abort the query.
     fn columns(&mut self, names: &[String], types: &[String]) -> Result<(), SinkClosed>;
 
-    /// Called for each row, with one value for each column.
+    /// Called for each row, with one value per column.
     ///
     /// # Errors
-    /// [`SinkClosed`] ends the read.
+    ///
+    /// Return [`SinkClosed`] to abort the query.
     fn row(&mut self, values: &[ValueRef<'_>]) -> Result<(), SinkClosed>;
 
-    /// Discards everything received so far, because the read starts again. Returns false if that is impossible.
+    /// Discards all rows received so far because the query is being retried. Returns false if that is impossible.
     fn restart(&mut self) -> bool {
         false
     }

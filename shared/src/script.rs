@@ -1,4 +1,4 @@
-//! Scripts: SQL texts of any length, such as dumps and migrations. The engine and `d3bctl` read them by the same rules.
+//! SQL scripts of any length, such as dumps and migrations. The engine and `d3bctl` parse them with the same code.
 
 mod control;
 mod reader;
@@ -11,18 +11,18 @@ use crate::{BlobReference, Code, Rejection, sql};
 pub use control::{Nesting, NestingChange, ScriptControl, ScriptSetting};
 pub use reader::{ScriptError, ScriptReader, ScriptStatement};
 
-/// The longest script that stands in the log itself, in bytes.
+/// Maximum size of a script stored inline in the log, in bytes.
 pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 
-/// Clients and replicas wait for a script as if it ran at this speed.
+/// The minimum execution speed assumed when computing script timeouts.
 pub const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
 
-/// How long to wait for a script of `size` bytes, unless the user says otherwise.
+/// Returns the default timeout for a script of `size` bytes.
 pub fn timeout(size: u64) -> Duration {
     Duration::from_secs(60 + size / BYTES_PER_SECOND_MIN)
 }
 
-/// For a DROP TABLE: a query for the other tables whose rows it deletes or changes if foreign keys are on.
+/// For a DROP TABLE statement, returns a query that lists the tables it would cascade to when foreign keys are on.
 pub fn cascade_query(statement: &str) -> Option<String> {
     let words = sql::words(statement, "DROP", 6).filter(|words| words.first().is_some_and(|word| word.is("TABLE")))?;
     let table = sql::quoted_text(&words.last()?.name()?);
@@ -33,17 +33,18 @@ pub fn cascade_query(statement: &str) -> Option<String> {
     ))
 }
 
-/// Refuses such a DROP TABLE in a file. sqlite3 begins without foreign keys, so the author has never seen the file lose rows.
-pub fn cascade_refusal() -> Rejection {
-    let detail = "DROP TABLE would delete or change the rows that refer to the table, because foreign keys are on";
-    let hint = "PRAGMA foreign_keys=OFF keeps them; put the PRAGMA before BEGIN, or at the beginning of the file";
+/// The error for a cascading DROP TABLE in a file. sqlite3 defaults to foreign keys off, so the file's author would not
+/// expect rows to be lost.
+pub fn cascade_rejection() -> Rejection {
+    let detail = "DROP TABLE would delete or change the rows that reference the table, because foreign keys are on";
+    let hint = "PRAGMA foreign_keys=OFF keeps them; put it before BEGIN or at the top of the file";
     Rejection::new(Code::Constraint, detail).with_hint(hint)
 }
 
-/// Where the text of a script is.
+/// Where a script's text is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScriptText {
-    /// In the entry.
+    /// In the log entry.
     Inline(Vec<u8>),
     /// In the blob stores.
     Blob(BlobReference),

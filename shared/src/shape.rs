@@ -1,4 +1,4 @@
-//! Shapes: the rows and columns of a table of which clients keep live copies.
+//! Shapes: subsets of a table's rows and columns that clients replicate live.
 
 use std::collections::BTreeMap;
 
@@ -8,62 +8,62 @@ use serde::{Deserialize, Serialize};
 use crate::sql::{SqlToken, TokenKind, tokens};
 use crate::{DatabaseName, InvalidId, Slot, Value};
 
-/// What a client asks for.
+/// The shape a client requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Shape {
     /// The name of a table.
     pub table: String,
-    /// Empty means all that the client may see. The columns of the primary key always belong to a shape.
+    /// Empty means all columns the client may see. Primary key columns are always included.
     pub columns: Vec<String>,
-    /// Selects rows.
+    /// The row filter.
     pub filter: ShapeFilter,
-    /// What the client may see of the table; `None` for everything.
+    /// The part of the table the client may see, or `None` if unrestricted.
     pub grant: Option<ShapeGrant>,
-    /// A part of the rows, which the client wants once.
+    /// A one-off query for a subset of the rows.
     pub subset: Option<Subset>,
 }
 
-/// An SQL expression about one row.
+/// An SQL predicate over one row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct ShapeFilter {
     /// Empty selects all rows.
     pub sql: String,
-    /// The values of `$1`, `$2` and so on, by their numbers.
+    /// The values of `$1`, `$2` and so on, keyed by number.
     pub arguments: BTreeMap<String, String>,
 }
 
-/// Some rows of a shape, in some order.
+/// A filtered, ordered and paginated subset of a shape.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Subset {
-    /// Selects rows.
+    /// The row filter.
     pub filter: ShapeFilter,
-    /// What follows ORDER BY; empty for any order.
+    /// The ORDER BY clause, without the keywords. Empty for any order.
     pub order: String,
-    /// The most rows.
+    /// The maximum number of rows.
     pub limit: Option<u32>,
-    /// How many rows are left out at the beginning.
+    /// The number of rows to skip.
     pub skip: u32,
 }
 
-/// How far a client's copy has come.
+/// A client's sync position.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ShapeOffset {
-    /// It has nothing, and wants the rows.
+    /// The client has no rows and needs the initial sync.
     Start,
-    /// It wants no rows but those that change from now on.
+    /// The client wants only future changes.
     Now,
-    /// It has the first rows, as they were after a slot.
+    /// The initial sync is in progress.
     Copying {
-        /// The slot of the whole copy.
+        /// The slot that the initial sync is based on.
         slot: Slot,
-        /// The rowid of the last row, or its primary key in a table without rowids.
+        /// The last row's rowid, or its primary key in a WITHOUT ROWID table.
         after: Vec<Value>,
     },
-    /// It has all rows as they were after this slot.
+    /// The client has all rows as of this slot.
     Following(Slot),
 }
 
-/// What a token allows to see of one table.
+/// The rows and columns of one table that a token may read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ShapeGrant {
@@ -71,21 +71,21 @@ pub struct ShapeGrant {
     pub db: DatabaseName,
     /// The table.
     pub table: String,
-    /// Only these columns, and those of the primary key. Empty means all.
+    /// The permitted columns, in addition to the primary key. Empty means all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub columns: Vec<String>,
-    /// Only the rows for which this SQL expression is true. Empty means all.
+    /// An SQL predicate that selects the permitted rows. Empty means all.
     #[serde(default, rename = "where", skip_serializing_if = "String::is_empty")]
     pub filter: String,
 }
 
-/// Reads `DB/TABLE`, which `(COLUMNS)` and `WHERE FILTER` may follow.
+/// Parses `DB/TABLE`, optionally followed by `(COLUMNS)` and `WHERE FILTER`.
 impl std::str::FromStr for ShapeGrant {
     type Err = InvalidId;
 
     fn from_str(text: &str) -> Result<ShapeGrant, InvalidId> {
-        let problem = "must be like shop/orders, or shop/orders(id, total) WHERE customer = 7".to_owned();
-        let malformed = InvalidId { what: "shape", problem };
+        let reason = "must look like shop/orders or shop/orders(id, total) WHERE customer = 7".to_owned();
+        let malformed = InvalidId { what: "shape", reason };
         let (db, rest) = text.split_once('/').ok_or(malformed.clone())?;
         let head = tokens(rest).take_while(|token| !token.is("WHERE")).map(|token| token.text.len()).sum();
         let (head, filter) = rest.split_at(head);
@@ -106,7 +106,7 @@ impl std::str::FromStr for ShapeGrant {
     }
 }
 
-/// Reads SQL names with commas between them.
+/// Parses a comma-separated list of SQL identifiers.
 #[must_use]
 pub fn names(list: &str) -> Option<Vec<String>> {
     let tokens: Vec<SqlToken<'_>> = tokens(list).filter(|token| token.kind != TokenKind::Space).collect();
@@ -119,14 +119,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grants_are_read() {
+    fn parses_grants() {
         let read = |text: &str| text.parse().map(|grant: ShapeGrant| serde_json::to_string(&grant).unwrap()).ok();
         assert_eq!(read("shop/orders").unwrap(), r#"{"db":"shop","table":"orders"}"#);
         assert_eq!(
             read(r#"shop/"a (where)" (id, "b,c") where x = '1/2'"#).unwrap(),
             r#"{"db":"shop","table":"a (where)","columns":["id","b,c"],"where":"x = '1/2'"}"#
         );
-        // None of them may turn into a grant for more than was meant.
+        // Malformed input must never parse as a broader grant than intended.
         for malformed in ["orders", "shop/", "shop/t WHERE", "shop/t()", "shop/t(a", "shop/t x = 1", "shop/t(a) x = 1"]
         {
             assert_eq!(read(malformed), None, "{malformed}");

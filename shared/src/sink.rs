@@ -1,4 +1,4 @@
-//! Sinks: webhooks to which the cluster sends the changes of a database. docs/sinks.md describes them.
+//! Sinks: webhooks that receive a database's changes. See `docs/guides/change-data-capture.md`.
 
 use std::collections::BTreeMap;
 
@@ -7,120 +7,123 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DatabaseId, DatabaseName, Slot};
 
-/// The first execution version that has sinks.
+/// The first execution version that supports sinks.
 pub const SINKS_EXECUTION: u32 = 2;
 
-/// How many sinks a cluster may have.
+/// Maximum number of sinks per cluster.
 pub const SINKS_MAX: u64 = 4_096;
 
-/// What a receiver gets.
+/// The webhook payload format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SinkFormat {
-    /// The lines of `GET /v1/db/{db}/changes`, several in a request.
+    /// Lines in the format of `GET /v1/db/{db}/changes`, several per request.
     #[default]
     Changes,
-    /// One event of Debezium in each request.
+    /// One Debezium event per request.
     Debezium,
 }
 
-// The log and the catalogue store this type, so another field is another format.
-/// Where a sink sends which changes. It is also the body of `POST /v1/db/{db}/sinks`.
+// This type is stored in the log and the catalogue, so adding a field changes the on-disk format.
+/// A sink's configuration. Also the body of `POST /v1/db/{db}/sinks`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, derive_more::Debug)]
 #[serde(deny_unknown_fields)]
 pub struct SinkTarget {
-    /// The URL of the receiver, with `http` or `https`.
+    /// The `http` or `https` URL of the webhook.
     #[debug(skip)]
     pub url: String,
-    /// What the receiver gets.
+    /// The payload format.
     #[serde(default)]
     pub format: SinkFormat,
-    /// Only the rows of this table.
+    /// If set, only changes to this table are sent.
     #[serde(default)]
     pub table: Option<String>,
-    /// Headers for each request, such as `Authorization`. They are never shown.
+    /// Headers added to each request, such as `Authorization`. Their values are never returned.
     #[serde(default)]
     #[debug(skip)]
     pub headers: BTreeMap<String, String>,
-    /// The key that signs each request, as Standard Webhooks has it: `whsec_` and base64. It is never shown.
+    /// The signing key in [Standard Webhooks](https://www.standardwebhooks.com/) format: `whsec_` followed by base64.
+    /// Never returned.
     #[serde(default)]
     #[debug(skip)]
     pub secret: Option<String>,
-    /// The certificates of the CAs to trust instead of the public ones, in PEM format.
+    /// PEM-encoded CA certificates to trust instead of the public roots.
     #[serde(default)]
     pub ca: Option<String>,
 }
 
-/// How far a sink is. The replica that sends writes it to the log, so that every replica can show it, and go on from there.
+/// A sink's delivery progress. The sending replica records it in the log, so that any replica can report it and resume
+/// from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkProgress {
-    /// The receiver has acknowledged everything before this slot. It never falls.
+    /// The receiver has acknowledged everything before this slot. Never decreases.
     pub next: Slot,
     /// The changes from `next` on.
     pub backlog: SinkBacklog,
-    /// How often the receiver was told that changes are missing.
+    /// The number of gap notifications sent to the receiver.
     pub gaps: u64,
-    /// Why the last attempt has failed.
+    /// The error from the last delivery attempt.
     pub problem: Option<String>,
 }
 
-/// The changes that a database keeps from some slot on.
+/// The recorded changes from a given slot onward.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkBacklog {
-    /// The room that they take in the database.
+    /// The space they occupy in the database, in bytes.
     pub bytes: u64,
-    /// The log time of the oldest one, in milliseconds since 1970.
+    /// The log time of the oldest change, in milliseconds since the Unix epoch.
     pub since_ms: Option<u64>,
 }
 
-/// A sink as the catalogue has it.
+/// A sink as stored in the catalogue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSink {
-    /// Its number in the cluster.
+    /// The sink ID.
     pub id: u64,
-    /// The name of its database.
+    /// The source database's name.
     pub db: DatabaseName,
-    /// What has become of that database.
+    /// The source database's state.
     pub source: SinkSource,
-    /// Where it sends which changes.
+    /// The sink's configuration.
     pub target: SinkTarget,
-    /// Whether it sends nothing for now.
+    /// Whether delivery is paused.
     pub is_paused: bool,
-    /// How far it is.
+    /// Delivery progress.
     pub progress: SinkProgress,
 }
 
-/// The database of a sink.
+/// A sink's source database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SinkSource {
-    /// The database with this id. One that replaces it takes its sinks over.
+    /// The database with this ID. A database that replaces it inherits its sinks.
     Database(DatabaseId),
-    /// It was dropped at this slot. The sink ends when its receiver knows that, and never serves a later database of that name.
+    /// The database was dropped at this slot. The sink is removed once its receiver has been notified, and never
+    /// attaches to a later database with the same name.
     Dropped(Slot),
 }
 
 /// A change to the sinks.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum SinkChange {
-    /// Adds a sink for the changes after this entry. The last rowid of the result is its id.
+    /// Adds a sink for the changes after this entry. The result's last rowid is the sink ID.
     Add {
-        /// The database that has this name at the slot of the entry.
+        /// The database name, resolved at this entry's slot.
         db: DatabaseName,
-        /// Where it sends which changes.
+        /// The sink's configuration.
         target: Box<SinkTarget>,
     },
     /// Removes a sink.
     Remove {
-        /// Its id.
+        /// The sink ID.
         id: u64,
     },
-    /// Pauses a sink, or lets it go on.
+    /// Pauses or resumes a sink.
     Pause {
-        /// Its id.
+        /// The sink ID.
         id: u64,
-        /// Whether it is paused from now on.
+        /// True to pause, false to resume.
         is_paused: bool,
     },
-    /// Stores how far sinks are, by their ids. A sink that is further already, or that was removed, is skipped.
+    /// Records progress by sink ID. Sinks that are already further ahead, or have been removed, are skipped.
     Report(BTreeMap<u64, SinkProgress>),
 }

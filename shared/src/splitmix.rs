@@ -1,7 +1,7 @@
 //! A deterministic pseudo-random generator.
 
-/// The next number of splitmix64 (Steele, Lea, Flood 2014). Any state is a good seed, and neighbouring seeds give
-/// unrelated sequences.
+/// Returns the next output of [SplitMix64](https://doi.org/10.1145/2660193.2660195) (Steele, Lea and Flood, 2014). Any
+/// state is a good seed, and adjacent seeds give unrelated sequences.
 pub fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut word = *state;
@@ -14,9 +14,9 @@ pub fn splitmix64(state: &mut u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// Replicas execute entries of the log with these numbers, so they must never change.
+    /// Log entries are executed with these numbers, so the sequence must never change.
     #[test]
-    fn the_numbers_are_those_of_the_paper() {
+    fn matches_reference_sequence() {
         let mut state = 1_234_567;
         let numbers: Vec<u64> = (0..3).map(|_| splitmix64(&mut state)).collect();
         assert_eq!(numbers, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);

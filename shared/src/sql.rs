@@ -1,28 +1,28 @@
-//! Takes SQL texts apart by the rules of SQLite's tokenizer. Nothing here knows whether a text is valid SQL.
+//! An SQL lexer that follows SQLite's tokenizer rules. It does not validate syntax.
 
 use std::collections::HashMap;
 
-/// The highest number of a parameter, as in SQLite.
+/// SQLite's highest parameter number.
 const PARAMETERS_MAX: usize = 32_766;
 
 /// The kind of a [`SqlToken`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenKind {
-    /// White space or a comment.
+    /// Whitespace or a comment.
     Space,
-    /// A keyword, or a name without quotes.
+    /// A keyword or unquoted identifier.
     Word,
-    /// A text or a name, with its quotes.
+    /// A string literal or quoted identifier, including the quotes.
     Quoted,
     /// A parameter, such as `?`, `?1` or `:name`.
     Parameter,
     /// `;`
     Semicolon,
-    /// A number, an operator, or what SQLite refuses.
+    /// A number, an operator, or an invalid token.
     Other,
 }
 
-/// A part of an SQL text.
+/// An SQL token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SqlToken<'a> {
     /// The kind of the token.
@@ -32,17 +32,17 @@ pub struct SqlToken<'a> {
 }
 
 impl<'a> SqlToken<'a> {
-    /// Whether the token is a keyword.
+    /// Returns true if the token is `keyword`, ignoring case.
     pub fn is(&self, keyword: &str) -> bool {
         self.kind == TokenKind::Word && self.text.eq_ignore_ascii_case(keyword)
     }
 
-    /// Whether the token is this name, with or without quotes.
+    /// Returns true if the token is the identifier `name`, quoted or not.
     pub fn names(&self, name: &str) -> bool {
         self.name().is_some_and(|own| own.eq_ignore_ascii_case(name))
     }
 
-    /// The name that a token means, without quotes.
+    /// Returns the unquoted identifier.
     pub fn name(&self) -> Option<String> {
         match self.kind {
             TokenKind::Word => Some(self.text.to_owned()),
@@ -61,13 +61,13 @@ impl<'a> SqlToken<'a> {
         }
     }
 
-    /// The bytes that a quoted text means after an `x`.
+    /// Decodes the quoted part of an `x'...'` literal.
     pub fn blob(&self) -> Option<Vec<u8>> {
         let digits = self.text.strip_prefix('\'')?.strip_suffix('\'')?;
         data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()
     }
 
-    /// The first token of a text that is not empty.
+    /// Returns the first token of a non-empty string.
     fn first(text: &'a str) -> SqlToken<'a> {
         let bytes = text.as_bytes();
         let (kind, length) = match bytes[0] {
@@ -87,8 +87,8 @@ impl<'a> SqlToken<'a> {
                 1 => (TokenKind::Other, 1),
                 length => (TokenKind::Parameter, length),
             },
-            byte if byte.is_ascii_digit() => (TokenKind::Other, count(bytes, is_of_name)),
-            byte if is_of_name(byte) => (TokenKind::Word, count(bytes, is_of_name)),
+            byte if byte.is_ascii_digit() => (TokenKind::Other, count(bytes, is_identifier_byte)),
+            byte if is_identifier_byte(byte) => (TokenKind::Word, count(bytes, is_identifier_byte)),
             _ => (TokenKind::Other, 1),
         };
         SqlToken { kind, text: &text[..length] }
@@ -99,11 +99,11 @@ fn count(bytes: &[u8], belongs: impl Fn(u8) -> bool) -> usize {
     bytes.iter().take_while(|byte| belongs(**byte)).count()
 }
 
-fn is_of_name(byte: u8) -> bool {
+fn is_identifier_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || !byte.is_ascii()
 }
 
-/// The length of a quoted text. A quote that is written twice does not end it.
+/// Returns the length of a quoted token. A doubled quote is an escape.
 fn quoted(bytes: &[u8], quote: u8) -> usize {
     let mut at = 1;
     while at < bytes.len() {
@@ -118,12 +118,12 @@ fn quoted(bytes: &[u8], quote: u8) -> usize {
     bytes.len()
 }
 
-/// The length of a parameter with a name. It may hold `::`, and end with a text in parentheses, as in Tcl.
+/// Returns the length of a named parameter. As in Tcl, it may contain `::` and end with a parenthesized suffix.
 fn named_parameter(bytes: &[u8]) -> usize {
     let mut at = 1;
     while let Some(byte) = bytes.get(at) {
         match byte {
-            byte if is_of_name(*byte) => at += 1,
+            byte if is_identifier_byte(*byte) => at += 1,
             b':' if bytes.get(at + 1) == Some(&b':') => at += 2,
             b'(' if at > 1 => {
                 let inner = count(&bytes[at..], |byte| byte != b')' && !byte.is_ascii_whitespace());
@@ -135,7 +135,7 @@ fn named_parameter(bytes: &[u8]) -> usize {
     at
 }
 
-/// The tokens of a text, with white space and comments.
+/// Tokenizes SQL, including whitespace and comments.
 pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
     let mut rest = sql;
     std::iter::from_fn(move || {
@@ -145,8 +145,8 @@ pub fn tokens(sql: &str) -> impl Iterator<Item = SqlToken<'_>> {
     })
 }
 
-/// The tokens of a statement after its first keyword, without white space and final semicolons. `None` if it begins otherwise, or
-/// has more than `count_max` of them.
+/// Returns the tokens that follow the leading `keyword`, without whitespace or trailing semicolons. Returns `None` if
+/// the statement starts with something else or has more than `count_max` such tokens.
 pub fn words<'a>(sql: &'a str, keyword: &str, count_max: usize) -> Option<Vec<SqlToken<'a>>> {
     let is_end = |token: &SqlToken<'_>| token.kind == TokenKind::Semicolon;
     let mut rest = tokens(sql).filter(|token| token.kind != TokenKind::Space).skip_while(is_end);
@@ -160,7 +160,7 @@ pub fn is_vacuum(sql: &str) -> bool {
     words(sql, "VACUUM", 1).is_some_and(|words| words.iter().all(|schema| schema.names("main")))
 }
 
-/// Whether a statement makes room. It may use the last room on the disk, which other writes may not.
+/// Returns true if the statement frees space. Unlike other writes, it may use the last of the free disk space.
 pub fn removes(sql: &str) -> bool {
     begins_with(sql, &["DELETE", "DROP", "VACUUM"])
 }
@@ -171,13 +171,13 @@ pub fn begins_with(sql: &str, keywords: &[&str]) -> bool {
     first.is_some_and(|first| keywords.iter().any(|keyword| first.is(keyword)))
 }
 
-/// Whether a statement certainly only reads rows, or is wrong.
+/// Returns true if the statement is certain to be read-only or invalid.
 pub fn only_reads(sql: &str) -> bool {
     let writes = || tokens(sql).any(|token| ["INTO", "UPDATE", "DELETE"].iter().any(|word| token.is(word)));
     begins_with(sql, &["SELECT", "VALUES", "EXPLAIN"]) || begins_with(sql, &["WITH"]) && !writes()
 }
 
-/// Whether a text calls a function that tells what earlier statements of its connection have inserted or changed.
+/// Returns true if the SQL calls `last_insert_rowid()`, `changes()` or `total_changes()`.
 pub fn asks_for_counters(sql: &str) -> bool {
     let functions = ["last_insert_rowid", "changes", "total_changes"];
     let mut tokens = tokens(sql).filter(|token| token.kind != TokenKind::Space).peekable();
@@ -189,8 +189,8 @@ pub fn asks_for_counters(sql: &str) -> bool {
     false
 }
 
-/// Divides a text into its statements, without the semicolons between them. A semicolon within a trigger does not end
-/// a statement. Statements without content are left out.
+/// Splits SQL into statements, without the separating semicolons. Semicolons inside a trigger do not end the statement.
+/// Empty statements are skipped.
 pub fn statements(sql: &str) -> impl Iterator<Item = &str> {
     let mut rest = sql;
     std::iter::from_fn(move || {
@@ -206,34 +206,34 @@ pub fn statements(sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The tokens of a text in lower case, without quotes, white space and comments.
+/// Returns the lowercased, unquoted tokens, without whitespace or comments.
 pub fn plain_words(sql: &str) -> impl Iterator<Item = String> {
     let tokens = tokens(sql).filter(|token| token.kind != TokenKind::Space);
     tokens.map(|token| token.name().as_deref().unwrap_or(token.text).to_ascii_lowercase())
 }
 
-/// A text as a value in SQL.
+/// Quotes a string as an SQL literal.
 pub fn quoted_text(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// Whether a text has only white space and complete comments.
+/// Returns true if the SQL contains only whitespace and complete comments.
 pub fn is_blank(sql: &str) -> bool {
     let is_open = |text: &str| text.starts_with("/*") && (text.len() < "/**/".len() || !text.ends_with("*/"));
     tokens(sql).all(|token| token.kind == TokenKind::Space && !is_open(token.text))
 }
 
-/// The length of the first statement with its semicolon. `None` if the text ends before it.
+/// Returns the length of the first statement including its semicolon, or `None` if it is unterminated.
 pub fn first_complete(sql: &str) -> Option<usize> {
     let (length, _) = statement(sql);
     sql[length..].starts_with(';').then_some(length + 1)
 }
 
-/// The length of the first statement, and whether there is anything in it.
+/// Returns the length of the first statement, and whether it is non-empty.
 fn statement(sql: &str) -> (usize, bool) {
     let mut length = 0;
     let mut head = StatementHead::Start;
-    // The body of a trigger ends with `; END`.
+    // A trigger body ends with `; END`.
     let mut after_semicolon = false;
     let mut after_end = false;
     for token in tokens(sql) {
@@ -242,7 +242,10 @@ fn statement(sql: &str) -> (usize, bool) {
             TokenKind::Semicolon if head != StatementHead::Trigger || after_end => {
                 return (length, head != StatementHead::Start);
             }
-            TokenKind::Semicolon => (after_semicolon, after_end) = (true, false),
+            TokenKind::Semicolon => {
+                after_semicolon = true;
+                after_end = false;
+            }
             _ => {
                 head = head.next(&token);
                 after_end = after_semicolon && token.is("END");
@@ -254,7 +257,7 @@ fn statement(sql: &str) -> (usize, bool) {
     (length, head != StatementHead::Start)
 }
 
-/// What the first words of a statement say.
+/// Classification of a statement by its leading keywords.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StatementHead {
     Start,
@@ -279,8 +282,8 @@ impl StatementHead {
     }
 }
 
-/// The names of a statement's parameters, in the order of their numbers from 1; `None` for a parameter without a name
-/// and for a number that is not used.
+/// Returns a statement's parameter names in order, starting with parameter 1. Anonymous parameters and unused numbers
+/// are `None`.
 pub fn parameters(sql: &str) -> Vec<Option<&str>> {
     let mut names: Vec<Option<&str>> = Vec::new();
     let mut known = HashMap::new();
@@ -288,7 +291,7 @@ pub fn parameters(sql: &str) -> Vec<Option<&str>> {
         match token.text.strip_prefix('?') {
             Some("") => names.push(None),
             Some(number) => {
-                // SQLite refuses a number that is too high.
+                // SQLite rejects out-of-range numbers.
                 let Some(number) = number.parse().ok().filter(|number| (1..=PARAMETERS_MAX).contains(number)) else {
                     continue;
                 };
@@ -304,7 +307,7 @@ pub fn parameters(sql: &str) -> Vec<Option<&str>> {
     names
 }
 
-/// Whether a statement is a PRAGMA, also after EXPLAIN.
+/// Returns true if the statement is a PRAGMA, optionally preceded by EXPLAIN.
 pub fn is_pragma(sql: &str) -> bool {
     let mut words = tokens(sql).filter(|token| token.kind == TokenKind::Word);
     words
@@ -312,11 +315,11 @@ pub fn is_pragma(sql: &str) -> bool {
         .is_some_and(|word| word.is("PRAGMA"))
 }
 
-/// A statement without its values and comments, for logs and bug reports: each text, number and blob becomes `?`. The
-/// result has at most `length_max` bytes, and ends with `...` if it was cut.
+/// Redacts a statement for logs and bug reports: comments are removed, and each string, number and blob becomes `?`.
+/// The result has at most `length_max` bytes, and ends with `...` if truncated.
 ///
-/// SQLite takes a name in double quotes for a text if there is no such column. So such a name stays only where no text
-/// can stand: next to a dot, and after FROM, JOIN, INTO, UPDATE or TABLE.
+/// SQLite treats a double-quoted name as a string if no such column exists. Such names are therefore kept only where a
+/// string cannot appear: next to a dot, and after FROM, JOIN, INTO, UPDATE or TABLE.
 pub fn without_values(sql: &str, length_max: usize) -> String {
     let mut text = String::new();
     let mut tokens = tokens(sql).peekable();
@@ -338,7 +341,7 @@ pub fn without_values(sql: &str, length_max: usize) -> String {
         text.push_str(if is_value { "?" } else { token.text });
         names_table = ["FROM", "JOIN", "INTO", "UPDATE", "TABLE"].iter().any(|keyword| token.is(keyword));
         if text.len() > length_max {
-            return format!("{}...", crate::beginning(&text, length_max.saturating_sub("...".len())));
+            return format!("{}...", crate::truncate_bytes(&text, length_max.saturating_sub("...".len())));
         }
     }
     text
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_divided_at_semicolons_between_statements() {
+    fn splits_statements_at_semicolons() {
         check_statements("", &[]);
         check_statements(" ;; -- nothing\n;", &[]);
         check_statements("SELECT 1", &["SELECT 1"]);
@@ -368,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trigger_is_one_statement() {
+    fn does_not_split_triggers() {
         let trigger = "CREATE TEMP TRIGGER a AFTER INSERT ON t BEGIN\n\
                        UPDATE t SET x = CASE x WHEN 1 THEN 2 END; DELETE FROM u;\nEND";
         check_statements(&format!("{trigger}; SELECT 1"), &[trigger, "SELECT 1"]);
@@ -380,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_is_complete_after_its_semicolon() {
+    fn statement_is_complete_after_semicolon() {
         for (sql, expected) in [
             ("SELECT 1; SELECT 2", Some(9)),
             (";", Some(1)),
@@ -397,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comment_is_blank_when_it_is_complete() {
+    fn only_complete_comments_are_blank() {
         for blank in ["", " \n", "-- a", "/* a */ /**/"] {
             assert!(is_blank(blank), "{blank}");
         }
@@ -407,14 +410,14 @@ mod tests {
     }
 
     #[test]
-    fn parameters_have_the_numbers_that_sqlite_gives_them() {
+    fn numbers_parameters_like_sqlite() {
         assert_eq!(parameters("SELECT ?, :a, @b, $c, :a, ':x', x /* ? */"), [None, Some(":a"), Some("@b"), Some("$c")]);
         assert_eq!(parameters("SELECT ?3, ?, :a, ?1"), [Some("?1"), None, Some("?3"), None, Some(":a")]);
         assert_eq!(parameters("SELECT $a::b(c), a$b, ?99999999999, : "), [Some("$a::b(c)")]);
     }
 
     #[test]
-    fn names_lose_their_quotes() {
+    fn unquotes_identifiers() {
         let name = |sql| tokens(sql).next().and_then(|token| token.name());
         assert_eq!(name("\"a\"\"b\" x").as_deref(), Some("a\"b"));
         assert_eq!(name("[a b]").as_deref(), Some("a b"));
@@ -424,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_taken_out() {
+    fn redacts_literals() {
         let check = |sql, expected: &str| assert_eq!(without_values(sql, 60), expected, "{sql}");
         check(
             "SELECT a1, 'it''s', 17, -1.5e3, x'00' /* 4711 */ FROM t -- 4711",
@@ -438,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_has_tokens() {
+    fn tokenizes_any_input() {
         for sql in ["\u{e4}\u{feff}\u{1f600}", "$", ":(", "$a(b", "[", "/*", "--", "'\u{e4}", "#\0"] {
             assert_eq!(tokens(sql).map(|token| token.text).collect::<String>(), sql);
         }

@@ -1,4 +1,4 @@
-//! TLS with rustls: certificates from PEM files, settings for clients, and plain words for what can go wrong.
+//! TLS with rustls: PEM loading, client configuration and readable error messages.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,41 +7,42 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, RootCertStore};
 
-/// Why a file with certificates or with a key cannot be used.
+/// An error loading a certificate or key file.
 #[derive(Debug, thiserror::Error)]
-#[error("{} {problem}", path.display())]
+#[error("{} {reason}", path.display())]
 pub struct TlsError {
     path: PathBuf,
-    /// Completes a sentence that begins with the path.
-    problem: String,
+    /// Phrased to follow the path.
+    reason: String,
 }
 
 impl TlsError {
-    /// The file was read, but its content cannot be used.
+    /// Creates an error for a file that was read but has unusable content.
     pub fn unusable(path: &Path, cause: impl std::fmt::Display) -> TlsError {
-        TlsError { path: path.to_owned(), problem: format!("cannot be used: {cause}") }
+        TlsError { path: path.to_owned(), reason: format!("cannot be used: {cause}") }
     }
 
     /// `what` is `certificate` or `private key`.
     fn unreadable(path: &Path, what: &str, error: &pem::Error) -> TlsError {
-        let problem = match error {
-            pem::Error::NoItemsFound => format!("holds no {what} in PEM format"),
+        let reason = match error {
+            pem::Error::NoItemsFound => format!("contains no {what} in PEM format"),
             other => format!("cannot be read: {other}"),
         };
-        TlsError { path: path.to_owned(), problem }
+        TlsError { path: path.to_owned(), reason }
     }
 }
 
-/// The cryptography that all parts of d3b use.
-#[expect(deprecated, reason = "the other provider, aws-lc-rs, makes the first build a minute longer")]
+/// Returns the crypto provider used throughout d3b.
+#[expect(deprecated, reason = "the alternative, aws-lc-rs, adds a minute to a clean build")]
 pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Reads all certificates of a file.
+/// Reads all certificates in a PEM file.
 ///
 /// # Errors
-/// The file cannot be read, or holds no certificate.
+///
+/// Fails if the file is unreadable or contains no certificate.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let failed = |error| TlsError::unreadable(path, "certificate", &error);
     let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
@@ -51,10 +52,11 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
     }
 }
 
-/// Reads the certificates of the CAs to trust.
+/// Reads trusted CA certificates from a PEM file.
 ///
 /// # Errors
-/// The file cannot be read, or holds no certificate that can be used.
+///
+/// Fails if the file is unreadable, contains no certificate, or contains an unusable one.
 pub fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in read_certificates(path)? {
@@ -63,14 +65,14 @@ pub fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-/// A certificate with its private key, which proves who this side of a connection is.
+/// A certificate chain and private key that identify the local side of a connection.
 #[derive(Debug)]
 pub struct TlsIdentity {
-    /// The file of the certificate, for error messages.
+    /// The certificate's path, for error messages.
     path: PathBuf,
-    /// The certificate, followed by those of intermediate CAs.
+    /// The certificate, followed by any intermediates.
     pub chain: Vec<CertificateDer<'static>>,
-    /// Its private key.
+    /// The private key.
     pub key: PrivateKeyDer<'static>,
 }
 
@@ -78,7 +80,8 @@ impl TlsIdentity {
     /// Reads a certificate and its key, which may be in the same file.
     ///
     /// # Errors
-    /// A file cannot be read, or does not hold what it should.
+    ///
+    /// Fails if a file is unreadable or does not contain the expected PEM item.
     pub fn read(certificate: &Path, key: &Path) -> Result<TlsIdentity, TlsError> {
         let chain = read_certificates(certificate)?;
         let key =
@@ -86,39 +89,40 @@ impl TlsIdentity {
         Ok(TlsIdentity { path: certificate.to_owned(), chain, key })
     }
 
-    /// Names the file of the certificate in an error of rustls.
-    pub fn refused(&self, source: rustls::Error) -> TlsError {
+    /// Wraps a rustls error with the certificate's path.
+    pub fn unusable(&self, source: rustls::Error) -> TlsError {
         TlsError::unusable(&self.path, describe(&source))
     }
 }
 
-/// The settings of a client that trusts these CAs, and shows its certificate if the server asks for one.
+/// Builds a client configuration that trusts `roots` and presents `identity` when the server requests a certificate.
 ///
 /// # Errors
-/// The certificate and its key do not belong together.
+///
+/// Fails if the key does not match the certificate.
 pub fn client_config(roots: RootCertStore, identity: Option<&TlsIdentity>) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(rustls::ALL_VERSIONS)
-        .expect("ring supports every version of TLS that rustls has")
+        .expect("ring supports all of rustls's protocol versions")
         .with_root_certificates(roots);
     match identity {
         Some(identity) => builder
             .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())
-            .map_err(|error| identity.refused(error)),
+            .map_err(|error| identity.unusable(error)),
         None => Ok(builder.with_no_client_auth()),
     }
 }
 
-/// The files of the certificate that a client shows.
+/// The paths of a client certificate and its key.
 #[derive(Debug, Clone, Copy)]
 pub struct IdentityFiles<'a> {
-    /// The certificate, followed by those of intermediate CAs.
+    /// The certificate, followed by any intermediates.
     pub certificate: &'a Path,
-    /// Its private key. This may be the same file.
+    /// The private key. May be the same file.
     pub key: &'a Path,
 }
 
-/// How a client uses TLS. The default trusts the public CAs and shows no certificate.
+/// Client TLS settings. The default trusts the public roots and presents no certificate.
 #[derive(Debug, Clone, Default)]
 pub struct ClientTls {
     pub(crate) ureq: ureq::tls::TlsConfig,
@@ -127,11 +131,12 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Trusts only the CAs in the file `ca`, or the public ones without it. `identity` names the files of the certificate
-    /// to show, and of its private key.
+    /// Loads client TLS settings. Trusts only the CAs in `ca` if given, and the public roots otherwise. `identity` is
+    /// the client certificate to present.
     ///
     /// # Errors
-    /// A file cannot be read, or does not hold what it should.
+    ///
+    /// Fails if a file is unreadable or invalid, or if the key does not match the certificate.
     pub fn read(ca: Option<&Path>, identity: Option<IdentityFiles<'_>>) -> Result<ClientTls, TlsError> {
         let mut ureq = ureq::tls::TlsConfig::builder();
         let mut roots = public_roots();
@@ -143,7 +148,7 @@ impl ClientTls {
             return Ok(ClientTls { ureq: ureq.build(), config: Some(Arc::new(client_config(roots, None)?)) });
         };
         let identity = TlsIdentity::read(certificate, key)?;
-        // This checks that certificate and key belong together. ureq does not, and would panic.
+        // This checks that the key matches the certificate, which ureq requires but does not validate.
         let config = client_config(roots, Some(&identity))?;
         let missing = || TlsError::unreadable(key, "private key", &pem::Error::NoItemsFound);
         let pem = std::fs::read(key).map_err(|_| missing())?;
@@ -153,10 +158,11 @@ impl ClientTls {
         Ok(ClientTls { ureq: ureq.build(), config: Some(Arc::new(config)) })
     }
 
-    /// The same for connections that use rustls directly.
+    /// Returns the same settings for connections that use rustls directly.
     ///
     /// # Errors
-    /// Never for the default, and otherwise [`ClientTls::read`] has returned the error.
+    ///
+    /// Does not fail in practice: [`ClientTls::read`] has already validated any files.
     pub fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         match &self.config {
             Some(config) => Ok(Arc::clone(config)),
@@ -165,7 +171,7 @@ impl ClientTls {
     }
 }
 
-/// The CAs that browsers trust, as Mozilla lists them.
+/// Returns Mozilla's root certificates.
 fn public_roots() -> RootCertStore {
     RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() }
 }
@@ -174,26 +180,24 @@ fn for_ureq(certificate: &CertificateDer<'static>) -> ureq::tls::Certificate<'st
     ureq::tls::Certificate::from_der(certificate).to_owned()
 }
 
-/// The error of rustls in an I/O error, if a connection failed because of TLS.
+/// Extracts the rustls error from an I/O error, if there is one.
 pub fn error_in(error: &std::io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Says in a few words why the other side of a connection, or a certificate of our own, is refused.
+/// Returns a short description of a TLS error.
 pub fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(error) => describe_certificate(error),
-        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "the other side does not speak TLS".to_owned()
-        }
+        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => "the peer does not use TLS".to_owned(),
         rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            "the other side demands a certificate".to_owned()
+            "the peer requires a client certificate".to_owned()
         }
-        rustls::Error::NoCertificatesPresented => "the other side has shown no certificate".to_owned(),
+        rustls::Error::NoCertificatesPresented => "the peer presented no certificate".to_owned(),
         rustls::Error::AlertReceived(alert) if is_about_certificate(*alert) => {
-            format!("the other side refuses our certificate: {alert:?}")
+            format!("the peer rejected our certificate: {alert:?}")
         }
-        rustls::Error::InconsistentKeys(_) => "the private key does not belong to the certificate".to_owned(),
+        rustls::Error::InconsistentKeys(_) => "the private key does not match the certificate".to_owned(),
         other => other.to_string(),
     }
 }
@@ -201,37 +205,37 @@ pub fn describe(error: &rustls::Error) -> String {
 fn describe_certificate(error: &CertificateError) -> String {
     match error {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "its certificate comes from a CA that is not trusted here".to_owned()
+            "certificate is signed by an untrusted CA".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names: Vec<&str> = presented.iter().map(|name| plain_name(name)).collect();
-            format!("its certificate is for {}, not for {}", names.join(", "), expected.to_str())
+            format!("certificate is for {}, not for {}", names.join(", "), expected.to_str())
         }
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "its certificate has expired".to_owned(),
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "certificate has expired".to_owned(),
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "its certificate is not valid yet, or a clock is wrong".to_owned()
+            "certificate is not yet valid, or a clock is wrong".to_owned()
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "its certificate was made for another purpose".to_owned()
+            "certificate is not valid for this purpose".to_owned()
         }
-        other => format!("its certificate is not valid: {other}"),
+        other => format!("invalid certificate: {other}"),
     }
 }
 
-/// The name in `DnsName("a.example")` or `IpAddress(10.0.0.1)`, as rustls lists the names of a certificate.
+/// Extracts the name from rustls's `DnsName("a.example")` or `IpAddress(10.0.0.1)` format.
 fn plain_name(name: &str) -> &str {
     name.split_once('(').map_or(name, |(_, name)| name.trim_end_matches(')').trim_matches('"'))
 }
 
-/// What the user of `d3bctl` can do about it.
+/// Returns a suggested fix for `d3bctl` users.
 pub(crate) fn hint(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidCertificate(error) => match error {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                Some("name the file with the certificate of the cluster's CA with --ca or D3B_CA")
+                Some("pass the cluster's CA certificate with --ca or D3B_CA")
             }
             CertificateError::NotValidForNameContext { .. } => {
-                Some("use a name that is in the certificate, or make a certificate with this name: d3bd cert node")
+                Some("connect using a name in the certificate, or issue one for this name with d3bd cert node")
             }
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
                 Some("renew it with d3bd cert node, and send SIGHUP to d3bd")
@@ -240,13 +244,13 @@ pub(crate) fn hint(error: &rustls::Error) -> Option<&'static str> {
         },
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some("use http:// instead of https://"),
         rustls::Error::AlertReceived(alert) if is_about_certificate(*alert) => {
-            Some("name the file with your certificate and its key with --cert or D3B_CERT; d3bd cert client makes one")
+            Some("pass your certificate and key with --cert or D3B_CERT; create one with d3bd cert client")
         }
         _ => None,
     }
 }
 
-/// Whether the other side has refused the certificate of this side, or misses it.
+/// Returns true if the alert means that the peer rejected our certificate or required one.
 pub(crate) fn is_about_certificate(alert: AlertDescription) -> bool {
     matches!(
         alert,

@@ -1,4 +1,4 @@
-//! The non-blocking, persistent connection of a client.
+//! A load client's non-blocking keep-alive connection.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::SocketAddr;
@@ -10,40 +10,40 @@ use mio::{Interest, Registry, Token};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-use super::answer::Incoming;
+use super::response::Incoming;
 
-/// A connection that was idle for this long is replaced. It must be less than the time after which d3bd closes it.
+/// Connections idle for this long are replaced. Must be shorter than d3bd's idle timeout.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// A server to load.
+/// A server to send load to.
 #[derive(Debug, Clone)]
 pub struct LoadTarget {
     pub address: SocketAddr,
     /// The value of the `Host` header.
     pub host: String,
-    /// The path below which a proxy serves the server. Mostly empty.
+    /// Path prefix for a reverse proxy. Usually empty.
     pub prefix: String,
     /// `None` for plain HTTP.
     pub tls: Option<Tls>,
 }
 
-/// What a connection with TLS needs.
+/// TLS settings for a connection.
 #[derive(Debug, Clone)]
 pub struct Tls {
     pub config: Arc<ClientConfig>,
-    /// The name that the server's certificate must have.
+    /// The name to verify the server's certificate against.
     pub name: ServerName<'static>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct LoadConnection {
-    /// `None` while there is no connection.
+    /// `None` while disconnected.
     stream: Option<TcpStream>,
-    /// The state of TLS; `None` for plain HTTP.
+    /// TLS session, or `None` for plain HTTP.
     tls: Option<Box<ClientConnection>>,
-    /// Whether connecting is done.
+    /// Whether the TCP connection is established.
     connected: bool,
-    /// The request, of which `sent` bytes are sent.
+    /// The request, of which the first `sent` bytes have been sent.
     pub(super) out: Vec<u8>,
     pub(super) sent: usize,
     pub(super) incoming: Incoming,
@@ -57,7 +57,7 @@ impl LoadConnection {
         self.stream.is_some() && self.used.is_some_and(|used| now.saturating_duration_since(used) < IDLE_MAX)
     }
 
-    /// Closes the old connection and begins to connect.
+    /// Closes any existing connection and starts a new one.
     pub(super) fn connect(&mut self, target: &LoadTarget, registry: &Registry, token: Token) -> io::Result<()> {
         self.close();
         let mut stream = TcpStream::connect(target.address)?;
@@ -71,7 +71,7 @@ impl LoadConnection {
     }
 
     pub(super) fn close(&mut self) {
-        // Dropping the stream also removes it from the poll.
+        // Dropping the stream also deregisters it.
         self.stream = None;
         self.tls = None;
         self.connected = false;
@@ -79,7 +79,7 @@ impl LoadConnection {
         self.incoming.clear();
     }
 
-    /// Whether connecting is done.
+    /// Whether the TCP connection is established.
     fn is_connected(&mut self) -> io::Result<bool> {
         let Some(stream) = &self.stream else { return Ok(false) };
         if self.connected {
@@ -122,17 +122,17 @@ impl LoadConnection {
         Ok(())
     }
 
-    /// Reads what the socket has, and returns whether the answer is complete. It is an error if the server has closed the
-    /// connection before.
+    /// Reads the available bytes and returns true if the response is complete. Fails if the server closes the
+    /// connection first.
     pub(super) fn receive(&mut self, now: Instant) -> io::Result<bool> {
         let Some(stream) = self.stream.as_mut().filter(|_| self.connected) else { return Ok(false) };
         loop {
-            let room = self.incoming.room();
-            let size = room.len();
+            let spare = self.incoming.spare();
+            let size = spare.len();
             let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, error);
             let read = match &mut self.tls {
-                None => stream.read(room),
-                Some(tls) => rustls::Stream::new(&mut **tls, stream).read(room),
+                None => stream.read(spare),
+                Some(tls) => rustls::Stream::new(&mut **tls, stream).read(spare),
             };
             match read {
                 Ok(0) if self.incoming.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -143,7 +143,7 @@ impl LoadConnection {
                     if self.incoming.parse(false).map_err(malformed)? {
                         return Ok(true);
                     }
-                    // The socket has no more. With TLS only `WouldBlock` tells that.
+                    // A short read means the socket is drained. With TLS, only `WouldBlock` proves that.
                     if count < size && self.tls.is_none() {
                         return Ok(false);
                     }
@@ -155,8 +155,8 @@ impl LoadConnection {
         }
     }
 
-    /// Prepares for the next request, after an answer.
-    pub(super) fn answered(&mut self) {
+    /// Resets the connection for the next request.
+    pub(super) fn finish_response(&mut self) {
         if self.incoming.closes() {
             self.close();
         } else {

@@ -1,4 +1,4 @@
-//! The operations of a load on d3bd.
+//! The d3bd workload.
 
 use std::io::Write as _;
 use std::ops::Range;
@@ -6,29 +6,29 @@ use std::sync::Arc;
 
 use d3b::splitmix64;
 
-use super::answer::HttpAnswer;
 use super::ledger::Ledger;
 use super::mix::OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleRead, Update};
 use super::mix::{Mix, OperationKind};
-use super::work::{AnswerVerdict, Lost, WorkKind, Workload};
+use super::response::HttpResponse;
+use super::work::{Lost, ResponseVerdict, WorkKind, Workload};
 
-/// The number of bytes of a wrong answer that its error message shows.
-const ANSWER_SHOWN_MAX: usize = 300;
+/// Maximum bytes of an unexpected response quoted in an error message.
+const QUOTED_BYTES_MAX: usize = 300;
 
-/// Creates the tables of a load.
+/// Statements that create the benchmark tables.
 pub const TABLES: [&str; 2] = [
-    // Has no unique columns, so that a row which is inserted twice is there twice.
+    // No unique constraints, so that a duplicate insert is visible.
     "CREATE TABLE entries(client INTEGER NOT NULL, number INTEGER NOT NULL, text TEXT NOT NULL)",
     "CREATE TABLE things(id INTEGER PRIMARY KEY, changes INTEGER NOT NULL, text TEXT NOT NULL)",
 ];
-/// Inserts rows into `things` with the ids from `?1` to `?2`. Their texts end with `?3`.
+/// Inserts rows with IDs `?1` to `?2` into `things`. Each row's text ends with `?3`.
 pub const FILL: &str = "INSERT INTO things SELECT id, 0, id || ':' || ?3 FROM \
     (WITH RECURSIVE ids(id) AS (SELECT ?1 UNION ALL SELECT id + 1 FROM ids WHERE id < ?2) SELECT id FROM ids)";
 
-/// The description of a load.
+/// Workload parameters.
 #[derive(Debug, Clone)]
 pub struct Spec {
-    /// The names of the databases. They must have the [`TABLES`].
+    /// Database names. Each must contain the [`TABLES`].
     pub databases: Vec<String>,
     pub mix: Mix,
     /// The number of rows in a batch.
@@ -37,19 +37,19 @@ pub struct Spec {
     pub size: usize,
     /// The size of a media file, in bytes.
     pub media_size: usize,
-    /// The number of rows in the table `things` of each database. Their ids begin with 1.
+    /// The number of rows in each database's `things` table. IDs start at 1.
     pub rows: u64,
-    /// The number of media files in each database to fetch.
+    /// The number of preloaded media files per database.
     pub files: u64,
-    /// A name for this run, with which idempotency keys begin.
+    /// The run name, used as the idempotency key prefix.
     pub run: String,
-    /// The query string of every request, or nothing.
+    /// A query string added to every request. May be empty.
     pub parameters: String,
-    /// Header lines of every request, each with its line break, or nothing.
+    /// CRLF-terminated header lines added to every request. May be empty.
     pub headers: String,
 }
 
-/// The content of a media file: its id, filled up to its size.
+/// Returns a media file's content: its ID, padded to `size`.
 pub fn content(id: &str, size: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(size.max(id.len() + 1));
     write_content(id, size, &mut bytes);
@@ -62,12 +62,12 @@ fn write_content(id: &str, size: usize, out: &mut Vec<u8>) {
     out.resize(out.len() + size.saturating_sub(id.len() + 1), b'.');
 }
 
-/// The id of a media file that was stored before the load.
+/// Returns the ID of a preloaded media file.
 pub fn given_id(file: u64) -> String {
     format!("given-{file}")
 }
 
-/// The id of a media file that a client stores.
+/// Returns the ID of a media file uploaded by a client.
 pub fn stored_id(client: u64, number: u64) -> String {
     format!("{client}-{number}")
 }
@@ -75,9 +75,9 @@ pub fn stored_id(client: u64, number: u64) -> String {
 #[derive(Debug, Clone)]
 struct SentOperation {
     kind: OperationKind,
-    /// The index of the database.
+    /// Index into `Spec::databases`.
     database: usize,
-    /// The numbers of the rows or of the file to write, or the id of the row or file to read or update.
+    /// The row or file numbers to write, or the ID of the row or file to read or update.
     numbers: Range<u64>,
 }
 
@@ -88,27 +88,27 @@ struct LoadClient {
     next: u64,
 }
 
-/// The operations of the clients of one thread.
+/// Generates operations for one thread's clients.
 #[derive(Debug)]
 pub struct D3b {
     spec: Arc<Spec>,
     kinds: Vec<WorkKind>,
-    /// The number of the first client of this thread, among all clients.
+    /// The global number of this thread's first client.
     base: u64,
     clients: Vec<LoadClient>,
     random: u64,
-    /// The number of operations so far, by which the next database is chosen.
+    /// Operations started so far. Used to pick databases round-robin.
     count: u64,
-    /// The text of a row.
+    /// The payload of each row.
     text: String,
-    /// The buffer for bodies of requests.
+    /// Reusable request body buffer.
     body: Vec<u8>,
-    /// For each database, what was acknowledged.
+    /// The acknowledged writes for each database.
     ledgers: Vec<Ledger>,
 }
 
 impl D3b {
-    /// `base` is the number of the first client of this thread, and `clients` how many there are.
+    /// Creates the workload for `clients` clients, numbered from `base`.
     pub fn new(spec: &Arc<Spec>, base: u64, clients: usize) -> D3b {
         let idle = SentOperation { kind: Insert, database: 0, numbers: 0..0 };
         D3b {
@@ -124,7 +124,7 @@ impl D3b {
         }
     }
 
-    /// For each database, what was acknowledged.
+    /// The acknowledged writes for each database.
     pub fn into_ledgers(self) -> Vec<Ledger> {
         self.ledgers
     }
@@ -133,7 +133,7 @@ impl D3b {
         self.base + client as u64
     }
 
-    /// Records an operation that was acknowledged, and returns the number of its rows or files.
+    /// Records an acknowledged operation and returns its row or file count.
     fn acknowledge(&mut self, client: usize) -> u64 {
         let number = self.number_of(client);
         let SentOperation { kind, database, numbers } = &self.clients[client].operation;
@@ -198,11 +198,11 @@ impl D3b {
             }
             MediaGet => Ok(()),
         };
-        written.expect("writing to memory does not fail");
+        written.expect("writing to a Vec cannot fail");
     }
 
-    /// Whether the body of a successful answer is correct.
-    fn is_right(&self, client: usize, body: &[u8]) -> bool {
+    /// Returns true if a successful response has the expected body.
+    fn is_expected(&self, client: usize, body: &[u8]) -> bool {
         let SentOperation { kind, numbers, .. } = &self.clients[client].operation;
         let first = numbers.start;
         match kind {
@@ -250,7 +250,7 @@ impl Workload for D3b {
             it.next = numbers.end;
         }
         let databases = self.spec.databases.len() as u64;
-        let database = usize::try_from(self.count % databases).expect("an index of a list");
+        let database = usize::try_from(self.count % databases).expect("index fits in usize");
         self.count += 1;
         it.operation = SentOperation { kind, database, numbers };
         index
@@ -288,33 +288,33 @@ impl Workload for D3b {
             MediaGet => write!(out, "{headers}host: {host}\r\n\r\n"),
             _ => write!(out, "{headers}host: {host}\r\ncontent-length: {length}\r\n\r\n"),
         });
-        written.expect("writing to memory does not fail");
+        written.expect("writing to a Vec cannot fail");
         out.extend_from_slice(&self.body);
     }
 
-    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
-        match answer.status {
-            200 | 201 if self.is_right(client, answer.body) => AnswerVerdict::Done(self.acknowledge(client)),
-            429 | 503 => AnswerVerdict::Refused,
+    fn check_response(&mut self, client: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        match response.status {
+            200 | 201 if self.is_expected(client, response.body) => ResponseVerdict::Done(self.acknowledge(client)),
+            429 | 503 => ResponseVerdict::Refused,
             504 => match self.lost(client, false) {
-                Lost::Repeat => AnswerVerdict::Repeat,
-                Lost::Unknown => AnswerVerdict::Unknown,
+                Lost::Repeat => ResponseVerdict::Repeat,
+                Lost::Unknown => ResponseVerdict::Unknown,
             },
             status => {
                 self.record_unknown(client);
-                let shown = &answer.body[..answer.body.len().min(ANSWER_SHOWN_MAX)];
+                let shown = &response.body[..response.body.len().min(QUOTED_BYTES_MAX)];
                 let kind = self.clients[client].operation.kind.name();
-                AnswerVerdict::Wrong(format!("{kind}: {status} {}", String::from_utf8_lossy(shown).escape_debug()))
+                ResponseVerdict::Wrong(format!("{kind}: {status} {}", String::from_utf8_lossy(shown).escape_debug()))
             }
         }
     }
 
-    fn lost(&mut self, client: usize, finally: bool) -> Lost {
-        let again = match self.clients[client].operation.kind {
+    fn lost(&mut self, client: usize, is_final: bool) -> Lost {
+        let retryable = match self.clients[client].operation.kind {
             Insert | Update | Batch => false,
             KeyedInsert | Read | StaleRead | MediaPut | MediaGet => true,
         };
-        if again && !finally {
+        if retryable && !is_final {
             return Lost::Repeat;
         }
         self.record_unknown(client);
@@ -342,15 +342,15 @@ mod tests {
         D3b::new(&Arc::new(spec), 5, 2)
     }
 
-    fn ask(work: &mut D3b, client: usize) -> String {
+    fn next_request(work: &mut D3b, client: usize) -> String {
         work.begin(client);
         let mut out = Vec::new();
         work.request(client, "127.0.0.1:1", &mut out);
         String::from_utf8(out).unwrap()
     }
 
-    fn judge(work: &mut D3b, client: usize, status: u16, body: &str) -> AnswerVerdict {
-        work.judge(client, &HttpAnswer { status, body: body.as_bytes() })
+    fn check_response(work: &mut D3b, client: usize, status: u16, body: &str) -> ResponseVerdict {
+        work.check_response(client, &HttpResponse { status, body: body.as_bytes() })
     }
 
     const ONE: &str = r#"{"columns":[],"types":[],"rows":[],"rows_affected":1,"slot":9}"#;
@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn requests_have_a_length_and_use_all_databases() {
         let mut work = work("keyed-insert");
-        let requests = [ask(&mut work, 1), ask(&mut work, 1)];
+        let requests = [next_request(&mut work, 1), next_request(&mut work, 1)];
         let body = r#"{"sql":"INSERT INTO entries VALUES(?,?,?)","args":[6,0,"xxxx"]}"#;
         let (head, found) = requests[0].split_once("\r\n\r\n").unwrap();
         assert_eq!(found, body);
@@ -371,16 +371,16 @@ mod tests {
     #[test]
     fn acknowledged_and_unknown_writes_are_recorded() {
         let mut work = work("batch");
-        ask(&mut work, 0);
+        next_request(&mut work, 0);
         let three = format!("[{ONE},{ONE},{ONE}]");
-        assert_eq!(judge(&mut work, 0, 200, &three), AnswerVerdict::Done(3));
-        ask(&mut work, 0);
-        assert_eq!(judge(&mut work, 0, 503, ""), AnswerVerdict::Refused);
-        assert_eq!(judge(&mut work, 0, 504, ""), AnswerVerdict::Unknown);
-        ask(&mut work, 0);
+        assert_eq!(check_response(&mut work, 0, 200, &three), ResponseVerdict::Done(3));
+        next_request(&mut work, 0);
+        assert_eq!(check_response(&mut work, 0, 503, ""), ResponseVerdict::Refused);
+        assert_eq!(check_response(&mut work, 0, 504, ""), ResponseVerdict::Unknown);
+        next_request(&mut work, 0);
         assert!(
-            matches!(judge(&mut work, 0, 200, ONE), AnswerVerdict::Wrong(_)),
-            "an answer with one row instead of three"
+            matches!(check_response(&mut work, 0, 200, ONE), ResponseVerdict::Wrong(_)),
+            "the response has one row instead of three"
         );
         let mut all = Ledger::default();
         work.into_ledgers().into_iter().for_each(|ledger| all.merge(ledger));
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn only_idempotent_requests_are_sent_again() {
+    fn retries_only_idempotent_requests() {
         for (mix, lost) in [
             ("insert", Lost::Unknown),
             ("update", Lost::Unknown),
@@ -407,14 +407,14 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_must_match_its_request() {
+    fn response_must_match_request() {
         let mut work = work("read");
-        let request = ask(&mut work, 0);
+        let request = next_request(&mut work, 0);
         let id = request.rsplit_once('[').unwrap().1.trim_end_matches(['}', ']']).to_owned();
         let row = |id: &str| format!(r#"{{"columns":["id","text"],"rows":[[{id},"{id}:xxxx"]],"slot":3}}"#);
-        assert_eq!(judge(&mut work, 0, 200, &row(&id)), AnswerVerdict::Done(1));
-        assert!(matches!(judge(&mut work, 0, 200, &row("99")), AnswerVerdict::Wrong(_)));
-        assert!(matches!(judge(&mut work, 0, 400, "no"), AnswerVerdict::Wrong(_)));
+        assert_eq!(check_response(&mut work, 0, 200, &row(&id)), ResponseVerdict::Done(1));
+        assert!(matches!(check_response(&mut work, 0, 200, &row("99")), ResponseVerdict::Wrong(_)));
+        assert!(matches!(check_response(&mut work, 0, 400, "no"), ResponseVerdict::Wrong(_)));
         let content = content("given-1", 20);
         assert_eq!(content, b"given-1:............");
     }

@@ -1,11 +1,11 @@
-//! The acknowledged writes of a load, in a form that needs little memory: counts and sums instead of lists.
+//! A compact record of acknowledged writes, using counts and sums instead of lists.
 
 use std::collections::BTreeMap;
 
-/// Squares are added modulo this prime, so that the sum does not overflow. The queries in `verify.rs` have the same number.
+/// Squares are reduced modulo this prime to avoid overflow. The queries in `verify.rs` use the same value.
 const MODULUS: u64 = 1_000_003;
 
-/// Stands for a multiset of numbers. Two multisets with the same tally are almost certainly equal.
+/// A checksum of a multiset of numbers. Two multisets with the same tally are almost certainly equal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
     pub count: u64,
@@ -29,33 +29,32 @@ impl Tally {
     }
 }
 
-/// A write: the number of the client, and the number of the row or file.
+/// Identifies a write by client number and row or file number.
 pub type Number = (u64, u64);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MediaLedger {
     pub acknowledged: Vec<Number>,
-    /// Files that were sent, but whose answer was lost.
+    /// Uploads whose response was lost.
     pub unknown: Vec<Number>,
 }
 
 /// The writes to one database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ledger {
-    /// The numbers of the acknowledged rows, for each client.
+    /// Acknowledged row numbers, per client.
     pub inserted: BTreeMap<u64, Tally>,
-    /// Client and row numbers of inserts whose answer was lost. Each range is one operation, so all of its rows are there, or
-    /// none.
+    /// Client and row numbers of inserts whose response was lost. Each range is one atomic operation.
     pub inserted_unknown: Vec<(u64, std::ops::Range<u64>)>,
-    /// The ids of updated rows, once for each acknowledged update.
+    /// Updated row IDs, counted once per acknowledged update.
     pub updated: Tally,
-    /// The number of updates whose answer was lost.
+    /// The number of updates whose response was lost.
     pub updated_unknown: u64,
     pub media: MediaLedger,
 }
 
 impl Ledger {
-    /// Adds the writes of another thread.
+    /// Merges another thread's ledger into this one.
     pub fn merge(&mut self, other: Ledger) {
         for (client, tally) in other.inserted {
             self.inserted.entry(client).or_default().merge(&tally);

@@ -1,4 +1,4 @@
-//! The measurements of a load: latencies, throughput by second, the longest gap between writes, and failures.
+//! Load measurements: latency, per-second throughput, the longest write gap, and failures.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The longest latency that is recorded, in microseconds: an hour. Longer ones count as this.
+/// Maximum recorded latency in microseconds (one hour). Longer latencies are clamped.
 const LATENCY_MAX: u64 = 3_600_000_000;
-/// The number of error messages in the outcome.
+/// Maximum number of sample error messages.
 const EXAMPLES_MAX: usize = 5;
 
-/// A histogram of latencies in microseconds, exact to three digits.
+/// A latency histogram in microseconds, with three significant digits.
 #[derive(Debug, Clone)]
 pub struct Latency(Histogram<u64>);
 
 impl Latency {
     fn with_digits(digits: u8) -> Latency {
-        Latency(Histogram::new_with_bounds(1, LATENCY_MAX, digits).expect("the bounds are in order"))
+        Latency(Histogram::new_with_bounds(1, LATENCY_MAX, digits).expect("histogram bounds are valid"))
     }
 
     pub fn record(&mut self, latency: Duration) {
@@ -28,12 +28,12 @@ impl Latency {
         self.0.len()
     }
 
-    /// The quantile `part` (0 to 1), in microseconds; 0 if there are no latencies.
+    /// Returns the quantile `part` (0 to 1) in microseconds, or 0 if the histogram is empty.
     pub fn quantile(&self, part: f64) -> u64 {
         if self.0.is_empty() { 0 } else { self.0.value_at_quantile(part).min(self.0.max()) }
     }
 
-    /// The longest latency, in microseconds; 0 if there is none.
+    /// Returns the maximum latency in microseconds, or 0 if the histogram is empty.
     pub fn max(&self) -> u64 {
         if self.0.is_empty() { 0 } else { self.0.max() }
     }
@@ -43,106 +43,106 @@ impl Latency {
         self.0.mean()
     }
 
-    /// The latencies that occurred, in microseconds and rising, and how often each did.
+    /// Returns `(microseconds, count)` pairs in ascending order.
     pub fn counts(&self) -> Vec<(u64, u64)> {
         self.0.iter_recorded().map(|value| (value.value_iterated_to(), value.count_at_value())).collect()
     }
 
-    /// Adds the latencies of another histogram.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Latency) {
-        self.0.add(&other.0).expect("both have the same bounds");
+        self.0.add(&other.0).expect("histograms have the same bounds");
     }
 }
 
-/// The latencies of one second in microseconds, and how often each occurred. It needs much less memory than a histogram.
+/// One second's latencies as `(microseconds, count)` pairs, which take much less memory than a histogram.
 type Second = Vec<(u64, u64)>;
 
-/// One second of the timeline. Latencies are exact to two digits.
+/// One second of the timeline. Latencies have two significant digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-pub struct Moment {
-    /// From 0.
+pub struct TimelinePoint {
+    /// Seconds since the start of the window.
     pub second: usize,
-    /// The number of operations done.
+    /// Completed operations.
     pub done: u64,
     pub p50_us: u64,
     pub p99_us: u64,
     pub max_us: u64,
 }
 
-/// The measurements of one kind of operation.
+/// Measurements for one kind of operation.
 #[derive(Debug, Clone)]
 pub struct KindOutcome {
     pub name: &'static str,
-    /// The number of operations that ended within the measured time.
+    /// The number of operations that completed within the measurement window.
     pub done: u64,
     /// The number of rows or files that these operations wrote or read.
     pub rows: u64,
-    /// The latencies of operations that began, or were due, within the measured time.
+    /// Latencies of operations that started, or were due, within the measurement window.
     pub latency: Latency,
 }
 
-/// The measurements of a load. `errors`, `examples`, `refused`, `unknown` and `reconnects` include the warm-up.
+/// The results of a run. `errors`, `examples`, `refused`, `unknown` and `reconnects` include the warm-up.
 #[derive(Debug, Default)]
 pub struct LoadOutcome {
-    /// How long the load was measured.
+    /// The length of the measurement window.
     pub measured: Duration,
     pub kinds: Vec<KindOutcome>,
-    /// One value for each second. The last second may be shorter.
-    pub timeline: Vec<Moment>,
-    /// The longest time without an acknowledged write; `None` if the load does not write.
+    /// One point per second. The last may cover less than a second.
+    pub timeline: Vec<TimelinePoint>,
+    /// The longest interval without an acknowledged write, or `None` for a read-only workload.
     pub gap: Option<Duration>,
-    /// The number of operations with a wrong answer.
+    /// Operations with an unexpected response.
     pub errors: u64,
     /// The first few error messages.
     pub examples: Vec<String>,
-    /// The number of answers that refused an operation for now.
+    /// Responses that asked the client to retry later.
     pub refused: u64,
-    /// The number of operations of unknown outcome.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
     /// The number of connections lost or refused.
     pub reconnects: u64,
-    /// In an open loop, the most requests that waited for a free client at the same time.
+    /// In an open loop, the peak number of requests waiting for an idle client.
     pub backlog_max: u64,
     /// In an open loop, the number of requests that were due but never sent. `latency` includes their age at the end.
     pub unsent: u64,
-    /// The processor time of the generator within the measured time.
+    /// The generator's CPU time within the measurement window.
     pub cpu: Duration,
-    /// Whether the load was stopped before its planned end.
+    /// Whether the run was stopped early.
     pub interrupted: bool,
 }
 
 impl LoadOutcome {
-    /// Keeps an error message, if it is one of the first.
+    /// Records a sample error message, up to the limit.
     pub(super) fn example(&mut self, message: String) {
         if self.examples.len() < EXAMPLES_MAX && !self.examples.contains(&message) {
             self.examples.push(message);
         }
     }
 
-    /// The number of operations that ended within the measured time.
+    /// The number of operations that completed within the measurement window.
     pub fn done(&self) -> u64 {
         self.kinds.iter().map(|kind| kind.done).sum()
     }
 
-    /// Operations a second.
+    /// Returns operations per second.
     pub fn rate(&self) -> f64 {
         self.done() as f64 / self.measured.as_secs_f64().max(f64::EPSILON)
     }
 
-    /// The latencies of all kinds together.
+    /// Returns the combined latency of all operation kinds.
     pub fn latency(&self) -> Latency {
         let mut all = Latency::with_digits(3);
         self.kinds.iter().for_each(|kind| all.add(&kind.latency));
         all
     }
 
-    /// The processor time of the generator for one operation.
+    /// Returns the generator's CPU time per operation.
     pub fn cpu_per_operation(&self) -> Duration {
         Duration::from_secs_f64(self.cpu.as_secs_f64() / self.done().max(1) as f64)
     }
 }
 
-/// The measured time.
+/// The measurement window.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Window {
     pub(super) begin: Instant,
@@ -155,11 +155,11 @@ impl Window {
     }
 }
 
-/// Finds the longest time between acknowledged writes of all threads.
+/// Tracks the longest interval between acknowledged writes across all threads.
 #[derive(Debug)]
 pub(super) struct LongestGap {
     window: Window,
-    /// The time of the last write, in nanoseconds after the beginning of the window.
+    /// Time of the last write, in nanoseconds since the start of the window.
     last: AtomicU64,
     /// In nanoseconds.
     longest: AtomicU64,
@@ -178,18 +178,18 @@ impl LongestGap {
         self.longest.fetch_max(since.saturating_sub(last), Ordering::Relaxed);
     }
 
-    /// The longest gap, including the one before `end`.
+    /// Returns the longest gap, including the final one up to `end`.
     pub(super) fn longest(&self, end: Instant) -> Duration {
         self.record(end);
         Duration::from_nanos(self.longest.load(Ordering::Relaxed))
     }
 }
 
-/// The measurements of one thread.
+/// One thread's measurements.
 #[derive(Debug)]
 pub(super) struct Measure {
     window: Window,
-    /// Its counters are those of this thread. [`collect`] adds the timeline.
+    /// This thread's counters. [`collect`] adds the timeline.
     pub(super) outcome: LoadOutcome,
     past_seconds: Vec<Second>,
     this_second: Latency,
@@ -208,16 +208,16 @@ impl Measure {
         self.this_second.0.reset();
     }
 
-    /// Ends the measured time early.
+    /// Closes the measurement window early.
     pub(super) fn end_at(&mut self, end: Instant) {
         self.window.end = self.window.end.min(end);
     }
 
-    /// Records an operation that is done now. It was due, or began, at `began`.
-    pub(super) fn done(&mut self, kind: usize, began: Instant, now: Instant, rows: u64) {
-        let latency = now.saturating_duration_since(began);
+    /// Records a completed operation that started, or was due, at `started`.
+    pub(super) fn done(&mut self, kind: usize, started: Instant, now: Instant, rows: u64) {
+        let latency = now.saturating_duration_since(started);
         let kind = &mut self.outcome.kinds[kind];
-        if self.window.contains(began) {
+        if self.window.contains(started) {
             kind.latency.record(latency);
         }
         if self.window.contains(now) {
@@ -230,7 +230,7 @@ impl Measure {
         }
     }
 
-    /// Records a request that was due but never sent. Its age is the least latency that it would have had.
+    /// Records a request that was due but never sent. Its age is a lower bound on its latency.
     pub(super) fn unsent(&mut self, kind: usize, due: Instant, now: Instant) {
         self.outcome.unsent += 1;
         if self.window.contains(due) {
@@ -239,7 +239,7 @@ impl Measure {
     }
 }
 
-/// Adds up the measurements of all threads.
+/// Merges the measurements of all threads.
 pub(super) fn collect(
     mut parts: Vec<Measure>,
     measured: Duration,
@@ -247,9 +247,9 @@ pub(super) fn collect(
     interrupted: bool,
 ) -> LoadOutcome {
     parts.iter_mut().for_each(Measure::end_second);
-    // The timeline includes seconds without any operation.
+    // Include seconds with no operations.
     let seconds = usize::try_from(measured.as_millis().div_ceil(1000)).unwrap_or(usize::MAX);
-    let timeline = (0..seconds).map(|second| moment(&parts, second)).collect();
+    let timeline = (0..seconds).map(|second| point(&parts, second)).collect();
     let mut parts = parts.into_iter().map(|part| part.outcome);
     let mut all = parts.next().expect("there is at least one thread");
     for part in parts {
@@ -270,19 +270,19 @@ pub(super) fn collect(
     LoadOutcome { measured, timeline, gap, interrupted, ..all }
 }
 
-fn moment(parts: &[Measure], second: usize) -> Moment {
+fn point(parts: &[Measure], second: usize) -> TimelinePoint {
     let mut latency = Latency::with_digits(2);
     for (value, count) in parts.iter().filter_map(|part| part.past_seconds.get(second)).flatten() {
         latency.0.saturating_record_n(*value, *count);
     }
     let p50_us = latency.quantile(0.5);
     let p99_us = latency.quantile(0.99);
-    Moment { second, done: latency.count(), p50_us, p99_us, max_us: latency.max() }
+    TimelinePoint { second, done: latency.count(), p50_us, p99_us, max_us: latency.max() }
 }
 
-/// The processor time that the calling thread has used so far.
+/// Returns the calling thread's CPU time.
 pub(super) fn thread_cpu() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("processor time is not negative")
+    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("CPU time is not negative")
 }
 
 #[cfg(test)]
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn throughput_counts_by_the_end_and_latency_by_the_beginning() {
+    fn throughput_uses_end_time_and_latency_uses_start_time() {
         let window = window(2);
         let at = |milliseconds: i64| match u64::try_from(milliseconds) {
             Ok(after) => window.begin + Duration::from_millis(after),
@@ -317,18 +317,18 @@ mod tests {
         measure.done(0, at(-5), at(5), 1);
         measure.done(0, at(10), at(20), 1);
         measure.done(0, at(1_500), at(1_990), 1);
-        // Delayed beyond the end of the window. Its latency must count.
+        // Completes after the window closes, but its latency must still count.
         measure.done(0, at(1_500), at(9_000), 1);
         measure.unsent(0, at(1_000), at(2_000));
         let outcome = collect(vec![measure], Duration::from_secs(2), None, false);
         assert_eq!((outcome.done(), outcome.latency().count(), outcome.unsent), (3, 4, 1));
         assert!(outcome.latency().max() >= 7_400_000);
-        let done: Vec<u64> = outcome.timeline.iter().map(|moment| moment.done).collect();
+        let done: Vec<u64> = outcome.timeline.iter().map(|point| point.done).collect();
         assert_eq!(done, [2, 1]);
     }
 
     #[test]
-    fn the_timelines_of_threads_are_added() {
+    fn merges_thread_timelines() {
         let window = window(3);
         let part = |at: u64, latency: u64| {
             let mut measure = Measure::new(window, ["read"].into_iter());
@@ -337,12 +337,12 @@ mod tests {
             measure
         };
         let outcome = collect(vec![part(500, 10), part(2_500, 30), part(600, 20)], Duration::from_secs(3), None, false);
-        let told: Vec<(u64, u64)> = outcome.timeline.iter().map(|moment| (moment.done, moment.max_us / 1000)).collect();
-        assert_eq!(told, [(2, 20), (0, 0), (1, 30)]);
+        let points: Vec<(u64, u64)> = outcome.timeline.iter().map(|point| (point.done, point.max_us / 1000)).collect();
+        assert_eq!(points, [(2, 20), (0, 0), (1, 30)]);
     }
 
     #[test]
-    fn gaps_at_the_beginning_and_at_the_end_count() {
+    fn includes_leading_and_trailing_gaps() {
         let window = window(10);
         let at = |milliseconds: u64| window.begin + Duration::from_millis(milliseconds);
         let gap = LongestGap::new(window);

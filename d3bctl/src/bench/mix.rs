@@ -1,4 +1,4 @@
-//! The kinds of operations of a load on d3bd, with their weights.
+//! The weighted operation mix of a d3bd workload.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use OperationKind::{Batch, Insert, KeyedInsert, MediaGet, MediaPut, Read, StaleR
 pub enum OperationKind {
     /// Inserts a row without an idempotency key.
     Insert,
-    /// Inserts a row with an idempotency key, so that the request can be sent again.
+    /// Inserts a row with an idempotency key, so the request can be retried.
     KeyedInsert,
     /// Inserts several rows in one atomic operation.
     Batch,
@@ -50,7 +50,7 @@ impl OperationKind {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mix {
-    /// Never empty. Each kind is there at most once, and has a weight of 1 or more.
+    /// Never empty. Each kind appears at most once, with a weight of at least 1.
     parts: Vec<(OperationKind, u32)>,
     total: u32,
 }
@@ -64,7 +64,7 @@ impl Mix {
         self.parts.iter().map(|(kind, _)| WorkKind { name: kind.name(), writes: kind.writes() }).collect()
     }
 
-    /// Chooses a kind by a random number, and returns it with its index.
+    /// Picks a kind using `random`, and returns it with its index.
     pub fn choose(&self, random: u64) -> (usize, OperationKind) {
         let mut left = random % u64::from(self.total);
         for (index, (kind, weight)) in self.parts.iter().enumerate() {
@@ -93,12 +93,12 @@ impl FromStr for Mix {
             let (name, weight) = part.split_once('=').unwrap_or((part, "1"));
             let kind = OperationKind::ALL.into_iter().find(|kind| kind.name() == name).ok_or_else(|| {
                 let names: Vec<&str> = OperationKind::ALL.iter().map(|kind| kind.name()).collect();
-                format!("{name:?} is not one of {}", names.join(", "))
+                format!("unknown operation {name:?}; expected one of {}", names.join(", "))
             })?;
             let weight = weight.parse().ok().filter(|weight| (1..=1_000_000).contains(weight));
-            let weight = weight.ok_or_else(|| format!("{part}: a weight must be a number from 1 to 1,000,000"))?;
+            let weight = weight.ok_or_else(|| format!("{part}: the weight must be between 1 and 1,000,000"))?;
             if parts.iter().any(|(other, _)| *other == kind) {
-                return Err(format!("{name} is there twice"));
+                return Err(format!("duplicate operation {name}"));
             }
             parts.push((kind, weight));
         }
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mix_is_parsed_and_printed() {
+    fn round_trip() {
         for text in ["insert", "insert=1,read=9", "media-put=2,media-get=1,stale-read=7"] {
             assert_eq!(text.parse::<Mix>().unwrap().to_string(), text);
         }

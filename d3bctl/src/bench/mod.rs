@@ -1,17 +1,17 @@
-//! A load generator: a few threads drive many clients, each with its own connection.
+//! A load generator in which a few threads drive many clients, each with its own connection.
 //!
-//! The generator may share the machine with the servers that it measures, so a request must cost little: each thread has one
-//! event loop over non-blocking sockets, and buffers are used again. The generator measures its own processor time too.
+//! The generator may run on the same machine as the servers it measures, so requests must be cheap. Each thread runs
+//! one event loop over non-blocking sockets and reuses its buffers. The generator also reports its own CPU time.
 //!
-//! The event loop ([`load`]) knows only HTTP/1.1 and time. A [`Workload`] makes the requests and checks the answers. That of d3bd is
-//! [`d3b::D3b`]; the benchmarks in `tests/bench/peers` have others.
+//! The event loop ([`load`]) handles only HTTP/1.1 and timing. A [`Workload`] builds requests and checks responses.
+//! [`d3b::D3b`] is the workload for d3bd, and `tests/bench/peers` has workloads for other systems.
 //!
-//! * In a *closed loop*, each client sends its next request after the answer to the last one.
-//! * In an *open loop*, requests are due at fixed times, however slow the answers are. The latency of a request counts from the
-//!   time when it was due, so a stall of the server shows in all requests that it delays.
+//! * In a *closed loop*, each client sends its next request when the previous one completes.
+//! * In an *open loop*, requests are scheduled at a fixed rate regardless of response times. Latency is measured from
+//!   the scheduled time, so a server stall shows up in every request it delays. This avoids coordinated omission.
 //!
-//! The latency of an operation includes its retries. It is recorded for operations that begin, or are due, within the measured
-//! time. The throughput counts operations that end within it.
+//! Latency includes retries, and is recorded for operations that start, or are due, within the measurement window.
+//! Throughput counts the operations that complete within it.
 
 pub mod d3b;
 pub mod ledger;
@@ -21,14 +21,14 @@ pub mod mix;
 pub mod verify;
 pub mod work;
 
-mod answer;
 mod connection;
+mod response;
 mod schedule;
 mod timer;
 
-pub use answer::HttpAnswer;
 pub use connection::{LoadTarget, Tls};
 pub use ledger::{Ledger, Tally};
 pub use load::{LoadPlan, run};
 pub use measure::{Latency, LoadOutcome};
-pub use work::{AnswerVerdict, Lost, WorkKind, Workload};
+pub use response::HttpResponse;
+pub use work::{Lost, ResponseVerdict, WorkKind, Workload};

@@ -1,12 +1,12 @@
-//! The schedule of an open loop.
+//! Request scheduling for an open loop.
 
 use std::time::{Duration, Instant};
 
-/// Requests that are due at fixed times. Those that are due but not taken are the backlog.
+/// Requests scheduled at a fixed rate. Those that are due but not yet taken form the backlog.
 #[derive(Debug)]
 pub(super) struct Schedule {
     start: Instant,
-    /// Requests a second.
+    /// Requests per second.
     rate: f64,
     /// The number of the next request to take.
     next: u64,
@@ -43,12 +43,12 @@ impl Schedule {
         due.saturating_sub(self.next)
     }
 
-    /// Records the backlog, when no client is free.
+    /// Updates the peak backlog. Called when no client is idle.
     pub(super) fn note_backlog(&mut self, now: Instant) {
         self.backlog_max = self.backlog_max.max(self.backlog(now));
     }
 
-    /// The largest backlog recorded.
+    /// Returns the peak backlog.
     pub(super) fn backlog_max(&self) -> u64 {
         self.backlog_max
     }
@@ -59,14 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_due_at_fixed_times_however_late_they_are_taken() {
+    fn due_times_do_not_drift() {
         let start = Instant::now();
         let at = |milliseconds: u64| start + Duration::from_millis(milliseconds);
         let mut schedule = Schedule::new(start, 100.0);
         assert_eq!(schedule.take(at(0)), Some(at(0)));
         assert_eq!(schedule.take(at(9)), None);
         assert_eq!(schedule.next_due(), at(10));
-        // After a stall of a tenth of a second, each request still has its own time.
+        // After a 100 ms stall, each request keeps its original due time.
         assert_eq!(schedule.backlog(at(105)), 10);
         schedule.note_backlog(at(105));
         let taken: Vec<Instant> = std::iter::from_fn(|| schedule.take(at(105))).collect();

@@ -1,4 +1,4 @@
-//! Compares the acknowledged writes of a load with what a replica has.
+//! Compares a run's acknowledged writes with a replica's contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,18 +8,18 @@ use d3b::api::MediaInfo;
 use super::d3b::{content, given_id, stored_id};
 use super::ledger::{Ledger, Number, Tally};
 
-/// Returns the client and the [`Tally`] of its rows, for each client.
+/// Selects each client and the [`Tally`] of its rows.
 pub const ENTRIES: &str =
     "SELECT client, count(*), sum(number), sum(number * number % 1000003) FROM entries GROUP BY client";
 /// Returns the number of rows in `things`, and the [`Tally`] of their updates.
 pub const THINGS: &str = "SELECT count(*), coalesce(sum(changes), 0), coalesce(sum(changes * id), 0), \
     coalesce(sum(changes * (id * id % 1000003)), 0) FROM things";
-/// The most files whose digests are compared. If there are more, the digests of some are compared, and the sizes of all.
+/// Maximum number of files whose digests are checked. Beyond that, digests are sampled. All sizes are checked.
 const DIGESTS_MAX: usize = 1_000;
 
-/// The contents of a database before the load.
+/// A database's contents before the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Given {
+pub struct InitialContents {
     /// The number of rows in `things`.
     pub rows: u64,
     /// The number of media files.
@@ -28,21 +28,21 @@ pub struct Given {
     pub media_size: usize,
 }
 
-/// The contents of a database on one replica.
+/// A database's contents on one replica.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FoundContents {
-    /// The rows of each client.
+    /// Inserted rows, per client.
     pub inserted: BTreeMap<u64, Tally>,
-    /// How often each row of unknown outcome is there, if it is there.
+    /// Occurrence counts of the rows with an unknown outcome that are present.
     pub present: BTreeMap<Number, u64>,
     /// The number of rows in `things`.
     pub rows: u64,
-    /// The updates of `things`.
+    /// Updates applied to `things`.
     pub updated: Tally,
     pub media: Vec<MediaInfo>,
 }
 
-/// A query that finds rows of unknown outcome. It returns client, number, and how often the row is there.
+/// Builds a query that returns the client, number and occurrence count of each given row that is present.
 pub fn present_query(rows: &[Number]) -> String {
     let rows: Vec<String> = rows.iter().map(|(client, number)| format!("({client},{number})")).collect();
     format!(
@@ -51,84 +51,84 @@ pub fn present_query(rows: &[Number]) -> String {
     )
 }
 
-/// Returns the differences between what a replica has and what it should have, for people.
-pub fn compare(given: Given, ledger: &Ledger, found: &FoundContents) -> Vec<String> {
-    let mut problems = Vec::new();
-    inserted(ledger, found, &mut problems);
-    updated(given, ledger, found, &mut problems);
-    media(given, ledger, found, &mut problems);
-    problems
+/// Returns a description of each difference between the expected and actual contents.
+pub fn compare(given: InitialContents, ledger: &Ledger, found: &FoundContents) -> Vec<String> {
+    let mut mismatches = Vec::new();
+    inserted(ledger, found, &mut mismatches);
+    updated(given, ledger, found, &mut mismatches);
+    media(given, ledger, found, &mut mismatches);
+    mismatches
 }
 
-/// Each acknowledged row must be there once, each one of unknown outcome at most once, and no other row.
-fn inserted(ledger: &Ledger, found: &FoundContents, problems: &mut Vec<String>) {
+/// Acknowledged rows must appear exactly once, rows with an unknown outcome at most once, and other rows never.
+fn inserted(ledger: &Ledger, found: &FoundContents, mismatches: &mut Vec<String>) {
     let mut expected = ledger.inserted.clone();
     for ((client, number), times) in &found.present {
         if *times > 1 {
-            problems.push(format!("client {client}: its row {number} is there {times} times"));
+            mismatches.push(format!("client {client}: row {number} appears {times} times"));
         }
         expected.entry(*client).or_default().add(*number);
     }
     for (client, rows) in &ledger.inserted_unknown {
-        let there = rows.clone().filter(|number| found.present.contains_key(&(*client, *number))).count() as u64;
-        if there > 0 && there < rows.end - rows.start {
+        let actual = rows.clone().filter(|number| found.present.contains_key(&(*client, *number))).count() as u64;
+        if actual > 0 && actual < rows.end - rows.start {
             let all = rows.end - rows.start;
-            problems.push(format!("client {client}: {there} of the {all} rows of one batch are there"));
+            mismatches.push(format!("client {client}: partial batch, found {actual} of {all} rows"));
         }
     }
     let clients: BTreeSet<u64> = expected.keys().chain(found.inserted.keys()).copied().collect();
     for client in clients {
         let expected = expected.get(&client).copied().unwrap_or_default();
-        let there = found.inserted.get(&client).copied().unwrap_or_default();
-        if expected.count != there.count {
-            let counts = (expected.count, there.count);
-            problems.push(format!("client {client}: there should be {} rows, and {} are there", counts.0, counts.1));
-        } else if expected != there {
-            problems.push(format!("client {client}: the rows are not those that were acknowledged"));
+        let actual = found.inserted.get(&client).copied().unwrap_or_default();
+        if expected.count != actual.count {
+            mismatches.push(format!("client {client}: expected {} rows, found {}", expected.count, actual.count));
+        } else if expected != actual {
+            mismatches.push(format!("client {client}: rows differ from those acknowledged"));
         }
     }
 }
 
 /// Each acknowledged update must have taken effect once.
-fn updated(given: Given, ledger: &Ledger, found: &FoundContents, problems: &mut Vec<String>) {
+fn updated(given: InitialContents, ledger: &Ledger, found: &FoundContents, mismatches: &mut Vec<String>) {
     if found.rows != given.rows {
-        problems.push(format!("{} rows were there to be changed, and {} are there", given.rows, found.rows));
+        mismatches.push(format!("expected {} rows to update, found {}", given.rows, found.rows));
     }
     let least = ledger.updated.count;
     let most = ledger.updated.count + ledger.updated_unknown;
     if !(least..=most).contains(&found.updated.count) {
         let unknown = ledger.updated_unknown;
-        let there = found.updated.count;
-        problems.push(format!("{least} changes were acknowledged ({unknown} unknown), and {there} took effect"));
+        let actual = found.updated.count;
+        mismatches.push(format!("{least} updates were acknowledged ({unknown} unknown), but {actual} took effect"));
     } else if ledger.updated_unknown == 0 && found.updated != ledger.updated {
-        problems.push("other rows were changed than was acknowledged".to_owned());
+        mismatches.push("the updated rows differ from those acknowledged".to_owned());
     }
 }
 
-/// Each acknowledged file must be there with its size and digest. Files of unknown outcome may be there, but no others.
-fn media(given: Given, ledger: &Ledger, found: &FoundContents, problems: &mut Vec<String>) {
-    let there: BTreeMap<&str, &MediaInfo> = found.media.iter().map(|file| (file.file_id.as_str(), file)).collect();
+/// Acknowledged files must be present with the right size and digest. Files with an unknown outcome may be present, but
+/// no others.
+fn media(given: InitialContents, ledger: &Ledger, found: &FoundContents, mismatches: &mut Vec<String>) {
+    let actual: BTreeMap<&str, &MediaInfo> = found.media.iter().map(|file| (file.file_id.as_str(), file)).collect();
     let ids = ledger.media.acknowledged.iter().map(|(client, number)| stored_id(*client, *number));
     let wanted: BTreeSet<String> = (0..given.files).map(given_id).chain(ids).collect();
     let unknown: BTreeSet<String> =
         ledger.media.unknown.iter().map(|(client, number)| stored_id(*client, *number)).collect();
-    let missing = wanted.iter().filter(|id| !there.contains_key(id.as_str())).count();
+    let missing = wanted.iter().filter(|id| !actual.contains_key(id.as_str())).count();
     if missing > 0 {
-        problems.push(format!("{missing} of {} files are missing", wanted.len()));
+        mismatches.push(format!("{missing} of {} files are missing", wanted.len()));
     }
-    let invented = there.keys().filter(|id| !wanted.contains(**id) && !unknown.contains(**id)).count();
-    if invented > 0 {
-        problems.push(format!("{invented} files were never stored"));
+    let unexpected = actual.keys().filter(|id| !wanted.contains(**id) && !unknown.contains(**id)).count();
+    if unexpected > 0 {
+        mismatches.push(format!("found {unexpected} files that were never uploaded"));
     }
-    let step = there.len().div_ceil(DIGESTS_MAX).max(1);
-    let corrupt = there.values().enumerate().filter(|(at, file)| {
+    let step = actual.len().div_ceil(DIGESTS_MAX).max(1);
+    let corrupt = actual.values().enumerate().filter(|(at, file)| {
         let size = given.media_size.max(file.file_id.len() + 1);
         file.size != size as u64
             || (at % step == 0 && Digest::of(&content(&file.file_id, given.media_size)).to_string() != file.sha256)
     });
     let corrupt = corrupt.count();
     if corrupt > 0 {
-        problems.push(format!("{corrupt} files are not what was stored"));
+        mismatches.push(format!("{corrupt} files differ from what was uploaded"));
     }
 }
 
@@ -136,7 +136,7 @@ fn media(given: Given, ledger: &Ledger, found: &FoundContents, problems: &mut Ve
 mod tests {
     use super::*;
 
-    const GIVEN: Given = Given { rows: 10, files: 1, media_size: 30 };
+    const GIVEN: InitialContents = InitialContents { rows: 10, files: 1, media_size: 30 };
 
     fn tally(numbers: impl IntoIterator<Item = u64>) -> Tally {
         let mut tally = Tally::default();
@@ -151,7 +151,7 @@ mod tests {
         MediaInfo { file_id: id.to_owned(), size, sha256, r#type: String::new(), slot: 1 }
     }
 
-    /// Two clients. The outcome of two rows and of a batch of three is unknown.
+    /// Two clients, with unknown outcomes for two single rows and one batch of three.
     fn ledger() -> Ledger {
         let mut ledger = Ledger::default();
         ledger.inserted.insert(0, tally(0..100));
@@ -174,20 +174,20 @@ mod tests {
     }
 
     #[track_caller]
-    fn check<R>(change: impl FnOnce(&mut Ledger, &mut FoundContents) -> R, problem: &str) {
+    fn check<R>(change: impl FnOnce(&mut Ledger, &mut FoundContents) -> R, mismatch: &str) {
         let mut ledger = ledger();
         let mut found = found();
         change(&mut ledger, &mut found);
-        let problems = compare(GIVEN, &ledger, &found);
-        if problem.is_empty() {
-            assert!(problems.is_empty(), "{problems:?}");
+        let mismatches = compare(GIVEN, &ledger, &found);
+        if mismatch.is_empty() {
+            assert!(mismatches.is_empty(), "{mismatches:?}");
         } else {
-            assert!(problems.iter().any(|it| it.contains(problem)), "{problem:?} is not in {problems:?}");
+            assert!(mismatches.iter().any(|it| it.contains(mismatch)), "{mismatch:?} is not in {mismatches:?}");
         }
     }
 
     #[test]
-    fn correct_contents_have_no_problems() {
+    fn accepts_correct_contents() {
         check(|_, _| (), "");
         check(|_, found| found.media.push(file("0-1")), "");
         check(|ledger, _| ledger.updated_unknown = 1, "");
@@ -201,35 +201,35 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_found() {
-        check(|_, found| found.inserted.insert(0, tally(0..99)), "should be 100 rows, and 99 are there");
-        check(|_, found| found.inserted.remove(&0), "should be 100 rows, and 0 are there");
-        check(|_, found| found.updated = tally([3, 7]), "3 changes were acknowledged (0 unknown), and 2 took effect");
+    fn detects_lost_write() {
+        check(|_, found| found.inserted.insert(0, tally(0..99)), "expected 100 rows, found 99");
+        check(|_, found| found.inserted.remove(&0), "expected 100 rows, found 0");
+        check(|_, found| found.updated = tally([3, 7]), "3 updates were acknowledged (0 unknown), but 2 took effect");
         check(|_, found| found.media.pop(), "1 of 3 files are missing");
-        check(|_, found| found.rows = 9, "10 rows were there to be changed, and 9 are there");
+        check(|_, found| found.rows = 9, "expected 10 rows to update, found 9");
     }
 
     #[test]
-    fn a_write_that_took_effect_twice_or_was_never_sent_is_found() {
-        check(|_, found| found.inserted.get_mut(&0).unwrap().add(7), "should be 100 rows, and 101 are there");
-        check(|_, found| found.inserted.insert(2, tally([0])), "client 2: there should be 0 rows");
-        check(|_, found| found.present.insert((1, 50), 2), "row 50 is there 2 times");
-        check(|_, found| found.updated.add(3), "and 4 took effect");
-        check(|_, found| found.media.push(file("9-9")), "1 files were never stored");
+    fn detects_duplicate_and_phantom_writes() {
+        check(|_, found| found.inserted.get_mut(&0).unwrap().add(7), "expected 100 rows, found 101");
+        check(|_, found| found.inserted.insert(2, tally([0])), "client 2: expected 0 rows");
+        check(|_, found| found.present.insert((1, 50), 2), "row 50 appears 2 times");
+        check(|_, found| found.updated.add(3), "but 4 took effect");
+        check(|_, found| found.media.push(file("9-9")), "1 files that were never uploaded");
     }
 
     #[test]
-    fn wrong_rows_in_the_right_number_are_found() {
-        // The count and the sum are right, but not the squares.
+    fn detects_wrong_rows_with_right_count() {
+        // The count and sum match, but the sum of squares does not.
         let numbers = (0..100).filter(|number| ![10, 14].contains(number)).chain([12, 12]);
-        check(|_, found| found.inserted.insert(0, tally(numbers)), "not those that were acknowledged");
-        check(|_, found| found.updated = tally([3, 3, 8]), "other rows were changed");
-        check(|_, found| found.media[1].sha256 = "00".repeat(32), "1 files are not what was stored");
-        check(|_, found| found.media[1].size += 1, "1 files are not what was stored");
+        check(|_, found| found.inserted.insert(0, tally(numbers)), "client 0: rows differ from those acknowledged");
+        check(|_, found| found.updated = tally([3, 3, 8]), "the updated rows differ");
+        check(|_, found| found.media[1].sha256 = "00".repeat(32), "1 files differ from what was uploaded");
+        check(|_, found| found.media[1].size += 1, "1 files differ from what was uploaded");
     }
 
     #[test]
-    fn an_incomplete_batch_is_found() {
-        check(|_, found| found.present.insert((1, 61), 1), "1 of the 3 rows of one batch are there");
+    fn detects_partial_batch() {
+        check(|_, found| found.present.insert((1, 61), 1), "found 1 of 3 rows");
     }
 }

@@ -1,57 +1,57 @@
-//! The requests of a load, and the checks of their answers.
+//! The interface between the event loop and a workload.
 
-use super::answer::HttpAnswer;
+use super::response::HttpResponse;
 
-/// A kind of operation, which has its own line in the report.
+/// A kind of operation, reported on its own line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WorkKind {
     pub name: &'static str,
-    /// Whether it writes. The longest gap between acknowledged writes is measured.
+    /// Whether the operation writes, and so counts toward the longest write gap.
     pub writes: bool,
 }
 
-/// What an answer means for its operation.
+/// The result of checking a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AnswerVerdict {
-    /// The operation is done. It wrote or read this number of rows or files.
+pub enum ResponseVerdict {
+    /// The operation succeeded, and wrote or read this many rows or files.
     Done(u64),
-    /// The server refused for now. The operation is sent again.
+    /// The server is temporarily unavailable. The operation is retried.
     Refused,
-    /// The outcome is unknown, and the operation ends.
+    /// The outcome is unknown. The operation is not retried.
     Unknown,
-    /// The outcome is unknown, but sending the same request again is safe.
+    /// The outcome is unknown, but the request is safe to retry.
     Repeat,
-    /// The answer is wrong, and the operation ends. The text is for the report.
+    /// The response is unexpected. The operation is not retried, and the message appears in the report.
     Wrong(String),
 }
 
-/// What to do with an operation that was sent, but gets no answer.
+/// What to do with an operation that was sent but received no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
-    /// Send it again, which is safe.
+    /// Retry it.
     Repeat,
-    /// End it with an unknown outcome.
+    /// Record an unknown outcome.
     Unknown,
 }
 
-/// Makes the requests for the clients of one thread, and checks the answers. `client` is the index of a client in its thread. A
-/// client has one operation at a time.
+/// Builds requests and checks responses for one thread's clients. `client` is an index within the thread. Each client
+/// has one operation in flight at a time.
 pub trait Workload: Send {
-    /// The kinds of operations in this load.
+    /// Returns the kinds of operation in this workload.
     fn kinds(&self) -> &[WorkKind];
 
-    /// Chooses the next operation of a client, and returns the index of its kind.
+    /// Picks the client's next operation and returns the index of its kind.
     fn begin(&mut self, client: usize) -> usize;
 
-    /// Appends the request for the operation of a client, head and body, to `out`. Called for each attempt.
+    /// Appends the HTTP request for the client's operation to `out`. Called once per attempt.
     fn request(&mut self, client: usize, host: &str, out: &mut Vec<u8>);
 
-    /// Checks the answer to the operation of a client.
-    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict;
+    /// Checks the response to the client's operation.
+    fn check_response(&mut self, client: usize, response: &HttpResponse<'_>) -> ResponseVerdict;
 
-    /// Called when the operation of a client was sent, but gets no answer. With `finally`, the load has ended, and the operation
-    /// is not sent again.
-    fn lost(&mut self, client: usize, finally: bool) -> Lost;
+    /// Called when the client's operation was sent but received no response. If `is_final`, the run has ended and the
+    /// operation will not be retried.
+    fn lost(&mut self, client: usize, is_final: bool) -> Lost;
 }
 
 impl<W: Workload + ?Sized> Workload for Box<W> {
@@ -67,11 +67,11 @@ impl<W: Workload + ?Sized> Workload for Box<W> {
         (**self).request(client, host, out);
     }
 
-    fn judge(&mut self, client: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
-        (**self).judge(client, answer)
+    fn check_response(&mut self, client: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        (**self).check_response(client, response)
     }
 
-    fn lost(&mut self, client: usize, finally: bool) -> Lost {
-        (**self).lost(client, finally)
+    fn lost(&mut self, client: usize, is_final: bool) -> Lost {
+        (**self).lost(client, is_final)
     }
 }

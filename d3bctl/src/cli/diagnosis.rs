@@ -1,4 +1,4 @@
-//! The commands that show what happens in a cluster.
+//! Diagnostic commands.
 
 use std::path::PathBuf;
 
@@ -6,20 +6,20 @@ use clap::{Subcommand, ValueHint};
 
 #[derive(Debug, Subcommand)]
 pub enum Requests {
-    /// List the requests that run on the replicas now: your own, and for an admin all
+    /// List in-flight requests on all replicas; non-admins see only their own
     List,
-    /// Cancel a request that reads; a write that was proposed cannot be taken back
+    /// Cancel a read; a write that has been proposed cannot be cancelled
     Cancel {
-        /// The id of the request, from the list or from the header D3b-Request-Id
+        /// Request ID, from the list or the D3b-Request-Id header
         id: String,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum DebugCommand {
-    /// Write state, metrics, settings and recent log lines of all replicas to a file, without secrets and SQL values
+    /// Write status, metrics, settings and recent logs of all replicas to a file, omitting secrets and SQL values
     Bundle {
-        /// The file to write, such as d3b.tar.zst; - is standard output
+        /// Output file, such as d3b.tar.zst, or - for standard output
         #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },

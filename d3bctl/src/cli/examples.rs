@@ -1,8 +1,8 @@
-//! An example for each command, for its `--help`. A test runs them in this order, each in a shell.
+//! The examples shown in each command's `--help`. A test runs them in this order, each in a shell.
 
 use clap::Command;
 
-/// The names of each command, and its examples.
+/// Command paths and their examples.
 pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("version", &["d3bctl version"]),
     ("status", &["d3bctl status"]),
@@ -27,10 +27,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("shell", &["d3bctl shell shop", "d3bctl shell shop <changes.sql"]),
     (
         "watch",
-        &[
-            "d3bctl watch --keep shop    # the first time, so that the database keeps its changes",
-            "d3bctl watch shop users",
-        ],
+        &["d3bctl watch --keep shop    # the first time, to enable change data capture", "d3bctl watch shop users"],
     ),
     (
         "sink add",
@@ -59,7 +56,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("log tail", &["d3bctl log tail -f --db shop"]),
     ("log status", &["d3bctl log status"]),
     ("log verify", &["d3bctl log verify"]),
-    ("log void", &["d3bctl log void 1043   # see d3b-recovery(7) before"]),
+    ("log void", &["d3bctl log void 1043   # read d3b-recovery(7) first"]),
     ("requests list", &["d3bctl requests list"]),
     ("requests cancel", &["d3bctl requests cancel 1-5f0c2a17-912"]),
     ("backup", &["d3bctl backup monday.d3b", "d3bctl backup --verify monday.d3b"]),
@@ -112,7 +109,7 @@ pub const EXAMPLES: &[(&str, &[&str])] = &[
     ("context delete", &["d3bctl context delete prod"]),
 ];
 
-/// Adds the examples to the help of `command` and of the commands below it. `path` has the names above `command`.
+/// Adds examples to the help of `command` and its subcommands. `path` is the command's full name.
 pub(super) fn add(command: Command, path: &str) -> Command {
     let lines = EXAMPLES.iter().find(|(name, _)| *name == path).map_or(&[][..], |(_, lines)| lines);
     let command = match lines {

@@ -1,28 +1,28 @@
-//! The commands that need no server.
+//! Commands that do not contact a server.
 
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub enum LocalCommand {
-    /// Save how to reach a cluster under a name, and choose which cluster commands use
+    /// Save and switch between named cluster connections
     #[command(subcommand)]
     Context(ContextCommand),
-    /// Print a script that completes commands and names in a shell
+    /// Print a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
-    /// Save the endpoints, certificates, token file and account of this command line under a name, and use them from now on
+    /// Save this command's endpoints, certificates, token file and account as a context, and switch to it
     Save(ContextName),
-    /// Use this context for commands that name neither a context nor endpoints
+    /// Set the default context, used when a command specifies neither a context nor endpoints
     Use(ContextName),
-    /// Use no context
+    /// Unset the default context
     Leave,
-    /// List the contexts
+    /// List contexts
     List,
     /// Delete a context
     Delete(ContextName),
@@ -30,7 +30,7 @@ pub enum ContextCommand {
 
 #[derive(Debug, Args)]
 pub struct ContextName {
-    /// The name of the context
+    /// Context name
     #[arg(value_name = "CONTEXT")]
     pub name: String,
 }

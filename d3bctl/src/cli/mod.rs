@@ -1,4 +1,4 @@
-//! The commands and options of `d3bctl`. `--help`, the completions and the manual page are generated from this file.
+//! The commands and options of `d3bctl`. `--help`, shell completions and the man page are generated from these types.
 
 mod sql;
 
@@ -23,10 +23,10 @@ pub use login::{LoginArguments, LoginCommand};
 pub use sinks::{SinkAdd, SinkCommand, SinkFormatName, SinkId};
 pub use sql::{Import, ImportFormat, Migrate, Query, ShellArguments, Watch};
 
-/// The command line of d3b, a RESTful distributed database server.
+/// Command-line client for d3b, a RESTful distributed database server.
 ///
-/// It sends each request to one replica, and tries the next one if that replica cannot be reached or cannot serve. A write
-/// is executed once, however often it has to be sent.
+/// Each request goes to one replica, and fails over to the next if that replica is unreachable or unavailable. A write
+/// is executed only once, even if it has to be retried.
 #[derive(Debug, Parser)]
 #[command(name = "d3bctl", version, max_term_width = 100, subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli {
@@ -37,7 +37,7 @@ pub struct Cli {
 }
 
 #[derive(Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "a process has one")]
+#[expect(clippy::large_enum_variant, reason = "only one instance exists per process")]
 pub enum AnyCommand {
     #[command(flatten)]
     Remote(RemoteCommand),
@@ -57,94 +57,94 @@ pub enum RemoteCommand {
     Download(Download),
     /// Drop a database and its media
     Delete(DatabaseArgument),
-    /// List the databases
+    /// List databases
     List,
-    /// Show one database
+    /// Show details of a database
     Info(DatabaseArgument),
-    /// Show the schema of a database
+    /// Show a database's schema
     Schema(TableArguments),
-    /// Run one SQL statement, or several as one atomic operation
+    /// Run one SQL statement, or several atomically
     Query(Query),
-    /// Type SQL statements and see their results, as in psql and sqlite3; .help lists its commands
+    /// Start an interactive SQL shell, like psql or sqlite3; type .help for commands
     Shell(ShellArguments),
     /// Import rows from a file into a table
     Import(Import),
-    /// Write a database as SQL, which sqlite3 and the shell can read
+    /// Dump a database as SQL that sqlite3 and d3bctl shell can load
     Dump(TableArguments),
-    /// Run the numbered SQL files of a directory that the database has not seen yet, in their order
+    /// Apply pending numbered SQL migrations from a directory, in order
     Migrate(Migrate),
-    /// Follow the rows that writes change in a database
+    /// Stream a database's row changes (change data capture)
     Watch(Watch),
-    /// Send the rows that writes change to webhooks
+    /// Manage webhooks that receive row changes
     #[command(subcommand)]
     Sink(SinkCommand),
-    /// Store and fetch the media files of a database
+    /// Upload and download a database's media files
     #[command(subcommand)]
     Media(MediaCommand),
-    /// Read the Paxos log: which entries were chosen, at which ballot, with which outcome
+    /// Inspect the Paxos log: entries, ballots and outcomes
     #[command(subcommand)]
     Log(LogCommand),
-    /// Back up all databases and media into one file, verify such a file, or look after the continuous backup
+    /// Back up all databases and media to a file, verify a backup, or inspect the continuous backup
     Backup(Backup),
-    /// Restore a backup into an empty cluster, or one database beside the others
+    /// Restore a backup into an empty cluster, or a single database into any cluster
     Restore(RestoreArguments),
-    /// Show and change the members of the cluster, and compare their data
+    /// Inspect the cluster, change its membership and compare replicas
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Manage the accounts, which decide who may do what; the first one switches access control on
+    /// Manage accounts and their rights; creating the first account enables access control
     #[command(subcommand)]
     Account(AccountCommand),
-    /// Manage tokens, with which programs prove who they are
+    /// Manage access tokens for applications
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Show and cancel requests that run now
+    /// List and cancel in-flight requests
     #[command(subcommand)]
     Requests(Requests),
-    /// Collect what a bug report needs
+    /// Collect diagnostics for a bug report
     #[command(subcommand)]
     Debug(DebugCommand),
-    /// Show for each endpoint whether it can serve
+    /// Show the health of each endpoint
     Status,
     /// Wait for a leader, or until a replica has applied a slot
     Wait {
-        /// leader: there is a leader, so that a linearizable read succeeds; slot=N: a replica has applied slot N
+        /// leader: until a linearizable read succeeds; slot=N: until a replica has applied slot N
         #[arg(long = "for", value_name = "CONDITION", value_parser = WaitCondition::parse)]
         condition: WaitCondition,
     },
-    /// Measure the cluster under load, and verify that it lost no acknowledged write
+    /// Benchmark the cluster and verify that no acknowledged write was lost
     Bench(Bench),
-    /// Print the versions of d3bctl and of the server
+    /// Print the client and server versions
     Version,
-    /// Show who you are for the cluster, and what you may do
+    /// Show the current account and its rights
     Whoami,
 }
 
 #[derive(Debug, Args)]
 pub struct DatabaseArgument {
-    /// The database
+    /// Database name
     pub db: String,
 }
 
 #[derive(Debug, Args)]
 pub struct Upload {
-    /// The name for the database
+    /// Name for the new database
     pub db: String,
-    /// An SQLite 3 file, or an empty file for an empty database; - is standard input
+    /// SQLite 3 file, or - for standard input; an empty file creates an empty database
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
-    /// Replace the database if it exists, and keep its media; asks for confirmation on a terminal
+    /// Replace an existing database, keeping its media; asks for confirmation on a terminal
     #[arg(long)]
     pub replace: bool,
-    /// Any text, kept with the database
+    /// Free-form owner label stored with the database
     #[arg(long, value_name = "TEXT")]
     pub owner: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct Download {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The file to write; the default is DB.sqlite3; - is standard output
+    /// Output file, or - for standard output; defaults to DB.sqlite3
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
 }
@@ -153,33 +153,33 @@ pub struct Download {
 pub struct Backup {
     #[command(subcommand)]
     pub command: Option<BackupCommand>,
-    /// The file to write; the default is d3b-SLOT.d3b; - is standard output
+    /// Output file, or - for standard output; defaults to d3b-SLOT.d3b
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
-    /// Verify this backup instead of taking one; needs no server; - is standard input
+    /// Verify this backup file offline instead of taking a backup; - is standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "file")]
     pub verify: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Try what the store of continuous backups can do
-    Check(StorePlace),
-    /// Show from when to when the continuous backup can restore
-    List(StorePlace),
-    /// Read and check all that a restore of the newest moment needs
+    /// Test whether the object store is suitable for continuous backups
+    Check(StoreLocation),
+    /// List the time ranges available for point-in-time recovery
+    List(StoreLocation),
+    /// Read and verify every object needed to restore the latest state
     Verify {
         #[command(flatten)]
-        place: StorePlace,
-        /// All that any moment needs
+        store: StoreLocation,
+        /// Verify the objects for every restore point
         #[arg(long)]
         all: bool,
     },
 }
 
 #[derive(Debug, Args)]
-pub struct StorePlace {
-    /// s3://BUCKET/PREFIX or file:///DIRECTORY, which needs no cluster; the default is to ask the cluster
+pub struct StoreLocation {
+    /// s3://BUCKET/PREFIX or file:///DIRECTORY to access directly; by default, the cluster accesses its own store
     pub url: Option<String>,
     #[command(flatten)]
     pub options: StoreOptions,
@@ -187,41 +187,41 @@ pub struct StorePlace {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct StoreOptions {
-    /// The S3 server; the default is AWS_ENDPOINT_URL, or AWS
+    /// S3 endpoint; defaults to AWS_ENDPOINT_URL, then AWS
     #[arg(long, value_name = "URL")]
     pub s3_endpoint: Option<String>,
-    /// The region of the bucket; the default is AWS_REGION
+    /// S3 region; defaults to AWS_REGION
     #[arg(long, value_name = "NAME")]
     pub s3_region: Option<String>,
-    /// A file in the form of ~/.aws/credentials; the default is the AWS_* variables, or that file
+    /// Credentials file in ~/.aws/credentials format; defaults to the AWS_* variables, then that file
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub s3_credentials_file: Option<PathBuf>,
-    /// The key of encrypted backups, as in backup.key_file
+    /// Encryption key file, as in backup.key_file
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub key_file: Option<PathBuf>,
-    /// The beginning of a cluster's id, if the URL has backups of several
+    /// Cluster ID or ID prefix, if the URL holds backups of several clusters
     #[arg(long, value_name = "ID")]
     pub cluster: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct RestoreArguments {
-    /// A file of d3bctl backup, - for standard input, or the URL of a continuous backup
+    /// Backup file, - for standard input, or the URL of a continuous backup
     #[arg(value_name = "FILE|URL", value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
-    /// Restore the state after this slot; the default is the last slot of the backup
+    /// Restore up to and including this slot; defaults to the backup's last slot
     #[arg(long, value_name = "SLOT")]
     pub to_slot: Option<u64>,
-    /// Restore the state at this log time, such as 2026-11-24T08:15:00Z; without an offset it is UTC
+    /// Restore to this log time, such as 2026-11-24T08:15:00Z; UTC unless an offset is given
     #[arg(long, value_name = "TIME", conflicts_with = "to_slot")]
     pub to_time: Option<String>,
-    /// A later backup of the same cluster, to restore slots up to that one; can be repeated, the oldest first
+    /// Later backup of the same cluster whose log extends the restorable range; may be repeated, oldest first
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub log: Vec<PathBuf>,
-    /// Only this database, with its media files; the cluster need not be empty
+    /// Restore only this database and its media; the cluster need not be empty
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
-    /// Its new name; with --db, --as after the word restore means this, too
+    /// New name for the restored database; with --db, an --as that follows the word restore is an alias
     #[arg(long = "new-name", value_name = "NEW", requires = "db")]
     pub name: Option<String>,
     #[command(flatten)]
@@ -230,7 +230,7 @@ pub struct RestoreArguments {
 
 #[derive(Debug, Args)]
 pub struct TableArguments {
-    /// The database
+    /// Database name
     pub db: String,
     /// Only this table or view, with its indexes and triggers
     pub table: Option<String>,
@@ -238,13 +238,13 @@ pub struct TableArguments {
 
 #[derive(Debug, Subcommand)]
 pub enum MediaCommand {
-    /// Store a file, alone or in one atomic step with a statement
+    /// Upload a file, optionally in one atomic operation with a statement
     Put(MediaPut),
-    /// Fetch a file, or all files that a query names
+    /// Download a file, or every file returned by a query
     Get(MediaGet),
-    /// List the files
+    /// List files
     List(DatabaseArgument),
-    /// Show one file
+    /// Show details of a file
     Info(MediaId),
     /// Delete files
     Delete(MediaDelete),
@@ -252,91 +252,91 @@ pub enum MediaCommand {
 
 #[derive(Debug, Args)]
 pub struct MediaPut {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The file; - is standard input
+    /// Input file, or - for standard input
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
-    /// Values for the parameters of --sql, as for query
+    /// Parameter values for --sql, as in query
     #[arg(value_name = "ARG", allow_negative_numbers = true, requires = "sql")]
     pub args: Vec<String>,
-    /// The id of the file in the database; the default is its name
+    /// File ID; defaults to the file name
     #[arg(long, value_name = "ID")]
     pub id: Option<String>,
-    /// A statement to run in the same atomic step, or @FILE
+    /// Statement to run atomically with the upload, or @FILE
     #[arg(long, value_name = "SQL")]
     pub sql: Option<String>,
-    /// The media type, such as image/jpeg; the default depends on the extension of the file
+    /// Media type, such as image/jpeg; inferred from the file extension by default
     #[arg(long = "type", value_name = "TYPE")]
     pub media_type: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct MediaGet {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The id of the file
+    /// File ID
     #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
     pub id: Option<String>,
-    /// The file to write; the default is made from the id; - is standard output
+    /// Output file, or - for standard output; derived from the ID by default
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "dir")]
     pub file: Option<PathBuf>,
-    /// Fetch every file whose id is in the first column of this query, or @FILE
+    /// Download every file whose ID is in the first column of this query, or @FILE
     #[arg(long, value_name = "SQL")]
     pub all: Option<String>,
-    /// The directory for the files; created if necessary
+    /// Output directory, created if necessary
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub dir: Option<PathBuf>,
-    /// Keep an incomplete download as FILE.part, and continue it the next time
+    /// Keep an incomplete download as FILE.part and resume it on the next run
     #[arg(long = "continue")]
     pub resume: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct MediaId {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The id of the file
+    /// File ID
     pub id: String,
 }
 
 #[derive(Debug, Args)]
 pub struct MediaDelete {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The ids of the files
+    /// File IDs
     #[arg(value_name = "ID", required = true)]
     pub ids: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
-    /// List entries, by default the newest 50; an import is one line
+    /// List entries, by default the latest 50; an import is shown as one line
     List(LogList),
-    /// Show one entry; with -o json, every statement of it
+    /// Show one entry; -o json includes every statement
     Show(LogShow),
-    /// Show the newest entries, and with --follow also new ones
+    /// Show the latest entries, and optionally follow new ones
     Tail(LogTail),
-    /// Show the first and the last slot of the log
+    /// Show the first and last slot in the log
     Status,
-    /// Read the log of each replica from end to end, and compare the logs
+    /// Verify every replica's entire log and compare them
     Verify,
-    /// Void an entry that ends the process of every replica that applies it
+    /// Void a poison entry that crashes every replica that applies it
     Void(LogShow),
 }
 
 #[derive(Debug, Args)]
 pub struct LogList {
-    /// The first slot; the default is to show the newest entries
+    /// Start at this slot instead of showing the latest entries
     #[arg(long, value_name = "SLOT")]
     pub from: Option<u64>,
     /// Show the last entries before this slot
     #[arg(long, value_name = "SLOT", conflicts_with = "from")]
     pub before: Option<u64>,
-    /// The largest number of entries
+    /// Maximum number of entries
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub limit: u64,
-    /// Only entries since this time: 2026-11-24T08:15:00Z, or 90m, 12h, 7d ago
+    /// Only entries since this time, such as 2026-11-24T08:15:00Z, or an age such as 90m, 12h or 7d
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
     #[command(flatten)]
@@ -345,36 +345,36 @@ pub struct LogList {
 
 #[derive(Debug, Default, Args)]
 pub struct LogFilter {
-    /// Only entries of this database
+    /// Only entries for this database
     #[arg(long, value_name = "DB")]
     pub db: Option<String>,
-    /// Only entries that this account has sent
+    /// Only entries sent by this account
     #[arg(long, value_name = "ACCOUNT")]
     pub account: Option<String>,
-    /// Only entries with this text in a statement or an argument, in upper or lower case
+    /// Only entries whose statements or arguments contain this text, ignoring case
     #[arg(long, value_name = "TEXT")]
     pub grep: Option<String>,
-    /// Show the arguments of statements, too
+    /// Include statement arguments
     #[arg(long)]
     pub args: bool,
-    /// Show every entry and statement in full, also those of an import
+    /// Do not truncate or group entries, including imports
     #[arg(long)]
     pub full: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct LogShow {
-    /// The slot
+    /// Slot number
     #[arg(value_name = "SLOT")]
     pub number: u64,
 }
 
 #[derive(Debug, Args)]
 pub struct LogTail {
-    /// Show new entries when they are applied, until interrupted
+    /// Print new entries as they are applied, until interrupted
     #[arg(short, long)]
     pub follow: bool,
-    /// The number of entries to begin with
+    /// Number of existing entries to show
     #[arg(short = 'n', long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(0..=1000))]
     pub limit: u64,
     #[command(flatten)]
@@ -383,180 +383,179 @@ pub struct LogTail {
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the members, the leader, and the last slot that each replica has applied
+    /// Show the members, the leader and each replica's last applied slot
     Status,
-    /// The same as status
+    /// Alias for status
     Members,
-    /// Add a replica that runs on a fresh disk, and wait until it votes, or has caught up as a reader
+    /// Add a replica that is running with a fresh disk, and wait until it votes or, for a read replica, has caught up
     Add {
-        /// The id of the new replica; no replica ever had it
+        /// ID of the new replica; must never have been used
         id: u32,
-        /// The HTTP address of the new replica
+        /// HTTP address of the new replica
         url: String,
     },
-    /// Remove a replica; it cannot come back under its id
+    /// Remove a replica; its ID cannot be reused
     Remove {
-        /// The id of the replica
+        /// Replica ID
         id: u32,
     },
-    /// Add a replica, and remove another one when the new one votes
+    /// Add a replica, and remove another once the new one is a voter
     Replace {
-        /// The id of the replica to remove
+        /// ID of the replica to remove
         old: u32,
-        /// The id of the new replica; no replica ever had it
+        /// ID of the new replica; must never have been used
         new: u32,
-        /// The HTTP address of the new replica
+        /// HTTP address of the new replica
         url: String,
     },
-    /// Make another replica the leader
+    /// Transfer leadership to another replica
     Transfer {
-        /// The id of the next leader; by default the leader chooses
+        /// ID of the new leader; by default the current leader picks one
         id: Option<u32>,
     },
-    /// Ask each replica whether its databases are the same as those of the others
+    /// Check that all replicas have identical databases
     Verify,
-    /// Rebuild the quarantined replicas from a healthy one
+    /// Rebuild quarantined replicas from a healthy one
     Rebuild,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum AccountCommand {
-    /// Create an account; asks for its password, or reads it from standard input
+    /// Create an account; prompts for the password or reads it from standard input
     Create(AccountCreate),
-    /// List the accounts
+    /// List accounts
     List,
-    /// Change the role and the databases of an account
+    /// Change an account's role and databases
     Rights(AccountRights),
-    /// Change a password, by default your own; this ends the other tokens and logins of the account
+    /// Change a password, by default your own; revokes the account's other tokens and logins
     Password(AccountPassword),
-    /// Delete an account with its tokens
+    /// Delete an account and its tokens
     Delete {
-        /// The account
+        /// Account name
         name: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct AccountCreate {
-    /// The name of the new account
+    /// Name of the new account
     pub name: String,
-    /// What it may do: read; also write and create databases; or everything. The first account is an admin, later ones are
-    /// writers by default
+    /// Role to grant; defaults to admin for the first account and writer for later ones
     #[arg(long, value_name = "ROLE")]
     pub role: Option<RoleName>,
-    /// A database for which it has the role; may be repeated. The default is all databases
+    /// Database the role applies to; may be repeated. Defaults to all databases
     #[arg(long = "db", value_name = "DB")]
     pub databases: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct AccountRights {
-    /// The account
+    /// Account name
     pub name: String,
-    /// Its new role
+    /// New role
     #[arg(long, value_name = "ROLE")]
     pub role: RoleName,
-    /// A database for which it has the role; may be repeated. The default is all databases
+    /// Database the role applies to; may be repeated. Defaults to all databases
     #[arg(long = "db", value_name = "DB")]
     pub databases: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct AccountPassword {
-    /// The account
+    /// Account name
     pub name: Option<String>,
-    /// A token that stays valid; may be repeated. Your saved login always does
+    /// Token to keep valid; may be repeated. Your saved login is always kept
     #[arg(long = "keep-token", value_name = "ID")]
     pub keep_tokens: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleName {
-    /// Reads databases and their media
+    /// Can read databases and their media
     Reader,
-    /// Also writes, and creates databases
+    /// Can also write and create databases
     Writer,
-    /// Also replaces and drops databases; an admin of all databases manages accounts and the cluster
+    /// Can also replace and drop databases; an admin of all databases manages accounts and the cluster
     Admin,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create a token and print it; the cluster cannot show it again
+    /// Create a token and print it; it cannot be retrieved later
     Create(TokenCreate),
-    /// List the tokens, without their secrets
+    /// List tokens, without their secrets
     List,
     /// Delete a token
     Delete {
-        /// The id of the token
+        /// Token ID
         id: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct TokenCreate {
-    /// What the token is for
+    /// Description of the token
     #[arg(long, value_name = "TEXT")]
     pub note: Option<String>,
-    /// After how many days it expires; the default is never, or with the token that creates it
+    /// Days until the token expires; by default never, or when the token that created it expires
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub days: Option<u32>,
-    /// The account that it acts for; the default is your own
+    /// Account the token belongs to; defaults to your own
     #[arg(long = "for", value_name = "ACCOUNT")]
     pub account: Option<String>,
-    /// Make a token for a web page, which can only keep live copies of this: DB/TABLE, or 'DB/TABLE(COLUMNS) WHERE FILTER'.
+    /// Create a browser-safe token that can only subscribe to this shape: DB/TABLE or 'DB/TABLE(COLUMNS) WHERE FILTER'.
     /// May be repeated
     #[arg(long = "shape", value_name = "SHAPE")]
     pub shapes: Vec<d3b::shape::ShapeGrant>,
-    /// Print an id and a key instead, with which your server signs tokens for shapes itself
+    /// Print a key ID and signing key instead, so that your server can issue shape tokens itself
     #[arg(long, conflicts_with = "shapes")]
     pub signing_key: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct Bench {
-    /// The operations: insert, keyed-insert, batch, update, read, stale-read, media-put, media-get; or several with their
-    /// weights, such as insert=1,read=9
+    /// Operation to run: insert, keyed-insert, batch, update, read, stale-read, media-put or media-get; or a weighted
+    /// mix such as insert=1,read=9
     #[arg(long, value_name = "MIX", default_value = "insert")]
     pub work: Mix,
-    /// The number of clients; each has its own connection and sends one request at a time
+    /// Number of clients; each has its own connection and one request in flight
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub clients: u32,
-    /// Send this number of requests a second, however slow the answers are (an open loop); by default each client sends its
-    /// next request after the last answer (a closed loop)
+    /// Send this many requests per second regardless of latency (open loop); by default each client waits for its
+    /// previous response (closed loop)
     #[arg(long, value_name = "N", value_parser = parse_rate)]
     pub rate: Option<f64>,
-    /// How long to measure
+    /// Measurement duration
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// How long to run the load before measuring; 0 means no warm-up
+    /// Warm-up time before measuring; 0 disables it
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_duration_or_none)]
     pub warm_up: Duration,
-    /// The number of databases; the operations are spread evenly over them
+    /// Number of databases to spread the operations over
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub databases: u32,
-    /// The number of rows in each database to read and update
+    /// Rows per database for reads and updates
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     pub rows: u32,
-    /// The number of rows in a batch
+    /// Rows per batch
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub batch: u32,
-    /// The size of the text in a row
+    /// Size of each row's text
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
     pub size: u32,
-    /// The size of a media file
+    /// Size of each media file
     #[arg(long, value_name = "BYTES", default_value_t = 16 << 10, value_parser = clap::value_parser!(u32).range(0..=64 << 20))]
     pub media_size: u32,
-    /// The endpoint that a client begins with; after a failure it goes on to the next one
+    /// Endpoint that clients connect to first; they fail over to the next one
     #[arg(long, value_name = "TARGET", default_value = "all")]
     pub target: BenchTarget,
-    /// The number of threads that drive the clients; one is enough for most servers
+    /// Number of load generator threads; one is enough for most servers
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub threads: u32,
-    /// Also show a table with the results of each second
+    /// Also print per-second results
     #[arg(long)]
     pub timeline: bool,
-    /// Keep the databases of the benchmark
+    /// Keep the benchmark databases
     #[arg(long)]
     pub keep: bool,
 }
@@ -564,15 +563,15 @@ pub struct Bench {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BenchTarget {
-    /// All endpoints, each with the same number of clients
+    /// Spread clients evenly over all endpoints
     All,
     /// The first endpoint
     First,
-    /// The replica that leads when the benchmark begins
+    /// The leader at the start of the benchmark
     Leader,
 }
 
-/// What `wait` waits for.
+/// The condition for `wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitCondition {
     /// A linearizable read succeeds.
@@ -608,15 +607,15 @@ fn parse_rate(text: &str) -> Result<f64, String> {
     rate.ok_or_else(|| "expected a number from 0.001 to 10,000,000".to_owned())
 }
 
-/// The definition of the command line.
+/// Returns the clap definition of the command line.
 pub fn command() -> clap::Command {
     examples::add(<Cli as clap::CommandFactory>::command(), "")
 }
 
-/// Parses the command line of this process. Help and errors end the process.
+/// Parses the process arguments. Exits after printing help or a usage error.
 pub fn parse() -> Cli {
     let mut matches = command().get_matches();
-    // Everywhere else, --as names an account.
+    // For `restore --db`, --as is the new database name. Everywhere else it names an account.
     if matches.subcommand_matches("restore").is_some_and(|restore| restore.contains_id("db")) {
         let mut words: Vec<_> = std::env::args_os().collect();
         for word in words.iter_mut().skip_while(|word| *word != "restore") {

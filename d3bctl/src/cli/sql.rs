@@ -1,4 +1,4 @@
-//! The arguments of the commands that run SQL or move rows.
+//! Arguments for the commands that run SQL or transfer rows.
 
 use std::path::PathBuf;
 
@@ -6,54 +6,54 @@ use clap::{Args, ValueEnum, ValueHint};
 
 #[derive(Debug, Args)]
 pub struct Query {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The statement, or @FILE, or - for standard input; several statements take effect together, or none of them does
+    /// SQL to run, @FILE, or - for standard input; multiple statements run atomically
     #[arg(value_name = "SQL", required_unless_present = "batch", conflicts_with = "batch")]
     pub sql: Option<String>,
     /// Values for ?1, ?2, ...: a number, null, text:TEXT, blob:@FILE, blob:HEX, or any other text
     #[arg(value_name = "ARG", allow_negative_numbers = true)]
     pub args: Vec<String>,
-    /// Take every value as text, whatever it looks like
+    /// Bind every value as text
     #[arg(long, conflicts_with_all = ["args_json", "batch"])]
     pub text: bool,
-    /// Leave out the names of the columns; csv then has line feeds only, and line has only the values
+    /// Omit column names; csv then uses LF line endings, and line prints only values
     #[arg(long)]
     pub no_header: bool,
-    /// All values as JSON: an array, or an object of names with their prefix, such as {":id":7}
+    /// All values as JSON: an array, or an object with prefixed names such as {":id":7}
     #[arg(long, value_name = "JSON", conflicts_with_all = ["args", "batch"])]
     pub args_json: Option<String>,
-    /// Run a batch of statements, all or none: a file with the body of POST /v1/db/DB/batch, or with only its array of
-    /// statements; - is standard input
+    /// Run an atomic batch from a file containing the body of POST /v1/db/DB/batch, or just its statements array; - is
+    /// standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub batch: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct ShellArguments {
-    /// The database to begin with; .open chooses another one
+    /// Database to open; use .open to switch
     pub db: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct Import {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The table
+    /// Table name
     pub table: String,
-    /// The file; - is standard input
+    /// Input file, or - for standard input
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
-    /// The format of the file; the default depends on its extension, and is csv for others
+    /// File format; inferred from the extension, falling back to csv
     #[arg(long, value_name = "FORMAT")]
     pub format: Option<ImportFormat>,
-    /// Create the table, with types that fit all values; --dry-run shows them
+    /// Create the table with inferred column types; preview them with --dry-run
     #[arg(long)]
     pub create: bool,
-    /// Leave out rows whose primary key or UNIQUE value the table has already
+    /// Skip rows that conflict with an existing primary key or UNIQUE value
     #[arg(long)]
     pub skip_existing: bool,
-    /// The file has no line with the names of the columns
+    /// The file has no header line
     #[arg(long)]
     pub no_header: bool,
 }
@@ -62,37 +62,37 @@ pub struct Import {
 pub enum ImportFormat {
     /// Comma-separated values
     Csv,
-    /// The same with tabs
+    /// Tab-separated values
     Tsv,
-    /// One JSON object on each line
+    /// One JSON object per line
     Ndjson,
 }
 
 #[derive(Debug, Args)]
 pub struct Migrate {
-    /// The database
+    /// Database name
     pub db: String,
-    /// The directory; the name of each file begins with its number and ends with .sql
+    /// Migrations directory; file names start with a number and end with .sql
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub directory: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub struct Watch {
-    /// The database
+    /// Database name
     pub db: String,
-    /// Only the rows of this table
+    /// Only changes to this table
     pub table: Option<String>,
-    /// The first slot; the default is to show new changes
+    /// First slot; by default only new changes are shown
     #[arg(long, value_name = "SLOT")]
     pub from: Option<u64>,
-    /// The last slot; the default is to go on until interrupted
+    /// Last slot; by default the command runs until interrupted
     #[arg(long, value_name = "SLOT")]
     pub to: Option<u64>,
-    /// Make the database keep its changes from now on: the newest 64 MiB, which makes writes a little slower
+    /// Enable change data capture; retains the latest 64 MiB of changes and slows writes slightly
     #[arg(long)]
     pub keep: bool,
-    /// Drop the changes that the database keeps, and keep none from now on
+    /// Disable change data capture and discard the retained changes
     #[arg(long, conflicts_with_all = ["keep", "table", "from", "to"])]
     pub drop: bool,
 }

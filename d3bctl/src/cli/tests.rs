@@ -1,4 +1,4 @@
-//! How command lines are parsed.
+//! Command-line parsing tests.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn clap_accepts_the_definition() {
 }
 
 #[test]
-fn options_stand_anywhere_and_negative_numbers_are_arguments() {
+fn accepts_interleaved_options_and_negative_numbers() {
     let cli = parse(&["query", "shop", "-o", "csv", "SELECT ?, ?", "-7", "-1.5e3", "--level", "stale", "-y"]).unwrap();
     assert_eq!(cli.globals.output, Some(Format::Csv));
     assert_eq!(cli.globals.level, Some(LevelName::Stale));
@@ -23,7 +23,7 @@ fn options_stand_anywhere_and_negative_numbers_are_arguments() {
 }
 
 #[test]
-fn two_dashes_end_the_options() {
+fn double_dash_ends_options() {
     let cli = parse(&["query", "shop", "--", "-- a comment\nSELECT ?", "-x", "--yes"]).unwrap();
     assert!(!cli.globals.yes);
     let AnyCommand::Remote(RemoteCommand::Query(query)) = cli.command else { panic!() };
@@ -68,7 +68,7 @@ fn missing_and_conflicting_arguments_are_usage_errors() {
 }
 
 #[test]
-fn a_warm_up_of_zero_is_allowed() {
+fn allows_zero_warm_up() {
     for (text, seconds) in [("0", 0), ("0s", 0), ("3s", 3)] {
         let AnyCommand::Remote(RemoteCommand::Bench(bench)) = parse(&["bench", "--warm-up", text]).unwrap().command
         else {
@@ -79,7 +79,7 @@ fn a_warm_up_of_zero_is_allowed() {
 }
 
 #[test]
-fn a_condition_is_a_leader_or_a_slot() {
+fn parses_wait_conditions() {
     assert_eq!(WaitCondition::parse("leader"), Ok(WaitCondition::Leader));
     assert_eq!(WaitCondition::parse("slot=17"), Ok(WaitCondition::Slot(17)));
     assert!(WaitCondition::parse("slot=").is_err());

@@ -1,4 +1,4 @@
-//! `account` and `token`: who may use the cluster.
+//! The `account` and `token` commands.
 
 use std::io::{BufRead as _, IsTerminal as _};
 
@@ -46,10 +46,10 @@ pub(super) fn create(arguments: &AccountCreate, session: &Session, output: &mut 
     let request = Request::post(&["v1", "accounts"]);
     match send(request, &body, session) {
         Err(error) if error.is(Code::Exists) => {
-            let hint = "d3bctl account password and account rights change it";
-            Err(Exit::Conflict.with_hint(format!("the account {name} exists already"), hint))
+            let hint = "to change it, use d3bctl account password or d3bctl account rights";
+            Err(Exit::Conflict.with_hint(format!("account {name} already exists"), hint))
         }
-        sent => report(sent?, &format!("the account {name} was created"), output),
+        sent => report(sent?, &format!("created account {name}"), output),
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn set_rights(arguments: &AccountRights, session: &Session, output: &
     let databases = Some(names(databases)?);
     let body = AccountChanges { role, databases, ..AccountChanges::default() };
     let sent = send(Request::new(Method::PATCH, &["v1", "accounts", name]), &body, session)?;
-    report(sent, &format!("the rights of {name} were changed"), output)
+    report(sent, &format!("changed the rights of {name}"), output)
 }
 
 pub(super) fn set_password(
@@ -70,7 +70,7 @@ pub(super) fn set_password(
 ) -> Result<(), CliError> {
     let caller = session.get::<SessionInfo>(&["v1", "session"])?.account;
     let name = arguments.name.clone().or(caller.clone());
-    let name = name.ok_or(usage("name the account: this command is not sent by one"))?;
+    let name = name.ok_or(usage("specify an account: this command is not authenticated as one"))?;
     let is_own = caller.as_ref() == Some(&name);
     let mut keep_tokens = arguments.keep_tokens.clone();
     if let Some(Credentials::Login(login)) = &session.settings.credentials {
@@ -80,13 +80,13 @@ pub(super) fn set_password(
     let password = Some(new_password(&name, session)?);
     let body = AccountChanges { password, keep_tokens, ..AccountChanges::default() };
     let sent = send(Request::new(Method::PATCH, &["v1", "accounts", &name]), &body, session)?;
-    report(sent, &format!("the password of {name} was changed"), output)
+    report(sent, &format!("changed the password of {name}"), output)
 }
 
 pub(super) fn delete(name: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    confirm(session, &format!("delete the account {name} with its tokens"))?;
+    confirm(session, &format!("delete account {name} and its tokens"))?;
     let request = session.change(Request::new(Method::DELETE, &["v1", "accounts", name]), CATALOGUE);
-    report(session.write(&request)?, &format!("the account {name} was deleted"), output)
+    report(session.write(&request)?, &format!("deleted account {name}"), output)
 }
 
 pub(super) fn list_tokens(session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -98,11 +98,11 @@ pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &
     let TokenCreate { note, days, account, shapes, signing_key } = arguments;
     let account = account.as_deref().map(AccountName::new).transpose().map_err(usage)?;
     let tables: Vec<String> = shapes.iter().map(|shape| format!("{}/{}", shape.db, shape.table)).collect();
-    let note = note.clone().unwrap_or_else(|| d3b::beginning(&tables.join(" "), 200).to_owned());
+    let note = note.clone().unwrap_or_else(|| d3b::truncate_bytes(&tables.join(" "), 200).to_owned());
     let body = TokenRequest { account, note, days: *days, shapes: shapes.clone(), signing_key: *signing_key };
     let request = Request::post(&["v1", "tokens"]).json(&body);
     let session = &reauthenticate(session)?;
-    // A repeated request would make another token.
+    // Do not retry: that would create a second token.
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true).once())? else { return Ok(()) };
     let (created, body): (CreatedToken, _) = response.json_and_bytes()?;
     if let Some(parent) = &created.parent {
@@ -124,11 +124,11 @@ pub(super) fn create_token(arguments: &TokenCreate, session: &Session, output: &
 
 pub(super) fn delete_token(id: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let request = session.change(Request::new(Method::DELETE, &["v1", "tokens", id]), CATALOGUE);
-    report(session.write(&request)?, &format!("the token {id} was deleted"), output)
+    report(session.write(&request)?, &format!("deleted token {id}"), output)
 }
 
-/// Replaces a saved login with its account's password, for a command that grants lasting access. A login is an expiring
-/// token: it cannot create accounts, and tokens that it creates are revoked at logout.
+/// Switches from a saved login to the account's password, for commands that grant long-lived access. A login is an
+/// expiring token: it cannot create accounts, and tokens it creates are revoked at logout.
 pub(super) fn reauthenticate(session: &Session) -> Result<Session, CliError> {
     match &session.settings.credentials {
         Some(Credentials::Login(login)) if login.token_id.is_some() => with_password(&login.account, session),
@@ -136,7 +136,8 @@ pub(super) fn reauthenticate(session: &Session) -> Result<Session, CliError> {
     }
 }
 
-/// Authenticates with the password from `D3B_PASSWORD` or a prompt. If there is neither, the credentials stay as they are.
+/// Authenticates with the password from `D3B_PASSWORD` or a prompt. If neither is available, the credentials are
+/// unchanged.
 fn with_password(account: &str, session: &Session) -> Result<Session, CliError> {
     if session.settings.flags.dry_run || matches!(session.settings.credentials, Some(Credentials::Password { .. })) {
         return Ok(session.clone());
@@ -151,19 +152,19 @@ fn with_password(account: &str, session: &Session) -> Result<Session, CliError> 
 
 fn send(request: Request, body: &impl Serialize, session: &Session) -> Result<Option<Response>, CliError> {
     let request = request.json(body);
-    // The command for curl would show the password.
+    // Omit the body from the curl command, because it contains the password.
     session.write_with(&session.client, &session.change(request, CATALOGUE), &["-d".to_owned(), "@-".to_owned()])
 }
 
-fn report(response: Option<Response>, sentence: &str, output: &mut Output) -> Result<(), CliError> {
+fn report(response: Option<Response>, message: &str, output: &mut Output) -> Result<(), CliError> {
     let Some(response) = response else { return Ok(()) };
     let (changed, body): (AccessChanged, _) = response.json_and_bytes()?;
-    let ended = match changed.tokens_ended {
+    let revoked = match changed.tokens_ended {
         0 => String::new(),
-        1 => "; that ended 1 token or login".to_owned(),
-        count => format!("; that ended {count} tokens and logins"),
+        1 => "; revoked 1 token or login".to_owned(),
+        count => format!("; revoked {count} tokens and logins"),
     };
-    output.change(&body, &format!("{sentence}{ended}"), fields(&changed, columns![slot, tokens_ended]))
+    output.change(&body, &format!("{message}{revoked}"), fields(&changed, columns![slot, tokens_ended]))
 }
 
 fn role_of(role: RoleName) -> Role {
@@ -178,7 +179,7 @@ fn names(databases: &[String]) -> Result<Vec<DatabaseName>, CliError> {
     databases.iter().map(|name| DatabaseName::new(name.as_str()).map_err(usage)).collect()
 }
 
-/// Asks twice for a new password, or reads a line from standard input.
+/// Prompts twice for a new password, or reads it from standard input.
 fn new_password(name: &str, session: &Session) -> Result<String, CliError> {
     if !std::io::stdin().is_terminal() {
         let mut line = String::new();
@@ -188,9 +189,9 @@ fn new_password(name: &str, session: &Session) -> Result<String, CliError> {
     if session.settings.flags.dry_run {
         return Ok(String::new());
     }
-    let password = prompt(&format!("New password of {name}: "))?;
-    if prompt("The same again: ")? != password {
-        return Err(usage("the two passwords differ"));
+    let password = prompt(&format!("New password for {name}: "))?;
+    if prompt("Retype new password: ")? != password {
+        return Err(usage("passwords do not match"));
     }
     Ok(password)
 }

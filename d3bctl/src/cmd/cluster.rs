@@ -1,6 +1,6 @@
-//! `cluster status`, `cluster verify`, `cluster rebuild`: the state of the cluster, and its repair.
+//! The `cluster status`, `cluster verify` and `cluster rebuild` commands.
 
-use d3b::api::{Certificate, ClusterInfo, Complaint, Divergence, LinkProblem, Rebuild, ReplicaInfo, Verified};
+use d3b::api::{Certificate, ClusterInfo, Divergence, IntegrityWarning, LinkProblem, Rebuild, ReplicaInfo, Verified};
 use d3b::client::{Endpoint, Request};
 use serde::Serialize;
 
@@ -40,10 +40,10 @@ const HEAD: &[Column<ClusterInfo>] = columns![
     "seen by" = |it| text(format!("replica {}, {}", it.replica, it.state))
 ];
 
-/// The columns of a member. The flag tells whether it is the leader.
+/// Columns of the member table. The flag is true for the leader.
 const MEMBER_COLUMNS: &[Column<(ReplicaInfo, bool)>] = columns![
     "id" = |(replica, _)| cell(replica.id),
-    "role" = |(replica, leads)| text(if *leads { "leader" } else { &replica.role }),
+    "role" = |(replica, is_leader)| text(if *is_leader { "leader" } else { &replica.role }),
     "reachable" = |(replica, _)| cell(replica.reachable),
     "applied" = |(replica, _)| cell(replica.applied),
     "lag" = |(replica, _)| cell(replica.lag),
@@ -60,8 +60,8 @@ fn members(cluster: &ClusterInfo, output: &mut Output) -> Result<(), CliError> {
     output.list(&[], MEMBER_COLUMNS, &rows.collect::<Vec<_>>())
 }
 
-/// Lines about what only each replica itself knows: the progress of a snapshot that it fetches, and when its certificates
-/// expire. So all replicas are asked that may have something to say.
+/// Returns notes on state that only each replica has: snapshot transfer progress and certificate expiry. Queries every
+/// replica that may have something to report.
 fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
     let ask = |replica: &ReplicaInfo| -> Option<ClusterInfo> {
         if replica.id == cluster.replica {
@@ -72,40 +72,43 @@ fn remarks(session: &Session, cluster: &ClusterInfo) -> Vec<String> {
         Some(seen).filter(|seen| seen.replica == replica.id)
     };
     let has_certificates = !cluster.certificates.is_empty();
-    let asked = |it: &&ReplicaInfo| it.id == cluster.replica || it.reachable && (it.lag != Some(0) || has_certificates);
-    let lines = in_parallel(cluster.replicas.iter().filter(asked), |replica| {
+    let should_query =
+        |it: &&ReplicaInfo| it.id == cluster.replica || it.reachable && (it.lag != Some(0) || has_certificates);
+    let lines = in_parallel(cluster.replicas.iter().filter(should_query), |replica| {
         let Some(seen) = ask(replica) else { return Vec::new() };
         let remarks = seen.catching_up.iter().map(ToString::to_string).chain(expiry(&seen.certificates));
-        let remarks =
-            remarks.chain(seen.media_problem.map(|cause| format!("cannot use the bucket for media: {cause}")));
+        let remarks = remarks.chain(seen.media_problem.map(|cause| format!("cannot use the media bucket: {cause}")));
         remarks.map(|remark| format!("replica {} {remark}", replica.id)).collect()
     });
     let relaying = cluster.replicas.iter().filter(|replica| replica.relays).map(|replica| {
         let id = replica.id;
         let own = replica.sqlite.as_deref().unwrap_or_default();
-        let counts = &cluster.sqlite;
-        let reason =
-            if own == counts { "its databases are not compared yet".to_owned() } else { format!("{counts} counts") };
+        let active = &cluster.sqlite;
+        let reason = if own == active {
+            "its databases have not been compared yet".to_owned()
+        } else {
+            format!("the active version is {active}")
+        };
         format!("replica {id} has SQLite {own} and relays its requests: {reason}")
     });
     let outward = cluster.backup.iter().map(ToString::to_string).chain(cluster.sinks.iter().map(ToString::to_string));
     relaying.chain(lines.into_iter().flatten()).chain(outward).collect()
 }
 
-/// Completes a sentence that begins with the name of the replica: when the first of its certificates expires.
+/// Describes the earliest certificate expiry, phrased to follow the replica's name.
 fn expiry(certificates: &[Certificate]) -> Option<String> {
     let Certificate { purpose, expires, days_left } = certificates.iter().min_by_key(|it| it.days_left)?;
     let day = expires.split('T').next().unwrap_or(expires);
     Some(match days_left {
-        ..0 => format!("has a certificate for {purpose} that expired on {day}: renew it with d3bd cert node"),
-        0..30 => format!("has a certificate for {purpose} that expires on {day}: renew it with d3bd cert node"),
-        _ => format!("has certificates until {day}"),
+        ..0 => format!("has a certificate for {purpose} that expired on {day}; renew it with d3bd cert node"),
+        0..30 => format!("has a certificate for {purpose} that expires on {day}; renew it with d3bd cert node"),
+        _ => format!("has certificates valid until {day}"),
     })
 }
 
 fn report_problems(cluster: &ClusterInfo) {
     for Divergence { id, replica, slot, .. } in &cluster.divergent {
-        print_error(&format!("database {id} differs from that of replica {replica} after slot {slot}"));
+        print_error(&format!("database {id} has diverged from replica {replica} at slot {slot}"));
     }
     for corrupt in &cluster.corrupt {
         print_error(&format!(
@@ -113,8 +116,8 @@ fn report_problems(cluster: &ClusterInfo) {
             corrupt.id, cluster.replica, corrupt.problem
         ));
     }
-    for (name, Complaint { problem, hint }) in &cluster.complaints {
-        print_error(&format!("SQLite complains about database {name}: {problem}"));
+    for (name, IntegrityWarning { problem, hint }) in &cluster.complaints {
+        print_error(&format!("integrity check failed for database {name}: {problem}"));
         print_error(&format!("hint: {hint}"));
     }
     for replica in &cluster.replicas {
@@ -123,30 +126,30 @@ fn report_problems(cluster: &ClusterInfo) {
             print_error(&format!("hint: {hint}"));
         }
         if replica.disk_full {
-            print_error(&format!("the disk of replica {} is full: see d3b-recovery(7)", replica.id));
+            print_error(&format!("replica {} is out of disk space; see d3b-recovery(7)", replica.id));
         }
         for slot in &replica.failed {
-            print_error(&format!("replica {} cannot apply slot {slot}: see d3b-recovery(7)", replica.id));
+            print_error(&format!("replica {} cannot apply slot {slot}; see d3b-recovery(7)", replica.id));
         }
         if let Some(slot) = replica.stalled {
-            print_error(&format!("replica {} is stalled at slot {slot}: see d3b-recovery(7)", replica.id));
+            print_error(&format!("replica {} is stalled at slot {slot}; see d3b-recovery(7)", replica.id));
         }
     }
     if !cluster.corrupt.is_empty() {
-        print_error("hint: the replica repairs it with the copy of another one; if it does not, see d3b-recovery(7)");
+        print_error("hint: the replica should repair it from another replica's copy; if not, see d3b-recovery(7)");
     }
 }
 
-/// How a member compares with the others, by its own account.
+/// A member's own report of how it compares with its peers.
 #[derive(Debug, Default, Serialize)]
 struct Comparison {
     id: u32,
     state: Option<String>,
     applied: Option<u64>,
     databases: Option<u64>,
-    /// How many databases were found equal to those of every other replica that it has heard from.
+    /// The number of databases known to match on every peer it has heard from.
     compared: Option<u64>,
-    /// The ids of databases that differ from those of another replica.
+    /// IDs of databases that differ from another replica's.
     divergent: Vec<String>,
     problem: Option<String>,
 }
@@ -172,14 +175,14 @@ fn compare(replica: &ReplicaInfo, session: &Session) -> Comparison {
             compared: verified.compared.iter().map(|compared| compared.databases).min(),
             divergent: verified.divergent.into_iter().map(|divergence| divergence.id).collect(),
             problem: matches!(verified.state.as_str(), "quarantined" | "evicted")
-                .then(|| format!("it is {}", verified.state)),
+                .then(|| format!("replica is {}", verified.state)),
             state: Some(verified.state),
         },
         Err(error) => Comparison { id: replica.id, problem: Some(error.to_string()), ..Comparison::default() },
     }
 }
 
-/// Rebuilds all endpoints that are quarantined.
+/// Rebuilds every quarantined endpoint.
 pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let endpoints = session.client.endpoints();
     let statuses = in_parallel(endpoints, |endpoint| endpoint_status(session, endpoint));
@@ -187,7 +190,7 @@ pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<(), CliE
     let mut chosen: Vec<&Endpoint> =
         endpoints.iter().zip(&statuses).filter(is_quarantined).map(|(endpoint, _)| endpoint).collect();
     if chosen.is_empty() {
-        // The first endpoint refuses with an explanation.
+        // Send the request anyway, so that the first endpoint explains why it cannot be rebuilt.
         chosen.push(&endpoints[0]);
     }
     for endpoint in chosen {
@@ -198,7 +201,7 @@ pub(super) fn rebuild(session: &Session, output: &mut Output) -> Result<(), CliE
         if output.format() == Format::Json {
             output.line(&body)?;
         } else {
-            print_error(&format!("replica {} is being rebuilt; d3bctl status shows its progress", rebuild.replica));
+            print_error(&format!("rebuilding replica {}; follow its progress with d3bctl status", rebuild.replica));
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `context`: clusters under names.
+//! The `context` command: named cluster connections.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::config::settings::Settings;
 use crate::error::{CliError, at};
 use crate::output::{Column, Output, cell, columns, json, text};
 
-/// A context in a list.
+/// One row of `context list`.
 #[derive(Serialize)]
 struct ContextItem {
     name: String,
@@ -29,11 +29,11 @@ const COLUMNS: &[Column<ContextItem>] = columns![
 ];
 
 pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<(), CliError> {
-    // A password is not needed, and never saved.
+    // Passwords are neither needed nor saved.
     let settings = Settings::anonymous(globals)?;
     let mut output = Output::new(&settings);
     let mut contexts = Contexts::load()?;
-    let sentence = match command {
+    let message = match command {
         ContextCommand::List => {
             let Contexts { current, by_name } = contexts;
             let items = by_name.into_iter().map(|(name, context)| {
@@ -47,31 +47,31 @@ pub(super) fn run(command: &ContextCommand, globals: &Globals) -> Result<(), Cli
         ContextCommand::Save(named) => {
             contexts.by_name.insert(named.name.clone(), saved(globals, &settings)?);
             contexts.current = Some(named.name.clone());
-            format!("the context {} was saved, and is used from now on", named.name)
+            format!("saved and switched to context {}", named.name)
         }
         ContextCommand::Use(named) => {
             contexts.get(&named.name)?;
             contexts.current = Some(named.name.clone());
-            format!("the context {} is used from now on", named.name)
+            format!("switched to context {}", named.name)
         }
         ContextCommand::Leave => {
             contexts.current = None;
-            "no context is used from now on".to_owned()
+            "unset the default context".to_owned()
         }
         ContextCommand::Delete(named) => {
             contexts.get(&named.name)?;
             contexts.by_name.remove(&named.name);
             contexts.current = contexts.current.filter(|current| *current != named.name);
-            format!("the context {} was deleted", named.name)
+            format!("deleted context {}", named.name)
         }
     };
     contexts.save()?;
     let document = &json(&serde_json::json!({ "current": contexts.current }));
-    output.change(document, &sentence, vec![("current", cell(&contexts.current))])?;
+    output.change(document, &message, vec![("current", cell(&contexts.current))])?;
     output.flush()
 }
 
-/// The context of a command line. Paths are saved so that they are right in any directory.
+/// Builds a context from the command line. Paths are made absolute so that they work from any directory.
 fn saved(globals: &Globals, settings: &Settings) -> Result<Context, CliError> {
     let absolute =
         |path: &Option<PathBuf>| given(path).map(|path| std::path::absolute(&path).map_err(at(path))).transpose();

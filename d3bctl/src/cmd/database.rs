@@ -1,10 +1,10 @@
-//! `upload`, `download`, `delete`, `list`, `info`, `schema`.
+//! The `upload`, `download`, `delete`, `list`, `info` and `schema` commands.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use d3b::Code;
-use d3b::api::{Complaint, DatabaseChange, DatabaseInfo, DatabaseList, Schema, SchemaObject};
+use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, IntegrityWarning, Schema, SchemaObject};
 use d3b::client::{Body, ClientError, HttpClient, Method, Request, Response};
 
 use super::{ask, can_ask, confirm};
@@ -15,17 +15,17 @@ use crate::output::{Column, Listing, Output, cell, columns, escaped, fields, jso
 use crate::session::Session;
 use crate::transfer::{Expected, InputFile, OutputFile, default_target, with_suffix};
 
-/// The first bytes of every SQLite 3 database.
+/// The magic bytes at the start of every SQLite 3 database.
 const HEADER: &[u8] = b"SQLite format 3\0";
-/// How long the cluster may take to check an upload and copy it to a majority, plus a second for each 4 MiB.
+/// Base timeout for validating an upload and replicating it to a majority. One second is added per 4 MiB.
 const UPLOAD_WAIT: Duration = Duration::from_secs(10);
 const UPLOAD_BYTES_PER_SECOND: u64 = 4 << 20;
-/// How long a replica may take to copy a database. d3bd has the same default.
+/// Timeout for a replica to copy a database. Matches d3bd's default.
 const EXPORT_WAIT: Duration = Duration::from_secs(1800);
-/// How many databases of a list are fetched at once.
+/// Page size for listing databases.
 const LIST_PAGE: u32 = 500;
 
-/// Reads a file before its upload. Returns the value of `Repr-Digest`, and how long to wait after the last byte.
+/// Hashes a file before upload. Returns the `Repr-Digest` value and the timeout that applies after the last byte.
 pub(super) fn prepare_upload(
     source: &InputFile,
     file: &Path,
@@ -38,24 +38,26 @@ pub(super) fn prepare_upload(
 
 pub(super) fn upload(arguments: &Upload, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let Upload { db, file, replace, owner } = arguments;
-    if let Some(journal) = journal_beside(file) {
-        let cause = format!("{} has changes that are not in the database file yet", journal.display());
+    if let Some(journal) = find_journal(file) {
+        let cause = format!("{} contains changes that are not yet in the database file", journal.display());
         let command = format!("sqlite3 '{}' 'PRAGMA wal_checkpoint(TRUNCATE)'", file.display());
-        return Err(Exit::Rejected.with_hint(cause, &format!("close the programs that use it, then: {command}")));
+        return Err(
+            Exit::Rejected.with_hint(cause, &format!("close all programs that use the database, then run: {command}"))
+        );
     }
     let source = InputFile::open(file)?;
-    let beginning = source.beginning(HEADER.len()).map_err(at(file))?;
-    if !beginning.is_empty() && beginning != HEADER {
+    let magic = source.prefix(HEADER.len()).map_err(at(file))?;
+    if !magic.is_empty() && magic != HEADER {
         let cause = format!("{} is not an SQLite 3 database", file.display());
-        let hint = "to load a dump or other SQL: d3bctl create DB, then d3bctl shell DB <FILE";
+        let hint = "to load a dump or other SQL, run d3bctl create DB, then d3bctl shell DB <FILE";
         return Err(Exit::Rejected.with_hint(cause, hint));
     }
-    // With --idempotency-key, this may be a repetition. The server then gives the answer of the first upload.
+    // With --idempotency-key, this may be a retry, for which the server returns the original response.
     if session.settings.key.is_none() && !session.settings.flags.dry_run {
         match describe(session, db)? {
             None => {}
             Some(_) if !replace => {
-                return Err(Exit::Conflict.with_hint(format!("the database {db} exists already"), REPLACE));
+                return Err(Exit::Conflict.with_hint(format!("database {db} already exists"), REPLACE));
             }
             Some(what) => confirm_replacement(session, &what)?,
         }
@@ -71,44 +73,43 @@ pub(super) fn create(db: &str, session: &Session, output: &mut Output) -> Result
     report(session.write(&session.change(put_file(db, Body::default(), false), db))?, "replaced", output)
 }
 
-/// The request that creates a database from a file.
+/// Builds the request that creates a database from a file.
 pub(super) fn put_file(db: &str, file: Body, replace: bool) -> Request {
     let request = Request::new(Method::PUT, &["v1", "db", db, "file"]).body("application/vnd.sqlite3", file);
     if replace { request } else { request.header("if-none-match", "*") }
 }
 
-/// Asks before a database is replaced. Without a terminal, `--replace` is enough, and there is only a note.
+/// Confirms replacing a database. Without a terminal, `--replace` is sufficient and only a notice is printed.
 fn confirm_replacement(session: &Session, what: &str) -> Result<(), CliError> {
     if session.settings.flags.yes || !can_ask(session) {
         session.note(&format!("replacing {what}"));
         return Ok(());
     }
-    ask(&format!("Really replace {what}? Its media files stay."))
+    ask(&format!("Really replace {what}? Its media files are kept."))
 }
 
-/// The journal of a database, if there is one with changes that are not in the database yet.
-fn journal_beside(file: &Path) -> Option<PathBuf> {
+/// Returns the database's WAL or rollback journal, if a non-empty one exists.
+fn find_journal(file: &Path) -> Option<PathBuf> {
     let has_changes = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
     ["-wal", "-journal"].into_iter().map(|suffix| with_suffix(file, suffix)).find(has_changes)
 }
 
-/// Describes a database before it is replaced or deleted: its size, and the number of its media files. `None` if it does not
-/// exist.
+/// Describes a database for a confirmation prompt, or returns `None` if it does not exist.
 fn describe(session: &Session, db: &str) -> Result<Option<String>, CliError> {
     let request = Request::get(&["v1", "db", db]).waiting(session.settings.wait(), true);
     match session.client.send(&request).map_err(CliError::from) {
         Ok(response) => {
             let DatabaseInfo { size, media, .. } = response.json()?;
             let files = if media == 1 { "file" } else { "files" };
-            Ok(Some(format!("the database {db} ({size} bytes, {media} media {files})")))
+            Ok(Some(format!("database {db} ({size} bytes, {media} media {files})")))
         }
         Err(error) if error.is(Code::DatabaseNotFound) => Ok(None),
-        Err(error) if error.is(Code::DatabaseFenced) => Ok(Some(format!("the database {db}, which is damaged"))),
+        Err(error) if error.is(Code::DatabaseFenced) => Ok(Some(format!("corrupt database {db}"))),
         Err(error) => Err(error),
     }
 }
 
-/// Shows a change. `removal` is the word for what has happened to an older database, if there was one.
+/// Prints a change. `removal` is the verb to use if an existing database was removed.
 fn report(response: Option<Response>, removal: &str, output: &mut Output) -> Result<(), CliError> {
     let Some(response) = response else { return Ok(()) };
     let (change, body): (DatabaseChange, _) = response.json_and_bytes()?;
@@ -123,9 +124,9 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
         Some(path) => path.clone(),
         None => default_target(PathBuf::from(format!("{}.sqlite3", crate::transfer::names::file_name(db))))?,
     };
-    if let Some(journal) = journal_beside(&path) {
+    if let Some(journal) = find_journal(&path) {
         let cause = format!("{} exists, and SQLite would apply it to the new file", journal.display());
-        let hint = "download to another file, or remove the old database with its journal";
+        let hint = "download to a different file, or remove the old database and its journal";
         return Err(Exit::Rejected.with_hint(cause, hint));
     }
     let mut client = session.client.clone();
@@ -139,14 +140,15 @@ pub(super) fn download(arguments: &Download, session: &Session) -> Result<(), Cl
                 session.note(&format!("{db}: {length} bytes{slot} in {}", path.display()));
                 if let Some(count) = response.number("d3b-suspended-indexes") {
                     crate::session::print_error(&format!(
-                        "notice: indexes whose entries depend on the build of SQLite are empty in this file and enforce no \
-                         UNIQUE ({count} in all, marked in the schema); an upload fills them again"
+                        "notice: indexes that depend on the SQLite build are empty in this file and do not \
+                         enforce UNIQUE ({count} in total, marked in the schema); uploading the file rebuilds \
+                         them"
                     ));
                 }
                 return Ok(());
             }
-            // Copies of two replicas may differ in their bytes, so the download starts again at another one.
-            Err(CliError::Client(ClientError::BrokenOff { endpoint, .. })) if others > 0 && target.can_restart() => {
+            // Copies from different replicas need not be byte-identical, so restart the download on the next one.
+            Err(CliError::Client(ClientError::Interrupted { endpoint, .. })) if others > 0 && target.can_restart() => {
                 others -= 1;
                 target.restart()?;
                 client = client.avoiding(&endpoint);
@@ -194,7 +196,7 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
 pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let (info, body): (DatabaseInfo, _) = session.send(&session.read(&["v1", "db", db]))?.json_and_bytes()?;
     let mut fields = [fields(&info, COLUMNS), fields(&info, columns![id, fingerprint])].concat();
-    if let Some(Complaint { problem, hint }) = &info.complaint {
+    if let Some(IntegrityWarning { problem, hint }) = &info.complaint {
         fields.extend([("complaint", text(problem)), ("hint", text(hint))]);
     }
     if !info.missing.is_empty() {
@@ -205,12 +207,12 @@ pub(super) fn info(db: &str, session: &Session, output: &mut Output) -> Result<(
 
 const SCHEMA_COLUMNS: &[Column<SchemaObject>] = columns!["type" = |object| text(&object.r#type), name, table, sql,];
 
-/// Shows a schema. As a table, it is the SQL that creates it.
+/// Prints a schema. In table format, prints the SQL that creates it.
 pub(super) fn schema(arguments: &cli::TableArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let cli::TableArguments { db, table } = arguments;
     let mut schema: Schema = session.send(&session.read(&["v1", "db", db, "schema"]))?.json()?;
     if let Some(table) = table {
-        // SQLite ignores the case of ASCII letters in names.
+        // SQLite identifiers are case-insensitive for ASCII letters.
         schema.objects.retain(|object| object.table.eq_ignore_ascii_case(table));
         if schema.objects.is_empty() {
             return Err(CliError::no_such_table(arguments));

@@ -1,4 +1,4 @@
-//! `debug bundle`: what a bug report needs, in one file.
+//! The `debug bundle` command: collects diagnostics for a bug report in one file.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,39 +12,40 @@ use crate::output::json;
 use crate::session::Session;
 use crate::transfer::{Expected, OutputFile};
 
-/// How many of the newest log entries the file has for each replica.
+/// Number of recent log entries included per replica.
 const ENTRIES: &str = "200";
-/// The longest statement in them, in bytes.
+/// Maximum length of each statement, in bytes.
 const STATEMENT_BYTES_MAX: usize = 4_000;
 
 pub(super) fn bundle(file: &Path, session: &Session) -> Result<(), CliError> {
     let mut target = OutputFile::create(file)?;
-    let (sources, problem) = sources(session);
+    let (sources, failure) = sources(session);
     let collected = in_parallel(sources, |(name, client)| match client {
         Ok(client) => collect(&name, &client, session),
         Err(error) => vec![(name, Err(error))],
     });
-    let mut problems: Vec<String> = problem.into_iter().collect();
+    let mut failures: Vec<String> = failure.into_iter().collect();
     let mut tar = tar::Builder::new(zstd::Encoder::new(Vec::new(), 0).map_err(at(file))?);
     for (name, content) in collected.into_iter().flatten() {
         match content {
             Ok(content) => append(&mut tar, &name, &content).map_err(at(file))?,
-            Err(error) => problems.push(format!("{name}: {error}")),
+            Err(error) => failures.push(format!("{name}: {error}")),
         }
     }
     let versions = format!("d3bctl {}\n", env!("CARGO_PKG_VERSION"));
     append(&mut tar, "d3bctl.txt", versions.as_bytes()).map_err(at(file))?;
-    let lines: String = problems.iter().map(|problem| format!("{problem}\n")).collect();
+    let lines: String = failures.iter().map(|failure| format!("{failure}\n")).collect();
     append(&mut tar, "missing.txt", lines.as_bytes()).map_err(at(file))?;
     let bytes = tar.into_inner().and_then(zstd::Encoder::finish).map_err(at(file))?;
     target.write(&bytes)?;
     target.finish(&Expected::default())?;
-    problems.iter().for_each(|problem| session.note(&format!("missing: {problem}")));
-    session.note(&format!("{} bytes: {}; look into it before you pass it on", bytes.len(), file.display()));
+    failures.iter().for_each(|failure| session.note(&format!("missing: {failure}")));
+    session.note(&format!("wrote {} bytes to {}; review it before sharing", bytes.len(), file.display()));
     Ok(())
 }
 
-/// All replicas of the cluster; or the endpoints and the reason, if none of them can list the replicas.
+/// Returns a client for each replica. If the membership is unavailable, returns the configured endpoints and the error
+/// instead.
 fn sources(session: &Session) -> (Vec<(String, Result<HttpClient, CliError>)>, Option<String>) {
     match session.cluster() {
         Ok(cluster) => {
@@ -54,12 +55,12 @@ fn sources(session: &Session) -> (Vec<(String, Result<HttpClient, CliError>)>, O
         Err(error) => {
             let endpoints = session.client.endpoints().iter().enumerate();
             let sources = endpoints.map(|(at, it)| (format!("endpoint-{}", at + 1), Ok(session.client.only(it))));
-            (sources.collect(), Some(format!("the list of replicas: {error}")))
+            (sources.collect(), Some(format!("replica list: {error}")))
         }
     }
 }
 
-/// The names of the files of a replica, each with its content or with the reason why it is missing.
+/// Collects one replica's files, each with its content or the error that prevented fetching it.
 fn collect(name: &str, client: &HttpClient, session: &Session) -> Vec<(String, Result<Vec<u8>, CliError>)> {
     let mut collected = Vec::new();
     let mut add = |file: &str, content| collected.push((format!("{name}/{file}"), content));
@@ -81,7 +82,7 @@ fn collect(name: &str, client: &HttpClient, session: &Session) -> Vec<(String, R
     collected
 }
 
-/// Removes what belongs to users: values in statements, keys, accounts and addresses.
+/// Redacts user data: SQL values, idempotency keys, accounts and addresses.
 fn without_values(mut page: LogPage) -> LogPage {
     for entry in &mut page.entries {
         for sql in &mut entry.sql {

@@ -1,7 +1,7 @@
-//! `dump`: writes a database as SQL.
+//! The `dump` command: writes a database as SQL.
 //!
-//! The schema and all rows come from one query, so they are from the same moment, and need little memory. The first
-//! rows of its result are the schema. If it differs from the one that the query was made for, the dump begins again.
+//! The schema and all rows are streamed from a single query, so the dump is consistent and uses little memory. The
+//! result starts with the schema. If that differs from the schema the query was built for, the dump restarts.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +14,16 @@ use crate::session::Session;
 use crate::sql::keywords::quoted_name;
 use crate::sql::results::{ResultReader, select};
 
-/// How often a dump begins again because the schema has changed.
+/// Maximum attempts if the schema keeps changing.
 const ATTEMPTS_MAX: u32 = 5;
-/// SQLite joins at most 500 queries by UNION ALL. More tables are joined in groups.
+/// SQLite allows at most 500 terms in a UNION ALL, so tables are combined in groups.
 const UNION_MAX: usize = 200;
-/// An INSERT has at most this many rows, and ends after this many bytes.
+/// Limits per INSERT: a maximum row count, and a size after which the statement is ended.
 const INSERT_ROWS_MAX: usize = 100;
 const INSERT_BYTES_MAX: usize = 256 << 10;
 
-/// The objects of d3b itself are left out, and so are automatic indexes, which have no SQL. With a virtual table come the
-/// tables in which it keeps its data. Their names are its own with another part after the last `_`.
+/// Excludes d3b's internal objects and automatic indexes, which have no SQL. A virtual table brings along its shadow
+/// tables, which are named after it with a suffix following the last `_`.
 const SCHEMA: &str = "SELECT type, name, tbl_name, sql FROM sqlite_schema \
     WHERE name NOT LIKE 'sqlite\\_d3b\\_%' ESCAPE '\\' AND sql IS NOT NULL \
     AND (?1 IS NULL OR tbl_name = ?1 COLLATE NOCASE OR name = 'sqlite_sequence' OR tbl_name IN ( \
@@ -31,20 +31,20 @@ const SCHEMA: &str = "SELECT type, name, tbl_name, sql FROM sqlite_schema \
         AND rtrim(name, replace(name, '_', '')) = ?1 || '_' COLLATE NOCASE)) ORDER BY rowid";
 const SCHEMA_COLUMNS: usize = 4;
 
-/// A table with rows.
+/// A table whose rows are dumped.
 struct DumpedTable {
     name: String,
-    /// The columns with stored values.
+    /// The non-generated columns.
     columns: Vec<String>,
-    /// Whether it has generated columns, so that an INSERT must name the others.
+    /// Whether the table has generated columns, in which case INSERTs must list the others.
     generated: bool,
 }
 
-/// What a dump contains.
+/// The objects and tables to dump.
 struct DumpPlan {
     schema: Vec<Vec<Value>>,
     tables: Vec<DumpedTable>,
-    /// As `PRAGMA encoding` names it.
+    /// The value of `PRAGMA encoding`.
     encoding: String,
 }
 
@@ -93,19 +93,20 @@ impl DumpPlan {
             Some(DumpedTable { name: name.to_owned(), columns, generated })
         });
         let mut tables: Vec<DumpedTable> = tables.collect();
-        // Every INSERT into a table with AUTOINCREMENT changes `sqlite_sequence`, and `sqlite_stat1` comes with ANALYZE.
+        // Dump SQLite's own tables last: inserts into AUTOINCREMENT tables change `sqlite_sequence`, and ANALYZE
+        // creates `sqlite_stat1`.
         tables.sort_by_key(|table| table.name.starts_with("sqlite_").then(|| table.name.clone()));
         let encoding = select(session, db, "PRAGMA encoding")?.iter().flatten().map(text).collect();
         Ok(DumpPlan { schema, tables, encoding })
     }
 
-    /// The objects of the schema that have one of these types.
+    /// Returns the schema objects of the given types.
     fn objects(&self, types: &[&str]) -> impl Iterator<Item = &Vec<Value>> {
         self.schema.iter().filter(move |object| types.contains(&text(&object[0])))
     }
 
-    /// The query for the schema and the rows of all tables. Its first column is 0 for the schema, and then the number
-    /// of the table.
+    /// Builds the query for the schema and all rows. The first column is 0 for schema rows, and otherwise the table's
+    /// number.
     fn sql(&self, table: Option<&str>) -> String {
         let width = self.tables.iter().map(|table| table.columns.len()).max().unwrap_or_default().max(SCHEMA_COLUMNS);
         let padding = |columns: usize| ",0".repeat(width - columns);
@@ -113,11 +114,11 @@ impl DumpPlan {
         let mut queries =
             vec![format!("SELECT 0, +type, +name, +tbl_name, +sql{} FROM ({schema})", padding(SCHEMA_COLUMNS))];
         for (index, table) in self.tables.iter().enumerate() {
-            // With the plus, a value takes no affinity from the column of another table.
+            // The unary plus stops a value from taking the affinity of another table's column.
             let columns: Vec<String> = table.columns.iter().map(|column| format!("+{}", quoted_name(column))).collect();
             let columns = columns.join(",");
             let padding = padding(table.columns.len());
-            // NOT INDEXED keeps the order of the rowids.
+            // NOT INDEXED preserves rowid order.
             let name = quoted_name(&table.name);
             queries.push(format!("SELECT {}, {columns}{padding} FROM {name} NOT INDEXED", index + 1));
         }
@@ -125,31 +126,31 @@ impl DumpPlan {
         let all = groups.collect::<Vec<_>>().join(" UNION ALL ");
         let names: Vec<String> = (0..width).map(|index| format!("c{index}")).collect();
         let values = names.iter().map(|name| exact_text(name)).collect::<Vec<_>>().join(",");
-        // OFFSET keeps SQLite from copying the expressions into the query of each table.
+        // OFFSET stops SQLite from copying the expressions into each table's subquery.
         format!(
             "WITH sqlite_rows(number,{}) AS ({all} LIMIT -1 OFFSET 0) SELECT number,{values} FROM sqlite_rows",
             names.join(",")
         )
     }
 
-    /// Writes the dump. Returns false, before it has written anything, if the schema has changed.
+    /// Writes the dump. Returns false, without writing anything, if the schema has changed.
     fn write(&self, session: &Session, db: &str, only: Option<&str>, output: &mut Output) -> Result<bool, CliError> {
         let mut result = ResultReader::select(session, db, &self.sql(only))?;
         let mut schema = self.schema.iter();
-        let mut writer = DumpWriter { plan: self, output, only, begun: 0, insert: String::new(), rows: 0 };
+        let mut writer = DumpWriter { plan: self, output, only, started: 0, insert: String::new(), rows: 0 };
         while let Some(row) = result.next()? {
             let malformed = |detail| CliError::from(result.response().malformed(detail));
-            let (number, row) = row.split_first().ok_or_else(|| malformed("an empty row"))?;
+            let (number, row) = row.split_first().ok_or_else(|| malformed("empty row"))?;
             let number = if let Value::Integer(number) = number { usize::try_from(*number).ok() } else { None };
             match number {
                 Some(0) if schema.next().is_some_and(|object| row.starts_with(object)) => {}
                 Some(0) => return Ok(false),
                 Some(_) if schema.len() > 0 => return Ok(false),
-                Some(number) if (writer.begun..=self.tables.len()).contains(&number) => {
+                Some(number) if (writer.started..=self.tables.len()).contains(&number) => {
                     writer.begin_tables(number)?;
                     writer.row(&self.tables[number - 1], row)?;
                 }
-                _ => return Err(malformed("the rows are not in order")),
+                _ => return Err(malformed("rows are out of order")),
             }
         }
         if schema.len() > 0 {
@@ -164,27 +165,27 @@ impl DumpPlan {
 struct DumpWriter<'a> {
     plan: &'a DumpPlan,
     output: &'a mut Output,
-    /// The only table to write.
+    /// If set, only this table is dumped.
     only: Option<&'a str>,
-    /// The number of tables that were begun.
-    begun: usize,
-    /// The INSERT that is being written, and the number of its rows.
+    /// The number of tables started so far.
+    started: usize,
+    /// The INSERT being built, and its row count.
     insert: String,
     rows: usize,
 }
 
 impl DumpWriter<'_> {
-    /// Writes what creates the tables up to this number.
+    /// Writes the CREATE statements for all tables up to `number`.
     fn begin_tables(&mut self, number: usize) -> Result<(), CliError> {
-        if self.begun < number {
+        if self.started < number {
             self.end_insert()?;
         }
-        if self.begun == 0 {
+        if self.started == 0 {
             self.output.line(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")?;
         }
-        while self.begun < number {
-            let name = &self.plan.tables[self.begun].name;
-            self.begun += 1;
+        while self.started < number {
+            let name = &self.plan.tables[self.started].name;
+            self.started += 1;
             let sql = match (name.as_str(), self.only) {
                 ("sqlite_sequence", None)
                     if !self.plan.tables.iter().any(|table| self.has_autoincrement(&table.name)) =>
@@ -192,23 +193,23 @@ impl DumpWriter<'_> {
                     self.create_reserved(name)
                 }
                 ("sqlite_sequence", None) => "DELETE FROM sqlite_sequence".to_owned(),
-                // Without such a table, there is no `sqlite_sequence`.
+                // `sqlite_sequence` exists only if a table uses AUTOINCREMENT.
                 ("sqlite_sequence", Some(only)) if !self.has_autoincrement(only) => continue,
                 ("sqlite_sequence", Some(only)) => {
                     let name = literal(&ValueRef::Text(only.into()));
                     format!("DELETE FROM sqlite_sequence WHERE name = {name} COLLATE NOCASE")
                 }
                 ("sqlite_stat1", _) => "ANALYZE sqlite_schema".to_owned(),
-                // Only some builds of SQLite create the other tables with statistics.
+                // Only some SQLite builds create the other statistics tables.
                 (name, _) if name.starts_with("sqlite_stat") => self.create_reserved(name),
                 _ => self.sql_of(name).to_owned(),
             };
-            self.output.line(ended(&sql).as_bytes())?;
+            self.output.line(terminated(&sql).as_bytes())?;
         }
         Ok(())
     }
 
-    /// What creates one of SQLite's own tables, unless it exists.
+    /// Returns SQL that creates one of SQLite's internal tables if it does not exist.
     fn create_reserved(&self, table: &str) -> String {
         let create = self.sql_of(table).replacen("CREATE TABLE", "CREATE TABLE IF NOT EXISTS", 1);
         format!("PRAGMA writable_schema=ON;\n{create};\nPRAGMA writable_schema=OFF")
@@ -223,8 +224,8 @@ impl DumpWriter<'_> {
         object.map(|object| text(&object[3])).unwrap_or_default()
     }
 
-    /// Writes virtual tables directly into the schema, as sqlite3 does. To create them would also create the tables
-    /// in which they keep their data, and these are dumped as ordinary ones.
+    /// Writes virtual tables directly into the schema, as sqlite3 does. CREATE VIRTUAL TABLE would also create the
+    /// shadow tables, which are dumped as ordinary tables.
     fn virtual_tables(&mut self) -> Result<(), CliError> {
         let is_virtual = |object: &&Vec<Value>| text(&object[3]).starts_with("CREATE VIRTUAL");
         let mut objects = self.plan.schema.iter().filter(is_virtual).peekable();
@@ -273,24 +274,24 @@ impl DumpWriter<'_> {
         Ok(())
     }
 
-    /// Writes virtual tables, indexes and views, then triggers, which must not run for the rows.
+    /// Writes virtual tables, indexes and views, and finally triggers, which must not fire for the dumped rows.
     fn end(&mut self) -> Result<(), CliError> {
         self.end_insert()?;
         self.virtual_tables()?;
         for object in self.plan.objects(&["index", "view"]).chain(self.plan.objects(&["trigger"])) {
-            self.output.line(ended(text(&object[3])).as_bytes())?;
+            self.output.line(terminated(text(&object[3])).as_bytes())?;
         }
         self.output.line(b"COMMIT;")
     }
 }
 
-/// An expression for a column of [`DumpPlan::sql`]. The texts of tables come as hexadecimal digits. A text in SQLite may have
-/// any bytes, and JSON replaces those that are not UTF-8.
+/// Wraps a column of [`DumpPlan::sql`] so that table text is returned as hex. SQLite text may contain arbitrary bytes,
+/// and JSON would replace invalid UTF-8.
 fn exact_text(column: &str) -> String {
     format!("iif(number AND typeof({column})='text',hex({column}),{column})")
 }
 
-/// A value that was read by [`exact_text`] as SQL. `encoding` is that of the database.
+/// Formats a value read through [`exact_text`] as SQL. `encoding` is the database's text encoding.
 fn stored_literal(value: &Value, encoding: &str) -> String {
     let Value::Text(digits) = value else { return literal(&value.as_ref()) };
     let bytes = data_encoding::HEXUPPER.decode(digits.as_bytes()).unwrap_or_default();
@@ -305,7 +306,7 @@ fn stored_literal(value: &Value, encoding: &str) -> String {
     }
 }
 
-/// Converts UTF-16. Half a surrogate pair keeps its number.
+/// Converts UTF-16 to UTF-8, preserving unpaired surrogates.
 fn utf8_of(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
     let mut utf8 = Vec::new();
     for decoded in char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit)) {
@@ -317,27 +318,27 @@ fn utf8_of(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
     utf8
 }
 
-/// A text as SQL, for every release and encoding. sqlite3 ends a line of its input at NUL, and takes off a carriage return at its
-/// end. So marks stand for these.
+/// Formats a string as SQL that works in every SQLite version and encoding. sqlite3 ends an input line at NUL and
+/// strips a trailing carriage return, so both are written as placeholders.
 fn text_literal(text: &str) -> String {
     let mut literal = sql::quoted_text(text);
     for (c, code) in [('\r', 13), ('\0', 0)].into_iter().filter(|(c, _)| text.contains(*c)) {
-        let mut mark = format!("<{code}>");
-        while text.contains(&mark) {
-            mark.insert_str(1, &"_".repeat(mark.len()));
+        let mut placeholder = format!("<{code}>");
+        while text.contains(&placeholder) {
+            placeholder.insert_str(1, &"_".repeat(placeholder.len()));
         }
-        literal = format!("replace({},'{mark}',char({code}))", literal.replace(c, &mark));
+        literal = format!("replace({},'{placeholder}',char({code}))", literal.replace(c, &placeholder));
     }
     literal
 }
 
-/// A statement of the schema with its semicolon. SQLite keeps a comment at its end.
-fn ended(statement: &str) -> String {
-    let mut texts = [";", "\n;", "*/;"].into_iter().map(|end| format!("{statement}{end}"));
-    texts.find(|text| sql::first_complete(text).is_some()).unwrap_or_else(|| format!("{statement};"))
+/// Terminates a schema statement with a semicolon. The stored SQL may end in a comment.
+fn terminated(statement: &str) -> String {
+    let mut candidates = [";", "\n;", "*/;"].into_iter().map(|end| format!("{statement}{end}"));
+    candidates.find(|text| sql::first_complete(text).is_some()).unwrap_or_else(|| format!("{statement};"))
 }
 
-/// A value as SQL that reads back as the same value.
+/// Formats a value as SQL that round-trips exactly.
 fn literal(value: &ValueRef<'_>) -> String {
     let hexadecimal = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
     match value {
@@ -350,8 +351,8 @@ fn literal(value: &ValueRef<'_>) -> String {
     }
 }
 
-/// A finite number as SQL. SQLite does not round every decimal number correctly. Where it may be wrong, the number is
-/// an integer that is multiplied with, or divided by, powers of two, which is always exact.
+/// Formats a finite float as SQL. SQLite does not round every decimal correctly, so risky values are written as an
+/// integer multiplied or divided by powers of two, which is always exact.
 fn exact(real: f64) -> String {
     const POWER: u32 = 62;
     let decimal = format!("{real:?}");
@@ -375,16 +376,18 @@ fn exact(real: f64) -> String {
     sql
 }
 
-/// Whether every version of SQLite reads a decimal number as `mantissa * 2^power`. This holds if it has few digits,
-/// and is not close to the middle between two numbers.
+/// Returns true if every SQLite version parses `decimal` as `mantissa * 2^power`. That holds if it has few digits and
+/// is not near the midpoint between two floats.
 fn is_read_exactly(decimal: &str, mantissa: u64, power: i32) -> bool {
-    const PLACES_MAX: u32 = 22;
-    let Some((whole, places)) = decimal.trim_start_matches('-').split_once('.') else { return false };
-    let scale =
-        u32::try_from(places.len()).ok().filter(|places| *places <= PLACES_MAX).map(|places| 10_u128.pow(places));
-    let digits = format!("{whole}{places}").parse::<u64>().ok().filter(|digits| *digits < 1 << 60);
+    const DECIMALS_MAX: u32 = 22;
+    let Some((whole, decimals)) = decimal.trim_start_matches('-').split_once('.') else { return false };
+    let scale = u32::try_from(decimals.len())
+        .ok()
+        .filter(|decimals| *decimals <= DECIMALS_MAX)
+        .map(|decimals| 10_u128.pow(decimals));
+    let digits = format!("{whole}{decimals}").parse::<u64>().ok().filter(|digits| *digits < 1 << 60);
     let (Some(scale), Some(digits)) = (scale, digits) else { return false };
-    // Both sides are the number, multiplied with the scale and with 2^-power.
+    // Compare both values after multiplying by the scale and by 2^-power.
     let shift = power.unsigned_abs();
     if power > 0 || u128::from(digits).leading_zeros() < shift {
         return false;
@@ -398,7 +401,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_sql() {
+    fn formats_literals() {
         let check = |value: ValueRef<'_>, expected| assert_eq!(literal(&value), expected);
         check(ValueRef::Integer(i64::MIN), "-9223372036854775808");
         check(ValueRef::Real(0.1 + 0.2), "0.30000000000000004");

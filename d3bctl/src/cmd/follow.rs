@@ -1,4 +1,4 @@
-//! Reads responses without an end, from one replica after the other.
+//! Follows a streaming response, failing over between replicas.
 
 use std::io::{BufRead as _, BufReader};
 
@@ -9,26 +9,26 @@ use crate::error::{CliError, Exit};
 use crate::session::Session;
 use crate::sql::results::parse_line;
 
-const UNKNOWN_LINE: &str = "this version of d3bctl does not understand a line";
+const UNKNOWN_LINE: &str = "the server sent a line that this version of d3bctl cannot parse";
 
-/// Follows lines that have a slot. Each line comes once, also if a replica goes away.
+/// Follows a stream of lines tagged with slots. Each line is returned once, even across a failover.
 pub(super) struct LineFollower<'a> {
     session: &'a Session,
-    /// The request, without the parameter `from`.
+    /// The request, without the `from` parameter.
     request: Request,
-    /// Whether the request names a last slot.
+    /// Whether the request specifies a last slot.
     has_end: bool,
     reader: Option<BufReader<Response>>,
-    /// The slot of the last line, or the one after everything that was sent.
+    /// The slot of the last line, or the slot after everything sent so far.
     slot: u64,
-    /// How many lines of `slot` were returned, and how many of them the current replica has sent.
+    /// The number of lines for `slot` already returned, and the number received from the current replica.
     returned: usize,
     received: usize,
 }
 
-/// What a line says about its place. A line without a slot is about the response itself.
+/// A line's position in the stream. A line without a slot is a control line.
 #[derive(Deserialize)]
-struct LinePlace {
+struct LinePosition {
     slot: Option<u64>,
     next: Option<u64>,
     end: Option<bool>,
@@ -40,7 +40,7 @@ impl<'a> LineFollower<'a> {
         LineFollower { session, request, has_end: to.is_some(), reader: None, slot: from, returned: 0, received: 0 }
     }
 
-    /// Notes that no more lines come before this slot.
+    /// Records that there are no more lines before `slot`.
     pub fn skip_to(&mut self, slot: u64) {
         if slot != self.slot {
             self.slot = slot;
@@ -49,8 +49,8 @@ impl<'a> LineFollower<'a> {
         }
     }
 
-    /// The next line; `None` after the last slot. Calls `flush` before it waits, so that lines which were received together
-    /// are written together.
+    /// Returns the next line, or `None` after the last slot. Calls `flush` before blocking, so that lines received
+    /// together are written together.
     pub fn next(&mut self, mut flush: impl FnMut() -> Result<(), CliError>) -> Result<Option<String>, CliError> {
         loop {
             if self.reader.as_ref().is_none_or(|reader| !reader.buffer().contains(&b'\n')) {
@@ -65,11 +65,11 @@ impl<'a> LineFollower<'a> {
             let mut line = String::new();
             if reader.read_line(&mut line).is_err() || !line.ends_with('\n') {
                 let endpoint = reader.get_ref().endpoint();
-                self.session.note(&format!("{endpoint} went away; going on from slot {}", self.slot));
+                self.session.note(&format!("lost connection to {endpoint}; resuming from slot {}", self.slot));
                 self.reader = None;
                 continue;
             }
-            let LinePlace { slot, next, end } = parse_line(&line, reader.get_ref())?;
+            let LinePosition { slot, next, end } = parse_line(&line, reader.get_ref())?;
             let reached = slot.or(next).ok_or_else(|| reader.get_ref().malformed(UNKNOWN_LINE))?;
             self.skip_to(reached);
             self.received += usize::from(slot.is_some());
@@ -86,8 +86,8 @@ impl<'a> LineFollower<'a> {
     }
 }
 
-/// Parses a line that [`LineFollower::next`] has returned.
+/// Parses a line returned by [`LineFollower::next`].
 pub(super) fn parse<'l, T: Deserialize<'l>>(line: &'l str) -> Result<T, CliError> {
-    let hint = "compare the versions with d3bctl version";
+    let hint = "compare client and server versions with d3bctl version";
     serde_json::from_str(line).map_err(|error| Exit::Rejected.with_hint(format!("{UNKNOWN_LINE}: {error}"), hint))
 }

@@ -1,4 +1,4 @@
-//! `cluster add`, `remove`, `replace`, `transfer`: changes of the members and of the leader.
+//! Membership changes and leadership transfer: `cluster add`, `remove`, `replace` and `transfer`.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::output::progress::Indicator;
 use crate::output::{Output, json};
 use crate::session::{Session, print_error};
 
-/// How long a new replica may take to catch up without `--timeout`.
+/// Default timeout for a new replica to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Adds a replica, and waits until it votes, or has caught up as a reader, and the replica that it replaces is removed.
+/// Adds a replica, then waits until it is serving and any replica it replaces has been removed.
 pub(super) fn add(
     id: u32,
     url: &str,
@@ -23,42 +23,43 @@ pub(super) fn add(
     session: &Session,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let hint = "start the new replica first: d3bd --id ID --join URL, with the URL of any member";
+    let hint = "start the new replica first with d3bd --id ID --join URL, where URL is any member";
     let invalid = |cause: String| Exit::Usage.with_hint(cause, hint);
     let endpoint: Endpoint = url.parse().map_err(|error: d3b::InvalidId| invalid(error.to_string()))?;
-    let ask = session.quick(Request::get(&["v1", "cluster"]));
-    let fresh: ClusterInfo = session.client.only(&endpoint).send(&ask)?.json()?;
+    let probe = session.quick(Request::get(&["v1", "cluster"]));
+    let fresh: ClusterInfo = session.client.only(&endpoint).send(&probe)?.json()?;
     if fresh.replica != id {
         return Err(invalid(format!("{endpoint} is replica {}, not {id}", fresh.replica)));
     }
     let peer = fresh.replicas.iter().find(|replica| replica.id == id).map(|replica| replica.peer.clone());
     let Some(peer) = peer.filter(|_| !fresh.disk.is_empty()) else {
-        return Err(invalid(format!("{endpoint} has no disk id or no address for other replicas yet")));
+        return Err(invalid(format!("{endpoint} has no disk ID or peer address yet")));
     };
     let new = AddReplica { id, disk: fresh.disk, peer, replaces };
     let request = Request::post(&["v1", "cluster", "replicas"]);
     let Some(cluster) = send_change(request.json(&new), session)? else { return Ok(()) };
-    // If the replica was a member already, the cluster did not note which member it replaces.
-    let noted = |old: &u32| cluster.replicas.iter().any(|it| it.id == id && it.replaces == Some(*old));
-    let removed_by_leader = replaces.filter(noted);
-    let removed_here = replaces.filter(|old| !noted(old));
-    let mut joined = wait_until_it_serves(id, removed_by_leader, cluster, session)?;
+    // If the replica was already a member, the cluster did not record which member it replaces.
+    let recorded = |old: &u32| cluster.replicas.iter().any(|it| it.id == id && it.replaces == Some(*old));
+    let removed_by_leader = replaces.filter(recorded);
+    let removed_here = replaces.filter(|old| !recorded(old));
+    let mut joined = wait_until_serving(id, removed_by_leader, cluster, session)?;
     if let Some(old) = removed_here {
         joined = send_change(removal(old), session)?.unwrap_or(joined);
     }
     let is_reader = joined.replicas.iter().any(|replica| replica.id == id && replica.is_reader());
-    let role = if is_reader { "is a reader" } else { "votes" };
+    let role = if is_reader { "is a read replica" } else { "is a voter" };
     report(&format!("replica {id} {role} (epoch {})", joined.epoch), &joined, output)
 }
 
-/// Waits until the leader has made a learner a voter, or a reader has caught up, and the replica that it replaces is removed.
-fn wait_until_it_serves(
+/// Waits until a learner has been promoted to voter, or a read replica has caught up, and the replaced replica has been
+/// removed.
+fn wait_until_serving(
     id: u32,
     replaces: Option<u32>,
     cluster: ClusterInfo,
     session: &Session,
 ) -> Result<ClusterInfo, CliError> {
-    let progress = Indicator::waiting(&session.settings, format!("replica {id} catches up"));
+    let progress = Indicator::waiting(&session.settings, format!("replica {id} is catching up"));
     let added_at = cluster.commit;
     let mut latest = Some(cluster);
     let joined = wait_until(session.settings.timeout.unwrap_or(CATCH_UP_MAX), || {
@@ -74,14 +75,14 @@ fn wait_until_it_serves(
         }
         let state = format!("replica {id} is at slot {} of {}", replica.applied.unwrap_or(0), cluster.commit);
         progress.set_message(state.clone());
-        Err(format!("{state}; it goes on catching up, see d3bctl cluster status"))
+        Err(format!("{state} and is still catching up; see d3bctl cluster status"))
     })?;
     joined.ok_or_else(|| CliError::timed_out(&format!("replica {id} is no longer a member")))
 }
 
 pub(super) fn remove(id: u32, session: &Session, output: &mut Output) -> Result<(), CliError> {
     confirm(session, &format!("remove replica {id} from the cluster"))?;
-    change(removal(id), &format!("replica {id} is removed"), session, output)
+    change(removal(id), &format!("removed replica {id}"), session, output)
 }
 
 fn removal(id: u32) -> Request {
@@ -91,25 +92,26 @@ fn removal(id: u32) -> Request {
 pub(super) fn transfer(to: Option<u32>, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let request = Request::post(&["v1", "cluster", "transfer"]);
     let request = request.json(&TransferRequest { to });
-    change(request, "the leader has changed", session, output)
+    change(request, "transferred leadership", session, output)
 }
 
 fn change(request: Request, done: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let Some(cluster) = send_change(request, session)? else { return Ok(()) };
-    let leader = cluster.leader.map_or_else(|| "there is no leader".to_owned(), |id| format!("replica {id} leads"));
+    let leader =
+        cluster.leader.map_or_else(|| "there is no leader".to_owned(), |id| format!("replica {id} is the leader"));
     report(&format!("{done}; {leader}"), &cluster, output)
 }
 
-/// Sends a change, and returns the cluster after it; `None` with `--dry-run`.
+/// Sends a change and returns the resulting cluster, or `None` with `--dry-run`.
 fn send_change(request: Request, session: &Session) -> Result<Option<ClusterInfo>, CliError> {
     let response = session.write(&request.waiting(session.settings.wait(), true))?;
     Ok(response.map(|response| response.json::<MembersChanged>()).transpose()?.map(|changed| changed.cluster))
 }
 
-fn report(sentence: &str, cluster: &ClusterInfo, output: &mut Output) -> Result<(), CliError> {
+fn report(message: &str, cluster: &ClusterInfo, output: &mut Output) -> Result<(), CliError> {
     if output.format() == Format::Json {
         return output.line(&json(cluster));
     }
-    print_error(sentence);
+    print_error(message);
     Ok(())
 }

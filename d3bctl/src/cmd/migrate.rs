@@ -1,13 +1,13 @@
-//! `migrate`: runs the numbered SQL files of a directory that the database has not seen yet.
+//! The `migrate` command: applies pending numbered SQL files from a directory.
 //!
-//! Each file is one atomic operation, together with its row in the table `d3b_migrations`. The number is the key of
-//! that table, so a file takes effect once, even if several people run it at the same time.
+//! Each file is applied atomically together with its row in `d3b_migrations`. The migration number is that table's
+//! primary key, so a file is applied only once even by concurrent runs.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 
-use d3b::api::SlotAnswer;
+use d3b::api::SlotResponse;
 use d3b::client::Body;
 use d3b::{Code, Value, sql};
 use serde::Serialize;
@@ -25,31 +25,31 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS d3b_migrations(number INTEGER P
     sha256 TEXT NOT NULL, applied TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP)";
 const INSERT: &str = "INSERT INTO d3b_migrations(number, name, sha256)";
 
-/// A file of the directory.
+/// A migration file.
 struct Migration {
     name: String,
     path: PathBuf,
 }
 
-/// What was done about a file.
+/// The result for one file.
 #[derive(Serialize)]
-struct Done {
+struct MigrationStatus {
     file: String,
-    /// `applied` by this run, or `present`.
+    /// `applied` if this run applied it, otherwise `present`.
     state: &'static str,
-    /// Only for files that this run has applied.
+    /// Set only if this run applied the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     slot: Option<u64>,
 }
 
-const COLUMNS: &[Column<Done>] = columns![file, state, slot,];
+const COLUMNS: &[Column<MigrationStatus>] = columns![file, state, slot,];
 
 pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    session.refuse_key()?;
+    session.reject_key()?;
     let Migrate { db, directory } = arguments;
     let migrations = read(directory)?;
     let mut present = applied(session, db)?;
-    // All files are compared before anything changes.
+    // Verify all checksums before changing anything.
     for (number, migration) in &migrations {
         present.get(number).map_or(Ok(()), |sha256| migration.check(sha256, session))?;
     }
@@ -59,29 +59,29 @@ pub(super) fn run(arguments: &Migrate, session: &Session, output: &mut Output) -
         if !present.contains_key(number) {
             slot = migration.apply(*number, session, db)?;
             if slot.is_none() && !session.settings.flags.dry_run {
-                // Another run has applied it meanwhile.
+                // A concurrent run applied it.
                 present = applied(session, db)?;
                 present.get(number).map_or(Ok(()), |sha256| migration.check(sha256, session))?;
             }
         }
         let state = if slot.is_some() { "applied" } else { "present" };
-        done.push(Done { file: migration.name.clone(), state, slot });
+        done.push(MigrationStatus { file: migration.name.clone(), state, slot });
         Ok(())
     });
-    // After an error, too, the user sees which files were applied.
+    // List the applied files even after an error.
     if !session.settings.flags.dry_run {
         output.list(&json(&done), COLUMNS, &done)?;
     }
     result
 }
 
-/// Reads the files of a directory, ordered by their numbers.
+/// Reads a directory's migrations, ordered by number.
 fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
     let mut migrations: BTreeMap<i64, Migration> = BTreeMap::new();
     for entry in std::fs::read_dir(directory).map_err(at(directory))? {
         let path = entry.map_err(at(directory))?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        // Prisma and Diesel have a directory for each file.
+        // Prisma and Diesel use one directory per migration.
         let inner = ["migration.sql", "up.sql"].into_iter().map(|name| path.join(name)).find(|inner| inner.is_file());
         let path = inner.unwrap_or(path);
         if path.extension().is_none_or(|extension| !extension.eq_ignore_ascii_case("sql")) {
@@ -89,18 +89,18 @@ fn read(directory: &Path) -> Result<BTreeMap<i64, Migration>, CliError> {
         }
         let digits = name.len() - name.trim_start_matches(|c: char| c.is_ascii_digit()).len();
         let number = name[..digits].parse();
-        let number = number.map_err(|_| rejected(format!("the name of {name} begins with no number")))?;
+        let number = number.map_err(|_| rejected(format!("migration name {name} does not start with a number")))?;
         if let Some(other) = migrations.insert(number, Migration { name: name.clone(), path }) {
             return Err(rejected(format!("{} and {name} have the same number", other.name)));
         }
     }
     if migrations.is_empty() {
-        return Err(rejected(format!("{} has no .sql files", directory.display())));
+        return Err(rejected(format!("{} contains no .sql files", directory.display())));
     }
     Ok(migrations)
 }
 
-/// The numbers and digests of the files that the database has seen.
+/// Returns the numbers and digests of the applied migrations.
 fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliError> {
     let rows = match select(session, db, "SELECT number, sha256 FROM d3b_migrations") {
         Err(error) if error.to_string() == "no such table: d3b_migrations" => Vec::new(),
@@ -113,7 +113,7 @@ fn applied(session: &Session, db: &str) -> Result<BTreeMap<i64, String>, CliErro
     Ok(pairs.collect())
 }
 
-/// The length of a file without the part that undoes it.
+/// Returns the length of a file without its down migration.
 fn length_of_up(file: &InputFile) -> io::Result<u64> {
     let mut lines = BufReader::new(file.rewound()?);
     let mut length = 0;
@@ -127,7 +127,7 @@ fn length_of_up(file: &InputFile) -> io::Result<u64> {
         match part_after(&String::from_utf8_lossy(&line)) {
             Some(MigrationPart::Down) => down = down.or(Some(length)),
             Some(MigrationPart::Up) if down.is_some() => {
-                return Err(io::Error::other("the up part must stand before the down part"));
+                return Err(io::Error::other("the up migration must come before the down migration"));
             }
             Some(MigrationPart::Up) | None => {}
         }
@@ -140,7 +140,7 @@ enum MigrationPart {
     Down,
 }
 
-/// Reads the marks of goose, sql-migrate, dbmate, node-sqlite, node-pg-migrate, Play, MyBatis and tern.
+/// Recognizes the section markers of goose, sql-migrate, dbmate, node-sqlite, node-pg-migrate, Play, MyBatis and tern.
 fn part_after(line: &str) -> Option<MigrationPart> {
     let line = line.trim_start();
     let comment = line.strip_prefix("--").or_else(|| line.strip_prefix('#'))?.to_ascii_lowercase();
@@ -158,7 +158,7 @@ fn part_after(line: &str) -> Option<MigrationPart> {
 }
 
 impl Migration {
-    /// The file and its SHA-256.
+    /// Opens the file and computes its SHA-256.
     fn open(&self, session: &Session) -> Result<(InputFile, String), CliError> {
         let file = InputFile::open(&self.path)?;
         let progress = Indicator::bytes(&session.settings, format!("reading {}", self.name), Some(file.length));
@@ -171,24 +171,22 @@ impl Migration {
             return Ok(());
         }
         let name = &self.name;
-        Err(rejected(format!("{name} has changed since it was applied; write a new file for the change")))
+        Err(rejected(format!("{name} has changed since it was applied; put the change in a new migration")))
     }
 
-    /// Runs the file. Returns its slot, or `None` if another run has applied it.
+    /// Applies the file. Returns its slot, or `None` if a concurrent run applied it.
     fn apply(&self, number: i64, session: &Session, db: &str) -> Result<Option<u64>, CliError> {
-        const OWN: usize = 2;
+        const PREAMBLE_STATEMENTS: usize = 2;
         let (mut file, sha256) = self.open(session)?;
         file.length = length_of_up(&file).map_err(at(&self.path))?;
-        let own = format!("{CREATE};\n{INSERT} VALUES({number}, {}, '{sha256}');\n", sql::quoted_text(&self.name));
-        let text = Body::bytes(own).then(file.body().map_err(at(&self.path))?);
+        let preamble = format!("{CREATE};\n{INSERT} VALUES({number}, {}, '{sha256}');\n", sql::quoted_text(&self.name));
+        let text = Body::bytes(preamble).then(file.body().map_err(at(&self.path))?);
         match script::send(script::request(db, text, session), session) {
             Ok(None) => Ok(None),
-            Ok(Some(response)) => Ok(Some(response.json::<SlotAnswer>()?.slot)),
+            Ok(Some(response)) => Ok(Some(response.json::<SlotResponse>()?.slot)),
             Err(error) if error.is(Code::Constraint) && error.statement() == Some(1) => Ok(None),
-            Err(error) => Err(match error.statement().and_then(|index| index.checked_sub(OWN)) {
-                Some(index) => {
-                    script::locate_in_file(error, (&file, index), &format!("{} line", self.name), session, db)
-                }
+            Err(error) => Err(match error.statement().and_then(|index| index.checked_sub(PREAMBLE_STATEMENTS)) {
+                Some(index) => script::locate_in_file(error, &file, index, &format!("{} line", self.name), session, db),
                 None => error,
             }),
         }

@@ -1,4 +1,4 @@
-//! The commands, with one module for each group of them.
+//! Command implementations, one module per command group.
 
 mod accounts;
 mod backup;
@@ -37,6 +37,10 @@ use crate::session::{Session, print_error};
 use crate::sql::location::suggest_database;
 
 /// Runs a command that needs no server.
+///
+/// # Errors
+///
+/// Returns the command's error.
 pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliError> {
     match command {
         LocalCommand::Context(command) => context::run(command, globals),
@@ -46,6 +50,11 @@ pub fn run_local(command: &LocalCommand, globals: &Globals) -> Result<(), CliErr
     }
 }
 
+/// Runs a command against a cluster.
+///
+/// # Errors
+///
+/// Returns the command's error, with suggestions and login hints added.
 pub fn run(command: &RemoteCommand, session: &Session, output: &mut Output) -> Result<(), CliError> {
     dispatch(command, session, output).map_err(|error| session.explain(suggest_database(error, session)))
 }
@@ -109,49 +118,49 @@ fn dispatch(command: &RemoteCommand, session: &Session, output: &mut Output) -> 
     }
 }
 
-/// Asks the user to confirm an action that cannot be undone, such as "delete the database shop". Without a terminal the action
-/// needs `--yes`.
+/// Asks the user to confirm an irreversible action, such as "delete database shop". Without a terminal, requires
+/// `--yes`.
 fn confirm(session: &Session, action: &str) -> Result<(), CliError> {
     if session.settings.flags.yes || session.settings.flags.dry_run {
         return Ok(());
     }
     if !can_ask(session) {
-        let cause = format!("cannot ask whether to {action}: this is not a terminal");
-        return Err(Exit::Usage.with_hint(cause, "use --yes to go on without a question"));
+        let cause = format!("cannot prompt to {action}: not a terminal");
+        return Err(Exit::Usage.with_hint(cause, "pass --yes to confirm"));
     }
-    let place = session.settings.flags.context.as_ref().map(|name| format!(" in the context {name}"));
-    ask(&format!("Really {action}{}?", place.unwrap_or_default()))
+    let context_suffix = session.settings.flags.context.as_ref().map(|name| format!(" in context {name}"));
+    ask(&format!("Really {action}{}?", context_suffix.unwrap_or_default()))
 }
 
 fn can_ask(session: &Session) -> bool {
     std::io::stdin().is_terminal() && session.settings.interactive
 }
 
-/// Asks a question. Any answer but yes is an error.
+/// Asks a yes/no question, and returns an error unless the user confirms.
 fn ask(question: &str) -> Result<(), CliError> {
-    // If the question cannot be written, the answer will not be yes.
+    // Ignore write errors: a user who sees no prompt will not confirm.
     let _ = write!(std::io::stderr(), "{question} [y/N] ");
     let _ = std::io::stderr().flush();
-    let mut answer = String::new();
-    let read = std::io::stdin().read_line(&mut answer).map_err(CliError::Input)?;
+    let mut input = String::new();
+    let read = std::io::stdin().read_line(&mut input).map_err(CliError::Input)?;
     if read == 0 {
-        // At the end of input, the cursor is still after the question.
+        // At end of input, the cursor is still on the prompt line.
         print_error("");
     }
-    let is_yes = matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes");
+    let is_yes = matches!(input.trim().to_ascii_lowercase().as_str(), "y" | "yes");
     if is_yes { Ok(()) } else { Err(rejected("nothing was changed")) }
 }
 
-/// Calls `ask` for all items at the same time, and returns the results in their order.
-fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, ask: impl Fn(T) -> R + Sync) -> Vec<R> {
+/// Runs `work` on all items concurrently, and returns the results in order.
+fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     std::thread::scope(|scope| {
-        let ask = &ask;
-        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(move || ask(item))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("asking a replica does not panic")).collect()
+        let work = &work;
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(move || work(item))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("worker thread panicked")).collect()
     })
 }
 
-/// Calls `check` several times a second until it succeeds. After `timeout`, its last error is returned.
+/// Polls `check` until it succeeds. After `timeout`, returns its last error.
 fn wait_until<T>(timeout: Duration, mut check: impl FnMut() -> Result<T, String>) -> Result<T, CliError> {
     const PAUSE: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + timeout;
@@ -164,17 +173,17 @@ fn wait_until<T>(timeout: Duration, mut check: impl FnMut() -> Result<T, String>
     }
 }
 
-/// The error for a cluster in which something is wrong.
+/// Returns the error for an unhealthy cluster.
 fn unhealthy(exit: Exit, cause: &str) -> Result<(), CliError> {
-    Err(exit.with_hint(cause, "d3bctl cluster status shows how the replicas see each other"))
+    Err(exit.with_hint(cause, "run d3bctl cluster status for details"))
 }
 
-/// Fails unless the number of replicas that cannot serve is zero.
+/// Fails if any replica is unavailable.
 fn all_serve(failing: usize) -> Result<(), CliError> {
-    if failing == 0 { Ok(()) } else { unhealthy(Exit::Unhealthy, &format!("{failing} of the replicas cannot serve")) }
+    if failing == 0 { Ok(()) } else { unhealthy(Exit::Unhealthy, &format!("unavailable replicas: {failing}")) }
 }
 
-/// Fails if databases differ between replicas.
+/// Fails if databases have diverged between replicas.
 fn all_agree(is_divergent: bool) -> Result<(), CliError> {
     if is_divergent { unhealthy(Exit::Unhealthy, "databases differ between replicas") } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! `query`: runs a statement, a batch or a script. Results are written while they are received.
+//! The `query` command: runs a statement, batch or script, and streams the results.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ use crate::sql::location::Text;
 use crate::sql::results::{NDJSON, ResultEnd, ResultReader, request, values, with_key};
 use crate::transfer::InputFile;
 
-/// The most statements that a replica takes in a batch.
+/// The server's limit on statements per batch.
 const BATCH_STATEMENTS_MAX: usize = 10_000;
 
 pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Result<(), CliError> {
@@ -33,7 +33,7 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
     let sql = match given.strip_prefix('@').or((given == "-").then_some(given)) {
         Some(path) => {
             let file = InputFile::open(Path::new(path))?;
-            match String::from_utf8(file.beginning(INLINE_BYTES_MAX as usize).map_err(at(path))?) {
+            match String::from_utf8(file.prefix(INLINE_BYTES_MAX as usize).map_err(at(path))?) {
                 Ok(text) if file.length <= INLINE_BYTES_MAX && !is_script(&text) && cascade_query(&text).is_none() => {
                     text
                 }
@@ -50,17 +50,17 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
     let statements = sql::statements(&sql).collect::<Vec<_>>();
     if statements.len() > 1 {
         if !query.args.is_empty() || query.args_json.is_some() {
-            return Err(usage(format!("values belong to one statement, but the text has {}", statements.len())));
+            return Err(usage(format!("parameter values require a single statement, but found {}", statements.len())));
         }
-        let place = |index: usize| {
+        let statement_at = |index: usize| {
             let statement = statements.get(index).copied().unwrap_or_default();
             (text, statement, format!("statement {}, line {}: ", index + 1, text.line(text.position(statement))))
         };
         let sent = run_batch(&query.db, &batch_body(&statements), session, output);
-        return sent.map_err(|error| locate_in_batch(error, session, &query.db, place));
+        return sent.map_err(|error| locate_in_batch(error, session, &query.db, statement_at));
     }
     let request = with_key(request(&query.db, &sql, &args, session), &query.db, &sql, session);
-    // Both types are streamed, and show when a result is incomplete.
+    // Both formats are streamed and make an incomplete result detectable.
     let is_copied = output.format() == Format::Csv && !query.no_header;
     let request = request.header("accept", if is_copied { "text/csv" } else { NDJSON });
     let sent = session.write(&request).and_then(|response| match response {
@@ -72,7 +72,7 @@ pub(super) fn run(query: &Query, session: &Session, output: &mut Output) -> Resu
     sent.map_err(|error| text.locate(error, &sql, String::new(), session, &query.db))
 }
 
-/// Whether a text is more than a query or a batch can take.
+/// Returns true if the SQL must be sent as a script instead of a query or batch.
 fn is_script(text: &str) -> bool {
     let statements: Vec<&str> = sql::statements(text).collect();
     let has_state = |sql: &&str| {
@@ -82,44 +82,44 @@ fn is_script(text: &str) -> bool {
     is_for_shell || statements.len() > BATCH_STATEMENTS_MAX || statements.len() > 1 && statements.iter().any(has_state)
 }
 
-/// Runs a file of any size.
+/// Runs a file of any size as a script.
 fn run_script(query: &Query, file: &InputFile, session: &Session, output: &mut Output) -> Result<(), CliError> {
     if !query.args.is_empty() || query.args_json.is_some() {
-        return Err(usage("values belong to one statement of at most 1 MiB in UTF-8"));
+        return Err(usage("parameter values require a single UTF-8 statement of at most 1 MiB"));
     }
     let request = script::request(&query.db, file.body().map_err(CliError::Input)?, session);
     let response = script::send(request, session).map_err(|error| {
         let Some(index) = error.statement() else { return error };
-        script::locate_in_file(error, (file, index), &format!("statement {}, line", index + 1), session, &query.db)
+        script::locate_in_file(error, file, index, &format!("statement {}, line", index + 1), session, &query.db)
     })?;
-    let beginning = file.beginning(INLINE_BYTES_MAX as usize).map_err(CliError::Input)?;
-    let beginning = String::from_utf8_lossy(&beginning);
-    if response.is_some() && sql::statements(&beginning).any(|sql| sql::begins_with(sql, &["VACUUM"])) {
-        print_error("hint: VACUUM was skipped; send it by itself to make the file smaller");
+    let prefix = file.prefix(INLINE_BYTES_MAX as usize).map_err(CliError::Input)?;
+    let prefix = String::from_utf8_lossy(&prefix);
+    if response.is_some() && sql::statements(&prefix).any(|sql| sql::begins_with(sql, &["VACUUM"])) {
+        print_error("hint: VACUUM was skipped; run it as a separate statement to shrink the file");
     }
     write_results(response, session, output)
 }
 
-/// The JSON array of statements without arguments.
+/// Builds a JSON array of statements without arguments.
 fn batch_body(statements: &[&str]) -> String {
     let statements: Vec<_> = statements.iter().map(|sql| serde_json::json!({ "sql": sql })).collect();
     serde_json::Value::from(statements).to_string()
 }
 
-/// Adds the place of the statement that has failed to an error of a batch. `place` has the text, the statement, and
-/// the name of its place.
+/// Adds the failed statement's location to a batch error. `locate` maps a statement index to its source text, its SQL
+/// and a label.
 fn locate_in_batch<'a>(
     error: CliError,
     session: &Session,
     db: &str,
-    place: impl Fn(usize) -> (Text<'a>, &'a str, String),
+    locate: impl Fn(usize) -> (Text<'a>, &'a str, String),
 ) -> CliError {
     let Some(index) = error.statement() else { return error };
-    let (text, statement, name) = place(index);
+    let (text, statement, name) = locate(index);
     text.locate(error, statement, name, session, db)
 }
 
-/// Copies the CSV of the server. After an error, the server closes the connection before the end of the body.
+/// Copies the server's CSV to the output. On error, the server closes the connection before the end of the body.
 fn copy(mut response: Response, output: &mut Output) -> Result<(), CliError> {
     use std::io::Read as _;
     let mut buffer = vec![0; 64 << 10];
@@ -127,12 +127,12 @@ fn copy(mut response: Response, output: &mut Output) -> Result<(), CliError> {
         match response.read(&mut buffer) {
             Ok(0) => return Ok(()),
             Ok(read) => output.raw(&buffer[..read])?,
-            Err(error) => return Err(response.broken_off(&error).into()),
+            Err(error) => return Err(response.interrupted(&error).into()),
         }
     }
 }
 
-/// Writes the rows of a result, and returns its summary and its end.
+/// Prints a result's rows, and returns its summary and trailer.
 pub(super) fn show(
     response: Response,
     session: &Session,
@@ -155,7 +155,7 @@ pub(super) fn show(
     Ok((summary(&result.end, has_columns, session.settings.flags.verbose), result.end))
 }
 
-/// The number of rows and other facts about a result, for people.
+/// Summarizes a result, such as "(3 rows)".
 fn summary(end: &ResultEnd, has_columns: bool, verbose: bool) -> String {
     let count = |number: u64, what: &str| format!("{number} row{}{what}", if number == 1 { "" } else { "s" });
     let mut parts = Vec::new();
@@ -174,8 +174,7 @@ fn summary(end: &ResultEnd, has_columns: bool, verbose: bool) -> String {
     format!("({})", parts.join(", "))
 }
 
-/// Writes a result as the JSON document that the server would send. It is made from single lines, so that a result of
-/// any size needs little memory.
+/// Writes a result as the JSON document the server would send. It is assembled line by line to keep memory use bounded.
 fn document(response: Response, output: &mut Output) -> Result<(), CliError> {
     let mut result = ResultReader::new(response)?;
     let names = json(&result.columns);
@@ -192,10 +191,10 @@ fn document(response: Response, output: &mut Output) -> Result<(), CliError> {
 }
 
 #[derive(Deserialize)]
-pub(super) struct BatchAnswer<'a> {
+pub(super) struct BatchResponse<'a> {
     #[serde(borrow)]
     pub(super) results: Vec<BatchResult<'a>>,
-    /// Only for a script.
+    /// Set only for scripts.
     #[serde(default)]
     changes: u64,
     pub(super) slot: u64,
@@ -210,7 +209,7 @@ pub(super) struct BatchResult<'a> {
     last_insert_rowid: i64,
 }
 
-/// Runs the batch of `--batch`.
+/// Runs the `--batch` file.
 fn batch(db: &str, body: &[u8], session: &Session, output: &mut Output) -> Result<(), CliError> {
     let raw: &RawValue = serde_json::from_slice(body).map_err(|error| usage(format!("--batch: {error}")))?;
     run_batch(db, raw.get(), session, output).map_err(|error| {
@@ -222,7 +221,7 @@ fn batch(db: &str, body: &[u8], session: &Session, output: &mut Output) -> Resul
     })
 }
 
-/// `text` is the body of the request, or only its array of statements.
+/// `text` is either the request body or just its statements array.
 fn batch_request(db: &str, text: &str) -> Request {
     let text = if text.starts_with('[') { format!("{{\"statements\":{text}}}") } else { text.to_owned() };
     Request::post(&["v1", "db", db, "batch"]).body("application/json", Body::bytes(text))
@@ -238,14 +237,14 @@ pub(super) fn send_batch(
     session.write(&batch_request(db, text).write(key, db).waiting(session.settings.wait(), true))
 }
 
-/// Whether all statements of a batch only read, and expect nothing.
+/// Returns true if every statement in a batch is read-only and has no expectation.
 fn is_read_only(text: &str) -> bool {
     let batch: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
     let reads = |one: &serde_json::Value| one["expect"].is_null() && one["sql"].as_str().is_some_and(sql::only_reads);
     batch.get("statements").unwrap_or(&batch).as_array().is_some_and(|statements| statements.iter().all(reads))
 }
 
-/// Runs a batch, and writes the results.
+/// Runs a batch and prints the results.
 fn run_batch(db: &str, text: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let response = if is_read_only(text) {
         session.write(&session.long_read(batch_request(db, text).parameter("read_only", "true"), TIMEOUT_DEFAULT))
@@ -263,24 +262,25 @@ fn write_results(response: Option<Response>, session: &Session, output: &mut Out
     }
 }
 
-/// Writes the rows of a batch or script. Returns `last_insert_rowid()` and `changes()` after a script.
+/// Prints the rows of a batch or script. For a script, returns the final `last_insert_rowid()` and `changes()`.
 pub(super) fn show_results(
     mut response: Response,
     session: &Session,
     output: &mut Output,
 ) -> Result<(i64, u64), CliError> {
     let body = response.read_all()?;
-    let answer: BatchAnswer<'_> = serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
+    let batch_response: BatchResponse<'_> = serde_json::from_slice(&body).map_err(|error| response.malformed(error))?;
     let mut shown = 0;
-    // The statements without rows have one note together.
-    let mut changes = ResultEnd { end: true, rows: 0, rows_affected: 0, last_insert_rowid: 0, slot: answer.slot };
-    for result in answer.results {
+    // Statements without rows are combined into one summary.
+    let mut changes =
+        ResultEnd { end: true, rows: 0, rows_affected: 0, last_insert_rowid: 0, slot: batch_response.slot };
+    for result in batch_response.results {
         if result.columns.is_empty() {
             changes.rows_affected += result.rows_affected;
             changes.last_insert_rowid = result.last_insert_rowid;
             continue;
         }
-        // An empty line separates results with different columns. Lines of JSON do not need it.
+        // Separate result sets with a blank line, except in NDJSON.
         if shown > 0 && output.format() != Format::Ndjson {
             output.raw(b"\n")?;
         }
@@ -294,13 +294,13 @@ pub(super) fn show_results(
         let rows = result.rows.len() as u64;
         let rows_affected = result.rows_affected;
         let last_insert_rowid = result.last_insert_rowid;
-        let end = ResultEnd { end: true, rows, rows_affected, last_insert_rowid, slot: answer.slot };
+        let end = ResultEnd { end: true, rows, rows_affected, last_insert_rowid, slot: batch_response.slot };
         session.note(&summary(&end, true, session.settings.flags.verbose));
     }
     if shown == 0 || changes.rows_affected > 0 {
         session.note(&summary(&changes, false, session.settings.flags.verbose));
     }
-    Ok((changes.last_insert_rowid, answer.changes))
+    Ok((changes.last_insert_rowid, batch_response.changes))
 }
 
 #[cfg(test)]
@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_counts_rows() {
+    fn summary_counts_rows() {
         let end = ResultEnd { end: true, rows: 0, rows_affected: 1, last_insert_rowid: 8, slot: 7 };
         assert_eq!(summary(&end, false, false), "(1 row affected, last rowid 8, slot 7)");
         let end = ResultEnd { rows: 3, rows_affected: 0, last_insert_rowid: 0, ..end };

@@ -1,4 +1,4 @@
-//! `requests`: what runs on the replicas now.
+//! The `requests` commands, which list and cancel in-flight requests.
 
 use d3b::api::{Cancelled, RequestList, RunningRequest};
 use d3b::client::{Method, Request};
@@ -15,12 +15,12 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
     let lists =
         in_parallel(&replicas, |replica| session.ask::<RequestList>(replica, Request::get(&["v1", "requests"])));
     let mut requests = Vec::new();
-    let mut silent = 0;
+    let mut unreachable = 0;
     for (replica, list) in replicas.iter().zip(lists) {
         match list {
             Ok(list) => requests.extend(list.requests),
             Err(error) => {
-                silent += usize::from(!replica.is_reader());
+                unreachable += usize::from(!replica.is_reader());
                 print_error(&format!("replica {}: {error}", replica.id));
             }
         }
@@ -29,11 +29,11 @@ pub(super) fn list(session: &Session, output: &mut Output) -> Result<(), CliErro
     let list = RequestList { requests };
     output.list(&json(&list), COLUMNS, &list.requests)?;
     output.flush()?;
-    all_serve(silent)
+    all_serve(unreachable)
 }
 
 pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    // The id begins with the replica on which the request runs. Any other one says that there is no such request.
+    // A request ID starts with the ID of the replica that runs it. Other replicas would return not-found.
     let replica = id.split('-').next().and_then(|replica| replica.parse::<u32>().ok());
     let replicas = session.cluster()?.replicas;
     let client = match replicas.iter().find(|known| Some(known.id) == replica) {
@@ -42,6 +42,6 @@ pub(super) fn cancel(id: &str, session: &Session, output: &mut Output) -> Result
     };
     let request = session.quick(Request::new(Method::DELETE, &["v1", "requests", id]));
     let Some(response) = session.write_with(&client, &request, &[])? else { return Ok(()) };
-    let (answer, body): (Cancelled, _) = response.json_and_bytes()?;
-    output.change(&body, &format!("the request {id} ends now"), vec![("cancelled", text(answer.cancelled))])
+    let (result, body): (Cancelled, _) = response.json_and_bytes()?;
+    output.change(&body, &format!("cancelled request {id}"), vec![("cancelled", text(result.cancelled))])
 }

@@ -1,4 +1,4 @@
-//! Sends scripts: SQL texts of any length, of which all takes effect, or nothing.
+//! Sends scripts: SQL of any length, applied atomically.
 
 use std::io::BufReader;
 
@@ -6,7 +6,7 @@ use d3b::client::{Body, ClientError, Request, Response};
 use d3b::script::{ScriptError, ScriptReader, ScriptStatement, timeout};
 use d3b::sql;
 
-use crate::error::{CliError, ErrorPlace};
+use crate::error::{CliError, ErrorLocation};
 use crate::session::Session;
 use crate::sql::location::Text;
 use crate::transfer::InputFile;
@@ -18,16 +18,16 @@ pub(super) fn request(db: &str, text: Body, session: &Session) -> Request {
 pub(super) fn send(request: Request, session: &Session) -> Result<Option<Response>, CliError> {
     let wait = timeout(request.body.length());
     let mut sent = session.upload(request, "running SQL".to_owned(), wait, &[]);
-    // The replica counts the lines of the request, which are not those of the user's file.
-    if let Err(CliError::Client(ClientError::ApiError { problem, .. })) = &mut sent
-        && let Some((_, detail)) = problem.detail.strip_prefix("line ").and_then(|rest| rest.split_once(": "))
+    // Strip the server's line number, which refers to the request and not to the user's file.
+    if let Err(CliError::Client(ClientError::ApiError { error, .. })) = &mut sent
+        && let Some((_, detail)) = error.detail.strip_prefix("line ").and_then(|rest| rest.split_once(": "))
     {
-        problem.detail = detail.to_owned();
+        error.detail = detail.to_owned();
     }
     sent
 }
 
-/// Adds the place of a statement to its error. `name` stands before the number of the line.
+/// Adds a statement's location to its error. `name` precedes the line number.
 pub(super) fn locate(
     error: CliError,
     statement: &ScriptStatement,
@@ -40,22 +40,23 @@ pub(super) fn locate(
     Text { text: sql, first_line: *line }.locate(error, sql, name, session, db)
 }
 
-/// The same for the statement of a file that has this index.
+/// Like [`locate`], for the statement at `index` in a file.
 pub(super) fn locate_in_file(
     error: CliError,
-    (file, index): (&InputFile, usize),
+    file: &InputFile,
+    index: usize,
     name: &str,
     session: &Session,
     db: &str,
 ) -> CliError {
     match file.rewound().ok().and_then(|file| ScriptReader::new(BufReader::new(file)).nth(index)) {
         Some(Ok(statement)) => locate(error, &statement, Some(name), session, db),
-        Some(Err(ScriptError::Malformed { line, .. })) => ErrorPlace::named(&format!("{name} {line}")).of(error),
+        Some(Err(ScriptError::Malformed { line, .. })) => ErrorLocation::named(&format!("{name} {line}")).of(error),
         Some(Err(_)) | None => error,
     }
 }
 
-/// Whether a statement writes to one of SQLite's own tables, as dumps do. Only a script may do that.
+/// Returns true if a statement writes to one of SQLite's internal tables, as dumps do. Only scripts may do that.
 pub(super) fn writes_reserved(statement: &str) -> bool {
     sql::begins_with(statement, &["INSERT", "DELETE", "CREATE"])
         && sql::plain_words(statement).take(6).any(|word| word.starts_with("sqlite_s") || word == "sqlite_master")

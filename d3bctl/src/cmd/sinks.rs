@@ -1,4 +1,4 @@
-//! `sink`: webhooks to which the cluster sends changes.
+//! The `sink` commands, which manage webhooks for change data capture.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,15 +25,15 @@ pub(super) fn run(command: &SinkCommand, session: &Session, output: &mut Output)
     let request = |method, id: &u64| Request::new(method, &["v1", "sinks", &id.to_string()]);
     let pause = |id, paused| change(request(Method::PATCH, id).json(&SinkPause { paused }));
     match command {
-        SinkCommand::Add(arguments) => report(add(arguments, session)?, "was added", output),
+        SinkCommand::Add(arguments) => report(add(arguments, session)?, "added", output),
         SinkCommand::List { db } => {
             let request = session.read(&["v1", "sinks"]).optional("db", db.as_ref());
             let (list, body): (SinkList, _) = session.send(&request)?.json_and_bytes()?;
             output.list(&body, if output.format() == Format::Table { TABLE } else { ALL }, &list.sinks)
         }
-        SinkCommand::Pause(SinkId { id }) => report(pause(id, true)?, "is paused", output),
-        SinkCommand::Resume(SinkId { id }) => report(pause(id, false)?, "goes on", output),
-        SinkCommand::Remove(SinkId { id }) => report(change(request(Method::DELETE, id))?, "was removed", output),
+        SinkCommand::Pause(SinkId { id }) => report(pause(id, true)?, "paused", output),
+        SinkCommand::Resume(SinkId { id }) => report(pause(id, false)?, "resumed", output),
+        SinkCommand::Remove(SinkId { id }) => report(change(request(Method::DELETE, id))?, "removed", output),
     }
 }
 
@@ -51,9 +51,9 @@ fn add(arguments: &SinkAdd, session: &Session) -> Result<Option<Response>, CliEr
         ca: receiver_ca.as_deref().map(read).transpose()?,
     };
     let request = session.change(Request::post(&["v1", "db", db, "sinks"]).json(&target), CATALOGUE);
-    // The command for curl would show the secrets.
+    // Omit the body from the curl command, because it contains secrets.
     match session.write_with(&session.client, &request, &["-d".to_owned(), "@-".to_owned()]) {
-        Err(error) if error.is(Code::Exists) => Err(Exit::Conflict.with_hint(error, "d3bctl sink list shows it")),
+        Err(error) if error.is(Code::Exists) => Err(Exit::Conflict.with_hint(error, "see d3bctl sink list")),
         sent => sent,
     }
 }
@@ -63,9 +63,9 @@ fn read_headers(arguments: &[String]) -> Result<BTreeMap<String, String>, CliErr
     for argument in arguments {
         let lines = argument.strip_prefix('@').map_or_else(|| Ok(argument.clone()), |file| read(Path::new(file)))?;
         for line in lines.lines().filter(|line| !line.trim().is_empty()) {
-            let (name, value) = line.split_once(':').ok_or(usage("a header is written as NAME: VALUE"))?;
+            let (name, value) = line.split_once(':').ok_or(usage("headers must have the form NAME: VALUE"))?;
             if headers.insert(name.trim().to_ascii_lowercase(), value.trim().to_owned()).is_some() {
-                return Err(usage(format!("the header {name} is given twice")));
+                return Err(usage(format!("duplicate header {name}")));
             }
         }
     }
@@ -76,8 +76,8 @@ fn read(file: &Path) -> Result<String, CliError> {
     Ok(std::fs::read_to_string(file).map_err(at(file))?.trim().to_owned())
 }
 
-fn report(response: Option<Response>, predicate: &str, output: &mut Output) -> Result<(), CliError> {
+fn report(response: Option<Response>, verb: &str, output: &mut Output) -> Result<(), CliError> {
     let Some(response) = response else { return Ok(()) };
     let (changed, body): (SinkChanged, _) = response.json_and_bytes()?;
-    output.change(&body, &format!("the sink {} {predicate}", changed.id), fields(&changed, columns![id, slot]))
+    output.change(&body, &format!("{verb} sink {}", changed.id), fields(&changed, columns![id, slot]))
 }

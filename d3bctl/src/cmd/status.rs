@@ -1,4 +1,4 @@
-//! `status`, `wait`, `version`: the state of single replicas.
+//! The `status`, `wait` and `version` commands.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::output::progress::Indicator;
 use crate::output::{Column, Output, cell, columns, json, text};
 use crate::session::Session;
 
-/// How long `wait` waits without `--timeout`.
+/// Default timeout for `wait`.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default, Serialize)]
@@ -29,21 +29,21 @@ pub(super) struct EndpointStatus {
     commit: Option<u64>,
     applied: Option<u64>,
     divergent: bool,
-    /// The number of databases that are damaged on this replica.
+    /// The number of corrupt databases on this replica.
     pub(super) corrupt: usize,
-    /// Whether the replica refuses writes, because its disk is full.
+    /// Whether the replica is rejecting writes because its disk is full.
     disk_full: bool,
-    /// The age of the continuous backup, in milliseconds.
+    /// Continuous backup lag, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup_age_ms: Option<u64>,
-    /// Why the replica is not ready, or what else is wrong with it.
+    /// Why the replica is not ready, or any other problem.
     problem: Option<String>,
-    /// The id of its cluster, unless that is not formed yet.
+    /// The cluster ID, once the cluster has formed.
     #[serde(skip)]
     cluster: Option<String>,
-    /// The replica's refusal to tell its state, for example because the credentials are missing.
+    /// The replica's error response to the status request, for example for missing credentials.
     #[serde(skip)]
-    refusal: Option<CliError>,
+    rejection: Option<CliError>,
 }
 
 const COLUMNS: &[Column<EndpointStatus>] = columns![endpoint, replica, state, leader, commit, applied, ready, problem,];
@@ -54,20 +54,20 @@ pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliEr
     let document = json(&serde_json::json!({ "healthy": health.is_ok(), "endpoints": statuses }));
     output.list(&document, COLUMNS, &statuses)?;
     output.flush()?;
-    statuses.into_iter().find_map(|status| status.refusal).map_or(health, Err)
+    statuses.into_iter().find_map(|status| status.rejection).map_or(health, Err)
 }
 
 pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> EndpointStatus {
     let client = session.client.only(endpoint);
-    let ask = |segments: &[&str]| session.send_with(&client, &session.quick(Request::get(segments)));
+    let get = |segments: &[&str]| session.send_with(&client, &session.quick(Request::get(segments)));
     let mut status = EndpointStatus { endpoint: endpoint.to_string(), ..EndpointStatus::default() };
-    let cluster: ClusterInfo = match ask(&["v1", "cluster"]).and_then(|response| Ok(response.json()?)) {
+    let cluster: ClusterInfo = match get(&["v1", "cluster"]).and_then(|response| Ok(response.json()?)) {
         Ok(cluster) => cluster,
         Err(error) => {
-            let is_refusal = error.problem().is_some();
+            let is_rejection = error.api_error().is_some();
             let problem = Some(cause(&error));
-            let refusal = is_refusal.then_some(error);
-            return EndpointStatus { reachable: is_refusal, problem, refusal, ..status };
+            let rejection = is_rejection.then_some(error);
+            return EndpointStatus { reachable: is_rejection, problem, rejection, ..status };
         }
     };
     status.reachable = true;
@@ -81,26 +81,26 @@ pub(super) fn endpoint_status(session: &Session, endpoint: &Endpoint) -> Endpoin
     status.corrupt = cluster.corrupt.len();
     status.disk_full = cluster.replicas.iter().any(|replica| replica.id == cluster.replica && replica.disk_full);
     status.backup_age_ms = cluster.backup.as_ref().map(|backup| backup.age_ms);
-    let ready = ask(&["readyz"]);
+    let ready = get(&["readyz"]);
     status.ready = ready.is_ok();
     let mut needed = cluster.replicas.iter().filter(|replica| !replica.is_reader());
     let link = needed.find_map(|replica| Some(replica.link.as_ref()?.problem.clone()));
     let sinks = cluster.sinks.filter(|sinks| sinks.failing + sinks.paused > 0).map(|sinks| sinks.to_string());
     status.problem = match (ready, status.corrupt) {
-        (Err(error), _) if error.problem().is_some_and(|it| it.code == Code::NoQuorum) && link.is_some() => link,
+        (Err(error), _) if error.api_error().is_some_and(|it| it.code == Code::NoQuorum) && link.is_some() => link,
         (Err(error), _) => Some(cause(&error)),
-        _ if status.disk_full => Some("the disk is full, and writes are refused: see d3b-recovery(7)".to_owned()),
+        _ if status.disk_full => Some("the disk is full and writes are rejected; see d3b-recovery(7)".to_owned()),
         (_, 0) if cluster.media_problem.is_some() => {
-            cluster.media_problem.map(|it| format!("the bucket for media fails: {it}"))
+            cluster.media_problem.map(|it| format!("cannot use the media bucket: {it}"))
         }
         (_, 0) => cluster.backup.filter(|backup| backup.is_late()).map(|backup| backup.to_string()).or(link).or(sinks),
-        (_, 1) => Some("a database is damaged: see d3bctl cluster status".to_owned()),
-        (_, several) => Some(format!("{several} databases are damaged: see d3bctl cluster status")),
+        (_, 1) => Some("a database is corrupt; see d3bctl cluster status".to_owned()),
+        (_, several) => Some(format!("{several} databases are corrupt; see d3bctl cluster status")),
     };
     status
 }
 
-/// The cause of an error without the endpoint, which has its own column.
+/// Describes an error without the endpoint, which has its own column.
 fn cause(error: &CliError) -> String {
     match error {
         CliError::Client(ClientError::Unreachable(failures) | ClientError::Timeout(failures)) => {
@@ -115,11 +115,11 @@ fn health(statuses: &[EndpointStatus]) -> Result<(), CliError> {
     let mut clusters = statuses.iter().filter_map(|status| status.cluster.as_deref());
     let first = clusters.next();
     if statuses.iter().all(|status| !status.reachable) {
-        let hint = "check that d3bd runs there, or name other endpoints with -e, D3B_ENDPOINTS or d3bctl context";
-        return Err(Exit::Unreachable.with_hint("no endpoint can be reached", hint));
+        let hint = "check that d3bd is running, or set other endpoints with -e, D3B_ENDPOINTS or d3bctl context";
+        return Err(Exit::Unreachable.with_hint("cannot reach any endpoint", hint));
     }
     if failing == statuses.len() {
-        return unhealthy(Exit::NoQuorum, "no endpoint can serve: there is no majority");
+        return unhealthy(Exit::NoQuorum, "no endpoint is ready: there is no majority");
     }
     if clusters.any(|other| Some(other) != first) {
         return unhealthy(Exit::Unhealthy, "these replicas belong to different clusters");
@@ -137,25 +137,25 @@ pub(super) fn wait(condition: WaitCondition, session: &Session) -> Result<(), Cl
     let _progress = Indicator::waiting(&session.settings, message);
     let timeout = session.settings.timeout.unwrap_or(WAIT_DEFAULT);
     wait_until(timeout, || {
-        let ask = |path| session.send(&session.quick(Request::get(path))).map_err(|error| error.to_string());
-        let WaitCondition::Slot(slot) = condition else { return ask(&["readyz"]).map(drop) };
-        let response = ask(&["v1", "cluster"])?;
+        let get = |path| session.send(&session.quick(Request::get(path))).map_err(|error| error.to_string());
+        let WaitCondition::Slot(slot) = condition else { return get(&["readyz"]).map(drop) };
+        let response = get(&["v1", "cluster"])?;
         let endpoint = response.endpoint().clone();
         let applied = response.json::<ClusterInfo>().map_err(|error| error.to_string())?.applied;
         if applied >= slot { Ok(()) } else { Err(format!("{endpoint} is at slot {applied}")) }
     })
 }
 
-/// Prints the versions of d3bctl and of the server, or only the first if no server answers.
+/// Prints the client and server versions. If no server responds, prints only the client's.
 pub(super) fn version(session: &Session, output: &mut Output) -> Result<(), CliError> {
-    const OWN: &str = env!("CARGO_PKG_VERSION");
+    const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
     let server: Result<Version, CliError> = session.get(&["version"]);
-    let mut fields = vec![("d3bctl", text(OWN))];
+    let mut fields = vec![("d3bctl", text(CLIENT_VERSION))];
     if let Ok(version) = &server {
         fields.push(("d3bd", text(&version.version)));
         fields.push(("sqlite", text(&version.sqlite)));
         fields.push(("execution", cell(version.execution)));
     }
-    output.object(&json(&serde_json::json!({ "d3bctl": OWN, "server": server.as_ref().ok() })), fields)?;
+    output.object(&json(&serde_json::json!({ "d3bctl": CLIENT_VERSION, "server": server.as_ref().ok() })), fields)?;
     server.map(|_| ())
 }

@@ -1,6 +1,6 @@
-//! `watch`: shows the rows that writes change in a database.
+//! The `watch` command: streams a database's row changes.
 
-use d3b::api::SlotAnswer;
+use d3b::api::SlotResponse;
 use d3b::client::{Method, Request};
 use d3b::json::ObjectMembers;
 use serde::Deserialize;
@@ -11,7 +11,7 @@ use crate::error::CliError;
 use crate::output::{Output, cell, text};
 use crate::session::Session;
 
-/// A changed row, or another change of the database.
+/// A row change, or another change to the database.
 #[derive(Debug, Deserialize)]
 pub(super) struct WatchedChange<'a> {
     slot: u64,
@@ -28,30 +28,30 @@ pub(super) struct WatchedChange<'a> {
 }
 
 impl WatchedChange<'_> {
-    /// The change in a few words: `id=7 name="Ann" -> "Anna"`.
-    pub fn words(&self) -> String {
+    /// Summarizes the change, such as `id=7 name="Ann" -> "Anna"`.
+    pub fn summary(&self) -> String {
         let (old, new) = match (&self.old, &self.new) {
             (Some(old), Some(new)) => (old, new),
             (Some(row), None) | (None, Some(row)) => (row, row),
             (None, None) if self.op == "schema" => return "the schema has changed".to_owned(),
-            (None, None) => return "too many rows for their changes to be kept".to_owned(),
+            (None, None) => return "too many rows changed to record them".to_owned(),
         };
-        // The first column shows which row it is.
+        // Always show the first column, to identify the row.
         let is_shown = |index| index == 0 || self.old.is_none() || self.new.is_none();
-        let mut words = Vec::new();
+        let mut summary = Vec::new();
         for (index, ((name, before), (_, after))) in old.0.iter().zip(&new.0).enumerate() {
             if before.get() != after.get() {
-                words.push(format!("{name}={before} -> {after}"));
+                summary.push(format!("{name}={before} -> {after}"));
             } else if is_shown(index) {
-                words.push(format!("{name}={before}"));
+                summary.push(format!("{name}={before}"));
             }
         }
-        words.join(" ")
+        summary.join(" ")
     }
 
-    /// The same, with the table and what happened to the row.
-    pub fn sentence(&self) -> String {
-        if self.table.is_empty() { self.words() } else { format!("{} {} {}", self.op, self.table, self.words()) }
+    /// Like [`WatchedChange::summary`], prefixed with the operation and table.
+    pub fn describe(&self) -> String {
+        if self.table.is_empty() { self.summary() } else { format!("{} {} {}", self.op, self.table, self.summary()) }
     }
 }
 
@@ -62,12 +62,12 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
         let method = if *keep { Method::PUT } else { Method::DELETE };
         let request = session.change(Request::new(method, &["v1", "db", db, "changes"]), db);
         let Some(response) = session.write(&request)? else { return Ok(()) };
-        let slot = response.json::<SlotAnswer>()?.slot;
+        let slot = response.json::<SlotResponse>()?.slot;
         if *drop {
-            session.note(&format!("the database {db} keeps no changes any more"));
+            session.note(&format!("disabled change data capture for database {db}"));
             return Ok(());
         }
-        session.note(&format!("the database {db} keeps its changes from slot {} on", slot + 1));
+        session.note(&format!("enabled change data capture for database {db}, starting at slot {}", slot + 1));
         from = from.or(Some(slot + 1));
     }
     let next = match from {
@@ -83,19 +83,21 @@ pub(super) fn run(arguments: &Watch, session: &Session, output: &mut Output) -> 
         if matches!(output.format(), Format::Json | Format::Ndjson) {
             output.line(line.as_bytes())?;
         } else {
-            let (words, WatchedChange { slot, time, account, table, op, .. }) = (change.words(), change);
-            output.row(&mut sheet, vec![cell(slot), text(time), cell(account), text(table), text(op), text(words)])?;
+            let summary = change.summary();
+            let WatchedChange { slot, time, account, table, op, .. } = change;
+            output
+                .row(&mut sheet, vec![cell(slot), text(time), cell(account), text(table), text(op), text(summary)])?;
         }
     }
     output.end(&mut sheet)
 }
 
-/// The changes that a database made at one slot, as sentences.
+/// Returns descriptions of a database's changes at one slot.
 pub(super) fn at_slot(db: &str, slot: u64, session: &Session) -> Result<Vec<String>, CliError> {
     let request = session.local(&["v1", "db", db, "changes"]).parameter("from", slot).parameter("to", slot);
     let lines = session.send(&request)?.read_all()?;
     let changes = lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());
-    Ok(changes.map(|change: WatchedChange<'_>| change.sentence()).collect())
+    Ok(changes.map(|change: WatchedChange<'_>| change.describe()).collect())
 }
 
 #[cfg(test)]
@@ -105,11 +107,11 @@ mod tests {
     #[track_caller]
     fn check(line: &str, expected: &str) {
         let change: WatchedChange<'_> = serde_json::from_str(line).unwrap();
-        assert_eq!(change.sentence(), expected);
+        assert_eq!(change.describe(), expected);
     }
 
     #[test]
-    fn a_change_is_shown_in_a_few_words() {
+    fn describes_changes() {
         check(
             r#"{"slot":9,"time":"","account":"ann","table":"users","op":"update",
                 "old":{"id":7,"name":"Ann","age":3},"new":{"id":7,"name":"Anna","age":3}}"#,

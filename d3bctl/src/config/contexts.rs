@@ -1,4 +1,4 @@
-//! Contexts: clusters under names that the user has given them, each with how to reach it and as whom.
+//! Contexts: named sets of connection options and credentials.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,17 +11,17 @@ use crate::error::{CliError, Exit};
 
 const FILE: &str = "contexts.toml";
 
-/// The contexts of the user, as their file has them.
+/// The contents of the user's contexts file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contexts {
-    /// The context of commands that name neither a context nor endpoints.
+    /// The default context, used when a command specifies neither a context nor endpoints.
     pub current: Option<String>,
     #[serde(default, rename = "context")]
     pub by_name: BTreeMap<String, Context>,
 }
 
-/// The global options that tell how to reach a cluster, and as whom. A token itself is never saved, only its file.
+/// The global options that select a cluster and an identity. Only a token's path is saved, never the token.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Context {
@@ -39,26 +39,44 @@ pub struct Context {
 }
 
 impl Contexts {
-    /// The saved contexts; none if there is no file.
+    /// Loads the saved contexts. A missing file means there are none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unreadable or malformed.
     pub fn load() -> Result<Contexts, CliError> {
         files::load(FILE)
     }
 
+    /// Saves the contexts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written.
     pub fn save(&self) -> Result<(), CliError> {
         files::save(FILE, self)
     }
 
+    /// Looks up a context.
+    ///
+    /// # Errors
+    ///
+    /// Returns a usage error if it does not exist.
     pub fn get(&self, name: &str) -> Result<&Context, CliError> {
-        let hint = "d3bctl context list shows them, and d3bctl context save makes one";
-        self.by_name.get(name).ok_or_else(|| Exit::Usage.with_hint(format!("there is no context {name}"), hint))
+        let hint = "list contexts with d3bctl context list, or create one with d3bctl context save";
+        self.by_name.get(name).ok_or_else(|| Exit::Usage.with_hint(format!("unknown context {name}"), hint))
     }
 }
 
-/// Adds what the context says to the options that the user has not given.
+/// Fills in unset options from the selected context.
+///
+/// # Errors
+///
+/// Fails if the contexts file is unreadable or the context does not exist.
 pub fn complete(globals: &Globals) -> Result<Globals, CliError> {
     let named = globals.context.clone().filter(|name| !name.is_empty());
     if named.is_none() && globals.has_endpoints() {
-        // The token of a context is only for its own cluster.
+        // Never send a context's token to other endpoints.
         return Ok(globals.clone());
     }
     let contexts = Contexts::load()?;

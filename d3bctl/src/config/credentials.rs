@@ -1,4 +1,4 @@
-//! Who the user is: a token, an account with its password, or a login.
+//! User credentials: a token, an account and password, or a saved login.
 
 use std::io::ErrorKind;
 
@@ -12,7 +12,7 @@ use crate::config::logins::{Logins, SavedLogin};
 use crate::error::{CliError, Exit, at, usage};
 use crate::output::curl::quoted;
 
-/// What proves who the user is. It is never shown.
+/// The user's credentials. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub enum Credentials {
     #[debug("a token")]
@@ -24,12 +24,12 @@ pub enum Credentials {
 }
 
 impl Globals {
-    /// Whether an option or a variable tells who the user is.
+    /// Returns true if an option or environment variable provides credentials.
     pub fn has_credentials(&self) -> bool {
         given(&self.token_file).is_some() || self.account().is_some() || variable("D3B_TOKEN").is_some()
     }
 
-    /// Whether the user has to type a password.
+    /// Returns true if the user may have to enter a password.
     pub fn needs_password(&self) -> bool {
         self.account().is_some() && variable("D3B_PASSWORD").is_none()
     }
@@ -40,15 +40,19 @@ impl Globals {
 }
 
 impl Credentials {
-    /// The account of `--as`, else the token of `--token-file` or `D3B_TOKEN`, else the login for these endpoints. Asks for the
-    /// password of an account that has no login.
+    /// Resolves credentials from `--as`, then `--token-file` or `D3B_TOKEN`, then a saved login for these endpoints.
+    /// Prompts for the password of an account that has no login.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the account name is invalid, a file is unreadable, or the prompt fails.
     pub fn of(globals: &Globals, endpoints: &[Endpoint]) -> Result<Option<Credentials>, CliError> {
         let login = |account: Option<&str>| {
             Logins::load().map(|logins| logins.find(endpoints, account).cloned().map(Credentials::Login))
         };
         if let Some(account) = globals.account() {
             if account.contains(':') {
-                return Err(usage(format!("--as takes the name of an account, not {account:?}")));
+                return Err(usage(format!("--as takes an account name, not {account:?}")));
             }
             let password = match variable("D3B_PASSWORD") {
                 Some(password) => password,
@@ -68,7 +72,7 @@ impl Credentials {
         }
     }
 
-    /// The value of the header `Authorization`.
+    /// Returns the `Authorization` header value.
     pub fn header(&self) -> String {
         match self {
             Credentials::Token(token) | Credentials::Login(SavedLogin { token, .. }) => format!("Bearer {token}"),
@@ -78,7 +82,7 @@ impl Credentials {
         }
     }
 
-    /// The arguments with which curl sends the same, without the secret.
+    /// Returns the equivalent curl arguments, without the secret.
     pub fn curl(&self) -> String {
         match self {
             Credentials::Token(_) | Credentials::Login(_) => "-H \"Authorization: Bearer $D3B_TOKEN\"".to_owned(),
@@ -87,44 +91,44 @@ impl Credentials {
     }
 }
 
-/// Rewrites an error of missing credentials, or of a login that has ended. The server knows nothing of logins.
+/// Rewrites an authentication error in terms of saved logins, which the server is unaware of.
 pub fn explain(mut error: CliError, credentials: Option<&Credentials>, endpoints: &[Endpoint]) -> CliError {
     let mut innermost = &mut error;
     while let CliError::At { error, .. } = innermost {
         innermost = error;
     }
-    let CliError::Client(ClientError::ApiError { problem, .. }) = innermost else { return error };
+    let CliError::Client(ClientError::ApiError { error: api_error, .. }) = innermost else { return error };
     match credentials {
-        _ if problem.code != Code::Unauthorized => {}
+        _ if api_error.code != Code::Unauthorized => {}
         Some(Credentials::Token(_) | Credentials::Password { .. }) => {}
         Some(Credentials::Login(login)) => {
             let account = &login.account;
-            problem.detail = match login.last_day().filter(|_| login.has_expired()) {
+            api_error.detail = match login.last_day().filter(|_| login.has_expired()) {
                 Some(day) => format!("your login as {account} expired on {day}"),
                 None if login.expires.is_none() => format!("your login as {account} has expired or was revoked"),
                 None => format!(
-                    "your login as {account} was revoked: its token or account was deleted, the password was changed, \
-                     or another cluster has this address now"
+                    "your login as {account} was revoked: its token or account was deleted, the password was \
+                     changed, or a different cluster now uses this address"
                 ),
             };
-            problem.hint = Some(format!("d3bctl login {account} logs in again"));
+            api_error.hint = Some(format!("log in again with d3bctl login {account}"));
         }
         None => {
-            problem.detail = "this cluster has accounts, and you are not logged in".to_owned();
-            let usual = || "d3bctl login asks once for your password; programs take a token from D3B_TOKEN".to_owned();
-            problem.hint = Some(other_login(endpoints).unwrap_or_else(usual));
+            api_error.detail = "this cluster requires authentication, and you are not logged in".to_owned();
+            let default_hint = || "run d3bctl login, or set D3B_TOKEN to a token".to_owned();
+            api_error.hint = Some(other_login(endpoints).unwrap_or_else(default_hint));
         }
     }
     error
 }
 
-/// A hint if the user has a login, but not for all of these endpoints.
+/// Returns a hint if the user has a login that does not cover all of these endpoints.
 fn other_login(endpoints: &[Endpoint]) -> Option<String> {
     let logins = Logins::load().ok()?.all;
     let login = logins.iter().find(|login| endpoints.iter().any(|it| login.has(it))).or(logins.first())?;
     let own = login.endpoints.join(",");
     let other = endpoints.iter().find(|endpoint| !login.has(endpoint))?;
-    Some(format!("your login is for {own}, and is not sent to {other}; run d3bctl login with these endpoints"))
+    Some(format!("your login is for {own} and is not sent to {other}; run d3bctl login with these endpoints"))
 }
 
 pub fn variable(name: &str) -> Option<String> {
@@ -132,13 +136,17 @@ pub fn variable(name: &str) -> Option<String> {
 }
 
 pub fn password_of(account: &str) -> Result<String, CliError> {
-    prompt(&format!("Password of {account}: "))
+    prompt(&format!("Password for {account}: "))
 }
 
-/// Asks for a password on the terminal.
+/// Prompts for a password on the terminal.
+///
+/// # Errors
+///
+/// Fails if there is no terminal or the user presses Ctrl-C.
 pub fn prompt(question: &str) -> Result<String, CliError> {
-    let hint = "without a terminal, D3B_PASSWORD has the password, or D3B_TOKEN a token";
-    let failed = |error| Exit::Rejected.with_hint(format!("a password cannot be asked for: {error}"), hint);
+    let hint = "without a terminal, set D3B_PASSWORD or D3B_TOKEN";
+    let failed = |error| Exit::Rejected.with_hint(format!("cannot prompt for a password: {error}"), hint);
     rpassword::prompt_password(question).map_err(|error| match error.kind() {
         ErrorKind::Interrupted => Exit::Interrupted.error("interrupted"),
         _ => failed(error),

@@ -1,4 +1,4 @@
-//! The files in the user's directory for the configuration of d3b.
+//! TOML files in the user's d3b configuration directory.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -11,13 +11,17 @@ use tempfile::NamedTempFile;
 
 use crate::error::{CliError, at};
 
-/// The directory of the file `name`.
+/// Returns the configuration directory. `name` is used only in the error.
 fn directory(name: &str) -> Result<PathBuf, CliError> {
-    let missing = || at(name)(io::Error::other("there is no home directory"));
+    let missing = || at(name)(io::Error::other("no home directory"));
     Ok(ProjectDirs::from("", "", "d3b").ok_or_else(missing)?.config_dir().to_owned())
 }
 
-/// Reads a file of TOML. Without the file, the result is the default.
+/// Reads a TOML file, or returns the default if it does not exist.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable or malformed.
 pub fn load<T: DeserializeOwned + Default>(name: &str) -> Result<T, CliError> {
     let Ok(path) = directory(name).map(|directory| directory.join(name)) else { return Ok(T::default()) };
     let text = match std::fs::read_to_string(&path) {
@@ -25,20 +29,24 @@ pub fn load<T: DeserializeOwned + Default>(name: &str) -> Result<T, CliError> {
         read => read.map_err(at(&path))?,
     };
     toml::from_str(&text).map_err(|error| {
-        // The whole error would show the line, which may hold a token.
+        // The full error would quote the line, which may contain a token.
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let cause = format!("line {}: {}", before.matches('\n').count() + 1, error.message());
         at(path)(io::Error::new(io::ErrorKind::InvalidData, cause))
     })
 }
 
-/// Replaces a file. Only the user can read it, and another command never sees half of it.
+/// Atomically replaces a file, readable only by the user.
+///
+/// # Errors
+///
+/// Fails if there is no home directory or the file cannot be written.
 pub fn save(name: &str, content: &impl Serialize) -> Result<(), CliError> {
     let directory = directory(name)?;
-    let text = toml::to_string(content).expect("the configuration can be written as TOML");
+    let text = toml::to_string(content).expect("configuration serializes to TOML");
     let write = || {
         std::fs::create_dir_all(&directory)?;
-        // A temporary file has the rights 0600 from its beginning.
+        // Temporary files are created with mode 0600.
         let mut file = NamedTempFile::new_in(&directory)?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
@@ -48,14 +56,18 @@ pub fn save(name: &str, content: &impl Serialize) -> Result<(), CliError> {
     write().map_err(at(directory.join(name)))
 }
 
-/// Reads, changes and saves a file. Commands that do this at the same time take turns.
+/// Reads, modifies and saves a file under a lock.
+///
+/// # Errors
+///
+/// Fails like [`load`] and [`save`].
 pub fn update<T: DeserializeOwned + Serialize + Default, R>(
     name: &str,
     change: impl FnOnce(&mut T) -> R,
 ) -> Result<R, CliError> {
     let directory = directory(name)?;
     let lock = std::fs::create_dir_all(&directory).and_then(|()| File::open(&directory)).map_err(at(&directory))?;
-    // Some network file systems cannot lock a directory. There, the last command wins.
+    // Some network file systems cannot lock a directory. There, the last writer wins.
     let _ = lock.lock();
     let mut content = load(name)?;
     let result = change(&mut content);

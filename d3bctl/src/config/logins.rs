@@ -1,4 +1,4 @@
-//! The tokens that `d3bctl login` keeps. Each belongs to the endpoints of its login, and is chosen for no others.
+//! Tokens saved by `d3bctl login`. Each is used only for the endpoints it was saved with.
 
 use d3b::client::Endpoint;
 use d3b::time;
@@ -9,7 +9,7 @@ use crate::error::CliError;
 
 const FILE: &str = "logins.toml";
 
-/// The logins of the user, the newest first.
+/// The user's logins, newest first.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Logins {
@@ -20,14 +20,14 @@ pub struct Logins {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedLogin {
-    /// The id of the cluster.
+    /// The cluster ID.
     pub cluster: String,
     pub endpoints: Vec<String>,
     pub account: String,
     pub token: String,
-    /// `None` if the user has brought the token. Others may use such a token too, so d3bctl never deletes it.
+    /// `None` if the user supplied the token. Others may be using such a token, so d3bctl never deletes it.
     pub token_id: Option<String>,
-    /// When the token expires (RFC 3339), if that is known.
+    /// Expiry time (RFC 3339), if known.
     pub expires: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl SavedLogin {
         self.expires.as_deref().and_then(time::parse).is_some_and(|expires_ms| expires_ms <= time::now_ms())
     }
 
-    /// The day on which the token expires, such as `2026-11-24`.
+    /// Returns the expiry date, such as `2026-11-24`.
     pub fn last_day(&self) -> Option<&str> {
         self.expires.as_deref()?.split('T').next()
     }
@@ -55,19 +55,20 @@ impl Logins {
         files::update(FILE, change)
     }
 
-    /// The newest login that has all of these endpoints, of one account or of any.
+    /// Returns the newest login that covers all of `endpoints`, optionally for a specific account.
     pub fn find(&self, endpoints: &[Endpoint], account: Option<&str>) -> Option<&SavedLogin> {
         let mut logins = self.all.iter().filter(|login| account.is_none_or(|account| account == login.account));
         logins.find(|login| endpoints.iter().all(|endpoint| login.has(endpoint)))
     }
 
-    /// Adds a login, and returns the earlier ones of its account and cluster. It takes over their endpoints.
+    /// Adds a login. Returns the earlier logins for the same account and cluster, whose endpoints it inherits.
     pub fn add(&mut self, mut new: SavedLogin) -> Vec<SavedLogin> {
-        // Any server can claim the id of a cluster, so the id counts only together with an endpoint.
-        let meets = |old: &SavedLogin| old.endpoints.iter().any(|endpoint| new.endpoints.contains(endpoint));
-        let is_replaced = |old: &mut SavedLogin| old.cluster == new.cluster && old.account == new.account && meets(old);
+        // Any server can claim a cluster ID, so also require a common endpoint.
+        let overlaps = |old: &SavedLogin| old.endpoints.iter().any(|endpoint| new.endpoints.contains(endpoint));
+        let is_replaced =
+            |old: &mut SavedLogin| old.cluster == new.cluster && old.account == new.account && overlaps(old);
         let replaced: Vec<SavedLogin> = self.all.extract_if(.., is_replaced).collect();
-        // Another cluster answers at these endpoints now.
+        // These endpoints now belong to a different cluster.
         for old in self.all.iter_mut().filter(|old| old.cluster != new.cluster) {
             old.endpoints.retain(|endpoint| !new.endpoints.contains(endpoint));
         }
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_only_for_its_own_endpoints() {
+    fn token_is_scoped_to_its_endpoints() {
         let mut logins = Logins::default();
         logins.add(login("x", "https://a,https://b", "ann", "1"));
         logins.add(login("x", "https://a", "bob", "2"));
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_login_takes_over_only_the_endpoints_of_its_own_cluster() {
+    fn new_login_inherits_only_own_cluster_endpoints() {
         let mut logins = Logins::default();
         logins.add(login("x", "a,b", "ann", "1"));
         assert_eq!(logins.add(login("x", "a", "ann", "2")).len(), 1);

@@ -1,4 +1,4 @@
-//! The global options and their defaults, validated.
+//! Validated global options and their defaults.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -12,41 +12,46 @@ use crate::config::credentials::Credentials;
 use crate::error::{CliError, Exit, usage};
 use crate::output::curl::quoted;
 
-/// How long to wait for an answer without `--timeout`.
+/// The default for `--timeout`.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// How fresh a read must be.
+/// A read consistency level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadLevel {
     Linearizable,
     Stale,
-    /// The read must see this slot.
+    /// The read must reflect this slot.
     AtLeast(u64),
 }
 
-/// The global options. [`Globals`] has their descriptions.
+/// Validated global options. See [`Globals`] for their descriptions.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The options as they were given, for those that need no validation.
+    /// The raw options, for those that need no validation.
     pub flags: Globals,
     /// Never empty.
     pub endpoints: Vec<Endpoint>,
     pub tls: ClientTls,
     /// `None` for clusters without accounts.
     pub credentials: Option<Credentials>,
-    /// The options with which curl does the same, as a shell reads them. They hold no secret.
+    /// The equivalent curl options, shell-quoted and without secrets.
     pub curl_options: Vec<String>,
     pub format: Format,
     pub timeout: Option<Duration>,
     pub level: ReadLevel,
     pub key: Option<IdempotencyKey>,
-    /// Whether to use colours on standard output.
+    /// Whether to use color on standard output.
     pub color: bool,
     /// Whether standard error is a terminal.
     pub interactive: bool,
 }
 
 impl Settings {
+    /// Validates the options and resolves the credentials, prompting for a password if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Settings::anonymous`], or if the credentials cannot be read.
     pub fn new(globals: &Globals) -> Result<Settings, CliError> {
         let settings = Settings::anonymous(globals)?;
         Ok(match Credentials::of(globals, &settings.endpoints)? {
@@ -55,13 +60,17 @@ impl Settings {
         })
     }
 
-    /// The settings without credentials. It never asks for a password.
+    /// Builds settings without credentials. Never prompts.
+    ///
+    /// # Errors
+    ///
+    /// Returns a usage error for invalid or conflicting options, or unusable TLS files.
     pub fn anonymous(globals: &Globals) -> Result<Settings, CliError> {
         let endpoints: Result<Vec<Endpoint>, _> =
             globals.endpoints.iter().filter(|text| !text.trim().is_empty()).map(|text| text.parse()).collect();
         let mut endpoints = endpoints.map_err(usage)?;
         if endpoints.is_empty() {
-            endpoints.push("http://127.0.0.1:8055".parse().expect("the default is an endpoint"));
+            endpoints.push("http://127.0.0.1:8055".parse().expect("the default endpoint is valid"));
         }
         let (tls, curl_options) = tls(globals)?;
         let level = match (globals.level, globals.slot) {
@@ -70,11 +79,11 @@ impl Settings {
             (None | Some(LevelName::AtLeast), Some(slot)) => ReadLevel::AtLeast(slot),
             (Some(LevelName::AtLeast), None) => {
                 return Err(
-                    Exit::Usage.with_hint("--level at-least needs --slot", "the answer to a write has its slot")
+                    Exit::Usage.with_hint("--level at-least requires --slot", "use the slot from a write's response")
                 );
             }
             (Some(LevelName::Linearizable | LevelName::Stale), Some(_)) => {
-                return Err(usage("--slot belongs to --level at-least"));
+                return Err(usage("--slot requires --level at-least"));
             }
         };
         let key = globals.idempotency_key.clone().map(IdempotencyKey::new).transpose().map_err(usage)?;
@@ -95,7 +104,7 @@ impl Settings {
         })
     }
 
-    /// Adds credentials to anonymous settings.
+    /// Sets the credentials.
     #[must_use]
     pub fn with_credentials(mut self, credentials: Credentials) -> Settings {
         let replaced = self.credentials.as_ref().map(Credentials::curl);
@@ -104,19 +113,19 @@ impl Settings {
         Settings { credentials: Some(credentials), ..self }
     }
 
-    /// How long to wait for an answer.
+    /// Returns the request timeout.
     pub fn wait(&self) -> Duration {
         self.timeout.unwrap_or(TIMEOUT_DEFAULT)
     }
 }
 
-/// Reads the files with certificates.
+/// Loads the TLS files, and returns the equivalent curl options too.
 fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), CliError> {
     let ca = given(&globals.ca);
     let certificate = given(&globals.cert);
     let key = given(&globals.key);
     if key.is_some() && certificate.is_none() {
-        return Err(usage("--key belongs to --cert; the key of a backup is --key-file"));
+        return Err(usage("--key requires --cert; for a backup encryption key, use --key-file"));
     }
     let identity = certificate
         .as_deref()
@@ -129,7 +138,7 @@ fn tls(globals: &Globals) -> Result<(ClientTls, Vec<String>), CliError> {
     Ok((ClientTls::read(ca.as_deref(), identity).map_err(usage)?, curl.collect()))
 }
 
-/// Whether to use colours. `terminal` tells whether the output is a terminal.
+/// Returns true if output should be colored. `terminal` is whether it goes to a terminal.
 pub fn colored(color: Color, terminal: bool) -> bool {
     match color {
         Color::Auto => terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
@@ -150,20 +159,20 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_a_list_in_order() {
+    fn preserves_endpoint_order() {
         let settings = settings(&["-e", "127.0.0.1:1, http://h:2/,[::1]"]).unwrap();
         let endpoints: Vec<&str> = settings.endpoints.iter().map(Endpoint::as_str).collect();
         assert_eq!(endpoints, ["http://127.0.0.1:1", "http://h:2", "http://[::1]:8055"]);
     }
 
     #[test]
-    fn a_slot_means_the_level_at_least() {
+    fn slot_implies_level_at_least() {
         assert_eq!(settings(&["--slot", "7"]).unwrap().level, ReadLevel::AtLeast(7));
         assert_eq!(settings(&["--slot", "7", "--level", "at-least"]).unwrap().level, ReadLevel::AtLeast(7));
         assert_eq!(settings(&[]).unwrap().level, ReadLevel::Linearizable);
         let error = settings(&["--level", "at-least"]).unwrap_err();
-        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--level at-least needs --slot"));
+        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--level at-least requires --slot"));
         let error = settings(&["--level", "stale", "--slot", "7"]).unwrap_err();
-        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--slot belongs to --level at-least"));
+        assert_eq!((error.exit_code(), error.to_string().as_str()), (2, "--slot requires --level at-least"));
     }
 }

@@ -1,8 +1,8 @@
-//! Shows requests as commands of curl.
+//! Formats requests as curl commands.
 
 use d3b::client::{Endpoint, Method, Request};
 
-/// The curl command that sends a request. `options` go first, as the shell reads them.
+/// Returns the curl command for a request. `options` must already be shell-quoted.
 pub fn command(endpoint: &Endpoint, options: &[String], request: &Request, body: &[String]) -> String {
     let mut words = Vec::new();
     if request.method == Method::HEAD {
@@ -11,7 +11,7 @@ pub fn command(endpoint: &Endpoint, options: &[String], request: &Request, body:
         words.extend(["-X".to_owned(), request.method.to_string()]);
     }
     for (name, value) in &request.headers {
-        // curl sets the type and the boundary of a form itself.
+        // curl sets a form's content type and boundary itself.
         if !value.starts_with("multipart/form-data") {
             words.extend(["-H".to_owned(), format!("{name}: {value}")]);
         }
@@ -26,7 +26,7 @@ pub fn command(endpoint: &Endpoint, options: &[String], request: &Request, body:
     std::iter::once("curl".to_owned()).chain(options.iter().cloned()).chain(words).collect::<Vec<_>>().join(" ")
 }
 
-/// A word, quoted for a shell if necessary.
+/// Shell-quotes a word if necessary.
 pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | ':' | '@' | '%' | '+' | ',');
     if !word.is_empty() && word.chars().all(plain) {

@@ -1,4 +1,4 @@
-//! Writes results to standard output, in the format of `--output`. Rows are written while they are received.
+//! Streams results to standard output in the `--output` format.
 
 pub(crate) mod curl;
 pub(crate) mod progress;
@@ -17,10 +17,10 @@ use crate::error::CliError;
 
 pub use sheet::{Sheet, escaped};
 
-/// A column of a list: its name, and the value of an item in it.
+/// A list column: its name, and a function that extracts its value from an item.
 pub type Column<T> = (&'static str, fn(&T) -> Value);
 
-/// Makes a list of columns. Each one is the name of a field, or `"name" = |item| value`.
+/// Builds a column list. Each column is either a field name or `"name" = |item| value`.
 macro_rules! columns {
     (@one $field:ident) => { (stringify!($field), |item| $crate::output::cell(&item.$field)) };
     (@one $name:literal $value:expr) => { ($name, $value) };
@@ -28,7 +28,7 @@ macro_rules! columns {
 }
 pub(crate) use columns;
 
-/// The names and values of the columns of one item.
+/// Returns one item's column names and values.
 pub fn fields<T>(item: &T, columns: &[Column<T>]) -> Vec<(&'static str, Value)> {
     columns.iter().map(|(name, value)| (*name, value(item))).collect()
 }
@@ -39,19 +39,19 @@ pub struct Output {
     style: SheetStyle,
 }
 
-/// How rows look.
+/// Row formatting options.
 #[derive(Debug, Clone)]
 pub struct SheetStyle {
     pub color: bool,
-    /// Whether the names of the columns are written.
+    /// Whether to print column names.
     pub headers: bool,
-    /// The width that a table should have at most. Long texts are cut, but no numbers and no names of columns.
+    /// Maximum table width. Long strings are truncated to fit, but numbers and column names never are.
     pub width: Option<usize>,
-    /// The widths of the first columns. 0 is automatic, and a negative width aligns to the right.
+    /// Widths of the leading columns. 0 is automatic, and a negative width aligns right.
     pub column_widths: Vec<isize>,
     pub layout: TableLayout,
     pub records: Records,
-    /// How NULL is written for people, if not as usual.
+    /// A custom representation of NULL.
     pub null: Option<String>,
 }
 
@@ -63,7 +63,7 @@ impl Default for SheetStyle {
     }
 }
 
-/// What stands between the values of [`Format::Table`].
+/// How [`Format::Table`] separates values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TableLayout {
     Aligned,
@@ -71,12 +71,12 @@ pub enum TableLayout {
     Markdown,
 }
 
-/// When a table is written as [`Format::Line`] instead.
+/// When to print a table in [`Format::Line`] instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Records {
     Never,
-    /// If it is too wide even with its texts cut.
-    IfCuttingFails,
+    /// If it is too wide even after truncation.
+    IfTruncationFails,
     IfTooWide,
     Always,
 }
@@ -91,7 +91,7 @@ impl Output {
         Output { out: BufWriter::with_capacity(64 << 10, out), format, style }
     }
 
-    /// Leaves out the names of the columns.
+    /// Omits column names.
     pub fn hide_headers(&mut self) {
         self.style.headers = false;
     }
@@ -100,42 +100,72 @@ impl Output {
         self.format
     }
 
+    /// Writes bytes unchanged.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn raw(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.out.write_all(bytes).map_err(CliError::Output)
     }
 
-    /// Writes bytes, and a line feed if they do not end with one.
+    /// Writes bytes, adding a trailing newline if there is none.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn line(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.raw(bytes)?;
         if bytes.ends_with(b"\n") { Ok(()) } else { self.raw(b"\n") }
     }
 
-    /// Flushes the buffer. Must be called at the end, because dropping the buffer ignores errors.
+    /// Flushes the buffer. Must be called at the end, because dropping it ignores errors.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn flush(&mut self) -> Result<(), CliError> {
         self.out.flush().map_err(CliError::Output)
     }
 
-    /// Begins a table of rows, in any format but [`Format::Json`].
+    /// Starts a result set, in any format except [`Format::Json`].
     pub fn sheet(&self, columns: Vec<String>) -> Sheet {
         Sheet::new(self.format, columns, self.style.clone())
     }
 
+    /// Adds a row to a sheet.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn row(&mut self, sheet: &mut Sheet, values: Vec<Value>) -> Result<(), CliError> {
         sheet.row(&mut self.out, values).map_err(CliError::Output)
     }
 
-    /// Writes everything that was added to a sheet which has no end yet.
+    /// Writes the rows added so far, without ending the sheet.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn flush_sheet(&mut self, sheet: &mut Sheet) -> Result<(), CliError> {
         sheet.flush(&mut self.out).map_err(CliError::Output)?;
         self.flush()
     }
 
-    /// Writes the rows that the sheet still buffers.
+    /// Ends a sheet, writing any buffered rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn end(&mut self, sheet: &mut Sheet) -> Result<(), CliError> {
         sheet.end(&mut self.out).map_err(CliError::Output)
     }
 
-    /// Writes one object: `json` as the server sent it, or one line for each field.
+    /// Writes one object, either as the server's `json` or as one line per field.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn object(&mut self, json: &[u8], fields: Vec<(&str, Value)>) -> Result<(), CliError> {
         match self.format {
             Format::Json | Format::Ndjson => self.line(json),
@@ -156,12 +186,20 @@ impl Output {
         }
     }
 
-    /// Writes the result of a change: a sentence for people, or an object.
-    pub fn change(&mut self, json: &[u8], sentence: &str, fields: Vec<(&str, Value)>) -> Result<(), CliError> {
-        if self.format == Format::Table { self.line(sentence.as_bytes()) } else { self.object(json, fields) }
+    /// Writes the result of a change: `message` in table format, and otherwise an object.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
+    pub fn change(&mut self, json: &[u8], message: &str, fields: Vec<(&str, Value)>) -> Result<(), CliError> {
+        if self.format == Format::Table { self.line(message.as_bytes()) } else { self.object(json, fields) }
     }
 
-    /// Writes a complete list. `json` is the list as the server sent it.
+    /// Writes a complete list. `json` is the server's response.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn list<T: Serialize>(&mut self, json: &[u8], columns: &[Column<T>], items: &[T]) -> Result<(), CliError> {
         if self.format == Format::Json {
             return self.line(json);
@@ -172,7 +210,7 @@ impl Output {
     }
 }
 
-/// Writes a list that is received in several pieces.
+/// Writes a list that arrives incrementally.
 pub struct Listing<'o, T> {
     output: &'o mut Output,
     columns: Vec<Column<T>>,
@@ -182,13 +220,18 @@ pub struct Listing<'o, T> {
 }
 
 impl<'o, T: Serialize> Listing<'o, T> {
-    /// Begins a list. In JSON it is an object with the list as `member`. A list that may never end has no member,
-    /// and one line for each item.
+    /// Starts a list. In JSON, it is wrapped in an object under `member`. An unbounded list has no member and uses one
+    /// line per item.
     pub fn new(output: &'o mut Output, member: Option<&'static str>, columns: &[Column<T>]) -> Listing<'o, T> {
         let sheet = output.sheet(columns.iter().map(|(name, _)| (*name).to_owned()).collect()).blank();
         Listing { output, columns: columns.to_vec(), sheet, member, items: 0 }
     }
 
+    /// Adds an item.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn add(&mut self, item: &T) -> Result<(), CliError> {
         self.items += 1;
         match (self.output.format, self.member) {
@@ -203,11 +246,20 @@ impl<'o, T: Serialize> Listing<'o, T> {
         }
     }
 
-    /// Writes the items that are still buffered.
+    /// Writes any buffered items.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn flush(&mut self) -> Result<(), CliError> {
         self.output.flush_sheet(&mut self.sheet)
     }
 
+    /// Ends the list.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CliError::Output`] if writing fails.
     pub fn end(mut self) -> Result<(), CliError> {
         match self.member.filter(|_| self.output.format == Format::Json) {
             None => self.output.end(&mut self.sheet),
@@ -218,10 +270,10 @@ impl<'o, T: Serialize> Listing<'o, T> {
 }
 
 pub fn json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("the types of d3b can be written as JSON")
+    serde_json::to_vec(value).expect("value serializes to JSON")
 }
 
-/// A field as a table shows it.
+/// Converts a field to a table cell.
 pub fn cell(field: impl Serialize) -> Value {
     match serde_json::json!(field) {
         serde_json::Value::Null => Value::Null,

@@ -1,4 +1,4 @@
-//! Progress bars on standard error, if it is a terminal.
+//! Progress bars, shown on standard error if it is a terminal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::config::settings::Settings;
 
-/// How often a bar is drawn. A task that takes less time than this shows no bar, so nothing flickers.
+/// Redraw interval. Shorter tasks show no bar, which avoids flicker.
 const TICK: Duration = Duration::from_millis(120);
 
-/// The progress bar of a task. It disappears when it is dropped.
+/// A progress bar that is cleared when dropped.
 #[derive(Debug)]
 pub struct Indicator {
     bar: ProgressBar,
@@ -52,13 +52,13 @@ impl Indicator {
         Indicator::new(settings, Some(length), "{msg} [{bar:30}] {pos}/{len}", message.into())
     }
 
-    /// Shows the milliseconds of a task with a known duration.
+    /// Tracks a task of known duration, in milliseconds.
     pub fn time(settings: &Settings, message: impl Into<String>, duration: Duration) -> Indicator {
         let milliseconds = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         Indicator::new(settings, Some(milliseconds), "[{bar:30}] {elapsed} {msg}", message.into())
     }
 
-    /// Shows a task of unknown duration.
+    /// Shows a spinner for a task of unknown duration.
     pub fn waiting(settings: &Settings, message: impl Into<String>) -> Indicator {
         Indicator::new(settings, None, "{spinner} {msg} ({elapsed})", message.into())
     }
@@ -75,7 +75,7 @@ impl Indicator {
         self.bar.inc(delta);
     }
 
-    /// A function that calls [`Indicator::set`], for other threads.
+    /// Returns a thread-safe callback equivalent to [`Indicator::set`].
     pub fn setter(&self) -> Arc<dyn Fn(u64) + Send + Sync> {
         let bar = self.bar.clone();
         Arc::new(move |position| bar.set_position(position))

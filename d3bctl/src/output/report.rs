@@ -1,4 +1,4 @@
-//! Prints errors for people and scripts.
+//! Error reporting.
 
 use std::error::Error as _;
 
@@ -7,26 +7,26 @@ use d3b::client::ClientError;
 use crate::error::CliError;
 use crate::session::print_error;
 
-/// Prints an error: its code, if the server gave one, its cause, its place, and hints.
+/// Prints an error with its server code (if any), cause, location and hints.
 pub fn report(error: &CliError, color: bool, verbose: bool) {
     let mut cause = String::new();
     let mut excerpts = String::new();
     let mut hints = Vec::new();
     let mut innermost = error;
-    while let CliError::At { place, error } = innermost {
-        cause.push_str(&place.name);
-        excerpts.extend(place.excerpt.iter().map(|excerpt| format!("\n{excerpt}")));
-        hints.extend(place.suggestion.iter().map(|name| format!("did you mean {name}?")));
+    while let CliError::At { location, error } = innermost {
+        cause.push_str(&location.name);
+        excerpts.extend(location.excerpt.iter().map(|excerpt| format!("\n{excerpt}")));
+        hints.extend(location.suggestion.iter().map(|name| format!("did you mean {name}?")));
         innermost = error;
     }
     cause.push_str(&innermost.to_string());
     let sources = std::iter::successors(innermost.source(), |&source| source.source());
     cause.extend(sources.map(|source| format!(": {source}")));
     let mut code = String::new();
-    if let CliError::Client(ClientError::ApiError { endpoint, problem }) = innermost {
-        code = format!("[{}]", problem.code);
+    if let CliError::Client(ClientError::ApiError { endpoint, error: api_error }) = innermost {
+        code = format!("[{}]", api_error.code);
         if verbose {
-            let request = problem.request_id.as_deref().unwrap_or("unknown");
+            let request = api_error.request_id.as_deref().unwrap_or("unknown");
             cause.push_str(&format!(" (request {request} at {endpoint})"));
         }
     }

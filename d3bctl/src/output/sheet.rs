@@ -1,4 +1,4 @@
-//! Writes rows: aligned for people, as CSV, as lines of JSON, or one value on each line.
+//! Row formatting: aligned tables, CSV, NDJSON, or one value per line.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -10,32 +10,32 @@ use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 use super::{Records, SheetStyle, TableLayout};
 use crate::cli::Format;
 
-/// The number of rows that are aligned together. If a later row needs wider columns, the alignment changes there.
+/// Rows are aligned in blocks of this size. Columns may widen between blocks.
 const BLOCK_ROWS: usize = 1_000;
-/// The number of bytes of a BLOB that a table shows.
+/// Maximum BLOB bytes shown in a table.
 const BLOB_SHOWN_MAX: usize = 16;
-/// Texts are not cut to less than this width.
+/// Minimum width of a truncated string.
 const CUT_WIDTH_MIN: usize = 8;
-/// The width of texts in a table that is too wide anyway.
+/// String width in a table that cannot be made to fit.
 const SCROLLED_WIDTH: usize = 40;
-/// How NULL is written, in grey if there are colours.
+/// The default representation of NULL, dimmed when color is on.
 const NULL: &str = "NULL";
 
-/// Rows with the same columns.
+/// A result set being written.
 #[derive(Debug)]
 pub struct Sheet {
     format: Format,
     columns: Vec<String>,
     keys: ObjectKeys,
     style: SheetStyle,
-    /// How NULL is written.
+    /// The representation of NULL.
     null: String,
-    /// Whether the names of the columns are written, or the first row of [`Format::Line`].
-    headed: bool,
-    /// The rows of a table that are not written yet.
+    /// Whether the header, or the first row in [`Format::Line`], has been written.
+    has_header: bool,
+    /// Buffered table rows.
     block: Vec<Vec<Value>>,
     widths: Vec<usize>,
-    /// Which columns have only numbers in the first block. They are aligned to the right.
+    /// The columns that are numeric in the first block. These are right-aligned.
     numeric: Vec<bool>,
 }
 
@@ -45,13 +45,13 @@ impl Sheet {
         let keys = ObjectKeys::new(&columns);
         let numeric = vec![false; columns.len()];
         let format = if format == Format::Table && style.records == Records::Always { Format::Line } else { format };
-        // As in sqlite3 and psql, NULL is nothing between separators.
+        // As in sqlite3 and psql, NULL is empty in separated layouts.
         let is_separated = format == Format::Table && matches!(style.layout, TableLayout::Separated(_));
         let null = escaped(style.null.as_deref().unwrap_or(if is_separated { "" } else { NULL }), false);
-        Sheet { format, columns, keys, style, null, headed: false, block: Vec::new(), widths, numeric }
+        Sheet { format, columns, keys, style, null, has_header: false, block: Vec::new(), widths, numeric }
     }
 
-    /// Writes NULL as nothing. For lists of d3bctl itself, where NULL only means that there is no value.
+    /// Prints NULL as an empty cell. Used for d3bctl's own lists, where NULL only means "absent".
     pub fn blank(mut self) -> Sheet {
         self.null.clear();
         self
@@ -65,7 +65,7 @@ impl Sheet {
         match self.format {
             Format::Table if self.style.layout != TableLayout::Aligned => {
                 self.head(out)?;
-                self.separated(out, values.iter().map(|value| self.whole(value, false)))
+                self.separated(out, values.iter().map(|value| self.full_text(value, false)))
             }
             Format::Table => {
                 self.block.push(values);
@@ -76,7 +76,7 @@ impl Sheet {
                 let mut line = Vec::new();
                 csv::write_row(&mut line, &references(&values));
                 if !self.style.headers {
-                    // A shell takes off line feeds at the end of $(...), but no carriage returns.
+                    // Use LF: shells strip trailing newlines from $(...), but not carriage returns.
                     line.truncate(line.len() - "\r\n".len());
                     line.push(b'\n');
                 }
@@ -92,13 +92,13 @@ impl Sheet {
         }
     }
 
-    /// Writes all buffered rows. A sheet without rows still shows its columns.
+    /// Writes all buffered rows. An empty sheet still prints its header.
     pub(super) fn end(&mut self, out: &mut impl Write) -> io::Result<()> {
         self.flush(out)?;
         self.head(out)
     }
 
-    /// Writes the buffered rows of a table.
+    /// Writes the buffered table rows.
     pub(super) fn flush(&mut self, out: &mut impl Write) -> io::Result<()> {
         if self.block.is_empty() {
             return Ok(());
@@ -111,7 +111,7 @@ impl Sheet {
                 *width = (*width).max(cell.width());
             }
         }
-        if !self.headed {
+        if !self.has_header {
             for (index, numeric) in self.numeric.iter_mut().enumerate() {
                 let mut values = block.iter().filter_map(|row| row.get(index)).filter(|value| **value != Value::Null);
                 let first = values.next();
@@ -123,10 +123,10 @@ impl Sheet {
         let cut = self.cut_widths();
         let as_records = match self.style.records {
             Records::IfTooWide => is_too_wide(&self.widths),
-            Records::IfCuttingFails => is_too_wide(&cut),
+            Records::IfTruncationFails => is_too_wide(&cut),
             Records::Never | Records::Always => false,
         };
-        if as_records && !self.headed {
+        if as_records && !self.has_header {
             self.format = Format::Line;
             return block.iter().try_for_each(|values| self.lines(out, values));
         }
@@ -138,12 +138,12 @@ impl Sheet {
         Ok(())
     }
 
-    /// The width that the style gives to a column; 0 if it gives none.
+    /// Returns a column's configured width, or 0 if it has none.
     fn chosen_width(&self, index: usize) -> isize {
         self.style.column_widths.get(index).copied().unwrap_or_default()
     }
 
-    /// Applies the widths of the style. A number that is cut would look like another number, so its column only grows.
+    /// Applies the configured widths. Numeric columns only grow, because a truncated number would be misleading.
     fn choose_widths(&mut self) {
         for index in 0..self.widths.len() {
             match self.chosen_width(index).unsigned_abs() {
@@ -154,9 +154,9 @@ impl Sheet {
         }
     }
 
-    /// The widths with the longest texts cut, until the table has the width of the style if that is possible.
+    /// Returns column widths with the longest strings truncated to fit the maximum table width, if possible.
     fn cut_widths(&self) -> Vec<usize> {
-        let Some(room) = self.style.width else { return self.widths.clone() };
+        let Some(width_max) = self.style.width else { return self.widths.clone() };
         let least = |(index, name): (usize, &String)| {
             let is_fixed = self.numeric[index] || self.chosen_width(index) != 0;
             if is_fixed { self.widths[index] } else { escaped(name, false).width() }
@@ -165,13 +165,13 @@ impl Sheet {
         let cut_to = |limit: usize| -> Vec<usize> {
             self.widths.iter().zip(&least).map(|(width, least)| limit.max(*least).min(*width)).collect()
         };
-        let fitting = (CUT_WIDTH_MIN..=room).rev().map(cut_to).find(|widths| table_width(widths) <= room);
+        let fitting = (CUT_WIDTH_MIN..=width_max).rev().map(cut_to).find(|widths| table_width(widths) <= width_max);
         fitting.unwrap_or_else(|| cut_to(SCROLLED_WIDTH))
     }
 
-    /// Writes the names of the columns, but only once.
+    /// Writes the header, unless it has already been written.
     fn head(&mut self, out: &mut impl Write) -> io::Result<()> {
-        if std::mem::replace(&mut self.headed, true) || !self.style.headers {
+        if std::mem::replace(&mut self.has_header, true) || !self.style.headers {
             return Ok(());
         }
         match self.format {
@@ -225,8 +225,8 @@ impl Sheet {
         }
     }
 
-    /// A value of which nothing is left out.
-    fn whole(&self, value: &Value, keep_lines: bool) -> String {
+    /// Formats a value without truncation.
+    fn full_text(&self, value: &Value, keep_lines: bool) -> String {
         match value {
             Value::Text(text) if *text != self.null || text.is_empty() => escaped(text, keep_lines),
             Value::Blob(bytes) => hexadecimal(bytes),
@@ -234,16 +234,16 @@ impl Sheet {
         }
     }
 
-    /// Writes a row as lines of `name = value`, with an empty line between rows.
+    /// Writes a row as `name = value` lines, with a blank line between rows.
     fn lines(&mut self, out: &mut impl Write, values: &[Value]) -> io::Result<()> {
-        if std::mem::replace(&mut self.headed, true) && self.style.headers {
+        if std::mem::replace(&mut self.has_header, true) && self.style.headers {
             writeln!(out)?;
         }
         let names: Vec<String> = self.columns.iter().map(|name| escaped(name, false)).collect();
         let width = names.iter().map(|name| name.width()).max().unwrap_or_default();
         for (name, value) in names.iter().zip(values) {
             let space = " ".repeat(width - name.width());
-            let text = self.whole(value, true);
+            let text = self.full_text(value, true);
             let label = if self.style.headers { format!("{space}{name} = ") } else { String::new() };
             writeln!(out, "{label}{text}")?;
         }
@@ -255,7 +255,7 @@ fn table_width(widths: &[usize]) -> usize {
     widths.iter().sum::<usize>() + 2 * widths.len().saturating_sub(1)
 }
 
-/// The beginning of a cell that is wider than its column, with a mark.
+/// Truncates a cell to `width`, ending with an ellipsis.
 fn cut(cell: &str, width: usize) -> Cow<'_, str> {
     if cell.width() <= width {
         return Cow::Borrowed(cell);
@@ -280,7 +280,7 @@ fn is_number(value: &Value) -> bool {
     matches!(value, Value::Integer(_) | Value::Real(_))
 }
 
-/// A value on one line. The text `NULL` has quotes, so that it differs from NULL.
+/// Formats a value on one line. The string `NULL` is quoted to distinguish it from NULL.
 pub(super) fn cell(value: &Value) -> String {
     match value {
         Value::Null => NULL.to_owned(),
@@ -297,13 +297,13 @@ fn hexadecimal(bytes: &[u8]) -> String {
     format!("x'{}'", data_encoding::HEXLOWER.encode(bytes))
 }
 
-/// Escapes control characters, because a terminal would obey them. With `keep_lines`, line feeds and tabs stay.
+/// Escapes control characters, which a terminal would interpret. With `keep_lines`, newlines and tabs are preserved.
 pub fn escaped(text: &str, keep_lines: bool) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
             '\n' | '\t' if keep_lines => out.push(c),
-            // The last two ranges change the direction of text, which can hide what follows.
+            // The two ranges are bidirectional controls, which can disguise the text that follows.
             c if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') => {
                 out.extend(c.escape_default());
             }
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_without_rows_has_its_columns() {
+    fn empty_table_has_header() {
         assert_eq!(written(Format::Table, false, &["id"], &[]), "id\n--\n");
         assert_eq!(written(Format::Csv, false, &["id"], &[]), "id\r\n");
         assert_eq!(written(Format::Ndjson, false, &["id"], &[]), "");
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn csv_and_ndjson_are_those_of_the_server() {
+    fn csv_and_ndjson_match_server_output() {
         assert_eq!(
             written(
                 Format::Csv,
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_line_has_one_value_on_each_line() {
+    fn line_format_has_one_value_per_line() {
         assert_eq!(
             written(
                 Format::Line,
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_without_a_header_can_be_used_in_a_shell() {
+    fn headerless_value_suits_command_substitution() {
         let style = SheetStyle { headers: false, ..SheetStyle::default() };
         let value = |format, text: &str| styled(format, style.clone(), &["n"], &[vec![Value::Text(text.to_owned())]]);
         assert_eq!(value(Format::Csv, "7"), "7\n");
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_fits_its_width() {
+    fn truncates_table_to_width() {
         let style = SheetStyle { width: Some(40), ..SheetStyle::default() };
         let row = vec![Value::Integer(i64::MAX), text(&"\u{6f22}".repeat(40)), text(&"x".repeat(30)), text("short")];
         let table = styled(Format::Table, style.clone(), &["id", "a", "b", "c"], &[row]);
@@ -446,22 +446,22 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_table_keeps_the_names_of_its_columns() {
+    fn never_truncates_column_names() {
         let names = ["a_long_name_of_column_1", "a_long_name_of_column_2"];
         let table = |records, width| {
             let style = SheetStyle { width: Some(width), records, ..SheetStyle::default() };
             styled(Format::Table, style, &names, &[vec![text("a"), text(&"x".repeat(30))], vec![text("b"), text("c")]])
         };
         assert!(table(Records::Never, 20).starts_with(&names.join("  ")));
-        assert!(table(Records::IfCuttingFails, 48).contains("x\u{2026}\n"));
+        assert!(table(Records::IfTruncationFails, 48).contains("x\u{2026}\n"));
         assert!(table(Records::IfTooWide, 55).starts_with(&names.join("  ")));
         let records = table(Records::Always, 100);
         assert!(records.contains("xxx\n\na_long_name_of_column_1 = b\n"), "{records}");
-        assert_eq!((&table(Records::IfCuttingFails, 47), &table(Records::IfTooWide, 54)), (&records, &records));
+        assert_eq!((&table(Records::IfTruncationFails, 47), &table(Records::IfTooWide, 54)), (&records, &records));
     }
 
     #[test]
-    fn a_chosen_width_cuts_no_number() {
+    fn never_truncates_numbers() {
         let style = SheetStyle { column_widths: vec![2, 3, -4], headers: false, ..SheetStyle::default() };
         let row = vec![Value::Integer(12_345), text("abcdef"), text("x"), text("whole")];
         assert_eq!(styled(Format::Table, style, &["a", "b", "c", "d"], &[row]), "12345  ab\u{2026}     x  whole\n");

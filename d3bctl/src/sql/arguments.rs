@@ -1,4 +1,4 @@
-//! Statements and their arguments on the command line.
+//! Parses SQL statements and parameter values from the command line.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -11,7 +11,11 @@ use serde_json::value::RawValue;
 use crate::error::{CliError, Exit, at, usage};
 use crate::transfer::is_standard_stream;
 
-/// The text of a statement, which may be in `@FILE` or in standard input (`-`).
+/// Returns a statement given inline, as `@FILE`, or as `-` for standard input.
+///
+/// # Errors
+///
+/// Fails if the file or standard input cannot be read as UTF-8.
 pub fn statement(text: &str) -> Result<String, CliError> {
     match text.strip_prefix('@') {
         Some(file) => std::fs::read_to_string(file).map_err(at(file)),
@@ -20,7 +24,11 @@ pub fn statement(text: &str) -> Result<String, CliError> {
     }
 }
 
-/// The content of a file; `-` is standard input.
+/// Reads a file, or standard input for `-`.
+///
+/// # Errors
+///
+/// Fails on I/O errors.
 pub fn contents(path: &Path) -> Result<Vec<u8>, CliError> {
     if is_standard_stream(path) {
         let mut bytes = Vec::new();
@@ -30,10 +38,14 @@ pub fn contents(path: &Path) -> Result<Vec<u8>, CliError> {
     std::fs::read(path).map_err(at(path))
 }
 
-/// The value of an argument: a number as in JSON, `null`, `text:TEXT`, `blob:@FILE`, `blob:HEX`, or any other text.
+/// Parses a parameter value: a JSON number, `null`, `text:TEXT`, `blob:@FILE`, `blob:HEX`, or any other text.
+///
+/// # Errors
+///
+/// Fails for out-of-range numbers, invalid hex and unreadable files.
 pub fn value(argument: &str) -> Result<Value, CliError> {
     const AS_TEXT: &str = "use text:TEXT to pass the argument as text";
-    let wrong = |problem: &str| Exit::Usage.with_hint(format!("the argument {argument:?}: {problem}"), AS_TEXT);
+    let invalid = |reason: &str| Exit::Usage.with_hint(format!("invalid argument {argument:?}: {reason}"), AS_TEXT);
     if let Some(text) = argument.strip_prefix("text:") {
         return Ok(Value::Text(text.to_owned()));
     }
@@ -42,7 +54,7 @@ pub fn value(argument: &str) -> Result<Value, CliError> {
     }
     if let Some(digits) = argument.strip_prefix("blob:") {
         let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(digits.as_bytes());
-        return bytes.map(Value::Blob).map_err(|_| wrong("expected @FILE or pairs of hexadecimal digits"));
+        return bytes.map(Value::Blob).map_err(|_| invalid("expected @FILE or pairs of hexadecimal digits"));
     }
     if argument == "null" {
         return Ok(Value::Null);
@@ -50,18 +62,22 @@ pub fn value(argument: &str) -> Result<Value, CliError> {
     if is_number(argument)
         && let Ok(number) = serde_json::from_str::<&RawValue>(argument)
     {
-        return parse_value(number).map_err(|error| wrong(&error.to_string()));
+        return parse_value(number).map_err(|error| invalid(&error.to_string()));
     }
     Ok(Value::Text(argument.to_owned()))
 }
 
-/// Whether a text has only the characters of a number. JSON then decides whether it is one.
+/// Returns true if the text contains only numeric characters. The JSON parser makes the final decision.
 fn is_number(text: &str) -> bool {
     text.bytes().any(|byte| byte.is_ascii_digit())
         && text.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'+' | b'.' | b'e' | b'E'))
 }
 
-/// The arguments for the body of a request: `args` as a JSON array, or `json`, the value of `--args-json`.
+/// Encodes request arguments as JSON, from `json` (`--args-json`) if given and otherwise from `args`.
+///
+/// # Errors
+///
+/// Fails if an argument is invalid.
 pub fn arguments(args: &[String], json: Option<&str>) -> Result<Vec<u8>, CliError> {
     if let Some(text) = json {
         let raw: &RawValue =
@@ -76,7 +92,7 @@ pub fn arguments(args: &[String], json: Option<&str>) -> Result<Vec<u8>, CliErro
     Ok(out)
 }
 
-/// The JSON body of a request with a statement, and perhaps with the id of a media file.
+/// Builds a request body from a statement, its arguments and an optional media file ID.
 pub fn body(file_id: Option<&str>, sql: &str, args: &[u8]) -> Vec<u8> {
     let file_id = file_id.map(|id| format!("\"file_id\":{},", json!(id))).unwrap_or_default();
     [format!("{{{file_id}\"sql\":{},\"args\":", json!(sql)).as_bytes(), args, b"}"].concat()
@@ -114,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_do_not_fit_are_refused() {
+    fn rejects_out_of_range_numbers() {
         for argument in ["9223372036854775808", "-9223372036854775809", "1e999"] {
             let error = value(argument).unwrap_err();
             assert_eq!(error.exit_code(), 2, "{argument}: {error}");
@@ -136,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_can_be_in_a_file() {
+    fn reads_blob_from_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), b"\x00\xff").unwrap();
         check(&format!("blob:@{}", file.path().display()), Value::Blob(vec![0, 255]));

@@ -1,4 +1,4 @@
-//! The keywords of SQLite, and names that need quotes beside them.
+//! SQLite keywords and identifier quoting.
 
 use std::sync::LazyLock;
 
@@ -16,15 +16,15 @@ const WORDS: &str = "\
     TIES TO TRANSACTION TRIGGER UNBOUNDED UNION UNIQUE UPDATE USING VACUUM VALUES VIEW VIRTUAL WHEN WHERE WINDOW \
     WITH WITHOUT";
 
-/// Ordered, for binary search.
+/// Sorted, for binary search.
 pub static KEYWORDS: LazyLock<Vec<&str>> = LazyLock::new(|| WORDS.split(' ').collect());
 
-/// Whether a word is a keyword, in any case.
+/// Returns true if `word` is a keyword, ignoring case.
 pub fn is_keyword(word: &str) -> bool {
     KEYWORDS.binary_search(&word.to_ascii_uppercase().as_str()).is_ok()
 }
 
-/// A name as SQL, with quotes if it needs them.
+/// Quotes an identifier if necessary.
 pub fn quoted_name(name: &str) -> String {
     let mut parts = tokens(name);
     let plain = parts.next().is_some_and(|token| token.kind == TokenKind::Word) && parts.next().is_none();
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_keywords_are_in_order() {
+    fn keywords_are_sorted() {
         assert!(KEYWORDS.is_sorted());
         assert!(is_keyword("select"));
     }

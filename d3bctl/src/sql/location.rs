@@ -1,4 +1,4 @@
-//! The place of an error in an SQL text, and the name that the user may have meant.
+//! Error locations in SQL, and "did you mean" suggestions.
 
 use std::ops::Range;
 
@@ -6,22 +6,22 @@ use d3b::sql::tokens;
 use d3b::{ApiError, Code};
 use unicode_width::UnicodeWidthStr as _;
 
-use crate::error::{CliError, ErrorPlace};
+use crate::error::{CliError, ErrorLocation};
 use crate::output::escaped;
 use crate::session::Session;
 use crate::sql::tables::Tables;
 
-/// How many characters of a line are shown before the place, and after its beginning.
+/// Characters of context shown before and after the start of an error.
 const SHOWN_BEFORE: usize = 60;
 const SHOWN_AFTER: usize = 60;
-/// How similar a name must be to be suggested, from 0 to 1. clap has the same limit for commands.
+/// Minimum similarity for a suggestion, from 0 to 1. clap uses the same threshold.
 const SIMILARITY_MIN: f64 = 0.7;
 
-/// The text that a statement comes from.
+/// The source text that contains a statement.
 #[derive(Debug, Clone, Copy)]
 pub struct Text<'a> {
     pub text: &'a str,
-    /// The number of the first line of the text in its file.
+    /// The text's starting line number in its file.
     pub first_line: usize,
 }
 
@@ -30,59 +30,59 @@ impl<'a> Text<'a> {
         Text { text, first_line: 1 }
     }
 
-    /// The number of the line at a position.
+    /// Returns the line number at a byte offset.
     pub fn line(&self, at: usize) -> usize {
         self.first_line + self.text[..at].matches('\n').count()
     }
 
-    /// The position of a part of the text.
+    /// Returns the byte offset of a subslice.
     pub fn position(&self, part: &str) -> usize {
         part.as_ptr().addr().saturating_sub(self.text.as_ptr().addr()).min(self.text.len())
     }
 
-    /// Adds the place to an error of `statement`, which is a part of the text. `name` is the name of the place.
+    /// Adds a location to an error from `statement`, which must be a subslice of the text. `name` labels the location.
     pub fn locate(&self, error: CliError, statement: &str, name: String, session: &Session, db: &str) -> CliError {
-        let Some(problem) = error.problem() else {
-            return if name.is_empty() { error } else { ErrorPlace { name, ..ErrorPlace::default() }.of(error) };
+        let Some(api_error) = error.api_error() else {
+            return if name.is_empty() { error } else { ErrorLocation { name, ..ErrorLocation::default() }.of(error) };
         };
         let begin = self.position(statement);
-        let excerpt = span(problem, statement).map(|span| self.excerpt(begin + span.start..begin + span.end));
-        ErrorPlace { name, excerpt, suggestion: missing_name(problem, session, db) }.of(error)
+        let excerpt = span(api_error, statement).map(|span| self.excerpt(begin + span.start..begin + span.end));
+        ErrorLocation { name, excerpt, suggestion: missing_name(api_error, session, db) }.of(error)
     }
 
-    /// The line at a place, with a mark below the place.
-    fn excerpt(&self, place: Range<usize>) -> String {
-        let (before, rest) = self.text.split_at(place.start);
+    /// Returns the line containing `range`, with carets under it.
+    fn excerpt(&self, range: Range<usize>) -> String {
+        let (before, rest) = self.text.split_at(range.start);
         let before = before.rsplit('\n').next().unwrap_or_default();
         let rest = rest.lines().next().unwrap_or_default();
         let cut = before.char_indices().rev().nth(SHOWN_BEFORE - 1).map_or(0, |(at, _)| at);
         let clean = |text: &str| escaped(&text.replace('\t', " "), false);
         let shown: String = rest.chars().take(SHOWN_AFTER).collect();
-        let marked = clean(shown.get(..place.len()).unwrap_or(&shown)).width().max(1);
+        let marked = clean(shown.get(..range.len()).unwrap_or(&shown)).width().max(1);
         let before = format!("{}{}", if cut > 0 { "..." } else { "" }, clean(&before[cut..]));
         let after = if shown.len() < rest.len() { "..." } else { "" };
-        let number = self.line(place.start).to_string();
+        let number = self.line(range.start).to_string();
         let margin = " ".repeat(number.len());
         let space = " ".repeat(before.width());
         format!("  {number} | {before}{}{after}\n  {margin} | {space}{}", clean(&shown), "^".repeat(marked))
     }
 }
 
-/// Where an error is in its statement: where SQLite says, or else at the name that is missing.
-fn span(problem: &ApiError, statement: &str) -> Option<Range<usize>> {
-    if !matches!(problem.code, Code::SqlError | Code::StatementDenied) {
+/// Returns an error's span in its statement: SQLite's offset if there is one, and otherwise the missing name.
+fn span(api_error: &ApiError, statement: &str) -> Option<Range<usize>> {
+    if !matches!(api_error.code, Code::SqlError | Code::StatementDenied) {
         return None;
     }
-    let offset = problem.offset.and_then(|offset| usize::try_from(offset).ok());
+    let offset = api_error.offset.and_then(|offset| usize::try_from(offset).ok());
     if let Some(offset) = offset
         && let Some(rest) = statement.get(offset..)
     {
         return Some(offset..offset + tokens(rest).next().map_or(0, |token| token.text.len()));
     }
-    if problem.detail == "incomplete input" {
+    if api_error.detail == "incomplete input" {
         return Some(statement.len()..statement.len());
     }
-    let (_, name) = missing(&problem.detail)?;
+    let (_, name) = missing(&api_error.detail)?;
     let mut at = 0;
     tokens(statement).find_map(|token| {
         at += token.text.len();
@@ -97,20 +97,20 @@ enum Missing {
     Column,
 }
 
-/// What SQLite says is missing.
+/// Extracts the missing table or column from an SQLite error message.
 fn missing(detail: &str) -> Option<(Missing, &str)> {
     let found = [("no such table: ", Missing::Table), ("no such column: ", Missing::Column)];
     let (kind, name) = found
         .into_iter()
-        .find_map(|(beginning, kind)| Some((kind, detail.strip_prefix(beginning)?)))
+        .find_map(|(prefix, kind)| Some((kind, detail.strip_prefix(prefix)?)))
         .or_else(|| Some((Missing::Column, detail.split_once(" has no column named ")?.1)))?;
     let name = name.split(" - ").next().unwrap_or(name);
     Some((kind, name.rsplit('.').next().unwrap_or(name)))
 }
 
-/// The table or column that the user may have meant. It needs the schema; without an answer, there is no suggestion.
-fn missing_name(problem: &ApiError, session: &Session, db: &str) -> Option<String> {
-    let (kind, name) = missing(&problem.detail)?;
+/// Suggests a similar table or column name. Returns `None` if the schema cannot be fetched.
+fn missing_name(api_error: &ApiError, session: &Session, db: &str) -> Option<String> {
+    let (kind, name) = missing(&api_error.detail)?;
     let tables = Tables::fetch(session, db).ok()?;
     match kind {
         Missing::Table => near(name, tables.names()),
@@ -118,7 +118,7 @@ fn missing_name(problem: &ApiError, session: &Session, db: &str) -> Option<Strin
     }
 }
 
-/// The most similar of some names, if one is similar enough.
+/// Returns the closest match among `names`, if it is similar enough.
 pub fn near<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let name = name.to_lowercase();
     let scored = names.map(|other| (strsim::jaro(&name, &other.to_lowercase()), other));
@@ -126,16 +126,16 @@ pub fn near<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> Option<Stri
     best.map(|(_, name)| name.to_owned())
 }
 
-/// Suggests the name of another database if there is none with the given name.
+/// Adds a similar database name to a `db-not-found` error.
 pub fn suggest_database(error: CliError, session: &Session) -> CliError {
-    let missing = error.problem().filter(|problem| problem.code == Code::DatabaseNotFound);
-    let Some(wanted) = missing.and_then(|problem| problem.db.clone()) else { return error };
+    let missing = error.api_error().filter(|api_error| api_error.code == Code::DatabaseNotFound);
+    let Some(wanted) = missing.and_then(|api_error| api_error.db.clone()) else { return error };
     suggest(error, &wanted, session.database_names().iter().flatten().map(String::as_str))
 }
 
-/// Adds to an error the one of `names` that the user may have meant.
+/// Adds the closest match among `names` to an error.
 pub fn suggest<'a>(error: CliError, name: &str, names: impl Iterator<Item = &'a str>) -> CliError {
-    ErrorPlace { suggestion: near(name, names), ..ErrorPlace::default() }.of(error)
+    ErrorLocation { suggestion: near(name, names), ..ErrorLocation::default() }.of(error)
 }
 
 #[cfg(test)]
@@ -144,14 +144,14 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, statement: &str, detail: &str, offset: Option<u32>, expected: &str) {
-        let problem = ApiError { offset, ..ApiError::new(Code::SqlError, detail) };
+        let api_error = ApiError { offset, ..ApiError::new(Code::SqlError, detail) };
         let begin = text.find(statement).unwrap();
-        let span = span(&problem, statement).unwrap();
+        let span = span(&api_error, statement).unwrap();
         assert_eq!(Text::new(text).excerpt(begin + span.start..begin + span.end), expected);
     }
 
     #[test]
-    fn the_place_is_underlined() {
+    fn underlines_error() {
         check(
             "SELECT 1;\nSELECT\t'\u{6f22}', nmae\nFROM t",
             "SELECT\t'\u{6f22}', nmae\nFROM t",
@@ -170,17 +170,17 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_cut_around_the_place() {
+    fn truncates_long_lines_around_error() {
         let text = format!("SELECT {}nmae{}", "1, ".repeat(100), ", 1".repeat(100));
         let span = 307..311;
         let excerpt = Text::new(&text).excerpt(span);
         assert!(excerpt.lines().all(|line| line.len() < 140), "{excerpt}");
-        let (line, mark) = excerpt.split_once('\n').unwrap();
-        assert_eq!(line.find("nmae"), mark.find("^^^^"), "{excerpt}");
+        let (line, carets) = excerpt.split_once('\n').unwrap();
+        assert_eq!(line.find("nmae"), carets.find("^^^^"), "{excerpt}");
     }
 
     #[test]
-    fn near_names_are_suggested() {
+    fn suggests_similar_names() {
         let near = |name| near(name, ["users", "orders", "id"].into_iter());
         assert_eq!(near("usr").as_deref(), Some("users"));
         assert_eq!(near("ORDER").as_deref(), Some("orders"));

@@ -1,4 +1,4 @@
-//! Sends a statement, and reads its result line by line.
+//! Sends a statement and reads its streamed result.
 
 use std::io::{BufRead as _, BufReader};
 
@@ -15,17 +15,17 @@ use crate::error::CliError;
 use crate::session::Session;
 use crate::sql::arguments::body;
 
-/// The media type of a result with one JSON value on each line.
+/// The media type for newline-delimited JSON.
 pub const NDJSON: &str = "application/x-ndjson";
 
-/// A request for one statement.
+/// Builds a request for one statement.
 pub fn request(db: &str, sql: &str, args: &[u8], session: &Session) -> Request {
     let request =
         Request::post(&["v1", "db", db, "query"]).body("application/json", Body::bytes(body(None, sql, args)));
     session.long_read(request, TIMEOUT_DEFAULT)
 }
 
-/// Gives the request for a statement an idempotency key, unless the statement certainly only reads.
+/// Adds an idempotency key to a request, unless the statement is certain to be read-only.
 pub fn with_key(request: Request, db: &str, sql: &str, session: &Session) -> Request {
     let only_reads = d3b::sql::only_reads(sql) || Pragma::parse(sql).is_some_and(|pragma| !pragma.writes());
     if only_reads { request } else { request.write(&session.key(), db) }
@@ -45,33 +45,42 @@ pub struct ResultEnd {
     pub rows: u64,
     pub rows_affected: u64,
     pub last_insert_rowid: i64,
-    /// 0 within a transaction, which has no slot yet.
+    /// 0 inside a transaction, which has no slot yet.
     #[serde(default)]
     pub slot: u64,
 }
 
-/// Reads a result in [`NDJSON`]. A result without its last line is an error.
+/// Reads an [`NDJSON`] result. A missing trailer line is an error.
 pub struct ResultReader {
     reader: BufReader<Response>,
     line: String,
-    /// The number of rows so far.
+    /// Rows read so far.
     rows: u64,
-    /// The first line.
+    /// The header line.
     pub columns: Columns,
-    /// The last line, after all rows were read.
+    /// The trailer line. Valid once all rows have been read.
     pub end: ResultEnd,
 }
 
 impl ResultReader {
     pub fn new(response: Response) -> Result<ResultReader, CliError> {
-        let (reader, (line, rows, columns, end)) = (BufReader::with_capacity(64 << 10, response), Default::default());
-        let mut result = ResultReader { reader, line, rows, columns, end };
+        let mut result = ResultReader {
+            reader: BufReader::with_capacity(64 << 10, response),
+            line: String::new(),
+            rows: 0,
+            columns: Columns::default(),
+            end: ResultEnd::default(),
+        };
         result.read_line()?;
         result.columns = parse_line(&result.line, result.response())?;
         Ok(result)
     }
 
-    /// Runs a query that only reads.
+    /// Runs a read-only query.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request fails or the header line is invalid.
     pub fn select(session: &Session, db: &str, sql: &str) -> Result<ResultReader, CliError> {
         ResultReader::new(session.send(&request(db, sql, b"[]", session).header("accept", NDJSON))?)
     }
@@ -84,13 +93,17 @@ impl ResultReader {
         self.line.clear();
         match self.reader.read_line(&mut self.line) {
             Ok(_) if self.line.ends_with('\n') => Ok(()),
-            // The result is incomplete, even if the HTTP body is not.
-            Ok(_) => Err(self.response().broken_off(&std::io::ErrorKind::UnexpectedEof.into())),
-            Err(error) => Err(self.response().broken_off(&error)),
+            // The result is incomplete even though the HTTP body is complete.
+            Ok(_) => Err(self.response().interrupted(&std::io::ErrorKind::UnexpectedEof.into())),
+            Err(error) => Err(self.response().interrupted(&error)),
         }
     }
 
-    /// The next row, as a JSON array; `None` at the end.
+    /// Returns the next row as a JSON array, or `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the result is truncated or malformed, or ends with an error.
     pub fn next_json(&mut self) -> Result<Option<&str>, CliError> {
         self.read_line()?;
         if self.line.starts_with('[') {
@@ -99,39 +112,59 @@ impl ResultReader {
         }
         self.end = parse_line(&self.line, self.response())?;
         if !self.end.end || self.end.rows != self.rows {
-            let detail = format!("it has {} rows instead of {}", self.rows, self.end.rows);
+            let detail = format!("received {} rows, expected {}", self.rows, self.end.rows);
             return Err(self.response().malformed(detail).into());
         }
         Ok(None)
     }
 
-    /// The values of the next row; `None` at the end.
+    /// Returns the next row's values, or `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`ResultReader::next_json`].
     pub fn next(&mut self) -> Result<Option<Vec<Value>>, CliError> {
         Ok(self.next_json()?.map(values).transpose().map_err(|error| self.response().malformed(error))?)
     }
 
-    /// All rows that were not read yet.
+    /// Reads all remaining rows.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`ResultReader::next_json`].
     pub fn rest(mut self) -> Result<Vec<Vec<Value>>, CliError> {
         std::iter::from_fn(|| self.next().transpose()).collect()
     }
 }
 
-/// Parses a line of a response. The replica may have sent an error in its place.
+/// Parses a response line.
+///
+/// # Errors
+///
+/// Fails if the line is malformed, or is an error sent by the server.
 pub fn parse_line<T: DeserializeOwned>(line: &str, response: &Response) -> Result<T, ClientError> {
     let line: serde_json::Value = serde_json::from_str(line).map_err(|error| response.malformed(error))?;
     let Some(error) = line.get("error") else { return T::deserialize(line).map_err(|error| response.malformed(error)) };
     Err(match ApiError::from_json(error.to_string().as_bytes()) {
-        Some(problem) => ClientError::ApiError { endpoint: response.endpoint().clone(), problem: Box::new(problem) },
-        None => response.malformed("its last line is not an error of d3b"),
+        Some(api_error) => ClientError::ApiError { endpoint: response.endpoint().clone(), error: Box::new(api_error) },
+        None => response.malformed("the last line is not a d3b error"),
     })
 }
 
-/// Parses the values of a row.
+/// Parses a row's values.
+///
+/// # Errors
+///
+/// Fails if the row is not an array of SQL values.
 pub fn values(row: &str) -> Result<Vec<Value>, JsonError> {
     serde_json::from_str::<Vec<&RawValue>>(row)?.into_iter().map(parse_value).collect()
 }
 
-/// Runs a query that only reads and whose result fits memory, and returns its rows.
+/// Runs a read-only query and collects its rows in memory.
+///
+/// # Errors
+///
+/// Fails if the request fails or the result is incomplete.
 pub fn select(session: &Session, db: &str, sql: &str) -> Result<Vec<Vec<Value>>, CliError> {
     ResultReader::select(session, db, sql)?.rest()
 }
@@ -166,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_without_its_end_is_an_error() {
+    fn missing_trailer_is_an_error() {
         check_fails(&format!("{COLUMNS}[1]\n"), false, 8);
         check_fails(&format!("{COLUMNS}[1]\n"), true, 8);
         check_fails(&format!("{COLUMNS}[1"), false, 8);
@@ -176,9 +209,9 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_in_the_last_line_is_the_error() {
-        let problem = ApiError::new(d3b::Code::NotReady, "it stops").to_json();
-        check_fails(&format!("{COLUMNS}[1]\n{{\"error\":{problem}}}\n"), false, 7);
+    fn returns_error_from_last_line() {
+        let api_error = ApiError::new(d3b::Code::NotReady, "shutting down").to_json();
+        check_fails(&format!("{COLUMNS}[1]\n{{\"error\":{api_error}}}\n"), false, 7);
         check_fails(&format!("{COLUMNS}[1]\n{{\"error\":{{}}}}\n"), false, 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The names of the tables, views and columns of a database.
+//! Fetches a database's table, view and column names.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::session::Session;
 use crate::sql::results::select;
 
-/// The tables and views by name, each with the names of its columns.
+/// Column names by table or view name.
 #[derive(Debug, Default)]
 pub struct Tables(BTreeMap<String, Vec<String>>);
 
@@ -29,14 +29,14 @@ impl Tables {
         self.0.keys().map(String::as_str)
     }
 
-    /// The columns of all tables.
+    /// Returns the columns of all tables.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.0.values().flatten().map(String::as_str)
     }
 
-    /// The columns of one table.
+    /// Returns one table's columns.
     pub fn columns_of(&self, table: &str) -> Option<&[String]> {
-        // SQLite ignores the case of ASCII letters in names.
+        // SQLite identifiers are case-insensitive for ASCII letters.
         let (_, columns) = self.0.iter().find(|(name, _)| name.eq_ignore_ascii_case(table))?;
         Some(columns)
     }

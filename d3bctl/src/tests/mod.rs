@@ -1,3 +1,3 @@
-//! Helpers for the tests of several modules.
+//! Shared test helpers.
 
 pub(crate) mod server;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use d3b::client::{Endpoint, HttpClient, Request, Response};
 use d3b::tls::ClientTls;
 
-/// Starts a server that gives each request the next of these answers, including their heads.
-pub(crate) fn serving(answers: Vec<Vec<u8>>) -> Endpoint {
+/// Starts a server that sends these raw responses, one per request.
+pub(crate) fn serving(responses: Vec<Vec<u8>>) -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string().parse().unwrap();
     std::thread::spawn(move || {
-        for answer in answers {
+        for raw in responses {
             let (mut stream, _) = listener.accept().unwrap();
             let mut reader = BufReader::new(stream.try_clone().unwrap());
             let mut line = String::from("?");
@@ -20,28 +20,28 @@ pub(crate) fn serving(answers: Vec<Vec<u8>>) -> Endpoint {
                 line.clear();
                 reader.read_line(&mut line).unwrap();
             }
-            // The client may close the connection before the end of the answer.
-            let _ = stream.write_all(&answer);
+            // The client may disconnect before the end of the response.
+            let _ = stream.write_all(&raw);
         }
     });
     endpoint
 }
 
-/// An answer with `body`, whose head announces `length` bytes.
-pub(crate) fn answer(headers: &str, length: usize, body: &[u8]) -> Vec<u8> {
+/// Builds a raw response that declares `length` bytes and contains `body`.
+pub(crate) fn raw_response(headers: &str, length: usize, body: &[u8]) -> Vec<u8> {
     let head = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n");
     [head.as_bytes(), body].concat()
 }
 
-/// A chunked answer. With `cut` the last chunk is missing.
+/// Builds a raw chunked response. With `cut`, the final chunk is omitted.
 pub(crate) fn chunked(body: &[u8], cut: bool) -> Vec<u8> {
     let head = "HTTP/1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n";
     let end: &[u8] = if cut { b"" } else { b"0\r\n\r\n" };
     [head.as_bytes(), format!("{:x}\r\n", body.len()).as_bytes(), body, b"\r\n", end].concat()
 }
 
-/// The response that the client makes of this answer.
-pub(crate) fn response(answer: Vec<u8>) -> Response {
-    let client = HttpClient::new(vec![serving(vec![answer])], &ClientTls::default(), "test");
+/// Serves a raw response and returns it as received by the client.
+pub(crate) fn response(raw: Vec<u8>) -> Response {
+    let client = HttpClient::new(vec![serving(vec![raw])], &ClientTls::default(), "test");
     client.send(&Request::get(&["x"]).waiting(Duration::from_secs(10), false).once()).unwrap()
 }

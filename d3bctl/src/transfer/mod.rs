@@ -1,7 +1,7 @@
-//! Files to upload, and files to download into.
+//! Local files for uploads and downloads.
 //!
-//! A download goes into a temporary file beside its target. When it is complete and verified, it is synced and renamed. So the
-//! target is always the old file or the whole new one.
+//! A download is written to a temporary file in the target's directory, then verified, synced and renamed. The target
+//! is therefore always either the old file or the complete new one.
 
 pub(crate) mod names;
 
@@ -20,22 +20,30 @@ use crate::error::{CliError, DownloadCorruption, Exit, at};
 use crate::output::progress::Indicator;
 use crate::signals::Unfinished;
 
-/// The size of buffers for reading and writing files.
+/// Buffer size for file I/O.
 pub const BUFFER_BYTES: usize = 256 << 10;
 
-/// Whether a path is `-`, which means standard input or output.
+/// Returns true if the path is `-`, meaning standard input or output.
 pub fn is_standard_stream(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// The default target of a download. Only a file that the user has named is replaced, so it must not exist.
+/// Checks a default download path. Only explicitly named files may be overwritten.
+///
+/// # Errors
+///
+/// Fails if the path exists.
 pub fn default_target(path: PathBuf) -> Result<PathBuf, CliError> {
-    let cause = format!("{} exists already", path.display());
-    let hint = "to replace the file, name it on the command line";
+    let cause = format!("{} already exists", path.display());
+    let hint = "to overwrite it, specify the file name explicitly";
     if path.exists() { Err(Exit::Conflict.with_hint(cause, hint)) } else { Ok(path) }
 }
 
-/// Digests a file from its current position to its end.
+/// Hashes a file from its current position to the end.
+///
+/// # Errors
+///
+/// Fails on I/O errors.
 pub fn digest_rest(file: &mut dyn Read, progress: &Indicator) -> io::Result<Hasher> {
     let mut hasher = Hasher::new();
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -57,8 +65,12 @@ pub struct InputFile {
 }
 
 impl InputFile {
-    /// Opens a file. Standard input (`-`) and pipes are copied to a temporary file first, because the client may have to send
-    /// the file more than once.
+    /// Opens a file. Standard input (`-`) and pipes are first copied to a temporary file, so that the upload can be
+    /// retried.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors.
     pub fn open(path: &Path) -> Result<InputFile, CliError> {
         if is_standard_stream(path) {
             return InputFile::copy_of(&mut io::stdin().lock(), CliError::Input);
@@ -68,7 +80,7 @@ impl InputFile {
         if metadata.is_file() {
             return Ok(InputFile { file, length: metadata.len() });
         }
-        // For a directory, reading fails with the right error.
+        // For a directory, the read fails with the appropriate error.
         InputFile::copy_of(&mut file, at(path))
     }
 
@@ -78,21 +90,33 @@ impl InputFile {
         Ok(InputFile { file, length })
     }
 
-    /// The first bytes, `length` of them if the file is long enough.
-    pub fn beginning(&self, length: usize) -> io::Result<Vec<u8>> {
+    /// Reads up to `length` bytes from the start of the file.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors.
+    pub fn prefix(&self, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length.min(usize::try_from(self.length).unwrap_or(length))];
         self.file.read_exact_at(&mut bytes, 0)?;
         Ok(bytes)
     }
 
-    /// The file, to read it from its beginning.
+    /// Rewinds the file and returns it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if seeking fails.
     pub fn rewound(&self) -> io::Result<&File> {
         (&self.file).rewind()?;
         Ok(&self.file)
     }
 
-    /// The digest, which is sent before the file. So the server notices a file that was damaged on the way, or that has changed
-    /// while it was sent, before the upload takes effect.
+    /// Computes the digest that is sent ahead of the file. It lets the server reject an upload that was corrupted in
+    /// transit or modified while being sent.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors, or if the file has shrunk.
     pub fn digest(&self, progress: &Indicator) -> io::Result<Digest> {
         let hasher = digest_rest(&mut self.rewound()?.take(self.length), progress)?;
         if hasher.length() < self.length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(hasher.finish()) }
@@ -107,7 +131,7 @@ impl InputFile {
     }
 }
 
-/// What the server has announced about a download.
+/// The size and digest that the server declared for a download.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Expected {
     /// In bytes.
@@ -137,30 +161,34 @@ impl Expected {
     }
 }
 
-/// Where a download is written.
+/// A download's destination.
 #[derive(Debug)]
 pub struct OutputFile {
     file: File,
     kind: OutputKind,
     /// For error messages.
     path: PathBuf,
-    /// Has read everything that is in the file.
+    /// Covers the file's current contents.
     hasher: Hasher,
 }
 
 #[derive(Debug)]
 enum OutputKind {
-    /// Standard output, a pipe or a device, which a file must not replace.
+    /// Standard output, a pipe or a device, which must not be replaced by a file.
     Stream,
-    /// A file that gets the name `target` when it is complete. Without `_unfinished`, it is kept when the download breaks
-    /// off, to be continued later.
+    /// A temporary file that is renamed to `target` when complete. Without `_unfinished`, it survives an interruption
+    /// so that the download can be resumed.
     Part { part: TempPath, target: PathBuf, _unfinished: Option<Unfinished> },
 }
 
 impl OutputFile {
-    /// Opens a target: a file, a device, or standard output (`-`).
+    /// Opens a file, a device, or standard output (`-`).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the destination cannot be opened or created.
     pub fn create(path: &Path) -> Result<OutputFile, CliError> {
-        // For a symbolic link, the file that it points to is replaced, not the link.
+        // Follow symbolic links, so that the target is replaced and not the link.
         let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let (file, kind) = if is_standard_stream(path) {
             (io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?.into(), OutputKind::Stream)
@@ -175,7 +203,11 @@ impl OutputFile {
         Ok(OutputFile { file, kind, path: path.to_owned(), hasher: Hasher::new() })
     }
 
-    /// Opens a target that may have a part from an earlier download, in `FILE.part`.
+    /// Opens `FILE.part` to resume an earlier download, creating it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors.
     pub fn resume(target: &Path, progress: &Indicator) -> Result<OutputFile, CliError> {
         let path = with_suffix(target, ".part");
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(&path).map_err(at(&path))?;
@@ -190,7 +222,7 @@ impl OutputFile {
         })
     }
 
-    /// The number of bytes so far.
+    /// Returns the number of bytes written so far.
     pub fn length(&self) -> u64 {
         self.hasher.length()
     }
@@ -199,13 +231,21 @@ impl OutputFile {
         matches!(self.kind, OutputKind::Part { .. })
     }
 
-    /// Discards what was written so far. Only for targets that [`OutputFile::can_restart`].
+    /// Discards everything written so far. Requires [`OutputFile::can_restart`].
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors.
     pub fn restart(&mut self) -> Result<(), CliError> {
         self.hasher = Hasher::new();
         self.file.set_len(0).and_then(|()| self.file.rewind()).map_err(at(&self.path))
     }
 
-    /// Writes the body of an answer.
+    /// Writes a response body.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the response is interrupted or writing fails.
     pub fn receive(&mut self, response: &mut Response, progress: &Indicator) -> Result<(), CliError> {
         let mut buffer = vec![0; BUFFER_BYTES];
         while self.receive_piece(response, &mut buffer)? > 0 {
@@ -214,13 +254,17 @@ impl OutputFile {
         Ok(())
     }
 
-    /// Reads the next bytes of an answer into `buffer`, writes them, and returns their number.
+    /// Reads the next chunk of a response into `buffer`, writes it, and returns its length.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the response is interrupted or writing fails.
     pub fn receive_piece(&mut self, response: &mut Response, buffer: &mut [u8]) -> Result<usize, CliError> {
         loop {
             match response.read(buffer) {
                 Ok(read) => return self.write(&buffer[..read]).map(|()| read),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(response.broken_off(&error).into()),
+                Err(error) => return Err(response.interrupted(&error).into()),
             }
         }
     }
@@ -231,7 +275,11 @@ impl OutputFile {
         if is_standard_stream(&self.path) { written.map_err(CliError::Output) } else { written.map_err(at(&self.path)) }
     }
 
-    /// Verifies the download, syncs it, gives it its name, and returns its length. A damaged download is deleted.
+    /// Verifies, syncs and renames the download, and returns its length.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors, or with [`CliError::Corrupt`] if verification fails. A corrupt download is deleted.
     pub fn finish(self, expected: &Expected) -> Result<u64, CliError> {
         let length = self.length();
         let checked = expected.check(self.hasher).map(|()| length);
@@ -247,12 +295,12 @@ impl OutputFile {
     }
 }
 
-/// The directory of a file.
+/// Returns a file's parent directory.
 fn directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A path with more characters at its end.
+/// Appends `suffix` to a path.
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     [path.as_os_str(), suffix.as_ref()].into_iter().collect::<OsString>().into()
 }

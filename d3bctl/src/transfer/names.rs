@@ -1,12 +1,12 @@
-//! Names of local files for ids of media files.
+//! Maps media file IDs to local file names.
 
 use d3b::Digest;
 
-/// The longest name. File systems allow 255 bytes, and a suffix such as `.part` must still fit.
+/// Maximum name length. File systems allow 255 bytes, and a suffix such as `.part` must still fit.
 const NAME_BYTES_MAX: usize = 240;
 
-/// The name of a file for an id. An id can be any text, such as `a/b`, `..` or `C:\x`, but its name never leaves the
-/// directory. Different ids have different names. Usual ids are their own names; other characters become `%XX`.
+/// Returns a safe file name for an ID. IDs can be any text, such as `a/b`, `..` or `C:\x`, but the name never escapes
+/// the directory, and distinct IDs map to distinct names. Unsafe characters become `%XX`.
 pub fn file_name(file_id: &str) -> String {
     let mut name = String::with_capacity(file_id.len());
     for (index, c) in file_id.char_indices() {
@@ -21,10 +21,10 @@ pub fn file_name(file_id: &str) -> String {
     if name.len() <= NAME_BYTES_MAX {
         return name;
     }
-    // A name that is too long is cut off, and gets the digest of the id to stay unique.
+    // Truncate long names, and append the ID's digest to keep them unique.
     let digest = Digest::of(file_id.as_bytes()).to_string();
     let suffix = format!("~{}", &digest[..32]);
-    d3b::beginning(&name, NAME_BYTES_MAX - suffix.len()).to_owned() + &suffix
+    d3b::truncate_bytes(&name, NAME_BYTES_MAX - suffix.len()).to_owned() + &suffix
 }
 
 #[cfg(test)]
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_ids_keep_their_names() {
+    fn simple_ids_are_unchanged() {
         check("cat.jpg", "cat.jpg");
         check("K\u{e4}tzchen (2).jpg", "K\u{e4}tzchen (2).jpg");
         check("a-b_c+d", "a-b_c+d");
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_that_differ_have_names_that_differ() {
+    fn distinct_ids_have_distinct_names() {
         let long = "\u{1f600}".repeat(63);
         let ids =
             ["a/b", "a%2Fb", "a%2fb", "a_b", "A/b", long.as_str(), &long[..248], &"/".repeat(255), &"/".repeat(254)];

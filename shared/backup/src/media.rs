@@ -1,17 +1,18 @@
-//! Media files in a store.
+//! Media files in an object store.
 //!
 //! ```text
-//! CLUSTER[-KEY]/ID/TIME-RANDOM                  a copy of a file: its bytes, or sealed pieces of them
-//! CLUSTER[-KEY]/ID/TIME-RANDOM.tombstone-TIME   this copy may be deleted at any moment
+//! CLUSTER[-KEY]/ID/TIME-RANDOM                  a copy of a file, either plain or as encrypted chunks
+//! CLUSTER[-KEY]/ID/TIME-RANDOM.tombstone-TIME   marks a copy that may be deleted at any time
 //! ```
 //!
-//! Each upload has a name of its own, and a tombstone is never taken back. Two rules keep every file that a row needs:
+//! Every upload has a unique name, and a tombstone is never revoked. Two ordering rules protect files that are still
+//! referenced:
 //!
-//! 1. To delete a copy, a replica first sees its tombstone, and then that no chosen row names the file.
-//! 2. To give up its own file, a replica first sees the chosen row, and then a copy without a tombstone.
+//! 1. Before deleting a copy, a replica observes its tombstone, and then that no chosen row references the file.
+//! 2. Before dropping its local file, a replica observes the chosen row, and then a copy without a tombstone.
 //!
-//! So one of the two sees the other, however long either is paused. A cluster only writes to the folder with its id and the id of
-//! its key: with another key, every file would look unused.
+//! At least one of the two therefore sees the other, however long either is paused. A cluster writes only under the
+//! prefix formed from its cluster ID and key ID, because with a different key every file would appear unused.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -22,9 +23,9 @@ use d3b::{ApiError, BlobReference, Code, Digest, Hasher};
 use crate::cipher::{self, Cipher};
 use crate::store::Bucket;
 
-/// How many bytes of a file are sealed together. This is a part of the format.
+/// Plaintext size of an encrypted chunk. Part of the storage format.
 const PIECE_BYTES: u64 = 256 << 10;
-/// How many pieces one request reads.
+/// Maximum number of chunks fetched per request.
 const PIECES_MAX: u64 = 8;
 const TOMBSTONE: &str = ".tombstone-";
 
@@ -36,14 +37,14 @@ pub struct MediaFolder {
     name: String,
 }
 
-/// One upload of a file. Times are milliseconds since 1970, by the clock of the replica that wrote the object.
+/// One uploaded copy of a file. Times are milliseconds since the Unix epoch, by the writing replica's clock.
 #[derive(Debug, Clone, Default)]
 pub struct MediaCopy {
     pub key: String,
     pub time_ms: u64,
-    /// 0 if only tombstones are left.
+    /// 0 if only tombstones remain.
     size: u64,
-    /// The times of its tombstones.
+    /// Tombstone timestamps.
     pub tombstones: Vec<u64>,
 }
 
@@ -53,39 +54,61 @@ impl MediaFolder {
         MediaFolder { store, cipher, name: format!("{cluster}{}", key.unwrap_or_default()) }
     }
 
-    /// The folders of other clusters. `d3bd recover` gives a cluster a new id, and its files are still under the old one.
+    /// Returns the prefixes of other clusters. After `d3bd recover` assigns a new cluster ID, files remain under the
+    /// old one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn others(&self) -> Result<Vec<MediaFolder>, ApiError> {
         let names = self.store.list("")?.folders.into_iter().filter(|name| *name != self.name);
         Ok(names.map(|name| MediaFolder { name, ..self.clone() }).collect())
     }
 
-    /// Fails if this cluster has stored files with another key, or with none. A forgotten key would show all files to the store.
+    /// Checks that the key has not changed. Omitting the key by mistake would expose all files to the store.
+    ///
+    /// # Errors
+    ///
+    /// Returns `precondition` if this cluster has files stored under a different key or without one, or an error from
+    /// the store.
     pub fn check_key(&self) -> Result<(), ApiError> {
         let cluster = self.name.split('-').next();
         for other in self.others()?.iter().filter(|other| other.name.split('-').next() == cluster) {
-            // Some servers still list a folder that is empty.
+            // Some servers still list empty prefixes.
             for id in other.ids()? {
                 if !other.copies(&id)?.is_empty() {
-                    let detail = format!("the folder {} has files of this cluster with another key_file", other.name);
-                    return Err(ApiError::new(Code::Precondition, detail)
-                        .with_hint("set media.key_file as before; docs/media.md says how to change it"));
+                    let detail = format!(
+                        "prefix {} contains files that this cluster stored with a different key_file",
+                        other.name
+                    );
+                    return Err(ApiError::new(Code::Precondition, detail).with_hint(
+                        "restore the previous media.key_file; see docs/guides/media-storage.md to change the key",
+                    ));
                 }
             }
         }
         Ok(())
     }
 
-    /// What names a file in the store.
+    /// Returns the ID under which a file is stored.
     pub fn id(&self, digest: &Digest) -> Digest {
         self.cipher.as_ref().map_or(*digest, |cipher| cipher.name(digest))
     }
 
-    /// The ids of all files.
+    /// Lists the IDs of all files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn ids(&self) -> Result<Vec<Digest>, ApiError> {
         Ok(self.store.list(&self.name)?.folders.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
-    /// All copies with an id, the oldest first.
+    /// Lists all copies of a file, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn copies(&self, id: &Digest) -> Result<Vec<MediaCopy>, ApiError> {
         let folder = format!("{}/{id}", self.name);
         let mut copies = std::collections::BTreeMap::new();
@@ -102,37 +125,52 @@ impl MediaFolder {
         Ok(copies.into_values().collect())
     }
 
-    /// The copies of a file that have its size, first those without a tombstone. Some servers keep half of an upload.
-    pub fn whole(&self, blob: &BlobReference) -> Result<Vec<MediaCopy>, ApiError> {
+    /// Lists the copies that have the expected size, those without a tombstone first. Some servers keep partial
+    /// uploads.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
+    pub fn complete_copies(&self, blob: &BlobReference) -> Result<Vec<MediaCopy>, ApiError> {
         let mut copies = self.copies(&self.id(&blob.digest))?;
         copies.retain(|copy| copy.size == self.stored_bytes(blob.size));
         copies.sort_by_key(|copy| copy.tombstones.len());
         Ok(copies)
     }
 
-    /// A whole copy without a tombstone.
-    pub fn lasting(&self, blob: &BlobReference) -> Result<Option<MediaCopy>, ApiError> {
-        Ok(self.whole(blob)?.into_iter().find(|copy| copy.tombstones.is_empty()))
+    /// Finds a complete copy that has no tombstone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
+    pub fn live_copy(&self, blob: &BlobReference) -> Result<Option<MediaCopy>, ApiError> {
+        Ok(self.complete_copies(blob)?.into_iter().find(|copy| copy.tombstones.is_empty()))
     }
 
-    /// How many bytes of an object hold the first bytes of its file.
+    /// Returns the stored size of the first `bytes` bytes of a file.
     fn stored_bytes(&self, bytes: u64) -> u64 {
         bytes + self.cipher.as_ref().map_or(0, |_| bytes.div_ceil(PIECE_BYTES) * cipher::SEAL_BYTES)
     }
 
-    /// Makes a new copy, unless the content has another digest. Returns its key.
+    /// Uploads a new copy and returns its key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `content` is unreadable or does not match the digest, or if the upload fails.
     pub fn put(&self, blob: &BlobReference, content: &mut dyn Read, now_ms: u64) -> Result<String, ApiError> {
         let random = ring::rand::generate(&ring::rand::SystemRandom::new());
-        let random = random.map_err(|_| ApiError::new(Code::Internal, "the system gives no random bytes"))?.expose();
+        let random =
+            random.map_err(|_| ApiError::new(Code::Internal, "system random number generator failed"))?.expose();
         let key = format!("{}/{}/{now_ms:013}-{:016x}", self.name, self.id(&blob.digest), u64::from_be_bytes(random));
         let mut hasher = Hasher::new();
         let mut pieces = (0..blob.size.div_ceil(PIECE_BYTES)).map(|number| {
-            let unread = |cause: String| ApiError::new(Code::Internal, format!("the file {}: {cause}", blob.digest));
+            let read_error =
+                |cause: String| ApiError::new(Code::Internal, format!("cannot read file {}: {cause}", blob.digest));
             let mut piece = vec![0; PIECE_BYTES.min(blob.size - hasher.length()) as usize];
-            content.read_exact(&mut piece).map_err(|error| unread(error.to_string()))?;
+            content.read_exact(&mut piece).map_err(|error| read_error(error.to_string()))?;
             hasher.update(&piece);
             if hasher.length() == blob.size && hasher.clone().finish() != blob.digest {
-                return Err(unread("it is damaged on this disk".to_owned()));
+                return Err(read_error("the local copy is corrupt".to_owned()));
             }
             match self.cipher.as_deref() {
                 Some(cipher) => cipher::seal(Some(cipher), &format!("{key}/{number}"), piece),
@@ -143,53 +181,76 @@ impl MediaFolder {
         Ok(key)
     }
 
+    /// Marks a copy for deletion.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store fails.
     pub fn put_tombstone(&self, key: &str, now_ms: u64) -> Result<(), ApiError> {
         self.store.put(&format!("{key}{TOMBSTONE}{now_ms}"), Bytes::from_static(b"d3b"))
     }
 
-    /// Deletes a copy, by the first rule.
+    /// Deletes a copy and its tombstones. The caller must follow rule 1 in the module documentation.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store fails.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the copy has no tombstone.
     pub fn delete(&self, copy: &MediaCopy) -> Result<(), ApiError> {
-        assert!(!copy.tombstones.is_empty(), "replicas rely on a copy without a tombstone");
+        assert!(!copy.tombstones.is_empty(), "cannot delete a copy without a tombstone: replicas rely on it");
         self.store.delete(&copy.key)?;
         copy.tombstones.iter().try_for_each(|time| self.store.delete(&format!("{}{TOMBSTONE}{time}", copy.key)))
     }
 
-    /// Begins to read a range of a file from a copy, and has its first bytes.
-    pub fn open(&self, key: &str, blob: BlobReference, left: std::ops::Range<u64>) -> Result<MediaReader, ApiError> {
-        let hasher = (left == (0..blob.size)).then(Hasher::new);
+    /// Opens a byte range of a copy and prefetches the first chunks.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`MediaReader::next_bytes`].
+    pub fn open(
+        &self,
+        key: &str,
+        blob: BlobReference,
+        remaining: std::ops::Range<u64>,
+    ) -> Result<MediaReader, ApiError> {
+        let hasher = (remaining == (0..blob.size)).then(Hasher::new);
         let folder = self.clone();
         let key = key.to_owned();
-        let mut reader = MediaReader { folder, key, blob, left, hasher, ready: Bytes::new() };
+        let mut reader = MediaReader { folder, key, blob, remaining, hasher, ready: Bytes::new() };
         reader.ready = reader.next_bytes()?;
         Ok(reader)
     }
 }
 
-/// Reads a range of a file. The last bytes of a whole file only come if its digest is right.
+/// Reads a byte range of a file. When reading a whole file, the final bytes are returned only if the digest matches.
 pub struct MediaReader {
     folder: MediaFolder,
     key: String,
     blob: BlobReference,
-    /// What the store has yet to send.
-    left: std::ops::Range<u64>,
+    /// The range not yet fetched from the store.
+    remaining: std::ops::Range<u64>,
     hasher: Option<Hasher>,
     ready: Bytes,
 }
 
 impl MediaReader {
-    /// Returns no bytes at the end.
+    /// Returns the next bytes, or an empty buffer at the end.
     ///
     /// # Errors
-    /// `digest-mismatch` if the copy is damaged, or an error of the store.
+    ///
+    /// Returns `digest-mismatch` if the copy is corrupt, or an error from the store.
     pub fn next_bytes(&mut self) -> Result<Bytes, ApiError> {
-        if !self.ready.is_empty() || self.left.is_empty() {
+        if !self.ready.is_empty() || self.remaining.is_empty() {
             return Ok(std::mem::take(&mut self.ready));
         }
-        let MediaReader { folder, key, blob, left, .. } = self;
-        let corrupt = || ApiError::new(Code::DigestMismatch, format!("the object {key} is damaged"));
-        let first = left.start / PIECE_BYTES;
+        let MediaReader { folder, key, blob, remaining, .. } = self;
+        let corrupt = || ApiError::new(Code::DigestMismatch, format!("object {key} is corrupt"));
+        let first = remaining.start / PIECE_BYTES;
         let start = first * PIECE_BYTES;
-        let end = blob.size.min(left.end.div_ceil(PIECE_BYTES).min(first + PIECES_MAX) * PIECE_BYTES);
+        let end = blob.size.min(remaining.end.div_ceil(PIECE_BYTES).min(first + PIECES_MAX) * PIECE_BYTES);
         let mut bytes = folder.store.get_range(key, folder.stored_bytes(start)..folder.stored_bytes(end))?;
         if let Some(cipher) = folder.cipher.as_deref() {
             let sealed = std::mem::take(&mut bytes);
@@ -203,15 +264,15 @@ impl MediaReader {
         if is_wrong || bytes.len() as u64 != end - start {
             return Err(corrupt());
         }
-        let wanted = (left.start - start) as usize..(left.end.min(end) - start) as usize;
-        left.start = end;
+        let wanted = (remaining.start - start) as usize..(remaining.end.min(end) - start) as usize;
+        remaining.start = end;
         Ok(Bytes::from(bytes).slice(wanted))
     }
 }
 
 impl Read for MediaReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.ready = self.next_bytes().map_err(|problem| io::Error::other(problem.detail))?;
+        self.ready = self.next_bytes().map_err(|error| io::Error::other(error.detail))?;
         (&mut self.ready).reader().read(buffer)
     }
 }

@@ -1,19 +1,21 @@
-//! The objects of one cluster in a store.
+//! The object layout of one cluster's continuous backup.
 //!
 //! ```text
-//! CLUSTER/log/RUN/FIRST-LAST-TIME-BEFORE-MARK-FILES.SIZE   a segment: consecutive entries of the log
-//! CLUSTER/snapshots/FROM-SLOT-TIME-MARK-TAKEN.SIZE         the list of a snapshot's files, written after them
-//! CLUSTER/files/TAG-ID-PART.SIZE                           8 MiB of a database or a media file
+//! CLUSTER/log/RUN/FIRST-LAST-TIME-BEFORE-HASH-FILES.SIZE   a segment: consecutive log entries
+//! CLUSTER/snapshots/FROM-SLOT-TIME-HASH-TAKEN.SIZE         a snapshot's file list, written after the files
+//! CLUSTER/files/TAG-ID-PART.SIZE                           an 8 MiB part of a database or media file
 //! CLUSTER/expired/FROM-TIME.SIZE                           snapshots before FROM will be deleted
-//! CLUSTER/readers/FROM-TIME.SIZE                           a restore reads the snapshot FROM
+//! CLUSTER/readers/FROM-TIME.SIZE                           lease: a restore is reading snapshot FROM
 //! ```
 //!
-//! **A name never changes its meaning.** The cluster has agreed on each entry, so a deposed uploader only repeats what its
-//! successor writes. No write needs a condition, which half of the S3 servers ignore.
+//! **A name always denotes the same content.** Every entry was chosen by consensus, so a deposed uploader can only
+//! duplicate what its successor writes. No conditional writes are needed, which matters because half of the S3 servers
+//! ignore them.
 //!
-//! The *mark* of an entry is a digest of it. Each entry has a random seed, so two histories with the same mark at a slot are equal
-//! up to there. Different marks show a fork, such as a cloned cluster. An object whose size is not the one in its name counts as
-//! absent: some servers keep half of an upload. A *run* is a folder of a few hundred segments, so that a month of them need not be listed.
+//! Names include entry hashes. Every entry contains a random seed, so two histories with the same hash at a slot are
+//! identical up to that slot, and differing hashes reveal a fork, such as a cloned cluster. An object whose size
+//! differs from the size in its name is treated as missing, because some servers keep partial uploads. A *run* is a
+//! prefix holding a few hundred segments, which avoids listing a month of segments at once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,25 +29,25 @@ use serde::{Deserialize, Serialize};
 use crate::cipher::{self, Cipher};
 use crate::store::Bucket;
 
-/// The size of a file's part, in bytes.
+/// Size of a file part, in bytes.
 pub const PART_BYTES: u64 = 8 << 20;
-/// The most bytes of an object without compression. The list of a million files has less.
+/// Maximum uncompressed object size. Large enough for a list of a million files.
 const OBJECT_BYTES_MAX: u64 = 512 << 20;
-/// How many runs before a slot may have its segment. A deposed uploader may begin a run within that of its successor.
+/// How many runs to search backwards for a slot. A deposed uploader may start a run inside its successor's run.
 const RUNS_BACK: usize = 4;
 
 /// The backups of one cluster.
 #[derive(Clone)]
 pub struct Repository {
     pub store: Arc<dyn Bucket>,
-    /// The id of the cluster.
+    /// Cluster ID.
     pub cluster: String,
     pub cipher: Option<Arc<Cipher>>,
-    /// How many requests one call may have under way. With 1 it starts no thread.
+    /// Maximum concurrent requests per call. With 1, no threads are spawned.
     pub threads: usize,
 }
 
-/// A listed object, whose name has `N` numbers.
+/// A listed object whose name consists of `N` numbers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Named<const N: usize> {
     pub numbers: [u64; N],
@@ -53,51 +55,51 @@ pub struct Named<const N: usize> {
     pub size: u64,
 }
 
-/// What the name of a segment says.
+/// A parsed segment name.
 #[derive(Debug, Clone)]
 pub struct SegmentName {
     pub first: u64,
     pub last: u64,
-    /// The log time of `last`, in milliseconds since 1970.
+    /// The log time of `last`, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The mark of the entry before `first`.
+    /// Hash of the entry preceding `first`.
     pub before: u64,
-    /// The mark of `last`.
-    pub mark: u64,
+    /// Hash of the entry at `last`.
+    pub hash: u64,
     pub has_files: bool,
     pub key: String,
     pub size: u64,
 }
 
-/// What the name of a snapshot says.
+/// A parsed snapshot name.
 #[derive(Debug, Clone)]
 pub struct SnapshotName {
-    /// A restore applies the log after this slot.
+    /// A restore replays the log after this slot.
     pub from: u64,
-    /// The first slot that it can restore. Its databases were copied at slots between the two.
+    /// The earliest restorable slot. The databases were copied at slots between `from` and this one.
     pub slot: u64,
-    /// The log time of `slot`, in milliseconds since 1970.
+    /// The log time of `slot`, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The mark of `slot`. That of `from` would not show that a clone has made the later copies.
-    pub mark: u64,
-    /// The log time of its upload, in milliseconds since 1970.
+    /// Hash of the entry at `slot`. The hash at `from` would not reveal that a clone made the later copies.
+    pub hash: u64,
+    /// Log time of the upload, in milliseconds since the Unix epoch.
     pub taken_ms: u64,
     pub key: String,
 }
 
-/// A chosen entry of the log.
+/// A chosen log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedEntry {
-    /// Log time, in milliseconds since 1970.
+    /// Log time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The encoded record, the same on every replica.
+    /// The encoded record, identical on every replica.
     pub bytes: Bytes,
-    /// The files that it names. Their tag is its slot.
+    /// The files the entry references, tagged with its slot.
     pub files: Vec<BackupFile>,
 }
 
 impl LoggedEntry {
-    pub fn mark(&self) -> u64 {
+    pub fn hash(&self) -> u64 {
         numbers_of(&Digest::of(&self.bytes))[0]
     }
 }
@@ -105,7 +107,7 @@ impl LoggedEntry {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LogSegment {
     pub entries: Vec<LoggedEntry>,
-    /// The slots that the cluster had voided when the segment was written.
+    /// The slots that had been voided when the segment was written.
     pub voided: Vec<u64>,
 }
 
@@ -113,28 +115,29 @@ pub struct LogSegment {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupFile {
     pub blob: BlobReference,
-    /// The slot for which it was uploaded. Once a file may be deleted, the same content gets a new tag.
+    /// The slot the file was uploaded for. Once a file is eligible for deletion, the same content is uploaded under a
+    /// new tag.
     pub tag: u64,
-    /// The database that needs it; `None` if every restore does.
+    /// The database that needs the file, or `None` if every restore needs it.
     pub db: Option<String>,
     pub is_media: bool,
 }
 
-/// The content of a snapshot's object, in JSON.
+/// The JSON content of a snapshot object.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SnapshotList {
-    /// As in an archive, but without blobs.
+    /// Same as an archive header, without blobs.
     pub header: Header,
     /// The databases and their media files.
     pub files: Vec<BackupFile>,
 }
 
-/// The parts of files that the store has: their keys by id, and by tag and number.
+/// Object keys of all stored file parts, indexed by file ID and then by tag and part number.
 pub struct FileIndex(pub(crate) HashMap<[u64; 2], HashMap<(u64, u64), String>>);
 
 impl FileIndex {
-    /// A checksum of the names of the parts whose tags are after a slot and up to another one.
-    pub(crate) fn checksum(&self, (after, upto): (u64, u64)) -> u64 {
+    /// Returns a checksum over the names of all parts with tags in `after + 1..=upto`.
+    pub(crate) fn checksum(&self, after: u64, upto: u64) -> u64 {
         let parts = self.0.values().flatten().filter(|((tag, _), _)| after < *tag && *tag <= upto);
         parts.fold(0, |sum, (_, key)| sum ^ numbers_of(&Digest::of(key.as_bytes()))[0])
     }
@@ -159,18 +162,18 @@ impl Repository {
         let name = key.rsplit_once('.').map_or(key, |(name, _)| name);
         let compressed = cipher::open(self.cipher.as_deref(), name, self.store.get(key)?)?;
         let size = zstd::zstd_safe::get_frame_content_size(&compressed).ok().flatten();
-        let size = size.filter(|size| *size <= OBJECT_BYTES_MAX).ok_or_else(|| corrupt(key, "it is not zstd"))?;
+        let size = size.filter(|size| *size <= OBJECT_BYTES_MAX).ok_or_else(|| corrupt(key, "invalid zstd frame"))?;
         zstd::bulk::decompress(&compressed, size as usize).map_err(|error| corrupt(key, error))
     }
 
-    /// The objects of a folder, in the order of their numbers, and whether each is whole.
+    /// Lists the objects under a prefix in numeric order, each with a flag that says whether it is complete.
     pub(crate) fn list_all<const N: usize>(&self, folder: &str) -> Result<Vec<(Named<N>, bool)>, ApiError> {
         let folder = format!("{}/{folder}", self.cluster);
         let parse = |(name, size): (String, u64)| {
-            let (numbers, due) = name.split_once('.')?;
+            let (numbers, expected_size) = name.split_once('.')?;
             let numbers: Vec<u64> = numbers.split('-').map(|number| number.parse().ok()).collect::<Option<_>>()?;
             let named = Named { numbers: numbers.try_into().ok()?, key: format!("{folder}/{name}"), size };
-            Some((named, due.parse::<u64>().ok()? == size))
+            Some((named, expected_size.parse::<u64>().ok()? == size))
         };
         let mut all: Vec<_> = self.store.list(&folder)?.objects.into_iter().filter_map(parse).collect();
         all.sort();
@@ -179,10 +182,10 @@ impl Repository {
     }
 
     pub(crate) fn list<const N: usize>(&self, folder: &str) -> Result<Vec<Named<N>>, ApiError> {
-        Ok(self.list_all(folder)?.into_iter().filter_map(|(named, is_whole)| is_whole.then_some(named)).collect())
+        Ok(self.list_all(folder)?.into_iter().filter_map(|(named, is_complete)| is_complete.then_some(named)).collect())
     }
 
-    /// The first slots of all runs, in order.
+    /// Returns the first slot of each run, in ascending order.
     pub(crate) fn runs(&self) -> Result<Vec<u64>, ApiError> {
         let folders = self.store.list(&format!("{}/log", self.cluster))?.folders;
         let mut runs: Vec<u64> = folders.iter().filter_map(|name| name.parse().ok()).collect();
@@ -192,14 +195,18 @@ impl Repository {
     }
 
     fn segments_of(&self, run: u64) -> Result<Vec<SegmentName>, ApiError> {
-        let name = |Named { numbers: [first, last, time_ms, before, mark, files], key, size }| {
-            let name = SegmentName { first, last, time_ms, before, mark, has_files: files > 0, key, size };
+        let name = |Named { numbers: [first, last, time_ms, before, hash, files], key, size }| {
+            let name = SegmentName { first, last, time_ms, before, hash, has_files: files > 0, key, size };
             (0 < first && first <= last && last < u64::MAX).then_some(name)
         };
         Ok(self.list(&run_folder(run))?.into_iter().filter_map(name).collect())
     }
 
-    /// The segments with entries after a slot and up to another one, in the order of their first slots.
+    /// Lists the segments that overlap slots `after + 1..=upto`, ordered by first slot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn segments(&self, after: u64, upto: u64) -> Result<Vec<SegmentName>, ApiError> {
         let mut runs = self.runs()?;
         runs.retain(|run| *run <= upto);
@@ -210,7 +217,11 @@ impl Repository {
         Ok(all)
     }
 
-    /// The segment that reaches furthest.
+    /// Returns the segment with the highest last slot.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn last_segment(&self) -> Result<Option<SegmentName>, ApiError> {
         for runs in self.runs()?.rchunks(RUNS_BACK) {
             let segments = self.each(runs, |run| self.segments_of(*run))?.concat();
@@ -221,27 +232,32 @@ impl Repository {
         Ok(None)
     }
 
+    /// Downloads and verifies a segment.
+    ///
+    /// # Errors
+    ///
+    /// Returns `digest-mismatch` if the object is corrupt, `bad-request` for a wrong key, or an error from the store.
     pub fn read_segment(&self, name: &SegmentName) -> Result<LogSegment, ApiError> {
         let segment: LogSegment =
             postcard::from_bytes(&self.get(&name.key)?).map_err(|error| corrupt(&name.key, error))?;
-        let fits = segment.entries.len() as u64 == name.last - name.first + 1
-            && segment.entries.last().map(LoggedEntry::mark) == Some(name.mark);
-        if fits { Ok(segment) } else { Err(corrupt(&name.key, "it has other entries than its name says")) }
+        let matches_name = segment.entries.len() as u64 == name.last - name.first + 1
+            && segment.entries.last().map(LoggedEntry::hash) == Some(name.hash);
+        if matches_name { Ok(segment) } else { Err(corrupt(&name.key, "its entries do not match its name")) }
     }
 
-    /// The first slot from which snapshots have not expired.
+    /// Returns the expiry horizon: snapshots before this slot have expired.
     pub(crate) fn horizon(&self) -> Result<u64, ApiError> {
         Ok(self.list::<2>("expired")?.last().map_or(0, |newest| newest.numbers[0]))
     }
 
-    /// The snapshots from a slot on, the oldest first.
+    /// Lists the snapshots at or after a slot, oldest first.
     pub(crate) fn snapshots_from(&self, least: u64) -> Result<Vec<SnapshotName>, ApiError> {
-        let name = |Named { numbers: [from, slot, time_ms, mark, taken_ms], key, .. }| {
+        let name = |Named { numbers: [from, slot, time_ms, hash, taken_ms], key, .. }| {
             (least <= from && from <= slot && slot < u64::MAX).then_some(SnapshotName {
                 from,
                 slot,
                 time_ms,
-                mark,
+                hash,
                 taken_ms,
                 key,
             })
@@ -249,23 +265,37 @@ impl Repository {
         Ok(self.list("snapshots")?.into_iter().filter_map(name).collect())
     }
 
-    /// The snapshots that have not expired, the oldest first.
+    /// Lists unexpired snapshots, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn snapshots(&self) -> Result<Vec<SnapshotName>, ApiError> {
         self.snapshots_from(self.horizon()?)
     }
 
+    /// Downloads and verifies a snapshot's file list.
+    ///
+    /// # Errors
+    ///
+    /// Returns `digest-mismatch` if the object is corrupt, `bad-request` for a wrong key, or an error from the store.
     pub fn read_snapshot(&self, name: &SnapshotName) -> Result<SnapshotList, ApiError> {
         let list: SnapshotList =
             serde_json::from_slice(&self.get(&name.key)?).map_err(|error| corrupt(&name.key, error))?;
-        let fits = (list.header.from, list.header.slot) == (name.from, name.slot);
-        if fits { Ok(list) } else { Err(corrupt(&name.key, "it has other slots than its name says")) }
+        let matches_name = (list.header.from, list.header.slot) == (name.from, name.slot);
+        if matches_name { Ok(list) } else { Err(corrupt(&name.key, "its slots do not match its name")) }
     }
 
-    /// What names a file in the store. With a key, the owner of the bucket cannot tell which content has it.
+    /// Returns the ID under which a file is stored. With encryption, the bucket owner cannot link an ID to its content.
     pub(crate) fn id(&self, blob: &BlobReference) -> [u64; 2] {
         numbers_of(&self.cipher.as_ref().map_or(blob.digest, |cipher| cipher.name(&blob.digest)))
     }
 
+    /// Lists all stored file parts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be listed.
     pub fn files(&self) -> Result<FileIndex, ApiError> {
         let mut index = FileIndex(HashMap::new());
         for Named { numbers: [tag, high, low, part], key, .. } in self.list("files")? {
@@ -274,23 +304,30 @@ impl Repository {
         Ok(index)
     }
 
-    /// The keys of a file's parts.
+    /// Returns the object keys of a file's parts.
     ///
     /// # Errors
-    /// One is missing.
+    ///
+    /// Returns `digest-mismatch` if a part is missing.
     pub fn parts<'i>(&self, index: &'i FileIndex, file: &BackupFile) -> Result<Vec<&'i String>, ApiError> {
         let stored = index.0.get(&self.id(&file.blob));
         let parts = (0..file.blob.size.div_ceil(PART_BYTES)).map(|part| stored?.get(&(file.tag, part)));
         parts.collect::<Option<_>>().ok_or_else(|| {
-            let of = file.db.as_ref().map(|db| format!(" of the database {db}")).unwrap_or_default();
-            let detail = format!("the backup lacks a file{of} with {} bytes, from slot {}", file.blob.size, file.tag);
-            ApiError::new(Code::DigestMismatch, detail).with_hint("another moment, or --db, may not need it")
+            let of = file.db.as_ref().map(|db| format!(" of database {db}")).unwrap_or_default();
+            let detail = format!("backup is missing a file{of} ({} bytes, from slot {})", file.blob.size, file.tag);
+            ApiError::new(Code::DigestMismatch, detail)
+                .with_hint("try a different restore point, or restore a single database with --db")
         })
     }
 
-    /// Uploads a file. Its last part is only stored if the content has the right digest.
+    /// Uploads a file. The last part is stored only if the content matches the digest.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `from` is unreadable or does not match the digest, or if the upload fails.
     pub fn put_file(&self, file: &BackupFile, from: &mut dyn std::io::Read) -> Result<(), ApiError> {
-        let ([high, low], mut hasher) = (self.id(&file.blob), Hasher::new());
+        let [high, low] = self.id(&file.blob);
+        let mut hasher = Hasher::new();
         while hasher.length() < file.blob.size {
             let mut parts = Vec::new();
             while parts.len() < self.threads && hasher.length() < file.blob.size {
@@ -304,7 +341,7 @@ impl Repository {
             if hasher.length() == file.blob.size && hasher.clone().finish() != file.blob.digest {
                 return Err(ApiError::new(
                     Code::Internal,
-                    format!("the file {} is damaged on this disk", file.blob.digest),
+                    format!("local copy of file {} is corrupt", file.blob.digest),
                 ));
             }
             self.each(&parts, |(number, part)| self.put("files", &[file.tag, high, low, *number], part))?;
@@ -312,7 +349,11 @@ impl Repository {
         Ok(())
     }
 
-    /// Reads a file from the keys of its parts. It is only right if this succeeds.
+    /// Reads the given parts and passes them to `write`. The data is verified only if this returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `digest-mismatch` if the file is corrupt, or an error from the store or `write`.
     pub fn read_file<E: From<ApiError>>(
         &self,
         file: &BackupFile,
@@ -327,14 +368,14 @@ impl Repository {
             }
         }
         let key = keys.first().map_or("an empty file", |key| key);
-        if hasher.finish() == file.blob.digest {
-            Ok(())
-        } else {
-            Err(corrupt(key, "its file has another digest").into())
-        }
+        if hasher.finish() == file.blob.digest { Ok(()) } else { Err(corrupt(key, "file digest mismatch").into()) }
     }
 
-    /// Works on some items at once. The results keep their order. After an error no new item begins.
+    /// Maps `work` over `items` in parallel, preserving order.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error in item order. No new items are started after an error.
     pub fn each<T: Sync, R: Send, E: Send>(
         &self,
         items: &[T],
@@ -351,7 +392,7 @@ impl Repository {
         let mut results: Vec<_> = std::thread::scope(|scope| {
             let run = || std::iter::from_fn(step).collect::<Vec<_>>();
             let threads: Vec<_> = (0..self.threads.min(items.len())).map(|_| scope.spawn(run)).collect();
-            threads.into_iter().flat_map(|thread| thread.join().expect("the work does not panic")).collect()
+            threads.into_iter().flat_map(|thread| thread.join().expect("worker thread panicked")).collect()
         });
         results.sort_by_key(|(at, _)| *at);
         results.into_iter().map(|(_, result)| result).collect()
@@ -362,7 +403,7 @@ pub(crate) fn run_folder(run: u64) -> String {
     format!("log/{run:013}")
 }
 
-/// The first and the last slot of each range after `after` and up to `upto` that no segment has.
+/// Returns the inclusive slot ranges within `after + 1..=upto` that no segment covers.
 pub fn gaps(segments: &[SegmentName], mut after: u64, upto: u64) -> Vec<(u64, u64)> {
     let mut gaps = Vec::new();
     for segment in segments.iter().take_while(|segment| segment.first <= upto) {
@@ -378,12 +419,14 @@ fn numbers_of(digest: &Digest) -> [u64; 2] {
 }
 
 fn corrupt(key: &str, cause: impl std::fmt::Display) -> ApiError {
-    ApiError::new(Code::DigestMismatch, format!("the object {key} is damaged: {cause}"))
-        .with_hint("another moment may not need it")
+    ApiError::new(Code::DigestMismatch, format!("object {key} is corrupt: {cause}"))
+        .with_hint("a different restore point may not need this object")
 }
 
-/// Two clusters with the same id have written different entries for a slot.
+/// The error for two clusters with the same ID that wrote different entries for one slot.
 pub(crate) fn fork(slot: u64) -> ApiError {
-    ApiError::new(Code::Precondition, format!("the backup has a fork: there are two different entries for slot {slot}"))
-        .with_hint("a copy or an older state of this cluster uses the same URL; see \"A fork\" in docs/backups.md")
+    ApiError::new(Code::Precondition, format!("backup has forked: found two different entries for slot {slot}"))
+        .with_hint(
+            "a copy or an older state of this cluster uses the same URL; see docs/operations/backup-and-restore.md",
+        )
 }

@@ -1,4 +1,4 @@
-//! Log shipping: the leader uploads the chosen entries, each after the files that it names.
+//! Log shipping: the leader uploads chosen entries, each after the files it references.
 
 use std::io::Read;
 
@@ -6,50 +6,59 @@ use d3b::{ApiError, BlobReference, Code};
 
 use crate::repository::{BackupFile, LogSegment, LoggedEntry, Repository, fork, run_folder};
 
-/// How many segments a run has. One answer to a listing has up to 1,000 names.
+/// Segments per run. One listing response holds up to 1,000 names.
 const RUN_SEGMENTS: u32 = 500;
 
-/// The log of a replica.
+/// Access to a replica's log.
 pub trait LogSource {
-    /// The first and the last slot of the chosen entries that it has.
+    /// Returns the first and last slot of the locally available chosen entries.
     fn range(&self) -> (u64, u64);
-    /// The entries from `first` on: at least one, at most up to `last`, and about 4 MiB.
+    /// Returns at least one entry starting at `first`, stopping at `last` or after about 4 MiB.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entries cannot be read.
     fn entries(&self, first: u64, last: u64) -> Result<Vec<LoggedEntry>, ApiError>;
-    /// The content of a file; `None` if no replica has it any more.
+    /// Opens a file, or returns `None` if no replica has it any more.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be opened or fetched.
     fn file(&self, blob: &BlobReference) -> Result<Option<Box<dyn Read + Send>>, ApiError>;
-    /// The slots that the cluster has voided.
+    /// Returns the voided slots.
     fn voided(&self) -> Vec<u64>;
 }
 
-/// Uploads the log for one term of a leader.
+/// Uploads the log for the duration of one leader term.
 #[derive(Debug)]
 pub struct Shipper {
-    /// The last slot that the store has acknowledged.
+    /// The last slot acknowledged by the store.
     pub shipped: u64,
-    /// The last slot that this shipper had to skip, or whose file was gone; 0 for none. Only a later snapshot can be brought up to date.
+    /// The last slot that was skipped or had a missing file, or 0. Only a later snapshot can be rolled forward.
     pub skipped: u64,
-    /// The current run, and how many segments it has.
+    /// The current run and its segment count.
     run: (u64, u32),
-    /// The runs that begin after `shipped`, the last one first. The store has lost their segments. The shipper fills them again,
-    /// because a slot is only looked for in the last runs before it.
+    /// Runs that start after `shipped`, in descending order. The store has lost their segments. They must be refilled,
+    /// because a slot is searched for only in the last few runs before it.
     later_runs: Vec<u64>,
-    /// After a failure: up to which slot that attempt went. The next one writes the same name, so nothing is stored twice.
+    /// The upper bound of the last failed upload. The retry writes the same object name, so nothing is stored twice.
     retry: Option<u64>,
 }
 
 impl Shipper {
-    /// Goes on after the last segment in the store. In an empty store it begins with the newest entry.
+    /// Resumes after the last stored segment. With an empty store, starts at the newest entry.
     ///
     /// # Errors
-    /// The store fails, or has another history or another key.
+    ///
+    /// Fails if the store is unavailable, holds a different history, or uses a different key.
     pub fn resume(repository: &Repository, log: &dyn LogSource) -> Result<Shipper, ApiError> {
         let last = repository.last_segment()?;
         if let Some(last) = &last {
-            check_history(log, last.last, last.mark)?;
-            if let Err(problem) = repository.read_segment(last)
-                && problem.code != Code::DigestMismatch
+            check_history(log, last.last, last.hash)?;
+            if let Err(error) = repository.read_segment(last)
+                && error.code != Code::DigestMismatch
             {
-                return Err(problem);
+                return Err(error);
             }
         }
         let shipped = last.map_or(log.range().1.saturating_sub(1), |last| last.last);
@@ -57,11 +66,19 @@ impl Shipper {
         Ok(Shipper { shipped, skipped: 0, run: (shipped + 1, 0), later_runs, retry: None })
     }
 
-    /// Uploads the next segment, which ends at `upto` or before. Does nothing if the store has that slot.
+    /// Uploads the next segment, ending at or before `upto`. Does nothing if that slot is already stored.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be read or the upload fails.
     pub fn ship(&mut self, repository: &Repository, log: &dyn LogSource, upto: u64) -> Result<(), ApiError> {
         let gone = last_unavailable(log);
         if self.shipped < gone {
-            tracing::error!(from = self.shipped + 1, to = gone, "these slots have left the log before their upload");
+            tracing::error!(
+                from = self.shipped + 1,
+                to = gone,
+                "log entries were compacted before they could be backed up"
+            );
             self.shipped = gone;
             self.skipped = gone;
             self.retry = None;
@@ -76,8 +93,8 @@ impl Shipper {
         if self.run.1 == RUN_SEGMENTS {
             self.run = (self.shipped + 1, 0);
         }
-        let slots = (self.shipped + 1, *self.retry.get_or_insert(upto));
-        let (last, lost) = put_segment(repository, log, self.run.0, slots)?;
+        let upto = *self.retry.get_or_insert(upto);
+        let (last, lost) = put_segment(repository, log, self.run.0, self.shipped + 1, upto)?;
         self.shipped = last;
         self.skipped = self.skipped.max(lost);
         self.retry = None;
@@ -86,44 +103,45 @@ impl Shipper {
     }
 }
 
-/// The last slot that cannot be uploaded from this log. A segment also needs the entry before its first one.
+/// Returns the last slot that can no longer be uploaded from this log. A segment also needs the entry before its first.
 pub fn last_unavailable(log: &dyn LogSource) -> u64 {
     Some(log.range().0).filter(|base| *base > 1).unwrap_or(0)
 }
 
-/// The mark of the entry at a slot; 0 for the slot 0.
-pub(crate) fn mark_at(log: &dyn LogSource, slot: u64) -> Result<u64, ApiError> {
-    Ok(if slot == 0 { 0 } else { log.entries(slot, slot)?.first().map_or(0, LoggedEntry::mark) })
+/// Returns the hash of the entry at `slot`, or 0 for slot 0.
+pub(crate) fn hash_at(log: &dyn LogSource, slot: u64) -> Result<u64, ApiError> {
+    Ok(if slot == 0 { 0 } else { log.entries(slot, slot)?.first().map_or(0, LoggedEntry::hash) })
 }
 
-/// Checks that the mark of a slot belongs to the history of this log, as far as the log reaches back.
-pub(crate) fn check_history(log: &dyn LogSource, slot: u64, mark: u64) -> Result<(), ApiError> {
+/// Checks that `hash` matches this log's entry at `slot`, unless that entry has been compacted.
+pub(crate) fn check_history(log: &dyn LogSource, slot: u64, hash: u64) -> Result<(), ApiError> {
     let (base, chosen) = log.range();
     if slot > chosen {
-        let detail = format!("the backup has slot {slot}, and this replica has only {chosen}");
+        let detail = format!("backup contains slot {slot}, but this replica's log ends at slot {chosen}");
         return Err(ApiError { detail, ..fork(slot) });
     }
-    if slot >= base && mark_at(log, slot)? != mark { Err(fork(slot)) } else { Ok(()) }
+    if slot >= base && hash_at(log, slot)? != hash { Err(fork(slot)) } else { Ok(()) }
 }
 
-/// Uploads a segment with the first of these slots. Returns its last slot, and the result of [`put_files`].
+/// Uploads one segment holding a prefix of `first..=upto`. Returns its last slot and the result of [`put_files`].
 pub(crate) fn put_segment(
     repository: &Repository,
     log: &dyn LogSource,
     run: u64,
-    (first, upto): (u64, u64),
+    first: u64,
+    upto: u64,
 ) -> Result<(u64, u64), ApiError> {
     let segment = LogSegment { entries: log.entries(first, upto)?, voided: log.voided() };
-    let end = segment.entries.last().ok_or_else(|| ApiError::new(Code::Internal, "the log has no such entry"))?;
+    let end = segment.entries.last().ok_or_else(|| ApiError::new(Code::Internal, "log entry not found"))?;
     let files: Vec<&BackupFile> = segment.entries.iter().flat_map(|entry| &entry.files).collect();
     let last = first + segment.entries.len() as u64 - 1;
-    let name = [first, last, end.time_ms, mark_at(log, first - 1)?, end.mark(), files.len() as u64];
+    let name = [first, last, end.time_ms, hash_at(log, first - 1)?, end.hash(), files.len() as u64];
     let lost = put_files(repository, log, &files)?;
-    repository.put(&run_folder(run), &name, &postcard::to_allocvec(&segment).expect("plain data can be written"))?;
+    repository.put(&run_folder(run), &name, &postcard::to_allocvec(&segment).expect("log segment is serializable"))?;
     Ok((last, lost))
 }
 
-/// Uploads files of the replica. Returns the greatest tag of those that are gone; 0 if none is.
+/// Uploads files from the replica. Returns the highest tag among files that no longer exist, or 0.
 pub(crate) fn put_files(repository: &Repository, log: &dyn LogSource, files: &[&BackupFile]) -> Result<u64, ApiError> {
     let mut lost = 0;
     for files in files.chunks(repository.threads) {
@@ -134,8 +152,8 @@ pub(crate) fn put_files(repository: &Repository, log: &dyn LogSource, files: &[&
                 None => lost = lost.max(file.tag),
             }
         }
-        let share = Repository { threads: repository.threads / files.len(), ..repository.clone() };
-        repository.each(&open, |(file, from)| share.put_file(file, &mut *from.lock().expect("no panic while held")))?;
+        let per_file = Repository { threads: repository.threads / files.len(), ..repository.clone() };
+        repository.each(&open, |(file, from)| per_file.put_file(file, &mut *from.lock().expect("lock poisoned")))?;
     }
     Ok(lost)
 }

@@ -1,4 +1,4 @@
-//! The bodies of the routes for accounts, tokens and logins.
+//! Request and response bodies for accounts, tokens and sessions.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,18 +12,18 @@ use crate::{AccountName, DatabaseName};
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewAccount {
-    /// Its name.
+    /// The account name.
     pub account: AccountName,
-    /// Its password.
+    /// The password.
     pub password: String,
-    /// Its role.
+    /// The role to grant.
     pub role: Role,
-    /// The databases for which it has the role. Empty means all databases.
+    /// The databases the role applies to. Empty means all databases.
     #[serde(default)]
     pub databases: Vec<DatabaseName>,
 }
 
-/// The body of `PATCH /v1/accounts/{account}`. What is left out stays as it is.
+/// The body of `PATCH /v1/accounts/{account}`. Omitted fields are unchanged.
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AccountChanges {
@@ -33,7 +33,7 @@ pub struct AccountChanges {
     /// The new role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
-    /// The databases for which the account has its role from now on. Empty means all databases.
+    /// The databases the role now applies to. Empty means all databases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub databases: Option<Vec<DatabaseName>>,
     /// The IDs of tokens that stay valid. A new password revokes all other tokens of the account.
@@ -41,38 +41,38 @@ pub struct AccountChanges {
     pub keep_tokens: Vec<String>,
 }
 
-/// The answer to a change of the accounts or tokens.
+/// Response to an account or token change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AccessChanged {
     /// The slot of the change.
     pub slot: u64,
-    /// How many tokens and logins of browsers it has ended.
+    /// The number of tokens and browser sessions revoked.
     pub tokens_ended: u64,
 }
 
 /// An account, without its password.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AccountInfo {
-    /// Its name.
+    /// The account name.
     pub account: String,
-    /// Its role and databases.
+    /// The account's role and databases.
     #[serde(flatten)]
     pub rights: Rights,
-    /// The log time of its creation (RFC 3339).
+    /// Creation time, in log time (RFC 3339).
     pub created: String,
 }
 
 impl AccountInfo {
-    /// Describes an account.
+    /// Builds the public view of an account.
     pub fn new(name: &AccountName, account: &Account) -> AccountInfo {
         AccountInfo { account: name.to_string(), rights: account.rights.clone(), created: rfc3339(account.created_ms) }
     }
 }
 
-/// The answer of `GET /v1/accounts`.
+/// Response to `GET /v1/accounts`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AccountList {
-    /// The accounts by name: all of them for an admin of all databases, otherwise only one's own.
+    /// Accounts sorted by name. Admins of all databases see every account; other callers see only their own.
     pub accounts: Vec<AccountInfo>,
 }
 
@@ -80,19 +80,20 @@ pub struct AccountList {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
-    /// The account that it acts for; the default is that of the caller.
+    /// The account the token belongs to. Defaults to the caller's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<AccountName>,
-    /// What it is for.
+    /// A description of the token.
     #[serde(default)]
     pub note: String,
-    /// After how many days it expires; the default is never. A token never outlives the token that creates it.
+    /// Lifetime in days. By default the token does not expire. A token never outlives the token that created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub days: Option<u32>,
-    /// Makes a token that can only follow these shapes, at most one for each table. A web page may have it.
+    /// Restricts the token to subscribing to these shapes, at most one per table. Such a token may be given to a
+    /// browser.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shapes: Vec<ShapeGrant>,
-    /// Makes a key instead, with which a program signs such tokens itself.
+    /// Creates a signing key instead, which an application can use to issue shape tokens itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub signing_key: bool,
 }
@@ -100,18 +101,18 @@ pub struct TokenRequest {
 /// A token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenInfo {
-    /// Names it in lists.
+    /// The public token ID.
     pub id: String,
-    /// The account that it acts for.
+    /// The account the token belongs to.
     pub account: String,
-    /// What it is for, in the words of its user.
+    /// A user-supplied description.
     pub note: String,
-    /// The log time of its creation (RFC 3339).
+    /// Creation time, in log time (RFC 3339).
     pub created: String,
-    /// When it expires (RFC 3339).
+    /// Expiry time (RFC 3339).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
-    /// Whether it belongs to a login in a browser.
+    /// Whether the token is a browser session.
     pub browser: bool,
     /// The ID of the token that created it. Deleting that token also deletes this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -141,14 +142,14 @@ pub struct CredentialList {
     pub tokens: Vec<TokenInfo>,
 }
 
-/// The answer of `POST /v1/tokens`. The secret cannot be read later.
+/// Response to `POST /v1/tokens`. The secret cannot be retrieved later.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CreatedToken {
-    /// Names it in lists.
+    /// The public token ID.
     pub id: String,
-    /// The secret, for `Authorization: Bearer`; or the signing key.
+    /// The secret to send as `Authorization: Bearer`, or the signing key.
     pub token: String,
-    /// When it expires (RFC 3339). That is earlier than requested if the creating token expires first.
+    /// Expiry time (RFC 3339). Earlier than requested if the creating token expires first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
     /// The ID of the token that created it. Deleting that token also deletes this one.
@@ -156,32 +157,32 @@ pub struct CreatedToken {
     pub parent: Option<String>,
 }
 
-/// The answer of `GET /v1/tokens`.
+/// Response to `GET /v1/tokens`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenList {
-    /// The tokens by account and time: all of them for an admin of all databases, otherwise only one's own.
+    /// Tokens sorted by account and time. Admins of all databases see every token; other callers see only their own.
     pub tokens: Vec<TokenInfo>,
 }
 
-/// The body of `POST /v1/session`, which logs a browser in.
+/// The body of `POST /v1/session`, which starts a browser session.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Login {
-    /// The account.
+    /// The account name.
     pub account: AccountName,
-    /// Its password.
+    /// The password.
     pub password: String,
 }
 
-/// The answer of `GET /v1/session`: which account the caller has, and what it may do.
+/// Response to `GET /v1/session`: the caller's account and rights.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SessionInfo {
-    /// Whether the cluster has accounts. Without them, everybody may do everything.
+    /// Whether the cluster has accounts. If not, access is unrestricted.
     pub access: bool,
-    /// The account that is logged in.
+    /// The logged-in account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
-    /// Its role and databases.
+    /// The account's role and databases.
     #[serde(flatten)]
     pub rights: Rights,
 }

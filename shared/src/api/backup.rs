@@ -1,29 +1,30 @@
-//! The bodies of the routes for continuous backups.
+//! Response bodies for continuous backups.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::LeftOut;
+use super::CorruptDatabase;
 
-/// The state of the continuous backup, as the uploader has told it last.
+/// Continuous backup status, as last reported by the uploader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupStatus {
-    /// Where the backups are. Only admins get this, and the text of the problem.
+    /// The backup location. Only admins see this and the text of `problem`.
     pub url: String,
-    /// The replica that uploads.
+    /// The ID of the uploading replica.
     pub uploader: Option<u32>,
-    /// The newest slot that can be restored; `None` if this replica knows of none.
+    /// The latest restorable slot, if known.
     pub slot: Option<u64>,
-    /// Every write that is older can be restored, in milliseconds. Without a slot it is the time since the start of this replica.
+    /// Backup lag in milliseconds: every older write can be restored. If `slot` is absent, this is the replica's
+    /// uptime.
     pub age_ms: u64,
-    /// The replicas keep their log after this slot, because the store may lack it or lose it.
+    /// Replicas retain their log after this slot, because the store may not have it yet or may still lose it.
     pub settled: u64,
-    /// What has failed last, unless it has succeeded since.
+    /// The most recent error, cleared on success.
     pub problem: Option<String>,
 }
 
 impl BackupStatus {
-    /// Whether an operator should look at it.
+    /// Returns true if the backup is failing or more than a minute behind.
     pub fn is_late(&self) -> bool {
         self.problem.is_some() || self.age_ms > 60_000
     }
@@ -37,56 +38,56 @@ impl std::fmt::Display for BackupStatus {
             seconds => format!("{} h", seconds / 3_600),
         };
         match self.slot {
-            Some(slot) => write!(f, "the backup in {} is {age} old, and reaches slot {slot}", self.url)?,
-            None => write!(f, "no backup in {} is known to be complete, after {age}", self.url)?,
+            Some(slot) => write!(f, "the backup in {} is {age} old and reaches slot {slot}", self.url)?,
+            None => write!(f, "no complete backup found in {} after {age}", self.url)?,
         }
         self.problem.iter().try_for_each(|problem| write!(f, ": {problem}"))
     }
 }
 
-/// A time in which every moment can be restored. `GET /v1/backup/list` answers with a list of them.
+/// A contiguous range of restore points. `GET /v1/backup/list` returns a list of these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupSpan {
-    /// The id of the cluster.
+    /// The ID of the cluster.
     pub cluster: String,
     /// The first slot.
     pub first_slot: u64,
-    /// Its log time (RFC 3339).
+    /// The log time of that slot (RFC 3339).
     pub first_time: String,
     /// The last slot.
     pub last_slot: u64,
-    /// Its log time (RFC 3339).
+    /// The log time of that slot (RFC 3339).
     pub last_time: String,
     /// The number of snapshots.
     pub snapshots: u64,
-    /// The size of the log in the store.
+    /// The size of the stored log, in bytes.
     pub log_bytes: u64,
 }
 
-/// The answer of `POST /v1/backup/verify`: what was read and found right.
+/// Response to `POST /v1/backup/verify`: a summary of the verified data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupVerified {
-    /// The first slot that it restores.
+    /// The first restorable slot.
     pub first_slot: u64,
-    /// The last one.
+    /// The last restorable slot.
     pub last_slot: u64,
-    /// The number of entries of the log.
+    /// The number of log entries.
     pub entries: u64,
     /// The number of databases and media files.
     pub files: u64,
-    /// Their size.
+    /// The total size of those files, in bytes.
     pub bytes: u64,
-    /// Databases that were damaged when the newest snapshot was taken.
-    pub left_out: Vec<LeftOut>,
+    /// Databases that were corrupt when the newest snapshot was taken.
+    pub left_out: Vec<CorruptDatabase>,
 }
 
-/// One thing that was tried with a store. `POST /v1/backup/check` answers with a list of them.
+/// The result of one store check. `POST /v1/backup/check` returns a list of these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StoreCheck {
-    /// What was tried.
+    /// The operation tested.
     pub tried: String,
-    /// False if backups cannot work with this.
+    /// False if the store is unsuitable for backups.
     pub ok: bool,
-    /// What the store did, and what follows from it.
+    /// A description of the result.
     pub result: String,
 }

@@ -1,56 +1,57 @@
-//! The short form in which lists show entries of the log. Its size does not depend on the size of the entry.
+//! Bounded-size summaries of log entries, for listings.
 
 use super::LogEntryInfo;
 use crate::sql::{self, TokenKind};
 
-/// The most texts of statements in a short entry.
+/// Maximum number of statements in a summary.
 pub const SHORT_STATEMENTS_MAX: usize = 10;
-/// The most bytes of one such text.
+/// Maximum length of each statement in a summary, in bytes.
 const SHORT_TEXT_BYTES_MAX: usize = 1_000;
 
-/// The idempotency keys of the batches of one import begin with this, and an id of [`IMPORT_ID_BYTES`].
+/// Idempotency key prefix for import batches. It is followed by an import ID of [`IMPORT_ID_BYTES`] bytes.
 pub const IMPORT_KEY: &str = "import-";
-/// The length of the id of an import.
+/// Length of an import ID.
 pub const IMPORT_ID_BYTES: usize = 32;
 
 impl LogEntryInfo {
-    /// Adds the text of a statement, or its beginning if it is long.
+    /// Adds a statement, truncated if it is long.
     pub fn add_short(&mut self, sql: &str) {
         self.shortened |= sql.len() > SHORT_TEXT_BYTES_MAX;
-        self.sql.push(cut(sql));
+        self.sql.push(truncate(sql));
     }
 
-    /// Counts statements with the same text. Statements that do the same to one table are counted together.
+    /// Adds `count` occurrences of a statement. Statements that perform the same operation on the same table are
+    /// aggregated.
     pub fn count(&mut self, sql: &str, count: u64) {
         self.shortened = true;
         *self.statements.get_or_insert(0) += count;
         let common = head(sql);
-        let wanted = crate::beginning(common, SHORT_TEXT_BYTES_MAX);
-        match self.sql.iter().position(|known| crate::beginning(head(known), SHORT_TEXT_BYTES_MAX) == wanted) {
+        let wanted = crate::truncate_bytes(common, SHORT_TEXT_BYTES_MAX);
+        match self.sql.iter().position(|known| crate::truncate_bytes(head(known), SHORT_TEXT_BYTES_MAX) == wanted) {
             Some(index) => {
                 if self.counts[index] == 1 {
-                    self.sql[index] = cut(common);
+                    self.sql[index] = truncate(common);
                 }
                 self.counts[index] += count;
             }
             None if self.sql.len() < SHORT_STATEMENTS_MAX => {
-                self.sql.push(cut(if count == 1 { sql } else { common }));
+                self.sql.push(truncate(if count == 1 { sql } else { common }));
                 self.counts.push(count);
             }
             None => {}
         }
     }
 
-    /// Whether other entries may belong to the same bulk load.
+    /// Returns true if this entry may be part of a bulk load.
     pub fn is_bulk(&self) -> bool {
         self.import().is_some() || self.repeated().next().is_some()
     }
 
-    /// Adds this entry to the one of `lines` that belongs to the same bulk load. Returns false if none does. `lines` are
-    /// ordered by slot, up or down, and this entry would be the next.
+    /// Merges this entry into the line for the same bulk load, and returns false if there is none. `lines` must be
+    /// sorted by slot, in either direction, with this entry next in order.
     ///
-    /// The batches of an import belong together by their keys. Other entries do if they repeat the same statement, and
-    /// their database has no entry between them.
+    /// Import batches are matched by idempotency key. Other entries match if they repeat the same statement with no
+    /// intervening entry for the same database.
     pub fn join(&self, lines: &mut [LogEntryInfo]) -> bool {
         if !self.is_bulk() || self.change.is_some() {
             return false;
@@ -90,25 +91,25 @@ impl LogEntryInfo {
         LogEntryInfo { statements: Some(statements), ..both }
     }
 
-    /// The part of the key that all batches of an import share.
+    /// Returns the key prefix common to all batches of an import.
     fn import(&self) -> Option<&str> {
         let (shared, rest) = self.key.as_ref()?.split_at_checked(IMPORT_KEY.len() + IMPORT_ID_BYTES)?;
         let is_id = shared.strip_prefix(IMPORT_KEY)?.bytes().all(|byte| byte.is_ascii_hexdigit());
         (is_id && (rest.is_empty() || rest.starts_with('-'))).then_some(shared)
     }
 
-    /// The texts that stand for several statements.
+    /// Returns the items in `sql` that represent several statements.
     fn repeated(&self) -> impl Iterator<Item = &String> {
         self.sql.iter().zip(&self.counts).filter(|(_, count)| **count > 1).map(|(sql, _)| sql)
     }
 }
 
-fn cut(sql: &str) -> String {
-    let beginning = crate::beginning(sql, SHORT_TEXT_BYTES_MAX);
-    if beginning.len() < sql.len() { format!("{beginning}...") } else { sql.to_owned() }
+fn truncate(sql: &str) -> String {
+    let prefix = crate::truncate_bytes(sql, SHORT_TEXT_BYTES_MAX);
+    if prefix.len() < sql.len() { format!("{prefix}...") } else { sql.to_owned() }
 }
 
-/// A statement that writes rows, up to the name of its table. Any other statement is returned whole.
+/// Returns a DML statement up to and including its table name. Other statements are returned unchanged.
 fn head(sql: &str) -> &str {
     const BEFORE_TABLE: [&str; 8] = ["INTO", "FROM", "OR", "REPLACE", "IGNORE", "ABORT", "FAIL", "ROLLBACK"];
     let mut end = 0;
@@ -120,7 +121,7 @@ fn head(sql: &str) -> &str {
         tokens.next().filter(|(first, _)| ["INSERT", "REPLACE", "UPDATE", "DELETE"].iter().any(|it| first.is(it)));
     let Some((first, first_end)) = first else { return sql };
     let mut table = tokens.find(|(token, _)| !BEFORE_TABLE.iter().any(|keyword| token.is(keyword)));
-    // The name before a dot is that of the schema.
+    // A name followed by a dot is the schema.
     if tokens.next().is_some_and(|(token, _)| token.text == ".") {
         table = tokens.next();
     }
@@ -139,7 +140,8 @@ mod tests {
         entry
     }
 
-    /// The first slot, the last slot and the number of statements of each line. The direction must not matter.
+    /// Returns the first slot, last slot and statement count of each line, and checks that the direction does not
+    /// matter.
     fn grouped(entries: &[LogEntryInfo]) -> Vec<(u64, Option<u64>, Option<u64>)> {
         let group = |entries: Vec<&LogEntryInfo>| {
             let mut lines = Vec::new();
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_ends_with_the_table() {
+    fn head_ends_at_table_name() {
         assert_eq!(
             head("/* a */ insert or ignore into main.\"a b\"(x) values(1)"),
             "insert or ignore into main.\"a b\""
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_are_counted_by_table_and_few_are_listed() {
+    fn aggregates_statements_by_table() {
         let mut entry = entry(1, "shop", None, &[("DELETE FROM a WHERE x", 1)]);
         for number in 0..100 {
             entry.count(&format!("INSERT INTO a VALUES({number})"), 1);
@@ -181,20 +183,20 @@ mod tests {
     }
 
     #[test]
-    fn the_batches_of_an_import_are_one_line_whatever_lies_between_them() {
+    fn groups_interleaved_import_batches() {
         let batch = |slot, id: &str, rows| {
             let key = format!("{IMPORT_KEY}{}-{slot}-0", id.repeat(IMPORT_ID_BYTES));
             entry(slot, "shop", Some(&key), &[("INSERT INTO toys VALUES(?)", rows)])
         };
-        let refused = LogEntryInfo { outcome: Some("constraint".to_owned()), ..batch(3, "a", 9_000) };
+        let rejected = LogEntryInfo { outcome: Some("constraint".to_owned()), ..batch(3, "a", 9_000) };
         let other = entry(2, "shop", None, &[("DELETE FROM t", 1)]);
-        let entries = [batch(1, "a", 9_000), other, refused, batch(4, "a", 1), batch(5, "b", 9_000)];
+        let entries = [batch(1, "a", 9_000), other, rejected, batch(4, "a", 1), batch(5, "b", 9_000)];
         let expected = [(1, Some(4), Some(9_001)), (2, None, Some(1)), (3, None, Some(9_000)), (5, None, Some(9_000))];
         assert_eq!(grouped(&entries), expected);
     }
 
     #[test]
-    fn other_entries_are_one_line_while_they_repeat_the_same_in_one_database() {
+    fn groups_consecutive_repeats_per_database() {
         let fill = |slot, db, table: &str| entry(slot, db, None, &[(&format!("INSERT INTO {table} VALUES(?)"), 50)]);
         let entries = [fill(1, "a", "t"), fill(2, "b", "t"), fill(3, "a", "t"), fill(4, "a", "u"), fill(5, "a", "t")];
         let expected = [(1, Some(3), Some(100)), (2, None, Some(50)), (4, None, Some(50)), (5, None, Some(50))];

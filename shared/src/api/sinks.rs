@@ -1,4 +1,4 @@
-//! The bodies of the routes for sinks. [`SinkTarget`](crate::sink::SinkTarget) adds one.
+//! Request and response bodies for sinks. The body that creates a sink is [`SinkTarget`](crate::sink::SinkTarget).
 
 use std::fmt;
 
@@ -8,41 +8,41 @@ use serde::{Deserialize, Serialize};
 use super::ByteSize;
 use crate::sink::SinkFormat;
 
-/// The answer of `GET /v1/sinks`.
+/// Response to `GET /v1/sinks`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SinkList {
-    /// The sinks, ordered by id.
+    /// The sinks, ordered by ID.
     pub sinks: Vec<SinkInfo>,
 }
 
-/// A sink, without its secrets. What it says of the backlog is some seconds old.
+/// A sink, without its secrets. Backlog figures may be a few seconds old.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SinkInfo {
-    /// Its number in the cluster.
+    /// The sink ID.
     pub id: u64,
-    /// Its database.
+    /// The source database.
     pub db: String,
-    /// The only table whose rows it sends.
+    /// If set, only changes to this table are sent.
     pub table: Option<String>,
-    /// The URL of the receiver. `***` stands for the query and for long parts of the path, which may be secrets.
+    /// The webhook URL. The query string and long path segments may be secrets, and are replaced with `***`.
     pub url: String,
-    /// What the receiver gets.
+    /// The payload format.
     pub format: SinkFormat,
-    /// The names of the headers that it adds.
+    /// The names of the custom headers.
     pub headers: Vec<String>,
-    /// Whether it signs its requests.
+    /// Whether requests are signed.
     pub signed: bool,
     /// `idle`, `sending`, `failing` or `paused`.
     pub state: String,
     /// The receiver has acknowledged everything before this slot.
     pub next: u64,
-    /// The room that the changes from there on take in the database.
+    /// The space that unacknowledged changes occupy in the database, in bytes.
     pub backlog_bytes: u64,
-    /// The time of the oldest of them, RFC 3339.
+    /// The time of the oldest unacknowledged change, RFC 3339.
     pub backlog_since: Option<String>,
-    /// How often the receiver was told that changes are missing.
+    /// The number of gap notifications sent to the receiver.
     pub gaps: u64,
-    /// Why the last attempt has failed.
+    /// The error from the last delivery attempt.
     pub problem: Option<String>,
 }
 
@@ -50,33 +50,33 @@ pub struct SinkInfo {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SinkPause {
-    /// Whether the sink sends nothing from now on.
+    /// True to pause delivery, false to resume it.
     pub paused: bool,
 }
 
-/// The answer to a change of the sinks.
+/// Response to a sink change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SinkChanged {
-    /// The id of the sink.
+    /// The sink ID.
     pub id: u64,
-    /// The slot of the change. A new sink sends the changes after it.
+    /// The slot of the change. A new sink delivers changes after this slot.
     pub slot: u64,
 }
 
-/// How all sinks of a cluster are doing.
+/// Aggregate status of all sinks in a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SinkSummary {
-    /// How many there are.
+    /// The number of sinks.
     pub count: u64,
-    /// How many have failed in their last attempt, and are not paused.
+    /// The number of unpaused sinks whose last delivery failed.
     pub failing: u64,
-    /// How many are paused.
+    /// The number of paused sinks.
     pub paused: u64,
-    /// The largest backlog of a sink.
+    /// The largest backlog of any sink, in bytes.
     pub backlog_bytes: u64,
-    /// The age of the oldest change in a backlog.
+    /// The age of the oldest undelivered change, in milliseconds.
     pub backlog_age_ms: u64,
-    /// How often their receivers were told that changes are missing.
+    /// The total number of gap notifications sent.
     pub gaps: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The address of a replica.
+//! Replica addresses.
 
 use std::str::FromStr;
 
@@ -6,36 +6,36 @@ use ureq::http::uri::Authority;
 
 use crate::InvalidId;
 
-/// The port of d3bd, for endpoints without one.
+/// d3bd's default port.
 const PORT: u16 = 8055;
 
-/// Where a replica serves HTTP: `http://HOST:PORT` or `https://HOST:PORT`, and the path below which a proxy serves it.
+/// A replica's base URL: `http://HOST:PORT` or `https://HOST:PORT`, with an optional path prefix for reverse proxies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct Endpoint(String);
 
 impl Endpoint {
-    /// The URL, without a slash at its end.
+    /// Returns the URL without a trailing slash.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// `HOST:PORT`, as in the header `Host`.
+    /// Returns `HOST:PORT`, as used in the `Host` header.
     pub fn authority(&self) -> &str {
         self.0.split('/').nth(2).unwrap_or_default()
     }
 
-    /// What comes before the path of each request, such as `/db`. Mostly empty.
+    /// Returns the path prefix, such as `/db`. Usually empty.
     pub fn prefix(&self) -> &str {
         self.0.match_indices('/').nth(2).map_or("", |(at, _)| &self.0[at..])
     }
 
-    /// The host, without the brackets of an IPv6 address.
+    /// Returns the host, without brackets if it is an IPv6 address.
     pub fn host(&self) -> &str {
         let host = self.authority().rsplit_once(':').map_or(self.authority(), |(host, _)| host);
         host.trim_start_matches('[').trim_end_matches(']')
     }
 
-    /// Whether the connection is encrypted.
+    /// Returns true if the scheme is `https`.
     pub fn is_https(&self) -> bool {
         self.0.starts_with("https://")
     }
@@ -44,10 +44,10 @@ impl Endpoint {
 impl FromStr for Endpoint {
     type Err = InvalidId;
 
-    /// Reads `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme it is `http`, and without a port 8055. A URL with a path
-    /// is that of a proxy, so its default port is that of its scheme.
+    /// Parses `http://HOST:PORT` or `https://HOST:PORT`. The scheme defaults to `http` and the port to 8055. A URL with
+    /// a path is assumed to point to a proxy, and defaults to the scheme's standard port.
     fn from_str(text: &str) -> Result<Self, InvalidId> {
-        let invalid = |problem: String| InvalidId { what: "endpoint", problem };
+        let invalid = |reason: String| InvalidId { what: "endpoint", reason };
         let (scheme, address) = match text.trim().split_once("://") {
             Some((scheme @ ("http" | "https"), address)) => (scheme, address),
             Some(_) | None => ("http", text.trim()),
@@ -55,7 +55,7 @@ impl FromStr for Endpoint {
         let address = address.trim_end_matches('/');
         let (address, prefix) = address.split_at(address.find('/').unwrap_or(address.len()));
         if prefix.contains("/v1/db/") {
-            return Err(invalid(format!("must be the URL of a server, without /v1/db/DATABASE, not {text:?}")));
+            return Err(invalid(format!("must be a server URL without /v1/db/DATABASE, not {text:?}")));
         }
         let port = match (prefix, scheme) {
             ("", _) => PORT,
@@ -83,14 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_knows_its_parts() {
+    fn splits_endpoint_into_parts() {
         let endpoint: Endpoint = "https://[::1]:1/db/".parse().unwrap();
         assert_eq!(endpoint.prefix(), "/db");
         assert_eq!((endpoint.is_https(), endpoint.authority(), endpoint.host()), (true, "[::1]:1", "::1"));
     }
 
     #[test]
-    fn endpoints_have_a_scheme_a_host_and_a_port() {
+    fn normalizes_and_validates_endpoints() {
         let check =
             |text: &str, expected: &str| assert_eq!(text.parse::<Endpoint>().unwrap().as_str(), expected, "{text}");
         check("127.0.0.1:1", "http://127.0.0.1:1");

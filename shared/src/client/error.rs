@@ -1,4 +1,4 @@
-//! Errors of the client, and whether they allow another attempt.
+//! Client errors and their retry classification.
 
 use std::io;
 use std::time::Duration;
@@ -9,68 +9,68 @@ use crate::{ApiError, Code, tls};
 
 const MORE_TIME: &str = "allow more time with --timeout (such as --timeout 5m)";
 
-/// Why a request has no good answer.
+/// An error from [`HttpClient::send`](super::HttpClient::send) or from reading a response.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// A replica answered with a problem.
-    #[error("{problem}")]
+    /// A replica returned an error response.
+    #[error("{error}")]
     ApiError {
-        /// The endpoint that answered.
+        /// The endpoint that responded.
         endpoint: Endpoint,
-        /// The body of the answer.
-        problem: Box<ApiError>,
+        /// The error body.
+        error: Box<ApiError>,
     },
     /// No endpoint could be reached.
-    #[error("no endpoint can be reached: {}", listed(.0))]
+    #[error("cannot reach any endpoint: {}", join_failures(.0))]
     Unreachable(Vec<EndpointFailure>),
-    /// At least one endpoint was reached, but none answered in time.
-    #[error("there was no answer in time: {}", listed(.0))]
+    /// At least one endpoint was reached, but none responded in time.
+    #[error("request timed out: {}", join_failures(.0))]
     Timeout(Vec<EndpointFailure>),
-    /// A read has used up its time on a replica that can serve. The replica ends it, because its connection is closed.
-    #[error("the read took longer than {wait:?} on {endpoint}, and was stopped")]
+    /// A read timed out on a healthy replica. The replica aborts it when the connection closes.
+    #[error("read on {endpoint} was cancelled after exceeding the {wait:?} timeout")]
     SlowRead {
         /// The endpoint that ran the read.
         endpoint: Endpoint,
-        /// The time that the read had.
+        /// The timeout.
         wait: Duration,
     },
-    /// A write was sent, and no answer says whether it took effect.
-    #[error("it is not known whether the write took effect: {}", listed(.failures))]
+    /// A write was sent, but no response confirmed whether it took effect.
+    #[error("write outcome is unknown: {}", join_failures(.failures))]
     OutcomeUnknown {
-        /// The key with which to ask for the outcome.
+        /// The key for looking up the outcome.
         key: WriteKey,
         /// The failed attempts.
         failures: Vec<EndpointFailure>,
     },
-    /// A server answered that is not d3bd.
-    #[error("{endpoint} answered with status {status}, but not like d3bd")]
+    /// The response did not come from d3bd.
+    #[error("{endpoint} returned status {status} and does not appear to be d3bd")]
     Foreign {
-        /// The endpoint that answered.
+        /// The endpoint that responded.
         endpoint: Endpoint,
         /// The HTTP status.
         status: u16,
     },
-    /// The connection broke in the middle of an answer.
-    #[error("the answer of {endpoint} broke off: {cause}")]
-    BrokenOff {
-        /// The endpoint that answered.
+    /// The connection failed partway through a response.
+    #[error("response from {endpoint} was interrupted: {cause}")]
+    Interrupted {
+        /// The endpoint that responded.
         endpoint: Endpoint,
-        /// What happened to the connection.
+        /// The connection error.
         cause: String,
     },
-    /// An answer has another form than the route should return.
-    #[error("the answer of {endpoint} cannot be read: {detail}")]
+    /// The response does not have the expected format.
+    #[error("invalid response from {endpoint}: {detail}")]
     Malformed {
-        /// The endpoint that answered.
+        /// The endpoint that responded.
         endpoint: Endpoint,
-        /// What is wrong with the answer.
+        /// The parse error.
         detail: String,
     },
-    /// The body of the request could not be read.
-    #[error("the file to send cannot be read")]
+    /// The request body could not be read.
+    #[error("cannot read the file to upload")]
     Source(#[source] io::Error),
-    /// The request contains something that HTTP does not allow, such as a line feed in a header.
-    #[error("the request is not valid HTTP")]
+    /// The request is not valid HTTP, for example because a header contains a newline.
+    #[error("invalid HTTP request")]
     Request(#[source] ureq::http::Error),
 }
 
@@ -79,27 +79,27 @@ pub enum ClientError {
 pub struct EndpointFailure {
     /// The endpoint that was tried.
     pub endpoint: Endpoint,
-    /// The cause, in a few words.
+    /// A short description of the failure.
     pub cause: String,
-    /// What the user can do about this cause, if there is anything special.
+    /// A suggested fix specific to this failure, if any.
     pub hint: Option<&'static str>,
 }
 
-fn listed(failures: &[EndpointFailure]) -> String {
-    let texts = failures.iter().map(|failure| format!("{}: {}", failure.endpoint, failure.cause));
-    texts.collect::<Vec<_>>().join("; ")
+fn join_failures(failures: &[EndpointFailure]) -> String {
+    let lines = failures.iter().map(|failure| format!("{}: {}", failure.endpoint, failure.cause));
+    lines.collect::<Vec<_>>().join("; ")
 }
 
 impl ClientError {
-    /// The exit code of `d3bctl` after this error.
+    /// Returns the `d3bctl` exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
-            ClientError::ApiError { problem, .. } => problem.code.exit_code(),
+            ClientError::ApiError { error, .. } => error.code.exit_code(),
             ClientError::Unreachable(_) => 3,
             ClientError::Timeout(_)
             | ClientError::SlowRead { .. }
             | ClientError::OutcomeUnknown { .. }
-            | ClientError::BrokenOff { .. } => 8,
+            | ClientError::Interrupted { .. } => 8,
             ClientError::Foreign { .. }
             | ClientError::Malformed { .. }
             | ClientError::Source(_)
@@ -107,28 +107,28 @@ impl ClientError {
         }
     }
 
-    /// What the user of `d3bctl` can do about it.
+    /// Returns a suggested fix for `d3bctl` users.
     pub fn hint(&self) -> Option<String> {
         match self {
-            // The server does not know how its client allows more time.
-            ClientError::ApiError { problem, .. } if problem.code == Code::RequestTimeout => {
-                problem.hint.as_ref().map(|hint| hint.replacen("allow more time", MORE_TIME, 1))
+            // The server's hint is generic, so add the d3bctl option.
+            ClientError::ApiError { error, .. } if error.code == Code::RequestTimeout => {
+                error.hint.as_ref().map(|hint| hint.replacen("allow more time", MORE_TIME, 1))
             }
-            ClientError::ApiError { problem, .. } => problem.hint.clone(),
-            ClientError::SlowRead { .. } => Some(format!("{MORE_TIME}, or ask for less")),
+            ClientError::ApiError { error, .. } => error.hint.clone(),
+            ClientError::SlowRead { .. } => Some(format!("{MORE_TIME}, or read fewer rows")),
             ClientError::Unreachable(failures) => {
-                let usual = "check that d3bd runs there, or name other endpoints with -e or D3B_ENDPOINTS";
-                Some(failures.iter().find_map(|failure| failure.hint).unwrap_or(usual).to_owned())
+                let default_hint = "check that d3bd is running, or set other endpoints with -e or D3B_ENDPOINTS";
+                Some(failures.iter().find_map(|failure| failure.hint).unwrap_or(default_hint).to_owned())
             }
             ClientError::Timeout(_) => Some("allow more time with --timeout".to_owned()),
             ClientError::OutcomeUnknown { key, failures } => {
                 Some(key.hint(failures.first().map_or("ENDPOINT", |failure| failure.endpoint.as_str())))
             }
             ClientError::Foreign { .. } => {
-                Some("check that this is the HTTP address of d3bd, or name another one with -e".to_owned())
+                Some("check that this is d3bd's HTTP address, or set a different one with -e".to_owned())
             }
-            ClientError::BrokenOff { .. } => Some("try again; the output so far is incomplete".to_owned()),
-            ClientError::Malformed { .. } => Some("compare the versions with d3bctl version".to_owned()),
+            ClientError::Interrupted { .. } => Some("try again; the output so far is incomplete".to_owned()),
+            ClientError::Malformed { .. } => Some("compare client and server versions with d3bctl version".to_owned()),
             ClientError::Source(_) | ClientError::Request(_) => None,
         }
     }
@@ -138,12 +138,12 @@ impl ClientError {
 pub(super) enum AttemptError {
     /// Another attempt may succeed.
     Failed(FailedAttempt),
-    /// Every other attempt would fail too.
+    /// Retrying would not help.
     Final(ClientError),
 }
 
 impl AttemptError {
-    /// The replica may have got the request, but its answer was lost.
+    /// The replica may have received the request, but the response was lost.
     pub(super) fn lost(cause: String) -> AttemptError {
         AttemptError::Failed(FailedAttempt::lost(cause))
     }
@@ -153,18 +153,17 @@ pub(super) struct FailedAttempt {
     pub(super) cause: String,
     /// Whether the replica may have executed the request.
     pub(super) sent: bool,
-    /// Whether the same endpoint may answer after a pause.
-    pub(super) again: bool,
-    /// Whether the attempt ran out of time.
-    pub(super) late: bool,
+    /// Whether to retry the same endpoint after a backoff.
+    pub(super) retryable: bool,
+    pub(super) timed_out: bool,
     pub(super) hint: Option<&'static str>,
-    /// The answer of the replica, if there was one.
-    pub(super) problem: Option<Box<ApiError>>,
+    /// The replica's error response, if any.
+    pub(super) error: Option<Box<ApiError>>,
 }
 
 impl FailedAttempt {
     pub(super) fn lost(cause: String) -> FailedAttempt {
-        FailedAttempt { cause, sent: true, again: true, late: false, hint: None, problem: None }
+        FailedAttempt { cause, sent: true, retryable: true, timed_out: false, hint: None, error: None }
     }
 }
 
@@ -172,10 +171,10 @@ impl From<&ureq::Error> for FailedAttempt {
     fn from(error: &ureq::Error) -> FailedAttempt {
         let tls = tls_error(error);
         let sent = match error {
-            _ if tls.is_some_and(is_refusal) => false,
+            _ if tls.is_some_and(is_handshake_failure) => false,
             ureq::Error::HostNotFound | ureq::Error::ConnectionFailed | ureq::Error::BadUri(_) => false,
             ureq::Error::Timeout(timeout) => !matches!(timeout, ureq::Timeout::Resolve | ureq::Timeout::Connect),
-            // Only connecting fails with these errors.
+            // These errors occur only while connecting.
             ureq::Error::Io(error) => !matches!(
                 error.kind(),
                 io::ErrorKind::ConnectionRefused
@@ -184,15 +183,22 @@ impl From<&ureq::Error> for FailedAttempt {
                     | io::ErrorKind::NetworkDown
                     | io::ErrorKind::AddrNotAvailable
             ),
-            // Newer versions of ureq may have other errors, which may happen after sending.
+            // Future ureq versions may add errors that occur after sending.
             _ => true,
         };
-        let late = sent && matches!(error, ureq::Error::Timeout(_));
-        FailedAttempt { cause: describe(error), sent, again: sent, late, hint: tls.and_then(tls::hint), problem: None }
+        let timed_out = sent && matches!(error, ureq::Error::Timeout(_));
+        FailedAttempt {
+            cause: describe(error),
+            sent,
+            retryable: sent,
+            timed_out,
+            hint: tls.and_then(tls::hint),
+            error: None,
+        }
     }
 }
 
-/// Why TLS failed, if it did.
+/// Extracts the underlying TLS error, if any.
 fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
     match error {
         ureq::Error::Rustls(error) => Some(error),
@@ -201,37 +207,37 @@ fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
     }
 }
 
-/// Whether one side has refused the other during the handshake, so that no request was read.
-fn is_refusal(error: &rustls::Error) -> bool {
+/// Returns true if either side rejected the TLS handshake, so that the request was never read.
+fn is_handshake_failure(error: &rustls::Error) -> bool {
     match error {
         rustls::Error::InvalidCertificate(_) | rustls::Error::InvalidMessage(_) => true,
-        // With TLS 1.3 this arrives after the request was sent.
+        // With TLS 1.3, this alert arrives after the request has been sent.
         rustls::Error::AlertReceived(alert) => tls::is_about_certificate(*alert),
         _ => false,
     }
 }
 
-/// Describes an error of ureq in a few words.
+/// Returns a short description of a ureq error.
 fn describe(error: &ureq::Error) -> String {
     if let Some(error) = tls_error(error) {
         return tls::describe(error);
     }
     match error {
         ureq::Error::Io(error) => describe_io(error),
-        ureq::Error::HostNotFound => "the host is unknown".to_owned(),
-        ureq::Error::Timeout(ureq::Timeout::Resolve) => "the name of the host was not resolved in time".to_owned(),
-        ureq::Error::Timeout(ureq::Timeout::Connect) => "no connection in time".to_owned(),
-        ureq::Error::Timeout(_) => "no answer in time".to_owned(),
+        ureq::Error::HostNotFound => "unknown host".to_owned(),
+        ureq::Error::Timeout(ureq::Timeout::Resolve) => "DNS lookup timed out".to_owned(),
+        ureq::Error::Timeout(ureq::Timeout::Connect) => "connection timed out".to_owned(),
+        ureq::Error::Timeout(_) => "timed out waiting for a response".to_owned(),
         other => other.to_string(),
     }
 }
 
-/// Describes an error of a connection in a few words.
+/// Returns a short description of a connection error.
 pub(super) fn describe_io(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => "the connection was reset".to_owned(),
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionAborted => "the connection was closed".to_owned(),
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => "connection reset".to_owned(),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionAborted => "connection closed".to_owned(),
         _ => error.get_ref().and_then(|inner| inner.downcast_ref()).map_or_else(|| error.to_string(), describe),
     }
 }

@@ -1,4 +1,4 @@
-//! Requests, which can be sent more than once.
+//! Retryable HTTP requests.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,33 +14,30 @@ use crate::text::percent_encoded;
 
 pub use ureq::http::Method;
 
-/// A body of this size or more is sent after the server has accepted the head (`Expect: 100-continue`).
+/// Bodies of at least this size are sent with `Expect: 100-continue`.
 const EXPECT_BYTES_MIN: u64 = 1 << 20;
 
-/// Called with the number of bytes of a body that have been sent so far.
+/// Callback that receives the number of body bytes sent so far.
 pub type SendProgress = dyn Fn(u64) + Send + Sync;
 
-/// The key of a write, and the database that keeps its outcome.
+/// A write's idempotency key and the database that stores its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteKey {
     /// The idempotency key.
     pub key: String,
-    /// The name of the database. It is the catalogue if the write uploads, restores or drops databases.
+    /// The database name. This is the catalogue for writes that upload, restore or drop databases.
     pub db: String,
 }
 
 impl WriteKey {
-    /// How the user of `d3bctl` finds out at an endpoint whether the write took effect.
+    /// Returns a hint that explains how to check whether the write took effect.
     pub fn hint(&self, endpoint: &str) -> String {
         let WriteKey { key, db } = self;
-        format!(
-            "ask with curl {endpoint}/v1/db/{db}/requests/{key}, or run the command again with \
-             --idempotency-key {key}: it is not executed twice"
-        )
+        format!("check with curl {endpoint}/v1/db/{db}/requests/{key}, or retry safely with --idempotency-key {key}")
     }
 }
 
-/// A request to any replica.
+/// A request that can be sent to any replica.
 #[derive(Clone, Default)]
 #[must_use]
 pub struct Request {
@@ -50,15 +47,15 @@ pub struct Request {
     pub target: String,
     /// Headers, except those that the client sets itself.
     pub headers: Vec<(&'static str, String)>,
-    /// The body; only `PUT`, `POST` and `PATCH` send it.
+    /// The body. Sent only with `PUT`, `POST` and `PATCH`.
     pub body: Arc<Body>,
-    /// The key of a write; `None` for a read.
+    /// The idempotency key of a write, or `None` for a read.
     pub key: Option<WriteKey>,
-    /// How long to wait for an answer, over all attempts.
+    /// Total timeout across all attempts.
     pub(super) wait: Duration,
-    /// Whether each attempt sends the parameter `timeout`.
+    /// Whether each attempt sends a `timeout` query parameter.
     pub(super) sends_timeout: bool,
-    /// A route that tells whether a replica can serve.
+    /// The health check route to call first.
     pub(super) probe: Option<&'static str>,
     /// See [`Request::reading`].
     pub(super) is_long_read: bool,
@@ -68,10 +65,10 @@ pub struct Request {
 }
 
 impl Request {
-    /// Creates a request. `segments` are the parts of the path, not encoded.
+    /// Creates a request from unencoded path segments.
     pub fn new(method: Method, segments: &[&str]) -> Request {
         let segments = segments.iter().map(|segment| match *segment {
-            // URLs treat these as directories.
+            // Escape dot segments, which URL normalization would remove.
             "." | ".." => format!("/{}", segment.replace('.', "%2E")),
             _ => format!("/{}", percent_encoded(segment)),
         });
@@ -101,12 +98,12 @@ impl Request {
         self
     }
 
-    /// Sets the body to the JSON of a value.
+    /// Sets a JSON body.
     pub fn json(self, value: &impl serde::Serialize) -> Request {
-        self.body("application/json", Body::bytes(serde_json::to_vec(value).expect("the types of d3b are JSON")))
+        self.body("application/json", Body::bytes(serde_json::to_vec(value).expect("request body serializes to JSON")))
     }
 
-    /// Makes it a HEAD request.
+    /// Changes the method to HEAD.
     pub fn head_only(self) -> Request {
         Request { method: Method::HEAD, ..self }
     }
@@ -123,28 +120,29 @@ impl Request {
         self.header("content-type", media_type)
     }
 
-    /// Makes it a write with this idempotency key. `db` is the database that keeps the outcome, see [`WriteKey`].
+    /// Marks the request as a write with the given idempotency key. `db` stores the outcome; see [`WriteKey`].
     pub fn write(mut self, key: &IdempotencyKey, db: &str) -> Request {
         self.key = Some(WriteKey { key: key.as_str().to_owned(), db: db.to_owned() });
         self.header("idempotency-key", key.as_str())
     }
 
-    /// Sets how long to wait for an answer, over all attempts. With `send`, each attempt sends its share of that time as the
-    /// parameter `timeout`, and the replica answers when it is over.
+    /// Sets the total timeout across all attempts. If `send` is true, each attempt passes its portion as the `timeout`
+    /// parameter, and the replica responds when it expires.
     pub fn waiting(mut self, wait: Duration, send: bool) -> Request {
         self.wait = wait;
         self.sends_timeout = send;
         self
     }
 
-    /// Asks `route` (`readyz` or `livez`) whether a replica can serve, before it gets the request. For requests that take
-    /// long: a replica that can serve gets all the time left, and not only its share.
+    /// Checks each replica's health with `route` (`readyz` or `livez`) before sending the request. Use this for slow
+    /// requests: a healthy replica is given all the remaining time instead of a portion.
     pub fn probing(self, route: &'static str) -> Request {
         Request { probe: Some(route), ..self }
     }
 
-    /// As [`Request::probing`], for a read. If it runs out of time on a replica that can serve, no other replica gets it: it
-    /// would take as long there. This does not hold if the request is made a [write](Request::write).
+    /// Like [`Request::probing`], for a read. A read that times out on a healthy replica is not retried elsewhere,
+    /// since it would take just as long. This does not apply if the request is also marked as a
+    /// [write](Request::write).
     pub fn reading(self, probe: &'static str) -> Request {
         Request { is_long_read: true, ..self.probing(probe) }
     }
@@ -154,32 +152,32 @@ impl Request {
         Request { once: true, ..self }
     }
 
-    /// Allows any pause within the body of the answer.
+    /// Disables the inactivity timeout for the response body.
     pub fn endless(self) -> Request {
         Request { endless: true, ..self }
     }
 
-    /// Reports the progress of sending the body.
+    /// Sets an upload progress callback.
     pub fn reporting(self, progress: Arc<SendProgress>) -> Request {
         Request { progress: Some(progress), ..self }
     }
 
-    /// Whether the replica answers by itself when the time is over.
+    /// Returns true if the replica enforces the timeout itself.
     pub(super) fn is_limited_by_replica(&self) -> bool {
         self.sends_timeout || self.probe.is_some()
     }
 
-    /// How long to wait for a replica that has answered the probe, when `left` is the time left. A replica that gets no
-    /// `timeout` has its own limit, so it gets the whole time.
-    pub(super) fn long_wait(&self, left: Duration) -> Duration {
-        if self.sends_timeout { left } else { self.wait }
+    /// Returns the timeout for a replica that passed the health check. If no `timeout` parameter is sent, the replica
+    /// applies its own limit, so the full timeout is used.
+    pub(super) fn long_wait(&self, remaining: Duration) -> Duration {
+        if self.sends_timeout { remaining } else { self.wait }
     }
 
     pub(super) fn has_body(&self) -> bool {
         [Method::PUT, Method::POST, Method::PATCH].contains(&self.method)
     }
 
-    /// The request to one endpoint, without its body.
+    /// Builds the request head for one endpoint.
     pub(super) fn head(&self, endpoint: &Endpoint, wait: Duration) -> Result<http::Request<()>, http::Error> {
         let mut target = self.target.clone();
         if self.sends_timeout {
@@ -205,7 +203,7 @@ fn add_parameter(target: &mut String, name: &str, value: &str) {
     target.push_str(&format!("{sign}{name}={}", percent_encoded(value)));
 }
 
-/// The body of a request, of known length. It can be sent again. Files are read while they are sent.
+/// A replayable request body of known length. Files are streamed.
 #[derive(Debug, Default)]
 pub struct Body {
     pieces: Vec<Piece>,
@@ -232,7 +230,7 @@ impl Piece {
             }
             Piece::File { file, .. } => match file.read_at(buffer, offset)? {
                 0 if !buffer.is_empty() => {
-                    Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file became shorter while it was sent"))
+                    Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file was truncated during the upload"))
                 }
                 read => Ok(read),
             },
@@ -241,12 +239,12 @@ impl Piece {
 }
 
 impl Body {
-    /// A body in memory.
+    /// Creates an in-memory body.
     pub fn bytes(bytes: impl Into<Vec<u8>>) -> Body {
         Body { pieces: vec![Piece::Bytes(bytes.into())] }
     }
 
-    /// The first `length` bytes of a file.
+    /// Creates a body from the first `length` bytes of a file.
     pub fn file(file: File, length: u64) -> Body {
         Body { pieces: vec![Piece::File { file, length }] }
     }
@@ -263,7 +261,7 @@ impl Body {
         self.pieces.iter().map(Piece::length).sum()
     }
 
-    /// The bytes, unless a part of them is in a file.
+    /// Returns the bytes, or `None` if any part is backed by a file.
     pub fn in_memory(&self) -> Option<Vec<u8>> {
         let pieces = self.pieces.iter().map(|piece| match piece {
             Piece::Bytes(bytes) => Some(bytes.as_slice()),
@@ -277,10 +275,10 @@ impl Body {
     }
 }
 
-/// Reads a body from its beginning, for one attempt.
+/// Reads a body from the start, for one attempt.
 pub(super) struct BodyReader<'a> {
     body: &'a Body,
-    /// The index of the piece that is being read, and the position in it.
+    /// The index of the current piece, and the offset within it.
     piece: usize,
     offset: u64,
     /// The number of bytes read so far.
@@ -288,13 +286,13 @@ pub(super) struct BodyReader<'a> {
     /// The times of the first and the last read.
     first: Option<Instant>,
     last: Option<Instant>,
-    /// The error of a file. For ureq it looks like an error of the connection.
+    /// A file read error, stored here because ureq would report it as a connection error.
     pub(super) error: Option<io::Error>,
     progress: Option<&'a SendProgress>,
 }
 
 impl BodyReader<'_> {
-    /// How long it took to send the body.
+    /// Returns the time spent sending the body.
     pub(super) fn duration(&self) -> Duration {
         self.first.zip(self.last).map_or(Duration::ZERO, |(first, last)| last.duration_since(first))
     }
@@ -306,13 +304,13 @@ impl Read for BodyReader<'_> {
         self.first.get_or_insert(now);
         self.last = Some(now);
         while let Some(piece) = self.body.pieces.get(self.piece) {
-            let left = piece.length() - self.offset;
-            if left == 0 {
-                self.piece = self.piece + 1;
+            let remaining = piece.length() - self.offset;
+            if remaining == 0 {
+                self.piece += 1;
                 self.offset = 0;
                 continue;
             }
-            let length = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+            let length = buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
             let read =
                 piece.read_at(&mut buffer[..length], self.offset).map_err(|error| self.error.insert(error).kind())?;
             self.offset += read as u64;

@@ -8,13 +8,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use super::*;
 use crate::IdempotencyKey;
 
-/// What a server does after it has read a request.
+/// How a test server reacts to a request.
 #[derive(Clone)]
-enum Act {
-    /// Answers with this status and body.
-    Answer(u16, String),
-    /// Answers with this length and a shorter body, then closes the connection.
-    Cut(u64, String),
+enum Action {
+    /// Responds with this status and body.
+    Respond(u16, String),
+    /// Declares this length, sends a shorter body, and closes the connection.
+    Truncate(u64, String),
     /// Closes the connection.
     Close,
     /// Does nothing until the test ends.
@@ -23,13 +23,13 @@ enum Act {
 
 /// A request that a server has received.
 #[derive(Debug, Clone, PartialEq)]
-struct Seen {
+struct ReceivedRequest {
     line: String,
     head: String,
     body: Vec<u8>,
 }
 
-impl Seen {
+impl ReceivedRequest {
     fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| line.strip_prefix(&format!("{name}: ")))
     }
@@ -37,25 +37,25 @@ impl Seen {
 
 struct TestServer {
     endpoint: Endpoint,
-    seen: Receiver<Seen>,
-    /// Keeps the connections of [`Act::Hang`] open.
+    seen: Receiver<ReceivedRequest>,
+    /// Keeps the connections of [`Action::Hang`] open.
     _open: Arc<Mutex<Vec<TcpStream>>>,
 }
 
 impl TestServer {
-    /// Starts a server that does one act for each request, and repeats the last one.
-    fn start(acts: &[Act]) -> TestServer {
+    /// Starts a server that performs one action per request, repeating the last one indefinitely.
+    fn start(actions: &[Action]) -> TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = listener.local_addr().unwrap().to_string().parse().unwrap();
         let (sender, seen) = channel();
         let open = Arc::new(Mutex::new(Vec::new()));
-        let acts = acts.to_vec();
-        let kept = Arc::clone(&open);
+        let actions = actions.to_vec();
+        let open_streams = Arc::clone(&open);
         std::thread::spawn(move || {
             for number in 0.. {
                 let Ok((stream, _)) = listener.accept() else { return };
-                let act = acts[usize::min(number, acts.len() - 1)].clone();
-                if serve(stream, act, &sender, &kept).is_none() {
+                let action = actions[usize::min(number, actions.len() - 1)].clone();
+                if serve(stream, action, &sender, &open_streams).is_none() {
                     return;
                 }
             }
@@ -63,17 +63,22 @@ impl TestServer {
         TestServer { endpoint, seen, _open: open }
     }
 
-    fn answering(status: u16, body: &str) -> TestServer {
-        TestServer::start(&[Act::Answer(status, body.to_owned())])
+    fn responding(status: u16, body: &str) -> TestServer {
+        TestServer::start(&[Action::Respond(status, body.to_owned())])
     }
 
-    fn seen(&self) -> Vec<Seen> {
+    fn seen(&self) -> Vec<ReceivedRequest> {
         self.seen.try_iter().collect()
     }
 }
 
 /// Serves one request. Returns `None` when the test has ended.
-fn serve(stream: TcpStream, act: Act, seen: &Sender<Seen>, open: &Mutex<Vec<TcpStream>>) -> Option<()> {
+fn serve(
+    stream: TcpStream,
+    action: Action,
+    seen: &Sender<ReceivedRequest>,
+    open: &Mutex<Vec<TcpStream>>,
+) -> Option<()> {
     let mut reader = BufReader::new(stream.try_clone().unwrap());
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -83,7 +88,7 @@ fn serve(stream: TcpStream, act: Act, seen: &Sender<Seen>, open: &Mutex<Vec<TcpS
     }
     let head = head.replace("\r\n", "\n");
     let line = head.lines().next().unwrap().to_owned();
-    let mut request = Seen { line, head, body: Vec::new() };
+    let mut request = ReceivedRequest { line, head, body: Vec::new() };
     let length = request.header("content-length").map_or(0, |length| length.parse().unwrap());
     let mut stream = stream;
     if request.header("expect").is_some() {
@@ -92,25 +97,25 @@ fn serve(stream: TcpStream, act: Act, seen: &Sender<Seen>, open: &Mutex<Vec<TcpS
     request.body = vec![0; length];
     reader.read_exact(&mut request.body).ok()?;
     seen.send(request).ok()?;
-    match act {
-        Act::Answer(status, body) => {
+    match action {
+        Action::Respond(status, body) => {
             let length = body.len();
             let text = format!(
                 "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\nD3b-Slot: 7\r\n\r\n{body}"
             );
             stream.write_all(text.as_bytes()).ok();
         }
-        Act::Cut(length, body) => {
+        Action::Truncate(length, body) => {
             let text = format!("HTTP/1.1 200 X\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
             stream.write_all(text.as_bytes()).ok();
         }
-        Act::Close => {}
-        Act::Hang => open.lock().unwrap().push(stream),
+        Action::Close => {}
+        Action::Hang => open.lock().unwrap().push(stream),
     }
     Some(())
 }
 
-/// An endpoint without a server.
+/// Returns an endpoint that nothing listens on.
 fn dead_endpoint() -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().to_string().parse().unwrap()
@@ -120,8 +125,8 @@ fn client(endpoints: &[&Endpoint]) -> HttpClient {
     HttpClient::new(endpoints.iter().map(|endpoint| (*endpoint).clone()).collect(), &ClientTls::default(), "test")
 }
 
-fn problem(code: Code) -> Act {
-    Act::Answer(code.status(), ApiError::new(code, "so it is").to_json().to_string())
+fn fail(code: Code) -> Action {
+    Action::Respond(code.status(), ApiError::new(code, "test error").to_json().to_string())
 }
 
 fn read(wait: u64) -> Request {
@@ -146,8 +151,8 @@ fn paths_and_parameters_are_encoded() {
 }
 
 #[test]
-fn after_a_dead_endpoint_the_next_one_is_tried() {
-    let server = TestServer::answering(200, "[]");
+fn fails_over_from_dead_endpoint() {
+    let server = TestServer::responding(200, "[]");
     let response = client(&[&dead_endpoint(), &server.endpoint]).send(&read(5_000)).unwrap();
     assert_eq!(response.endpoint(), &server.endpoint);
     assert_eq!(response.number("d3b-slot"), Some(7));
@@ -155,39 +160,39 @@ fn after_a_dead_endpoint_the_next_one_is_tried() {
 }
 
 #[test]
-fn the_client_gives_up_at_once_when_all_endpoints_are_dead() {
+fn fails_fast_when_all_endpoints_are_dead() {
     let first = dead_endpoint();
     let second = dead_endpoint();
-    let began = Instant::now();
+    let start = Instant::now();
     let error = client(&[&first, &second]).send(&write(60_000)).unwrap_err();
     let ClientError::Unreachable(failures) = &error else { panic!("{error}") };
     assert_eq!(failures.iter().map(|failure| &failure.endpoint).collect::<Vec<_>>(), [&first, &second]);
     assert_eq!(error.exit_code(), 3);
     assert!(error.to_string().contains("connection refused"), "{error}");
-    assert!(began.elapsed() < Duration::from_secs(30), "the client waited for dead endpoints");
+    assert!(start.elapsed() < Duration::from_secs(30), "the client waited for dead endpoints");
 }
 
 #[test]
-fn a_long_read_goes_to_another_replica_only_if_the_first_one_has_stopped() {
-    let ready = || Act::Answer(200, String::new());
-    let send = |acts: &[Act]| {
-        let first = TestServer::start(acts);
-        let second = TestServer::answering(200, "done");
+fn long_read_fails_over_only_if_replica_is_down() {
+    let ready = || Action::Respond(200, String::new());
+    let send = |actions: &[Action]| {
+        let first = TestServer::start(actions);
+        let second = TestServer::responding(200, "done");
         let result = client(&[&first.endpoint, &second.endpoint]).send(&read(1_000).reading("readyz"));
         (result.map(|_| ()), second.seen().len())
     };
-    let slow = send(&[ready(), Act::Hang, ready()]);
+    let slow = send(&[ready(), Action::Hang, ready()]);
     assert!(matches!(slow, (Err(ClientError::SlowRead { .. }), 0)), "{slow:?}");
-    let ended = send(&[ready(), problem(Code::RequestTimeout)]);
+    let ended = send(&[ready(), fail(Code::RequestTimeout)]);
     assert!(matches!(ended, (Err(ClientError::ApiError { .. }), 0)), "{ended:?}");
-    let stopped = send(&[ready(), Act::Hang, Act::Close]);
+    let stopped = send(&[ready(), Action::Hang, Action::Close]);
     assert!(matches!(stopped, (Ok(()), 1)), "{stopped:?}");
 }
 
 #[test]
-fn a_write_whose_answer_is_lost_is_sent_again_with_its_key() {
-    let first = TestServer::start(&[Act::Close]);
-    let second = TestServer::answering(200, "done");
+fn retries_write_with_same_key_after_lost_response() {
+    let first = TestServer::start(&[Action::Close]);
+    let second = TestServer::responding(200, "done");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&write(5_000))), "done");
     let first = first.seen();
     let second = second.seen();
@@ -198,8 +203,8 @@ fn a_write_whose_answer_is_lost_is_sent_again_with_its_key() {
 }
 
 #[test]
-fn stopping_a_client_ends_its_requests() {
-    let server = TestServer::start(&[Act::Hang, Act::Answer(200, "[]".to_owned())]);
+fn stop_aborts_requests() {
+    let server = TestServer::start(&[Action::Hang, Action::Respond(200, "[]".to_owned())]);
     let client = client(&[&server.endpoint]);
     let waiting = client.clone();
     let request = read(3_600_000);
@@ -212,8 +217,8 @@ fn stopping_a_client_ends_its_requests() {
 }
 
 #[test]
-fn the_outcome_of_a_write_without_an_answer_is_unknown() {
-    let server = TestServer::start(&[Act::Close]);
+fn write_without_response_has_unknown_outcome() {
+    let server = TestServer::start(&[Action::Close]);
     let error = client(&[&server.endpoint]).send(&write(400)).unwrap_err();
     let ClientError::OutcomeUnknown { key, .. } = &error else { panic!("{error}") };
     assert_eq!((key.key.as_str(), key.db.as_str()), ("key-1", "shop"));
@@ -224,58 +229,57 @@ fn the_outcome_of_a_write_without_an_answer_is_unknown() {
 }
 
 #[test]
-fn an_unknown_outcome_stays_unknown_when_other_replicas_cannot_serve() {
-    let first = TestServer::start(&[Act::Close]);
-    let second = TestServer::start(&[problem(Code::NoQuorum)]);
+fn outcome_stays_unknown_when_other_replicas_are_unavailable() {
+    let first = TestServer::start(&[Action::Close]);
+    let second = TestServer::start(&[fail(Code::NoQuorum)]);
     let error = client(&[&first.endpoint, &second.endpoint]).send(&write(300)).unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
-    let unknown = TestServer::start(&[problem(Code::OutcomeUnknown)]);
+    let unknown = TestServer::start(&[fail(Code::OutcomeUnknown)]);
     let error = client(&[&unknown.endpoint]).send(&write(300)).unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
 }
 
 #[test]
-fn the_outcome_of_a_write_that_every_replica_refused_is_known() {
-    let server = TestServer::start(&[problem(Code::NoQuorum)]);
+fn write_rejected_everywhere_has_known_outcome() {
+    let server = TestServer::start(&[fail(Code::NoQuorum)]);
     let error = client(&[&dead_endpoint(), &server.endpoint]).send(&write(300)).unwrap_err();
     assert_eq!(error.exit_code(), 7, "{error}");
 }
 
 #[test]
-fn refused_requests_are_sent_to_other_replicas_and_again() {
+fn retries_transient_errors() {
     for code in [Code::NoQuorum, Code::NotReady, Code::Overloaded, Code::Quarantined, Code::DiskFull] {
-        let first = TestServer::start(&[problem(code)]);
-        let second = TestServer::answering(200, "done");
+        let first = TestServer::start(&[fail(code)]);
+        let second = TestServer::responding(200, "done");
         assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&write(5_000))), "done", "{code}");
     }
-    let server =
-        TestServer::start(&[problem(Code::NotReady), problem(Code::NoQuorum), Act::Answer(200, "done".into())]);
+    let server = TestServer::start(&[fail(Code::NotReady), fail(Code::NoQuorum), Action::Respond(200, "done".into())]);
     assert_eq!(body(client(&[&server.endpoint]).send(&write(5_000))), "done");
 }
 
 #[test]
-fn a_quarantined_replica_is_tried_once() {
-    let server = TestServer::start(&[problem(Code::Quarantined)]);
+fn tries_quarantined_replica_once() {
+    let server = TestServer::start(&[fail(Code::Quarantined)]);
     let error = client(&[&server.endpoint]).send(&write(60_000)).unwrap_err();
     assert_eq!(error.exit_code(), 10);
     assert_eq!(server.seen().len(), 1);
 }
 
 #[test]
-fn an_error_of_the_request_is_final() {
-    let first = TestServer::start(&[problem(Code::Constraint)]);
-    let second = TestServer::answering(200, "done");
+fn does_not_retry_client_errors() {
+    let first = TestServer::start(&[fail(Code::Constraint)]);
+    let second = TestServer::responding(200, "done");
     let error = client(&[&first.endpoint, &second.endpoint]).send(&write(5_000)).unwrap_err();
-    let ClientError::ApiError { endpoint, problem } = &error else { panic!("{error}") };
-    assert_eq!((endpoint, problem.code), (&first.endpoint, Code::Constraint));
-    assert_eq!((error.exit_code(), error.to_string().as_str()), (1, "so it is"));
+    let ClientError::ApiError { endpoint, error: api_error } = &error else { panic!("{error}") };
+    assert_eq!((endpoint, api_error.code), (&first.endpoint, Code::Constraint));
+    assert_eq!((error.exit_code(), error.to_string().as_str()), (1, "test error"));
     assert!(second.seen().is_empty());
 }
 
 #[test]
-fn a_replica_that_hangs_uses_only_its_share_of_the_time() {
-    let first = TestServer::start(&[Act::Hang]);
-    let second = TestServer::answering(200, "done");
+fn hung_replica_uses_only_part_of_timeout() {
+    let first = TestServer::start(&[Action::Hang]);
+    let second = TestServer::responding(200, "done");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&read(1_000))), "done");
     let error = client(&[&first.endpoint]).send(&read(200)).unwrap_err();
     assert!(matches!(error, ClientError::Timeout(_)), "{error}");
@@ -283,38 +287,38 @@ fn a_replica_that_hangs_uses_only_its_share_of_the_time() {
 }
 
 #[test]
-fn a_replica_that_fails_the_probe_does_not_get_the_request() {
-    let first = TestServer::start(&[problem(Code::NoQuorum)]);
-    let second = TestServer::answering(200, "done");
+fn skips_replica_that_fails_probe() {
+    let first = TestServer::start(&[fail(Code::NoQuorum)]);
+    let second = TestServer::responding(200, "done");
     let request = write(5_000).probing("readyz");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&request)), "done");
     let lines = |server: &TestServer| server.seen().into_iter().map(|seen| seen.line).collect::<Vec<_>>();
     assert_eq!(lines(&first), ["GET /readyz HTTP/1.1"]);
-    // The last endpoint gets no probe.
+    // The last endpoint is not probed.
     let second = lines(&second);
     assert!(second.len() == 1 && second[0].starts_with("POST /v1/db/shop/query?timeout="), "{second:?}");
 }
 
 #[test]
-fn after_a_failed_probe_the_write_was_not_sent() {
-    let first = TestServer::start(&[Act::Close]);
+fn failed_probe_does_not_count_as_sent() {
+    let first = TestServer::start(&[Action::Close]);
     let second = dead_endpoint();
     let error = client(&[&first.endpoint, &second]).send(&write(300).probing("readyz").once()).unwrap_err();
     assert!(matches!(error, ClientError::Unreachable(_)), "{error}");
 }
 
 #[test]
-fn the_client_tries_again_after_a_small_answer_that_broke_off() {
-    let first = TestServer::start(&[Act::Cut(100, "do".into())]);
-    let second = TestServer::answering(200, "done");
+fn retries_interrupted_small_response() {
+    let first = TestServer::start(&[Action::Truncate(100, "do".into())]);
+    let second = TestServer::responding(200, "done");
     assert_eq!(body(client(&[&first.endpoint, &second.endpoint]).send(&write(5_000))), "done");
 }
 
 #[test]
-fn a_large_answer_that_breaks_off_is_an_error() {
-    let server = TestServer::start(&[Act::Cut(10 << 20, "do".into())]);
+fn interrupted_large_response_is_an_error() {
+    let server = TestServer::start(&[Action::Truncate(10 << 20, "do".into())]);
     let error = client(&[&server.endpoint]).send(&read(5_000)).unwrap().read_all().unwrap_err();
-    assert!(matches!(&error, ClientError::BrokenOff { endpoint, .. } if *endpoint == server.endpoint), "{error}");
+    assert!(matches!(&error, ClientError::Interrupted { endpoint, .. } if *endpoint == server.endpoint), "{error}");
 }
 
 #[test]
@@ -324,8 +328,8 @@ fn each_attempt_sends_the_whole_file() {
     std::fs::write(&path, &content).unwrap();
     let file = std::fs::File::open(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
-    let first = TestServer::start(&[Act::Close]);
-    let second = TestServer::answering(200, "done");
+    let first = TestServer::start(&[Action::Close]);
+    let second = TestServer::responding(200, "done");
     let sent = Arc::new(Mutex::new(0));
     let progress = Arc::clone(&sent);
     let data = Body::bytes("<").then(Body::file(file, content.len() as u64)).then(Body::bytes(">"));
@@ -345,8 +349,8 @@ fn each_attempt_sends_the_whole_file() {
 }
 
 #[test]
-fn a_file_that_became_shorter_is_not_an_error_of_the_connection() {
-    let server = TestServer::answering(200, "done");
+fn truncated_file_is_not_a_connection_error() {
+    let server = TestServer::responding(200, "done");
     let path = std::env::temp_dir().join(format!("d3b-client-test-short-{}", std::process::id()));
     std::fs::write(&path, b"short").unwrap();
     let file = std::fs::File::open(&path).unwrap();
@@ -357,32 +361,32 @@ fn a_file_that_became_shorter_is_not_an_error_of_the_connection() {
 }
 
 #[test]
-fn an_empty_body_is_sent_with_its_length() {
-    let server = TestServer::answering(200, "done");
+fn empty_body_has_content_length() {
+    let server = TestServer::responding(200, "done");
     let request = Request::new(Method::PUT, &["file"]).body("application/octet-stream", Body::bytes(""));
     assert_eq!(body(client(&[&server.endpoint]).send(&request)), "done");
     assert_eq!(server.seen()[0].header("content-length"), Some("0"));
 }
 
 #[test]
-fn after_a_failed_head_a_get_fetches_the_problem() {
-    let server = TestServer::start(&[Act::Answer(404, String::new()), problem(Code::MediaNotFound)]);
+fn failed_head_fetches_error_with_get() {
+    let server = TestServer::start(&[Action::Respond(404, String::new()), fail(Code::MediaNotFound)]);
     let error = client(&[&server.endpoint]).send(&read(5_000).head_only()).unwrap_err();
-    assert!(matches!(&error, ClientError::ApiError { problem, .. } if problem.code == Code::MediaNotFound), "{error}");
+    assert!(matches!(&error, ClientError::ApiError { error, .. } if error.code == Code::MediaNotFound), "{error}");
     let lines: Vec<String> = server.seen().into_iter().map(|seen| seen.line).collect();
     assert_eq!(lines, ["HEAD /v1/db HTTP/1.1", "GET /v1/db HTTP/1.1"]);
 }
 
 #[test]
-fn answers_of_other_servers_are_recognised() {
-    let first = TestServer::answering(404, "<html>");
-    let second = TestServer::answering(200, "done");
+fn detects_responses_from_other_servers() {
+    let first = TestServer::responding(404, "<html>");
+    let second = TestServer::responding(200, "done");
     let error = client(&[&first.endpoint, &second.endpoint]).send(&read(5_000)).unwrap_err();
     assert!(matches!(&error, ClientError::Foreign { status: 404, .. }), "{error}");
-    // This may be a proxy whose replica is down, so the next endpoint is tried.
-    let proxy = TestServer::answering(502, "<html>");
+    // A 502 may come from a proxy whose replica is down, so the client tries the next endpoint.
+    let proxy = TestServer::responding(502, "<html>");
     assert_eq!(body(client(&[&proxy.endpoint, &second.endpoint]).send(&read(5_000))), "done");
-    let error = TestServer::answering(200, "<html>");
+    let error = TestServer::responding(200, "<html>");
     let error = client(&[&error.endpoint]).send(&read(5_000)).unwrap().json::<crate::api::Version>().unwrap_err();
     assert!(matches!(error, ClientError::Malformed { .. }), "{error}");
 }

@@ -1,17 +1,17 @@
-//! The statements of a script that change the state of its connection: transactions, savepoints and settings.
+//! Script statements that change connection state: transactions, savepoints and settings.
 
 use crate::pragma::{PRAGMAS, Pragma, PragmaRule, is_true};
 use crate::sql;
 
-/// The most savepoints that may be open.
+/// Maximum number of open savepoints.
 const DEPTH_MAX: usize = 1_000;
 
-/// What a statement does to the connection. Names are in lower case.
+/// A statement's effect on the connection. Names are lowercase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScriptControl {
     /// `BEGIN`
     Begin {
-        /// Whether it says that it will write.
+        /// True for `BEGIN IMMEDIATE` and `BEGIN EXCLUSIVE`.
         immediate: bool,
     },
     /// `COMMIT` or `END`
@@ -30,18 +30,18 @@ pub enum ScriptControl {
     Get(ScriptSetting),
 }
 
-/// A PRAGMA that changes what later statements do.
+/// A PRAGMA that affects subsequent statements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScriptSetting {
-    /// It cannot change within a transaction.
+    /// Cannot be changed inside a transaction.
     ForeignKeys,
-    /// It ends with the next transaction.
+    /// Reset when the next transaction ends.
     DeferForeignKeys,
-    /// Whether writes are refused.
+    /// Rejects writes.
     QueryOnly,
-    /// Another [`PragmaRule::Switch`], with its name.
+    /// Any other [`PragmaRule::Switch`], by name.
     Switch(&'static str),
-    /// Dumps set it for their virtual tables.
+    /// Set by dumps that contain virtual tables.
     WritableSchema,
 }
 
@@ -66,7 +66,7 @@ impl ScriptSetting {
 }
 
 impl ScriptControl {
-    /// `None` for all other statements, and for those with wrong syntax.
+    /// Parses a control statement. Returns `None` for other statements and for invalid syntax.
     pub fn of(sql: &str) -> Option<ScriptControl> {
         if !sql::begins_with(sql, &["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "PRAGMA"]) {
             return None;
@@ -98,20 +98,20 @@ impl ScriptControl {
 /// The open transaction and its savepoints.
 #[derive(Debug, Default)]
 pub struct Nesting {
-    /// The names, the outermost first. That of `BEGIN` is `None`.
+    /// Savepoint names, outermost first. `BEGIN` is `None`.
     levels: Vec<Option<String>>,
 }
 
-/// What a statement does to one level of a [`Nesting`]. The outermost level is 0.
+/// A statement's effect on one level of a [`Nesting`]. The outermost level is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NestingChange {
-    /// The level begins.
+    /// Opens the level.
     Open(usize),
-    /// The level ends, and its effects stay.
+    /// Closes the level and keeps its changes.
     Release(usize),
-    /// The effects of the level are undone, and it stays open.
+    /// Rolls back the level's changes but leaves it open.
     Undo(usize),
-    /// All levels are undone, and end.
+    /// Rolls back and closes all levels.
     Abort,
 }
 
@@ -121,10 +121,11 @@ impl Nesting {
         !self.levels.is_empty()
     }
 
-    /// Follows a statement. Returns `None` for a PRAGMA.
+    /// Updates the nesting for a statement. Returns `None` for a PRAGMA.
     ///
     /// # Errors
-    /// The statement is not possible now.
+    ///
+    /// Fails if the statement is invalid in the current state, or exceeds a savepoint limit.
     pub fn follow(&mut self, control: &ScriptControl) -> Result<Option<NestingChange>, String> {
         let depth = self.levels.len();
         let find = |name: &String| {
@@ -133,12 +134,14 @@ impl Nesting {
         };
         let (change, name) = match control {
             ScriptControl::Set(..) | ScriptControl::Get(_) => return Ok(None),
-            ScriptControl::Begin { .. } if depth > 0 => return Err("a transaction is open already".to_owned()),
+            ScriptControl::Begin { .. } if depth > 0 => return Err("a transaction is already open".to_owned()),
             ScriptControl::Commit | ScriptControl::RollBack if depth == 0 => {
                 return Err("no transaction is open".to_owned());
             }
             ScriptControl::Savepoint(name) if depth >= DEPTH_MAX || name.len() > DEPTH_MAX => {
-                return Err(format!("at most {DEPTH_MAX} savepoints can be open, with names of as many bytes"));
+                return Err(format!(
+                    "at most {DEPTH_MAX} savepoints can be open, with names of at most {DEPTH_MAX} bytes"
+                ));
             }
             ScriptControl::Begin { .. } => (NestingChange::Open(0), None),
             ScriptControl::Savepoint(name) => (NestingChange::Open(depth), Some(name.clone())),
@@ -162,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_control_the_connection() {
+    fn parses_control_statements() {
         let keys = |on| Some(ScriptControl::Set(ScriptSetting::ForeignKeys, on));
         for (sql, expected) in [
             ("/* a */ begin deferred transaction", Some(ScriptControl::Begin { immediate: false })),

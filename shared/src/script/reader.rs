@@ -1,38 +1,38 @@
-//! Divides a stream of SQL into statements. It keeps one statement in memory, and its time is linear in the input.
+//! Splits an SQL stream into statements in linear time, holding one statement in memory.
 
 use std::io::{self, BufRead};
 
 use crate::sql::{self, TokenKind};
 
-/// The longest statement, in bytes. It has room for the digits of the longest BLOB that a write may store.
+/// Maximum statement length in bytes. Large enough for the hex literal of the largest BLOB a write may store.
 const STATEMENT_BYTES_MAX: usize = 130 << 20;
 
-/// A statement without its semicolon, or a line with a command of the shell.
+/// A statement without its semicolon, or a shell command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScriptStatement {
-    /// It begins with its first word. A semicolon after it would end it.
+    /// Starts at the first token, and can be terminated by appending a semicolon.
     pub sql: String,
-    /// The number of its first line, from 1.
+    /// The 1-based number of the first line.
     pub line: usize,
 }
 
-/// Why a script cannot be read.
+/// An error reading a script.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
-    /// The input has failed. The reader can go on if the input can.
+    /// Reading the input failed. The reader can resume if the input can.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The text is wrong.
-    #[error("line {line}: {problem}")]
+    /// The script is malformed.
+    #[error("line {line}: {reason}")]
     Malformed {
         /// The first line of the statement.
         line: usize,
-        /// The cause, for people.
-        problem: &'static str,
+        /// A description of the error.
+        reason: &'static str,
     },
 }
 
-/// The statements of a script.
+/// An iterator over the statements in a script.
 #[derive(Debug)]
 pub struct ScriptReader<R> {
     input: R,
@@ -40,7 +40,7 @@ pub struct ScriptReader<R> {
 }
 
 impl<R: BufRead> ScriptReader<R> {
-    /// Begins at line 1.
+    /// Creates a reader that starts at line 1.
     pub fn new(input: R) -> ScriptReader<R> {
         ScriptReader { input, partial: PartialStatement::at(1) }
     }
@@ -55,7 +55,7 @@ impl<R: BufRead> ScriptReader<R> {
             let end = bytes.iter().position(|byte| self.partial.push(*byte));
             self.input.consume(end.map_or(length, |end| end + 1));
             let line = self.partial.first_line;
-            let malformed = |problem| ScriptError::Malformed { line, problem };
+            let malformed = |reason| ScriptError::Malformed { line, reason };
             if self.partial.text.len() > STATEMENT_BYTES_MAX {
                 return Err(malformed("the statement is longer than 130 MiB"));
             }
@@ -63,7 +63,7 @@ impl<R: BufRead> ScriptReader<R> {
                 return Ok(None);
             }
             if length == 0 && !self.partial.close() {
-                return Err(malformed("the input ends within this statement"));
+                return Err(malformed("unexpected end of input in this statement"));
             }
             if length == 0 || end.is_some() {
                 let next = PartialStatement::at(self.partial.line);
@@ -85,11 +85,11 @@ impl<R: BufRead> Iterator for ScriptReader<R> {
     }
 }
 
-/// What the next byte belongs to.
+/// Lexer state.
 #[derive(Debug, Clone, Copy)]
-enum Within {
+enum LexerState {
     Code,
-    /// With the byte that ends them.
+    /// Holds the closing quote.
     Quotes(u8),
     LineComment,
     BlockComment,
@@ -98,12 +98,12 @@ enum Within {
 
 #[derive(Debug)]
 struct PartialStatement {
-    /// Empty until the first byte that is neither white space nor in a comment.
+    /// Empty until the first byte that is not whitespace or part of a comment.
     text: Vec<u8>,
-    within: Within,
-    /// The byte before, if it can be the first half of `--`, `/*` or `*/`.
+    state: LexerState,
+    /// The previous byte, if it could start `--`, `/*` or `*/`.
     previous: u8,
-    /// In a trigger: the position in `text` after the last semicolon.
+    /// Inside a trigger, the offset in `text` just after the last semicolon.
     in_trigger: Option<usize>,
     first_line: usize,
     /// The line of the next byte.
@@ -114,7 +114,7 @@ impl PartialStatement {
     fn at(line: usize) -> PartialStatement {
         PartialStatement {
             text: Vec::new(),
-            within: Within::Code,
+            state: LexerState::Code,
             previous: 0,
             in_trigger: None,
             first_line: line,
@@ -122,26 +122,26 @@ impl PartialStatement {
         }
     }
 
-    /// Takes the next byte. Returns whether it ends the statement.
+    /// Consumes one byte. Returns true if it ends the statement.
     fn push(&mut self, byte: u8) -> bool {
         let previous = self.previous;
         self.previous = byte;
         if byte == b'\n' {
             self.line += 1;
         }
-        match (self.within, previous, byte) {
-            (Within::Code, b'-', b'-') | (Within::Code, b'/', b'*') => {
-                self.within = if byte == b'-' { Within::LineComment } else { Within::BlockComment };
+        match (self.state, previous, byte) {
+            (LexerState::Code, b'-', b'-') | (LexerState::Code, b'/', b'*') => {
+                self.state = if byte == b'-' { LexerState::LineComment } else { LexerState::BlockComment };
                 self.previous = 0;
                 if self.text.len() == 1 {
                     self.text.clear();
                 }
             }
-            (Within::Code, ..) => return self.push_code(byte),
-            (Within::Command, _, b'\n') => return true,
-            (Within::Quotes(end), ..) if byte == end => self.within = Within::Code,
-            (Within::LineComment, _, b'\n') | (Within::BlockComment, b'*', b'/') => {
-                self.within = Within::Code;
+            (LexerState::Code, ..) => return self.push_code(byte),
+            (LexerState::Command, _, b'\n') => return true,
+            (LexerState::Quotes(end), ..) if byte == end => self.state = LexerState::Code,
+            (LexerState::LineComment, _, b'\n') | (LexerState::BlockComment, b'*', b'/') => {
+                self.state = LexerState::Code;
                 self.previous = 0;
             }
             _ => {}
@@ -156,9 +156,9 @@ impl PartialStatement {
         if self.text.is_empty() {
             self.first_line = self.line;
             match byte {
-                b'.' | b'\\' => self.within = Within::Command,
+                b'.' | b'\\' => self.state = LexerState::Command,
                 // sqlite3 skips such lines between statements.
-                b'#' => self.within = Within::LineComment,
+                b'#' => self.state = LexerState::LineComment,
                 _ => {}
             }
             if byte.is_ascii_whitespace() || matches!(byte, b';' | b'#') {
@@ -166,9 +166,9 @@ impl PartialStatement {
             }
         }
         match byte {
-            b'\'' | b'"' | b'`' => self.within = Within::Quotes(byte),
-            b'[' => self.within = Within::Quotes(b']'),
-            b';' if self.is_whole() => return true,
+            b'\'' | b'"' | b'`' => self.state = LexerState::Quotes(byte),
+            b'[' => self.state = LexerState::Quotes(b']'),
+            b';' if self.is_complete() => return true,
             b';' => self.in_trigger = Some(self.text.len() + 1),
             b'\r' | b'\n' if matches!(&self.text[..], b"quit" | b"exit" | b"help") => return true,
             // A byte order mark.
@@ -182,8 +182,8 @@ impl PartialStatement {
         false
     }
 
-    /// Whether a semicolon would end the statement. The body of a trigger ends with `; END`.
-    fn is_whole(&self) -> bool {
+    /// Returns true if a semicolon would end the statement. A trigger body ends with `; END`.
+    fn is_complete(&self) -> bool {
         match self.in_trigger {
             Some(at) => sql::begins_with(&String::from_utf8_lossy(&self.text[at..]), &["END"]),
             None if matches!(self.text[0], b'C' | b'c' | b'E' | b'e') => {
@@ -193,19 +193,20 @@ impl PartialStatement {
         }
     }
 
-    /// Ends the last statement, which needs no semicolon. Returns false if it was cut off.
+    /// Finishes the last statement, which needs no semicolon. Returns false if it is incomplete.
     fn close(&mut self) -> bool {
-        match self.within {
-            Within::Quotes(_) => return false,
-            Within::LineComment => self.text.push(b'\n'),
-            Within::BlockComment => self.text.extend_from_slice(b"*/"),
-            Within::Code | Within::Command => {}
+        match self.state {
+            LexerState::Quotes(_) => return false,
+            LexerState::LineComment => self.text.push(b'\n'),
+            LexerState::BlockComment => self.text.extend_from_slice(b"*/"),
+            LexerState::Code | LexerState::Command => {}
         }
-        self.is_whole()
+        self.is_complete()
     }
 }
 
-/// A statement with the same meaning in UTF-8. A text in SQLite may have any bytes, and sqlite3 dumps them as they are.
+/// Rewrites a statement as equivalent valid UTF-8. SQLite strings may contain arbitrary bytes, which sqlite3 dumps
+/// verbatim.
 fn as_utf8(mut bytes: &[u8]) -> Result<String, &'static str> {
     let ascii: String = bytes.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { '_' }).collect();
     let mut text = String::new();
@@ -224,7 +225,7 @@ fn as_utf8(mut bytes: &[u8]) -> Result<String, &'static str> {
                 });
                 text.push_str(&format!("(CAST(x'{}' AS TEXT)||'')", data_encoding::HEXLOWER.encode(&value)));
             }
-            (Err(_), _) => return Err("the statement is not UTF-8"),
+            (Err(_), _) => return Err("the statement is not valid UTF-8"),
         }
     }
     Ok(text)
@@ -234,7 +235,7 @@ fn as_utf8(mut bytes: &[u8]) -> Result<String, &'static str> {
 mod tests {
     use super::*;
 
-    /// The result must not depend on the pieces in which the input comes.
+    /// Checks that the result does not depend on how the input is chunked.
     #[track_caller]
     fn check(text: &[u8], expected: &str) {
         for capacity in [1, 2, 1000] {
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_have_their_lines() {
+    fn reports_line_numbers() {
         check(
             b"\xef\xbb\xbf-- a;\n/*/ ; */;a;b\n;\n# it's\n.mode x;\nquit\nc -- d",
             "2 a|2 b\n|5 .mode x;|6 quit|7 c -- d\n",
@@ -256,14 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_that_is_cut_off_is_an_error() {
-        check(b"a;\nb 'c;", "line 2: the input ends within this statement");
-        check(b"CREATE TRIGGER t BEGIN a;", "line 1: the input ends within this statement");
+    fn rejects_incomplete_statement() {
+        check(b"a;\nb 'c;", "line 2: unexpected end of input in this statement");
+        check(b"CREATE TRIGGER t BEGIN a;", "line 1: unexpected end of input in this statement");
     }
 
     #[test]
-    fn texts_keep_bytes_that_are_not_utf8() {
+    fn preserves_invalid_utf8_in_strings() {
         check(b"a('\xe9''', '\xc3\xa9') /*\xe9*/", "1 a((CAST(x'e927' AS TEXT)||''), '\u{e9}') /*_*/");
-        check(b"a \xe9", "line 1: the statement is not UTF-8");
+        check(b"a \xe9", "line 1: the statement is not valid UTF-8");
     }
 }

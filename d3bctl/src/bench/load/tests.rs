@@ -1,4 +1,4 @@
-//! Tests the event loop against servers that answer, stall, refuse and close connections.
+//! Tests the event loop against servers that respond, stall, reject requests and close connections.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use super::*;
-use crate::bench::{HttpAnswer, WorkKind};
+use crate::bench::{HttpResponse, WorkKind};
 
 enum ScriptedReply {
     Status(u16),
@@ -14,7 +14,7 @@ enum ScriptedReply {
     StallThenStatus(Duration, u16),
 }
 
-/// Starts a server that gives each request the reply that `decide` returns for its number. It runs until the process ends.
+/// Starts a server that replies to request `n` with `decide(n)`. It runs until the process exits.
 fn server(decide: impl Fn(u64) -> ScriptedReply + Send + Sync + 'static) -> LoadTarget {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -50,8 +50,8 @@ fn serve(mut stream: TcpStream, decide: &dyn Fn(u64) -> ScriptedReply, count: &A
                 status
             }
         };
-        let answer = format!("HTTP/1.1 {status} x\r\ncontent-length: 2\r\n\r\nok");
-        if stream.write_all(answer.as_bytes()).is_err() {
+        let response = format!("HTTP/1.1 {status} x\r\ncontent-length: 2\r\n\r\nok");
+        if stream.write_all(response.as_bytes()).is_err() {
             return;
         }
     }
@@ -59,9 +59,9 @@ fn serve(mut stream: TcpStream, decide: &dyn Fn(u64) -> ScriptedReply, count: &A
 
 /// Sends simple requests, and counts their outcomes.
 struct Plain {
-    /// What to do when an answer is lost.
+    /// What to do when a response is lost.
     lost: Lost,
-    begun: u64,
+    started: u64,
     done: u64,
     unknown: u64,
 }
@@ -72,7 +72,7 @@ impl Workload for Plain {
     }
 
     fn begin(&mut self, _: usize) -> usize {
-        self.begun += 1;
+        self.started += 1;
         0
     }
 
@@ -80,20 +80,20 @@ impl Workload for Plain {
         out.extend_from_slice(format!("GET / HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes());
     }
 
-    fn judge(&mut self, _: usize, answer: &HttpAnswer<'_>) -> AnswerVerdict {
-        assert_eq!(answer.body, b"ok");
-        match answer.status {
+    fn check_response(&mut self, _: usize, response: &HttpResponse<'_>) -> ResponseVerdict {
+        assert_eq!(response.body, b"ok");
+        match response.status {
             200 => {
                 self.done += 1;
-                AnswerVerdict::Done(1)
+                ResponseVerdict::Done(1)
             }
-            503 => AnswerVerdict::Refused,
-            status => AnswerVerdict::Wrong(status.to_string()),
+            503 => ResponseVerdict::Refused,
+            status => ResponseVerdict::Wrong(status.to_string()),
         }
     }
 
-    fn lost(&mut self, _: usize, finally: bool) -> Lost {
-        if finally || self.lost == Lost::Unknown {
+    fn lost(&mut self, _: usize, is_final: bool) -> Lost {
+        if is_final || self.lost == Lost::Unknown {
             self.unknown += 1;
         }
         self.lost
@@ -107,40 +107,40 @@ fn plan(clients: usize, milliseconds: u64) -> LoadPlan {
         rate: None,
         warm_up: Duration::ZERO,
         duration: Duration::from_millis(milliseconds),
-        patience: Duration::from_secs(30),
+        timeout: Duration::from_secs(30),
         spread: true,
     }
 }
 
 fn drive(plan: &LoadPlan, targets: &[LoadTarget], lost: Lost) -> (LoadOutcome, Vec<Plain>) {
-    let works = (0..plan.threads).map(|_| Plain { lost, begun: 0, done: 0, unknown: 0 }).collect();
-    run(plan, targets, works, &AtomicBool::new(false), |_| ()).unwrap()
+    let workloads = (0..plan.threads).map(|_| Plain { lost, started: 0, done: 0, unknown: 0 }).collect();
+    run(plan, targets, workloads, &AtomicBool::new(false), |_| ()).unwrap()
 }
 
 #[test]
 fn clients_are_distributed_over_threads() {
-    assert_eq!(shares(10, 3), [4, 3, 3]);
-    assert_eq!(shares(2, 2), [1, 1]);
+    assert_eq!(clients_per_thread(10, 3), [4, 3, 3]);
+    assert_eq!(clients_per_thread(2, 2), [1, 1]);
 }
 
 #[test]
-fn every_operation_of_a_closed_loop_ends_and_is_counted() {
+fn closed_loop_counts_every_operation() {
     let target = server(|_| ScriptedReply::Status(200));
     for threads in [1, 2] {
         let plan = LoadPlan { threads, ..plan(5, 300) };
-        let (outcome, works) = drive(&plan, std::slice::from_ref(&target), Lost::Unknown);
-        let (begun, done) = works.iter().fold((0, 0), |sum, work| (sum.0 + work.begun, sum.1 + work.done));
-        assert!(done > 0 && begun == done, "{begun} were begun, and {done} done");
-        // The last operation of each client ends after the measured time.
+        let (outcome, workloads) = drive(&plan, std::slice::from_ref(&target), Lost::Unknown);
+        let (started, done) = workloads.iter().fold((0, 0), |sum, work| (sum.0 + work.started, sum.1 + work.done));
+        assert!(done > 0 && started == done, "{started} started, but {done} completed");
+        // Each client's last operation finishes after the measurement window.
         assert!(outcome.done() <= done && outcome.done() + 5 >= done, "{} of {done}", outcome.done());
         assert_eq!((outcome.errors, outcome.unknown, outcome.reconnects, outcome.interrupted), (0, 0, 0, false));
-        assert_eq!(outcome.timeline.iter().map(|moment| moment.done).sum::<u64>(), outcome.done());
+        assert_eq!(outcome.timeline.iter().map(|point| point.done).sum::<u64>(), outcome.done());
         assert!(outcome.cpu > Duration::ZERO);
     }
 }
 
 #[test]
-fn a_stall_delays_all_requests_that_are_due_meanwhile() {
+fn open_loop_avoids_coordinated_omission() {
     let stall = Duration::from_millis(400);
     let decide = move |number| {
         if number == 20 { ScriptedReply::StallThenStatus(stall, 200) } else { ScriptedReply::Status(200) }
@@ -156,41 +156,41 @@ fn a_stall_delays_all_requests_that_are_due_meanwhile() {
 }
 
 #[test]
-fn requests_that_an_open_loop_never_sends_count_with_their_age() {
+fn unsent_requests_count_toward_latency() {
     let plan = LoadPlan { rate: Some(100.0), ..plan(1, 500) };
     let slow = server(|_| ScriptedReply::StallThenStatus(Duration::from_millis(100), 200));
-    let (outcome, works) = drive(&plan, &[slow], Lost::Unknown);
+    let (outcome, workloads) = drive(&plan, &[slow], Lost::Unknown);
     assert!(outcome.unsent > 30, "{}", outcome.unsent);
-    assert_eq!(outcome.latency().count(), outcome.unsent + works[0].done);
+    assert_eq!(outcome.latency().count(), outcome.unsent + workloads[0].done);
 }
 
 #[test]
-fn after_a_lost_answer_an_operation_is_unknown_or_sent_again() {
+fn lost_response_is_retried_or_unknown() {
     let decide = |number| if number % 10 == 3 { ScriptedReply::HangUp } else { ScriptedReply::Status(200) };
     let targets = [server(decide), server(decide)];
-    let (outcome, works) = drive(&plan(4, 300), &targets, Lost::Unknown);
+    let (outcome, workloads) = drive(&plan(4, 300), &targets, Lost::Unknown);
     assert!(outcome.unknown > 0 && outcome.reconnects > 0);
-    assert_eq!(works[0].begun, works[0].done + works[0].unknown);
-    assert_eq!(outcome.unknown, works[0].unknown);
+    assert_eq!(workloads[0].started, workloads[0].done + workloads[0].unknown);
+    assert_eq!(outcome.unknown, workloads[0].unknown);
 
-    let (outcome, works) = drive(&plan(4, 300), &targets, Lost::Repeat);
-    assert!(outcome.reconnects > 0 && works[0].done > 0);
-    // Only operations whose answer is lost at the end of the load are unknown.
-    assert_eq!(works[0].begun, works[0].done + works[0].unknown);
-    assert!(works[0].unknown <= 4);
+    let (outcome, workloads) = drive(&plan(4, 300), &targets, Lost::Repeat);
+    assert!(outcome.reconnects > 0 && workloads[0].done > 0);
+    // Only operations whose response is lost at the end of the run are unknown.
+    assert_eq!(workloads[0].started, workloads[0].done + workloads[0].unknown);
+    assert!(workloads[0].unknown <= 4);
 }
 
 #[test]
-fn errors_are_counted_and_refused_operations_are_sent_again() {
+fn counts_errors_and_retries_rejections() {
     let decide =
         |number| ScriptedReply::Status(if number % 7 == 3 { 500 } else { 503 - 303 * u16::from(number % 2 == 0) });
-    let (outcome, works) = drive(&plan(2, 400), &[server(decide)], Lost::Unknown);
-    assert!(outcome.errors > 0 && outcome.refused > 0 && works[0].done > 0);
+    let (outcome, workloads) = drive(&plan(2, 400), &[server(decide)], Lost::Unknown);
+    assert!(outcome.errors > 0 && outcome.refused > 0 && workloads[0].done > 0);
     assert!(outcome.examples.contains(&"500".to_owned()), "{:?}", outcome.examples);
 }
 
 #[test]
-fn a_server_that_is_down_is_reported() {
+fn reports_unreachable_server() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let target = LoadTarget { address: free, host: free.to_string(), prefix: String::new(), tls: None };
     let (outcome, _) = drive(&plan(2, 200), &[target], Lost::Repeat);
@@ -198,15 +198,15 @@ fn a_server_that_is_down_is_reported() {
 }
 
 #[test]
-fn a_load_can_be_stopped() {
+fn stops_early() {
     let target = server(|_| ScriptedReply::Status(200));
     let stop = AtomicBool::new(false);
-    let works = vec![Plain { lost: Lost::Unknown, begun: 0, done: 0, unknown: 0 }];
-    let (outcome, works) = run(&plan(2, 60_000), &[target], works, &stop, |progress| {
+    let workloads = vec![Plain { lost: Lost::Unknown, started: 0, done: 0, unknown: 0 }];
+    let (outcome, workloads) = run(&plan(2, 60_000), &[target], workloads, &stop, |progress| {
         if progress.done > 10 {
             stop.store(true, Ordering::Relaxed);
         }
     })
     .unwrap();
-    assert!(outcome.interrupted && works[0].done > 10 && outcome.measured < Duration::from_secs(30));
+    assert!(outcome.interrupted && workloads[0].done > 10 && outcome.measured < Duration::from_secs(30));
 }

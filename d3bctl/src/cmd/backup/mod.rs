@@ -1,4 +1,4 @@
-//! `backup`, `restore`.
+//! The `backup` and `restore` commands.
 
 mod bucket;
 
@@ -19,7 +19,7 @@ use crate::session::{CATALOGUE, Session, print_error};
 use crate::transfer::{BUFFER_BYTES, Expected, InputFile, OutputFile, default_target, is_standard_stream};
 use bucket::{report_corrupt_copies, report_left_out};
 
-/// How long the cluster may take to restore a backup, plus a second for each MiB.
+/// Base timeout for a restore. One second is added per MiB.
 const RESTORE_WAIT: Duration = Duration::from_secs(60);
 const RESTORE_BYTES_PER_SECOND: u64 = 1 << 20;
 
@@ -33,14 +33,14 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
     }
     if arguments.file.as_deref().is_some_and(is_standard_stream) && io::stdout().is_terminal() {
         return Err(
-            Exit::Usage.with_hint("a backup cannot be written to a terminal", "name a file, or write to a pipe")
+            Exit::Usage.with_hint("cannot write a backup to a terminal", "specify a file, or redirect the output")
         );
     }
     let progress = Indicator::waiting(&session.settings, "waiting for copies of all databases");
     let wait = session.settings.timeout.unwrap_or(TIMEOUT_MAX);
     let request =
         || Request::get(&["v1", "backup"]).waiting(wait, session.settings.timeout.is_some()).probing("readyz");
-    // A database that is damaged on one replica may be whole on the next one.
+    // A database that is corrupt on one replica may be intact on the next.
     let mut response = match session.send(&request().parameter("whole", "true")) {
         Err(error) if error.is(Code::DatabaseFenced) => session.send(&request())?,
         response => response?,
@@ -61,23 +61,24 @@ pub(super) fn backup(arguments: &Backup, session: &Session, output: &mut Output)
     report_corruption(&header)
 }
 
-/// Refuses what was meant for the continuous backup: `backup status` would write all data to a file with that name.
+/// Rejects arguments that were meant for the continuous backup. Otherwise `backup status` would write a full backup to
+/// a file named "status".
 fn check_is_file(file: &Path) -> Result<(), CliError> {
     let (cause, hint) = match file.to_str().unwrap_or_default() {
         word @ ("status" | "info" | "show" | "ls") => (
-            format!("there is no command backup {word}; a file with that name is ./{word}"),
-            "d3bctl cluster status and d3bctl backup list show the continuous backup",
+            format!("unknown command backup {word}; to use a file with that name, write ./{word}"),
+            "to inspect the continuous backup, use d3bctl cluster status or d3bctl backup list",
         ),
         url if url.contains("://") => (
             "this command takes a file, not a URL".to_owned(),
-            "replicas with backup.url write to a store, and d3bctl backup verify URL checks it",
+            "set backup.url on the replicas to back up to a store, and check it with d3bctl backup verify URL",
         ),
         _ => return Ok(()),
     };
     Err(Exit::Usage.with_hint(cause, hint))
 }
 
-/// Names the damaged databases of a backup.
+/// Reports the corrupt databases in a backup.
 fn report_corruption(header: &Header) -> Result<(), CliError> {
     report_corrupt_copies(header);
     report_left_out(&header.left_out)
@@ -94,28 +95,28 @@ fn verify(file: &Path, session: &Session) -> Result<(), CliError> {
     let header = read_archive(from, "verifying", file, session)?;
     let summary = summary(&header);
     let first = header.slot_min();
-    session.note(&format!("{}: no damage; {summary}; can be restored to slot {first} and later", file.display()));
+    session.note(&format!("{}: intact; {summary}; can be restored to slot {first} or later", file.display()));
     report_corruption(&header)?;
     check_no_corrupt_copies(header.databases.iter().filter(|database| database.damage.is_some()).count())
 }
 
-/// Verifies an archive, and shows the progress. Its length is known after the header.
+/// Verifies an archive and shows progress. The total size is known once the header has been read.
 fn read_archive(from: &mut dyn Read, message: &str, path: &Path, session: &Session) -> Result<Header, CliError> {
     let mut progress = None;
     let mut show = |header: &Header, bytes: u64| {
         let new = || Indicator::bytes(&session.settings, message, Some(header.bytes()));
-        // The header does not have the length of the log, which comes last.
+        // The header's total excludes the log, which comes last.
         progress.get_or_insert_with(new).set(bytes.min(header.bytes()));
     };
-    let corrupt = "take another backup, or use an older one; d3b restores no part of a damaged one";
+    let corrupt = "take a new backup or use an older one; d3b does not restore any part of a corrupt backup";
     archive::verify(&mut BufReader::with_capacity(BUFFER_BYTES, from), &mut show).map_err(|error| match error {
         ArchiveError::Source(error) => error.downcast().unwrap_or_else(at(path)),
-        ArchiveError::Cut(_) | ArchiveError::Corrupt(_) => Exit::Integrity.with_hint(error, corrupt),
-        _ => Exit::Rejected.with_hint(error, "use a file that d3bctl backup has written"),
+        ArchiveError::Truncated(_) | ArchiveError::Corrupt(_) => Exit::Integrity.with_hint(error, corrupt),
+        _ => Exit::Rejected.with_hint(error, "use a file written by d3bctl backup"),
     })
 }
 
-/// Reads a response, and writes what was read to the target. Its errors contain a [`CliError`].
+/// Copies a response to a file as it is read. Its I/O errors wrap a [`CliError`].
 struct Tee<'a> {
     response: &'a mut Response,
     target: &'a mut OutputFile,
@@ -146,13 +147,18 @@ fn send_archives(arguments: &RestoreArguments, session: &Session) -> Result<Opti
 }
 
 pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &mut Output) -> Result<(), CliError> {
-    // A restore of the whole cluster brings back accounts.
+    // A full restore also restores accounts.
     let session = &if arguments.db.is_none() { super::accounts::reauthenticate(session)? } else { session.clone() };
     let sent = match arguments.file.to_str().filter(|text| text.contains("://")) {
         None => send_archives(arguments, session),
-        Some(_) if !arguments.log.is_empty() => Err(Exit::Usage.error("--log is for files: a URL has the whole log")),
+        Some(_) if !arguments.log.is_empty() => {
+            Err(Exit::Usage.error("--log applies only to files; a continuous backup already contains the whole log"))
+        }
         Some(url) => bucket::stage(url, arguments, session)?.map_or(Ok(None), |(client, request)| {
-            let _progress = Indicator::waiting(&session.settings, "the cluster applies the log and installs the files");
+            let _progress = Indicator::waiting(
+                &session.settings,
+                "waiting for the cluster to replay the log and install the files",
+            );
             session.write_with(&client, &request, &[])
         }),
     };
@@ -165,18 +171,19 @@ pub(super) fn restore(arguments: &RestoreArguments, session: &Session, output: &
     let (restored, body): (api::Restore, _) = response.json_and_bytes()?;
     let api::Restore { restored_slot: slot, restored_time: time, databases, media, .. } = &restored;
     let what = match arguments.name.as_ref().or(arguments.db.as_ref()) {
-        Some(name) => format!("the database {name}"),
+        Some(name) => format!("database {name}"),
         None => format!("{databases} database{}", if *databases == 1 { "" } else { "s" }),
     };
     let files = if *media == 1 { "file" } else { "files" };
-    let sentence = format!("restored {what} and {media} media {files} as of slot {slot} ({time})");
+    let message = format!("restored {what} and {media} media {files} as of slot {slot} ({time})");
     let fields = fields(&restored, columns![slot, cluster, restored_slot, restored_time, databases, media]);
-    output.change(&body, &sentence, fields)?;
+    output.change(&body, &message, fields)?;
     output.flush()?;
     report_credentials("revived", &restored.revived, "delete any that were revoked after the restored slot");
-    let advice = "an account whose name exists in this cluster is not restored, nor are tokens that depend on it";
+    let advice = "accounts whose names already exist in this cluster were not restored, nor were tokens that depend on \
+         them";
     report_credentials("skipped", &restored.skipped, advice);
-    for api::LeftOut { name, problem, .. } in &restored.unverified {
+    for api::CorruptDatabase { name, problem, .. } in &restored.unverified {
         print_error(&format!("database {name} was restored from a corrupt copy: {problem}"));
     }
     report_left_out(&restored.left_out)?;
@@ -187,7 +194,7 @@ fn check_no_corrupt_copies(count: usize) -> Result<(), CliError> {
     if count == 0 {
         return Ok(());
     }
-    let cause = format!("corrupt copies, whose rows may be wrong: {count}");
+    let cause = format!("corrupt copies whose rows may be wrong: {count}");
     Err(Exit::Integrity.with_hint(cause, "see A DATABASE IS DAMAGED in d3b-recovery(7)"))
 }
 

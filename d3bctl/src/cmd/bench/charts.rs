@@ -1,15 +1,15 @@
-//! Draws the latencies and the throughput of a benchmark with block characters, in less than 80 columns.
+//! Latency and throughput charts drawn with block characters, in under 80 columns.
 
-use crate::bench::measure::Moment;
+use crate::bench::measure::TimelinePoint;
 
-/// The width of the longest bar, and of the time axis, in characters.
+/// Width of the longest bar and of the time axis, in characters.
 const BAR_WIDTH: u64 = 42;
 const AXIS_WIDTH: usize = 60;
-/// The height of the throughput, in lines.
+/// Height of the throughput chart, in lines.
 const HEIGHT: u64 = 6;
-/// A histogram with more bars than this gets fewer for each power of ten.
+/// Histograms with more bars than this switch to coarser buckets.
 const BARS_MAX: usize = 16;
-/// Where the bars of a histogram begin within a power of ten.
+/// Bucket boundaries within each power of ten.
 const FINE_STEPS: &[u64] = &[10, 15, 20, 30, 50, 70];
 const COARSE_STEPS: &[u64] = &[10, 20, 50];
 
@@ -19,7 +19,7 @@ const WIDE: [&str; 9] =
 const HIGH: [&str; 9] =
     [" ", "\u{2581}", "\u{2582}", "\u{2583}", "\u{2584}", "\u{2585}", "\u{2586}", "\u{2587}", "\u{2588}"];
 
-/// A histogram with a logarithmic scale. `counts` has latencies in microseconds, rising, and how often each occurred.
+/// Draws a log-scale histogram. `counts` holds `(microseconds, count)` pairs in ascending order.
 pub(super) fn histogram(counts: &[(u64, u64)]) -> Vec<String> {
     let (Some((least, _)), Some((most, _))) = (counts.first(), counts.last()) else { return Vec::new() };
     let bounds = Some(bounds(FINE_STEPS, *least, *most)).filter(|bounds| bounds.len() <= BARS_MAX + 1);
@@ -30,7 +30,7 @@ pub(super) fn histogram(counts: &[(u64, u64)]) -> Vec<String> {
     let longest = bars.iter().copied().max().unwrap_or(1);
     let mut lines = vec![format!("{:>15}  {:>8}", "latency in ms", "requests")];
     for (bar, count) in bounds.windows(2).zip(bars) {
-        // Rounding up shows even a single slow request.
+        // Round up so that even a single slow request is visible.
         let eighths = (count * BAR_WIDTH * 8).div_ceil(longest) as usize;
         let from = bar[0] as f64 / 1e3;
         let to = bar[1] as f64 / 1e3;
@@ -41,7 +41,7 @@ pub(super) fn histogram(counts: &[(u64, u64)]) -> Vec<String> {
     lines
 }
 
-/// The bounds of the bars: from the last one that is not above `least` to the first one above `most`.
+/// Returns the bucket boundaries that cover `least..=most`.
 fn bounds(steps: &[u64], least: u64, most: u64) -> Vec<u64> {
     let rising = (0..12).flat_map(|power| steps.iter().map(move |step| step * 10_u64.pow(power)));
     let all: Vec<u64> = std::iter::once(0).chain(rising).collect();
@@ -49,13 +49,13 @@ fn bounds(steps: &[u64], least: u64, most: u64) -> Vec<u64> {
     all[above(least) - 1..=above(most)].to_vec()
 }
 
-/// The requests a second over a load of this length. In a long load, a column is the mean of several seconds.
-pub(super) fn throughput(timeline: &[Moment], seconds: f64) -> Vec<String> {
+/// Draws requests per second over time. In long runs, each column averages several seconds.
+pub(super) fn throughput(timeline: &[TimelinePoint], seconds: f64) -> Vec<String> {
     let step = timeline.len().div_ceil(AXIS_WIDTH).max(1);
-    let rate = |(index, moments): (usize, &[Moment])| {
+    let rate = |(index, points): (usize, &[TimelinePoint])| {
         let length = (seconds - (index * step) as f64).min(step as f64);
-        let done: u64 = moments.iter().map(|moment| moment.done).sum();
-        // A short rest at the end says little about the rate.
+        let done: u64 = points.iter().map(|point| point.done).sum();
+        // Drop a short final interval, whose rate would be noisy.
         (index == 0 || length >= 0.5).then(|| done as f64 / length.max(0.001))
     };
     let rates: Vec<f64> = timeline.chunks(step).enumerate().filter_map(rate).collect();
@@ -64,7 +64,7 @@ pub(super) fn throughput(timeline: &[Moment], seconds: f64) -> Vec<String> {
         return Vec::new();
     }
     let width = AXIS_WIDTH / rates.len();
-    let mut lines = vec!["requests a second".to_owned()];
+    let mut lines = vec!["requests per second".to_owned()];
     for line in (0..HEIGHT).rev() {
         let block = |rate: &f64| {
             let eighths = (rate / top * (HEIGHT * 8) as f64).ceil() as u64;
@@ -85,9 +85,9 @@ pub(super) fn throughput(timeline: &[Moment], seconds: f64) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn timeline(done: impl IntoIterator<Item = u64>) -> Vec<Moment> {
-        let moment = |(second, done)| Moment { second, done, p50_us: 0, p99_us: 0, max_us: 0 };
-        done.into_iter().enumerate().map(moment).collect()
+    fn timeline(done: impl IntoIterator<Item = u64>) -> Vec<TimelinePoint> {
+        let point = |(second, done)| TimelinePoint { second, done, p50_us: 0, p99_us: 0, max_us: 0 };
+        done.into_iter().enumerate().map(point).collect()
     }
 
     #[test]
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_without_service_is_a_hole_and_a_short_last_one_is_not() {
+    fn outage_is_a_gap_but_short_last_second_is_not() {
         let lines = throughput(&timeline([600, 0, 300]), 2.5);
         let full = HIGH[8].repeat(20);
         let hole = " ".repeat(20);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_fits_the_terminal() {
+    fn long_run_fits_terminal_width() {
         let lines = throughput(&timeline(std::iter::repeat_n(50, 3_600)), 3_600.0);
         assert_eq!(lines[1], format!("      50 |{}", HIGH[8].repeat(60)));
     }

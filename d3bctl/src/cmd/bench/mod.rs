@@ -1,4 +1,5 @@
-//! `bench`: creates databases, loads them, verifies on every replica what was written, and drops them.
+//! The `bench` command: creates databases, runs the load, verifies the writes on every replica, and drops the
+//! databases.
 
 mod charts;
 mod report;
@@ -18,7 +19,7 @@ use serde_json::json;
 use super::all_serve;
 use super::database::put_file;
 use crate::bench::d3b::{D3b, FILL, Spec, TABLES, content, given_id};
-use crate::bench::load::{LoadPlan, run as load, shares};
+use crate::bench::load::{LoadPlan, clients_per_thread, run as load};
 use crate::bench::mix::{Mix, OperationKind};
 use crate::bench::{Ledger, LoadOutcome, LoadTarget, Tls};
 use crate::cli::{Bench, BenchTarget};
@@ -31,28 +32,28 @@ use crate::signals;
 use report::Report;
 use verify::{ReplicaAt, Verification, current_slot, verify};
 
-/// The number of files in each database to fetch.
+/// Preloaded media files per database.
 const FILES: u64 = 64;
-/// The most rows and bytes that one statement inserts before the load.
+/// Maximum rows and bytes per preload statement.
 const FILL_ROWS_MAX: u64 = 10_000;
 const FILL_BYTES_MAX: u64 = 1 << 20;
-/// How long to try one address of a server before the next one.
+/// Connect timeout for each of a server's addresses.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// How much longer than its timeout an answer may take.
+/// Extra time to wait for a response after the request timeout.
 const GRACE: Duration = Duration::from_secs(2);
-/// The least timeout of a request before and after the load. `--timeout` is meant for the load.
+/// Minimum timeout for setup and verification requests. `--timeout` is meant for the load itself.
 const STEP_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let (spec, run) = spec(arguments, session);
     if session.settings.flags.dry_run {
         let databases = spec.databases.len();
-        let line = format!("would create {databases} databases named {run}..., and load them with {}\n", spec.mix);
+        let line = format!("would create {databases} databases named {run}... and run the workload {}\n", spec.mix);
         return output.raw(line.as_bytes());
     }
     let targets = targets(arguments.target, session)?;
     let names = if spec.databases.len() == 1 { run.clone() } else { format!("{run}-...") };
-    let leftovers = format!("there may be databases named {names}; drop them with d3bctl delete");
+    let leftovers = format!("databases named {names} may be left over; drop them with d3bctl delete");
     let stop = signals::stop_gracefully(leftovers);
     let mut created = 0;
     let measured = prepare(&spec, &mut created, session)
@@ -75,21 +76,21 @@ pub(super) fn run(arguments: &Bench, session: &Session, output: &mut Output) -> 
 
 fn check(outcome: &LoadOutcome, verification: &Verification) -> Result<(), CliError> {
     if !verification.problems.is_empty() {
-        let hint = "this is a bug of d3b or a faulty disk: keep the data and the logs of the replicas";
-        return Err(Exit::Integrity.with_hint("the replicas do not have exactly the acknowledged writes", hint));
+        let hint = "this indicates a bug in d3b or a faulty disk; preserve the replicas' data and logs";
+        return Err(Exit::Integrity.with_hint("replica contents do not match the acknowledged writes", hint));
     }
     if outcome.errors > 0 {
-        let cause = format!("{} operations were answered with an error", outcome.errors);
+        let cause = format!("{} operations failed", outcome.errors);
         return Err(Exit::Rejected.with_hint(cause, "the report shows the first few errors"));
     }
     all_serve(verification.unasked())
 }
 
 fn cannot_run(error: std::io::Error) -> CliError {
-    rejected(format!("the benchmark cannot run: {error}"))
+    rejected(format!("cannot run the benchmark: {error}"))
 }
 
-/// The load, and the name of this run, with which the names of its databases begin.
+/// Returns the workload parameters and the run name, which prefixes the database names.
 fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
     let mix: Mix = arguments.work.clone();
     let random = uuid::Uuid::now_v7().simple().to_string();
@@ -119,21 +120,21 @@ fn spec(arguments: &Bench, session: &Session) -> (Arc<Spec>, String) {
     (Arc::new(spec), run)
 }
 
-/// The servers, in the order in which a client tries them.
+/// Returns the servers in failover order.
 fn targets(target: BenchTarget, session: &Session) -> Result<Vec<LoadTarget>, CliError> {
     let mut endpoints = session.client.endpoints().to_vec();
     if target == BenchTarget::Leader {
         let cluster = session.cluster()?;
         let leader = cluster.replicas.iter().find(|replica| Some(replica.id) == cluster.leader);
         let leader = leader.and_then(|replica| replica.http.as_deref()?.parse::<Endpoint>().ok());
-        let leader = leader.ok_or_else(|| Exit::Timeout.error("the address of the leader is not known"))?;
+        let leader = leader.ok_or_else(|| Exit::Timeout.error("the leader's address is unknown"))?;
         endpoints.retain(|endpoint| *endpoint != leader);
         endpoints.insert(0, leader);
     }
     endpoints.iter().map(|endpoint| resolve(endpoint, &session.settings.tls)).collect()
 }
 
-/// The first address of an endpoint that accepts a connection, or else its first address.
+/// Resolves an endpoint to the first address that accepts a connection, falling back to its first address.
 fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError> {
     let host = endpoint.authority();
     let addresses: Vec<SocketAddr> = host.to_socket_addrs().map_err(cannot_run)?.collect();
@@ -142,7 +143,7 @@ fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError>
         [only] => Some(only),
         several => several.iter().find(listening).or(several.first()),
     };
-    let no_address = || Exit::Timeout.error(format!("{endpoint} has no address"));
+    let no_address = || Exit::Timeout.error(format!("cannot resolve {endpoint}"));
     let address = *address.ok_or_else(no_address)?;
     let tls = if endpoint.is_https() {
         let name = ServerName::try_from(endpoint.host().to_owned()).map_err(|_| no_address())?;
@@ -153,13 +154,13 @@ fn resolve(endpoint: &Endpoint, tls: &ClientTls) -> Result<LoadTarget, CliError>
     Ok(LoadTarget { address, host: host.to_owned(), prefix: endpoint.prefix().to_owned(), tls })
 }
 
-/// Sends a write before or after the load.
+/// Sends a setup or cleanup write.
 fn change(request: Request, db: &str, session: &Session) -> Result<(), CliError> {
     let request = session.change(request, db).waiting(session.settings.wait().max(STEP_WAIT), true);
     session.write(&request).map(|_| ())
 }
 
-/// Creates the databases, and fills them with what the load reads and updates. `created` counts them.
+/// Creates the databases and preloads their rows and files. Increments `created` for each database.
 fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), CliError> {
     let progress = Indicator::items(&session.settings, "creating databases", spec.databases.len() as u64);
     let text = "x".repeat(spec.size);
@@ -170,7 +171,7 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), Cl
         let batch = Request::post(&["v1", "db", db, "batch"]);
         change(batch.json(&json!({ "statements": statements })), db, session)?;
         let step = (FILL_BYTES_MAX / (spec.size as u64 + 16)).clamp(1, FILL_ROWS_MAX);
-        for first in (1..=spec.rows).step_by(usize::try_from(step).expect("a small number")) {
+        for first in (1..=spec.rows).step_by(usize::try_from(step).expect("step fits in usize")) {
             let last = spec.rows.min(first + step - 1);
             let query = Request::post(&["v1", "db", db, "query"]);
             let fill = json!({ "sql": FILL, "args": [first, last, text] });
@@ -187,8 +188,8 @@ fn prepare(spec: &Spec, created: &mut usize, session: &Session) -> Result<(), Cl
     Ok(())
 }
 
-/// Waits until every replica has applied the preparation, because stale reads need its rows. A replica that cannot be reached is
-/// skipped; the load will report it.
+/// Waits until every replica has applied the setup writes, which stale reads depend on. Unreachable replicas are
+/// skipped here and reported by the run.
 fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<(), CliError> {
     let progress = Indicator::waiting(&session.settings, "waiting for the replicas");
     let slot = current_slot(&spec.databases[0], session)?;
@@ -204,7 +205,7 @@ fn catch_up(spec: &Spec, targets: &[LoadTarget], session: &Session) -> Result<()
     Ok(())
 }
 
-/// Runs the load. Returns its outcome, and for each database what was acknowledged.
+/// Runs the load. Returns the results and each database's acknowledged writes.
 fn measure(
     arguments: &Bench,
     spec: &Arc<Spec>,
@@ -214,35 +215,35 @@ fn measure(
 ) -> Result<(LoadOutcome, Vec<Ledger>), CliError> {
     let clients = arguments.clients as usize;
     let threads = arguments.threads.min(arguments.clients) as usize;
-    allow_files(clients);
+    raise_file_limit(clients);
     let plan = LoadPlan {
         clients,
         threads,
         rate: arguments.rate,
         warm_up: arguments.warm_up,
         duration: arguments.duration,
-        patience: session.settings.wait() + GRACE,
+        timeout: session.settings.wait() + GRACE,
         spread: arguments.target == BenchTarget::All,
     };
     let mut first = 0;
-    let works = shares(clients, threads).into_iter().map(|share| {
-        let work = D3b::new(spec, first, share);
-        first += share as u64;
+    let workloads = clients_per_thread(clients, threads).into_iter().map(|count| {
+        let work = D3b::new(spec, first, count);
+        first += count as u64;
         work
     });
-    let whole = arguments.warm_up + arguments.duration;
-    let progress = Indicator::time(&session.settings, "", whole);
+    let total = arguments.warm_up + arguments.duration;
+    let progress = Indicator::time(&session.settings, "", total);
     let mut last = (Duration::ZERO, 0);
-    let (outcome, works) = load(&plan, targets, works.collect(), stop, |now| {
+    let (outcome, workloads) = load(&plan, targets, workloads.collect(), stop, |now| {
         let seconds = (now.elapsed - last.0).as_secs_f64();
-        // The rate changes once a second, so that people can read it.
+        // Update the displayed rate only once per second, to keep it readable.
         if seconds >= 1.0 {
             let rate = (now.done - last.1) as f64 / seconds;
             let phase = if now.elapsed < arguments.warm_up { "warming up" } else { "measuring" };
             progress.set_message(format!("{phase}, {rate:.0} requests/s"));
             last = (now.elapsed, now.done);
         }
-        progress.set(u64::try_from(now.elapsed.min(whole).as_millis()).unwrap_or(u64::MAX));
+        progress.set(u64::try_from(now.elapsed.min(total).as_millis()).unwrap_or(u64::MAX));
     })
     .map_err(cannot_run)?;
     drop(progress);
@@ -250,15 +251,15 @@ fn measure(
         session.note("stopped early; verifying what was written");
     }
     let mut ledgers = vec![Ledger::default(); spec.databases.len()];
-    for work in works {
+    for work in workloads {
         ledgers.iter_mut().zip(work.into_ledgers()).for_each(|(all, ledger)| all.merge(ledger));
     }
     Ok((outcome, ledgers))
 }
 
-/// Raises the limit of open files, because each client has a connection. If that fails, the report will have connections that
-/// were refused.
-fn allow_files(clients: usize) {
+/// Raises the open file limit to allow one connection per client. If this fails, the report will show failed
+/// connections.
+fn raise_file_limit(clients: usize) {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let needed = clients as u64 + 64;
     if current.is_some_and(|current| current < needed) {
@@ -267,14 +268,14 @@ fn allow_files(clients: usize) {
     }
 }
 
-/// Drops the databases. After an error it goes on with the next one.
+/// Drops the databases, continuing after errors.
 fn drop_databases(databases: &[String], session: &Session) -> Result<(), CliError> {
     let progress = Indicator::items(&session.settings, "dropping databases", databases.len() as u64);
     let mut result = Ok(());
     for db in databases {
         let dropped = change(Request::new(Method::DELETE, &["v1", "db", db]), CATALOGUE, session);
         if let Err(error) = dropped {
-            print_error(&format!("{db} could not be dropped: {error}"));
+            print_error(&format!("cannot drop {db}: {error}"));
             result = Err(error);
         }
         progress.add(1);

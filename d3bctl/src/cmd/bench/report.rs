@@ -1,4 +1,4 @@
-//! The report of a benchmark. Its fields in JSON are documented in d3bctl(1).
+//! The benchmark report. Its JSON fields are documented in d3bctl(1).
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use serde::Serialize;
 use super::charts;
 use super::verify::Verification;
 use crate::bench::d3b::Spec;
-use crate::bench::measure::{Latency, LoadOutcome, Moment};
+use crate::bench::measure::{Latency, LoadOutcome, TimelinePoint};
 use crate::cli::{Bench, BenchTarget, Format};
 use crate::error::CliError;
 use crate::output::{Column, Output, columns, json, text};
 use crate::session::Session;
 
-/// If the load generator used more than this part of its cores, it may have been the bottleneck.
+/// Above this CPU utilization, the load generator may have been the bottleneck.
 const BUSY: f64 = 0.9;
 
 /// Latencies in microseconds.
@@ -50,11 +50,11 @@ struct KindReport {
     latency_us: Latencies,
 }
 
-/// The cost of the load generator itself.
+/// The load generator's own overhead.
 #[derive(Debug, Serialize)]
 struct GeneratorReport {
     cpu_us_per_request: f64,
-    /// The part of its time in which an average thread was running.
+    /// Average CPU utilization per thread, from 0 to 1.
     busy: f64,
 }
 
@@ -91,9 +91,9 @@ pub(super) struct Report<'a> {
     reconnects: u64,
     messages: Vec<String>,
     generator: GeneratorReport,
-    timeline: &'a [Moment],
+    timeline: &'a [TimelinePoint],
     verification: &'a Verification,
-    /// For the histogram, which only people get.
+    /// Used only for the histogram in table output.
     #[serde(skip)]
     latency: Latency,
 }
@@ -181,7 +181,7 @@ impl<'a> Report<'a> {
         Ok(())
     }
 
-    /// A row for each kind of operation, and one for all together if there are several.
+    /// Returns one row per operation kind, plus a total if there are several.
     fn rows(&self) -> Vec<KindReport> {
         let mut rows = self.kinds.clone();
         if rows.len() > 1 {
@@ -230,9 +230,9 @@ impl<'a> Report<'a> {
             fields.push(("backlog", text(backlog)));
         }
         let failures = [
-            (self.errors, "answered with an error"),
-            (self.refused, "refused for now"),
-            (self.unknown, "of unknown outcome"),
+            (self.errors, "failed"),
+            (self.refused, "temporarily rejected"),
+            (self.unknown, "with unknown outcome"),
             (self.reconnects, "connections lost or refused"),
         ];
         let failures: Vec<String> =
@@ -252,22 +252,22 @@ fn counted(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The result of the verification, in a sentence.
+/// Summarizes the verification in one line.
 fn verified(verification: &Verification) -> String {
     let written = [(verification.rows, "row"), (verification.changes, "change"), (verification.files, "file")];
     let written: Vec<String> =
         written.iter().filter(|(count, _)| *count > 0).map(|(count, what)| counted(*count, what)).collect();
     let written = if written.is_empty() { "nothing was written".to_owned() } else { written.join(", ") };
-    let asked = verification.replicas.len() - verification.unasked();
-    let replicas = counted(asked as u64, "replica");
+    let checked = verification.replicas.len() - verification.unasked();
+    let replicas = counted(checked as u64, "replica");
     let slot = verification.slot;
     let found = match verification.problems.len() as u64 {
-        0 if asked == 0 => "on no replica".to_owned(),
+        0 if checked == 0 => "on no replica".to_owned(),
         0 => format!("on {replicas} at slot {slot}, with equal fingerprints"),
-        problems => format!("NOT as acknowledged: {} on {replicas} at slot {slot}", counted(problems, "problem")),
+        problems => format!("MISMATCH: {} on {replicas} at slot {slot}", counted(problems, "problem")),
     };
     let unasked = verification.replicas.iter().filter_map(|replica| Some((replica.id, replica.unasked.as_ref()?)));
-    let unasked: String = unasked.map(|(id, cause)| format!("; replica {id} could not be asked: {cause}")).collect();
+    let unasked: String = unasked.map(|(id, cause)| format!("; cannot verify replica {id}: {cause}")).collect();
     format!("{written} {found}{unasked}")
 }
 
@@ -287,7 +287,7 @@ const KIND_COLUMNS: &[Column<KindReport>] = columns![
     "max ms" = |row| milliseconds(row.latency_us.max),
 ];
 
-const SECOND_COLUMNS: &[Column<Moment>] = columns![
+const SECOND_COLUMNS: &[Column<TimelinePoint>] = columns![
     second,
     done,
     "p50 ms" = |second| milliseconds(second.p50_us),

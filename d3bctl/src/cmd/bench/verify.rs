@@ -1,4 +1,4 @@
-//! Verifies after a load that every replica has exactly the acknowledged writes, as of the same slot.
+//! Verifies after a run that every replica holds exactly the acknowledged writes, as of one slot.
 
 use d3b::api::{DatabaseInfo, MediaInfo, MediaList};
 use d3b::client::{HttpClient, Request, Response};
@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 use super::STEP_WAIT;
 use crate::bench::d3b::{Spec, content};
 use crate::bench::ledger::Number;
-use crate::bench::verify::{ENTRIES, FoundContents, Given, THINGS, compare, present_query};
+use crate::bench::verify::{ENTRIES, FoundContents, InitialContents, THINGS, compare, present_query};
 use crate::bench::{Ledger, Tally};
 use crate::error::CliError;
 use crate::output::progress::Indicator;
 use crate::session::Session;
 
-/// The most rows of unknown outcome in one query.
+/// Maximum rows with an unknown outcome per query.
 const NAMED_MAX: usize = 200;
-/// The number of media files in one request for the list.
+/// Page size for listing media files.
 const PAGE: usize = 10_000;
-/// The number of files of each database whose bytes are compared.
+/// Number of files per database to download and compare.
 const FETCHED_MAX: usize = 16;
-/// The most problems of one replica in the report.
+/// Maximum mismatches reported per replica.
 const PROBLEMS_MAX: usize = 10;
 
 #[derive(Debug, Serialize)]
@@ -37,7 +37,7 @@ pub(super) struct ReplicaReport {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Verification {
-    /// The slot as of which the replicas were compared.
+    /// The slot at which the replicas were compared.
     pub slot: u64,
     /// The number of acknowledged rows in all databases.
     pub rows: u64,
@@ -46,7 +46,7 @@ pub(super) struct Verification {
     /// The number of acknowledged media files.
     pub files: u64,
     pub replicas: Vec<ReplicaReport>,
-    /// How the replicas differ from each other or from the acknowledged writes. There should be none.
+    /// Differences between replicas, or from the acknowledged writes. Normally empty.
     pub problems: Vec<String>,
 }
 
@@ -71,7 +71,7 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
             Ok((fingerprints, found)) => {
                 let all = found.len();
                 let shown = found.into_iter().take(PROBLEMS_MAX);
-                problems.extend(shown.map(|problem| format!("replica {}: {problem}", replica.id)));
+                problems.extend(shown.map(|mismatch| format!("replica {}: {mismatch}", replica.id)));
                 if all > PROBLEMS_MAX {
                     problems.push(format!("replica {}: and {} more", replica.id, all - PROBLEMS_MAX));
                 }
@@ -81,17 +81,17 @@ pub(super) fn verify(spec: &Spec, ledgers: &[Ledger], session: &Session) -> Resu
         }
         replicas.push(report);
     }
-    problems.extend(different(spec, &replicas));
+    problems.extend(fingerprint_mismatches(spec, &replicas));
     let rows = ledgers.iter().flat_map(|ledger| ledger.inserted.values()).map(|tally| tally.count).sum();
     let changes = ledgers.iter().map(|ledger| ledger.updated.count).sum();
     let files = ledgers.iter().map(|ledger| ledger.media.acknowledged.len() as u64).sum();
     Ok(Verification { slot, rows, changes, files, replicas, problems })
 }
 
-/// A problem for each database whose fingerprint differs between replicas.
-fn different(spec: &Spec, replicas: &[ReplicaReport]) -> Vec<String> {
-    let asked: Vec<&ReplicaReport> = replicas.iter().filter(|replica| replica.unasked.is_none()).collect();
-    let [first, others @ ..] = asked.as_slice() else { return Vec::new() };
+/// Reports each database whose fingerprint differs between replicas.
+fn fingerprint_mismatches(spec: &Spec, replicas: &[ReplicaReport]) -> Vec<String> {
+    let checked: Vec<&ReplicaReport> = replicas.iter().filter(|replica| replica.unasked.is_none()).collect();
+    let [first, others @ ..] = checked.as_slice() else { return Vec::new() };
     let differ = |(at, db): (usize, &String)| {
         let other = others.iter().find(|other| other.fingerprints[at] != first.fingerprints[at])?;
         Some(format!("the fingerprints of {db} differ between replicas {} and {}", first.id, other.id))
@@ -103,14 +103,14 @@ fn query(db: &str, sql: &str) -> Request {
     Request::post(&["v1", "db", db, "query"]).json(&json!({ "sql": sql }))
 }
 
-/// The slot of a linearizable read. It is not before the slot of any acknowledged write.
+/// Returns the slot of a linearizable read, which is at or after every acknowledged write.
 pub(super) fn current_slot(db: &str, session: &Session) -> Result<u64, CliError> {
     let wait = session.settings.wait().max(STEP_WAIT);
     let response = session.send(&query(db, "SELECT 1").waiting(wait, true))?;
-    Ok(response.number("d3b-slot").ok_or_else(|| response.malformed("it has no D3b-Slot"))?)
+    Ok(response.number("d3b-slot").ok_or_else(|| response.malformed("missing D3b-Slot header"))?)
 }
 
-/// Reads from one replica, after it has applied a slot.
+/// Reads from one replica once it has applied `slot`.
 pub(super) struct ReplicaAt<'a> {
     /// A client for this replica only.
     pub client: HttpClient,
@@ -119,7 +119,7 @@ pub(super) struct ReplicaAt<'a> {
 }
 
 impl ReplicaAt<'_> {
-    fn ask(&self, request: Request) -> Result<Response, CliError> {
+    fn send(&self, request: Request) -> Result<Response, CliError> {
         let wait = self.session.settings.wait().max(STEP_WAIT);
         let request = request.parameter("level", "at-least").parameter("slot", self.slot);
         self.session.send_with(&self.client, &request.waiting(wait, true).once())
@@ -127,19 +127,19 @@ impl ReplicaAt<'_> {
 
     /// Waits until the replica has applied the slot.
     pub(super) fn catch_up(&self, db: &str) -> Result<(), CliError> {
-        self.ask(query(db, "SELECT 1")).map(|_| ())
+        self.send(query(db, "SELECT 1")).map(|_| ())
     }
 
-    /// Returns the fingerprints of the databases, and the problems found.
+    /// Returns the database fingerprints and any mismatches.
     fn verify(&self, spec: &Spec, ledgers: &[Ledger]) -> Result<(Vec<String>, Vec<String>), CliError> {
-        let given = Given { rows: spec.rows, files: spec.files, media_size: spec.media_size };
+        let given = InitialContents { rows: spec.rows, files: spec.files, media_size: spec.media_size };
         let mut fingerprints = Vec::new();
         let mut problems = Vec::new();
         for (db, ledger) in spec.databases.iter().zip(ledgers) {
             let found = self.found(db, ledger)?;
-            problems.extend(compare(given, ledger, &found).into_iter().map(|problem| format!("{db}: {problem}")));
+            problems.extend(compare(given, ledger, &found).into_iter().map(|mismatch| format!("{db}: {mismatch}")));
             problems.extend(self.compare_contents(db, &found.media, spec.media_size)?);
-            let info: DatabaseInfo = self.ask(Request::get(&["v1", "db", db]))?.json()?;
+            let info: DatabaseInfo = self.send(Request::get(&["v1", "db", db]))?.json()?;
             fingerprints.push(info.fingerprint);
         }
         Ok((fingerprints, problems))
@@ -166,37 +166,37 @@ impl ReplicaAt<'_> {
         Ok(found)
     }
 
-    /// The rows of a query that returns only numbers.
+    /// Runs a query that returns only integers.
     fn rows<const N: usize>(&self, db: &str, sql: &str) -> Result<Vec<[u64; N]>, CliError>
     where
         [u64; N]: DeserializeOwned,
     {
-        let response = self.ask(query(db, sql))?;
-        let malformed = response.malformed("its rows are not numbers");
+        let response = self.send(query(db, sql))?;
+        let malformed = response.malformed("expected rows of integers");
         Ok(Vec::deserialize(&response.json::<Value>()?["rows"]).map_err(|_| malformed)?)
     }
 
-    /// The list of all media files.
+    /// Lists all media files.
     fn media(&self, db: &str) -> Result<Vec<MediaInfo>, CliError> {
         let mut files = Vec::new();
         let mut after: Option<String> = None;
         loop {
             let request = Request::get(&["v1", "db", db, "media"]).parameter("limit", PAGE);
-            let page: MediaList = self.ask(request.optional("after", after))?.json()?;
+            let page: MediaList = self.send(request.optional("after", after))?.json()?;
             files.extend(page.media);
             let Some(next) = page.next else { return Ok(files) };
             after = Some(next);
         }
     }
 
-    /// Fetches some of the files, and returns a problem for each one with wrong bytes.
+    /// Downloads a sample of the files and reports each one with wrong content.
     fn compare_contents(&self, db: &str, files: &[MediaInfo], size: usize) -> Result<Vec<String>, CliError> {
         let mut problems = Vec::new();
         let step = files.len().div_ceil(FETCHED_MAX).max(1);
         for file in files.iter().step_by(step) {
-            let bytes = self.ask(Request::get(&["v1", "db", db, "media", &file.file_id]))?.read_all()?;
+            let bytes = self.send(Request::get(&["v1", "db", db, "media", &file.file_id]))?.read_all()?;
             if bytes != content(&file.file_id, size) {
-                problems.push(format!("{db}: the file {} has other bytes than were stored", file.file_id));
+                problems.push(format!("{db}: file {} differs from what was uploaded", file.file_id));
             }
         }
         Ok(problems)

@@ -1,9 +1,9 @@
-//! `import`: inserts the rows of a file into a table.
+//! The `import` command: inserts the rows of a file into a table.
 //!
-//! The file is read twice. The first time finds its columns, their types, and lines that cannot be read, before
-//! anything changes. The second time sends the rows. A file of one batch is one atomic operation. The batches of a
-//! larger file have idempotency keys made from the digest of the file, so running the command again after an error
-//! goes on where the first run has ended.
+//! The file is read twice. The first pass finds the columns, their types and any malformed lines before anything is
+//! changed. The second pass sends the rows. A file that fits in one batch is imported atomically. For larger files,
+//! each batch has an idempotency key derived from the file's digest, so rerunning the command after an error resumes
+//! where it stopped.
 
 mod rows;
 
@@ -13,14 +13,14 @@ use std::path::Path;
 
 use d3b::api::RequestOutcome;
 use d3b::api::log::{IMPORT_ID_BYTES, IMPORT_KEY};
-use d3b::csv::Unreadable;
+use d3b::csv::CsvError;
 use d3b::json::{write_list, write_string};
 use d3b::{Code, Digest, Hasher, IdempotencyKey};
 use serde::Serialize;
 
-use super::query::{BatchAnswer, send_batch};
+use super::query::{BatchResponse, send_batch};
 use crate::cli::{Import, ImportFormat};
-use crate::error::{CliError, ErrorPlace, at, rejected, usage};
+use crate::error::{CliError, ErrorLocation, at, rejected, usage};
 use crate::output::progress::Indicator;
 use crate::output::{Output, columns, fields, json};
 use crate::session::{Session, print_error};
@@ -30,15 +30,15 @@ use crate::sql::tables::Tables;
 use crate::transfer::InputFile;
 use rows::{Field, Row, RowReader, Type};
 
-/// The limits of a batch. d3bd takes 10,000 statements and 8 MiB.
+/// Batch limits. d3bd accepts up to 10,000 statements and 8 MiB.
 const BATCH_ROWS_MAX: usize = 9_000;
 const BATCH_BYTES_MAX: usize = 6 << 20;
-/// How often a batch of the same file can be refused.
+/// Maximum number of rejected attempts per batch.
 const ATTEMPTS_MAX: u32 = 100;
-/// SQLite has no more columns in a table.
+/// SQLite's column limit.
 const COLUMNS_MAX: usize = 2_000;
 
-/// Reads a file from its beginning, and digests it.
+/// Reads a file from the start while hashing it.
 struct ImportFile<'a> {
     file: &'a File,
     hasher: Hasher,
@@ -69,7 +69,7 @@ pub(super) fn run(import: &Import, session: &Session, output: &mut Output) -> Re
     let format = import.format.unwrap_or_else(|| format_of(&import.file));
     let source = InputFile::open(&import.file)?;
     let name = import.file.display().to_string();
-    let unreadable = |error: Unreadable| rejected(format!("{name} {error}"));
+    let unreadable = |error: CsvError| rejected(format!("{name} {error}"));
     let progress = Indicator::bytes(&session.settings, format!("reading {name}"), Some(source.length));
     let mut input = ImportFile::open(&source, &import.file, &progress)?;
     let mut plan = ImportPlan::read(&mut RowReader::new(&mut input, format), import.no_header).map_err(unreadable)?;
@@ -116,16 +116,16 @@ fn format_of(file: &Path) -> ImportFormat {
     }
 }
 
-/// What the first reading of a file has found.
+/// The result of the first pass.
 struct ImportPlan {
-    /// The columns that the fields go to, and the types that fit them.
+    /// The target columns and their inferred types.
     columns: Vec<(String, Type)>,
     has_header: bool,
     rows: u64,
 }
 
 impl ImportPlan {
-    fn read(rows: &mut RowReader<impl BufRead>, no_header: bool) -> Result<ImportPlan, Unreadable> {
+    fn read(rows: &mut RowReader<impl BufRead>, no_header: bool) -> Result<ImportPlan, CsvError> {
         let mut plan = ImportPlan { columns: Vec::new(), has_header: false, rows: 0 };
         while let Some(row) = rows.next()? {
             let line = row.line;
@@ -140,7 +140,7 @@ impl ImportPlan {
                 plan.columns = header(&row, no_header)?;
             }
             if plan.columns.len() > COLUMNS_MAX {
-                return Err(Unreadable { line, problem: format!("there are more than {COLUMNS_MAX} columns") });
+                return Err(CsvError { line, reason: format!("more than {COLUMNS_MAX} columns") });
             }
             if plan.has_header && plan.rows == 0 && line == 1 {
                 continue;
@@ -152,19 +152,20 @@ impl ImportPlan {
             plan.rows += 1;
         }
         if plan.columns.is_empty() {
-            return Err(Unreadable { line: 1, problem: "the file is empty".to_owned() });
+            return Err(CsvError { line: 1, reason: "the file is empty".to_owned() });
         }
         Ok(plan)
     }
 
-    /// The fields of a row in the order of the columns. `None` for an empty line between rows of several columns.
-    fn fields(&self, row: Row) -> Result<Option<Vec<Field>>, Unreadable> {
+    /// Returns a row's fields in column order, or `None` for a blank line in a multi-column file.
+    fn fields(&self, row: Row) -> Result<Option<Vec<Field>>, CsvError> {
         let Row { line, names, fields } = row;
         if let Some(names) = names {
             let mut ordered = vec![Field::Null; self.columns.len()];
             for (name, field) in names.iter().zip(fields) {
                 let index = self.columns.iter().position(|(column, _)| column == name);
-                let index = index.ok_or_else(|| Unreadable { line, problem: "it has changed meanwhile".to_owned() })?;
+                let index =
+                    index.ok_or_else(|| CsvError { line, reason: "the file changed during the import".to_owned() })?;
                 ordered[index] = field;
             }
             return Ok(Some(ordered));
@@ -172,18 +173,18 @@ impl ImportPlan {
         match (fields.len(), self.columns.len()) {
             (1, 2..) if fields[0] == Field::Null => Ok(None),
             (found, expected) if found != expected => {
-                Err(Unreadable { line, problem: format!("it has {found} fields instead of {expected}") })
+                Err(CsvError { line, reason: format!("expected {expected} fields, found {found}") })
             }
             _ => Ok(Some(fields)),
         }
     }
 
-    /// Finds the columns of the file in an existing table.
+    /// Matches the file's columns to an existing table.
     fn match_columns(&mut self, import: &Import, session: &Session) -> Result<(), CliError> {
         let Import { db, table, .. } = import;
         let tables = Tables::fetch(session, db)?;
         let Some(columns) = tables.columns_of(table) else {
-            let error = rejected(format!("the database {db} has no table {table}; --create creates it"));
+            let error = rejected(format!("database {db} has no table {table}; use --create to create it"));
             return Err(suggest(error, table, tables.names()));
         };
         if import.no_header && self.columns.len() <= columns.len() {
@@ -191,16 +192,14 @@ impl ImportPlan {
                 name.clone_from(column);
             }
         }
-        // SQLite would take the first value, and drop the other.
+        // SQLite would keep the first value and silently drop the other.
         let mut seen = std::collections::HashSet::new();
         if let Some((name, _)) = self.columns.iter().find(|(name, _)| !seen.insert(name.to_ascii_lowercase())) {
-            return Err(rejected(format!(
-                "the file has several columns for {name}; upper and lower case do not count"
-            )));
+            return Err(rejected(format!("duplicate column {name} in the file (column names are case-insensitive)")));
         }
         let missing = |(name, _): &&(String, Type)| !columns.iter().any(|column| column.eq_ignore_ascii_case(name));
         let Some((name, _)) = self.columns.iter().find(missing) else { return Ok(()) };
-        let error = rejected(format!("the table {table} has no column {name}"));
+        let error = rejected(format!("table {table} has no column {name}"));
         Err(suggest(error, name, columns.iter().map(String::as_str)))
     }
 
@@ -211,30 +210,30 @@ impl ImportPlan {
 
     fn insert(&self, table: &str) -> String {
         let columns: Vec<String> = self.columns.iter().map(|(name, _)| quoted_name(name)).collect();
-        let marks = vec!["?"; columns.len()].join(",");
-        format!("INSERT INTO {}({}) VALUES({marks})", quoted_name(table), columns.join(", "))
+        let placeholders = vec!["?"; columns.len()].join(",");
+        format!("INSERT INTO {}({}) VALUES({placeholders})", quoted_name(table), columns.join(", "))
     }
 }
 
-/// The columns that the first record of a CSV file names, or numbered ones.
-fn header(row: &Row, no_header: bool) -> Result<Vec<(String, Type)>, Unreadable> {
+/// Returns the column names from a CSV file's first record, or generated names with `no_header`.
+fn header(row: &Row, no_header: bool) -> Result<Vec<(String, Type)>, CsvError> {
     let name = |(index, field): (usize, &Field)| match field {
         Field::Untyped(name) if name.contains('\r') && !name.contains('\n') => {
-            Err(Unreadable { line: row.line, problem: "lines must end with LF or CR LF, not with CR alone".to_owned() })
+            Err(CsvError { line: row.line, reason: "lines must end with LF or CR LF, not with CR alone".to_owned() })
         }
         _ if no_header => Ok(format!("c{}", index + 1)),
         Field::Untyped(name) if !name.is_empty() => Ok(name.clone()),
-        _ => Err(Unreadable { line: row.line, problem: format!("column {} has no name", index + 1) }),
+        _ => Err(CsvError { line: row.line, reason: format!("column {} has no name", index + 1) }),
     };
     row.fields.iter().enumerate().map(|field| Ok((name(field)?, Type::Unknown))).collect()
 }
 
-/// Statements that take effect together.
+/// Statements that are applied atomically.
 #[derive(Default)]
 struct ImportBatch {
-    /// The beginning of a JSON array.
+    /// An unterminated JSON array.
     body: Vec<u8>,
-    /// For each statement the line that it comes from; 0 for the one that creates the table.
+    /// Each statement's source line, or 0 for the CREATE TABLE.
     lines: Vec<u64>,
 }
 
@@ -245,7 +244,7 @@ impl ImportBatch {
         self.body.extend_from_slice(b",\"args\":");
         write_list(&mut self.body, fields, |out, field| match field {
             Field::Null => out.extend_from_slice(b"null"),
-            // SQLite turns it into a number if the column is for numbers.
+            // SQLite converts it to a number if the column has numeric affinity.
             Field::Untyped(text) | Field::Text(text) => write_string(out, text),
             Field::Json(json) => out.extend_from_slice(json.as_bytes()),
         });
@@ -262,16 +261,16 @@ impl ImportBatch {
 #[derive(Default, Serialize)]
 struct Imported {
     rows: u64,
-    /// Those of the rows that an earlier run has imported.
+    /// How many of `rows` were imported by an earlier run.
     earlier: u64,
-    /// The rows that this run has left out, besides `rows`.
+    /// Rows skipped by this run. Not included in `rows`.
     skipped: u64,
     slot: u64,
 }
 
 /// What to do with a batch.
 enum NextBatch {
-    /// An earlier run has imported it at this slot.
+    /// An earlier run imported it at this slot.
     Done(u64),
     Send(IdempotencyKey),
 }
@@ -279,7 +278,7 @@ enum NextBatch {
 struct BatchSender<'a> {
     import: &'a Import,
     session: &'a Session,
-    /// The digest of the file.
+    /// The file's digest.
     digest: Digest,
     /// The number of batches sent so far.
     batches: u64,
@@ -287,7 +286,7 @@ struct BatchSender<'a> {
 }
 
 impl BatchSender<'_> {
-    /// Sends a batch. `is_last` tells whether no other one follows.
+    /// Sends a batch. `is_last` is true for the final one.
     fn send(&mut self, mut batch: ImportBatch, is_last: bool) -> Result<(), CliError> {
         let mut rows = batch.lines.iter().filter(|line| **line > 0).count() as u64;
         let next = if self.batches == 0 && is_last { NextBatch::Send(self.session.key()) } else { self.next()? };
@@ -302,14 +301,14 @@ impl BatchSender<'_> {
                 let sent = send_batch(&self.import.db, &body, &key, self.session);
                 let Some(mut response) = sent.map_err(|error| self.locate(error, &batch.lines))? else { return Ok(()) };
                 let body = response.read_all()?;
-                let answer: BatchAnswer<'_> = serde_json::from_slice(&body).map_err(|it| response.malformed(it))?;
+                let parsed: BatchResponse<'_> = serde_json::from_slice(&body).map_err(|it| response.malformed(it))?;
                 if self.import.skip_existing {
-                    let inserts = answer.results.iter().zip(&batch.lines).filter(|(_, line)| **line > 0);
+                    let inserts = parsed.results.iter().zip(&batch.lines).filter(|(_, line)| **line > 0);
                     let skipped = inserts.filter(|(result, _)| result.rows_affected == 0).count() as u64;
                     self.imported.skipped += skipped;
                     rows -= skipped;
                 }
-                answer.slot
+                parsed.slot
             }
         };
         self.batches += 1;
@@ -318,9 +317,8 @@ impl BatchSender<'_> {
         Ok(())
     }
 
-    /// Finds out whether an earlier run has imported the next batch. The keys are the same in every run for the same
-    /// file, table and options. A key whose batch was refused would be answered with the old error, so the next
-    /// attempt has another key.
+    /// Checks whether an earlier run imported the next batch. Keys are stable across runs with the same file, table and
+    /// options. Reusing a rejected batch's key would return the old error, so each attempt has its own.
     fn next(&self) -> Result<NextBatch, CliError> {
         let Import { db, table, create, no_header, format, .. } = self.import;
         let own = self.session.settings.key.as_ref().map(IdempotencyKey::as_str);
@@ -342,20 +340,20 @@ impl BatchSender<'_> {
                 Err(error) => return Err(error),
             }
         }
-        Err(rejected(format!("a batch was refused {ATTEMPTS_MAX} times; use another --idempotency-key")))
+        Err(rejected(format!("a batch was rejected {ATTEMPTS_MAX} times; use a different --idempotency-key")))
     }
 
-    /// Adds the line of the file to an error of a batch.
+    /// Adds the source line to a batch error.
     fn locate(&self, error: CliError, lines: &[u64]) -> CliError {
         if self.batches > 0 {
             let first = lines.first().copied().unwrap_or_default();
             print_error(&format!(
-                "the rows before line {first} are in the table; run the command again to go on, or import \
-                 only the rest if you change the file"
+                "rows before line {first} were imported; rerun the command to resume, or import only the \
+                 remaining rows if you edit the file"
             ));
         }
         match error.statement().and_then(|index| lines.get(index)).filter(|line| **line > 0) {
-            Some(line) => ErrorPlace::named(&format!("{} line {line}", self.import.file.display())).of(error),
+            Some(line) => ErrorLocation::named(&format!("{} line {line}", self.import.file.display())).of(error),
             None => error,
         }
     }
@@ -364,13 +362,14 @@ impl BatchSender<'_> {
         let Imported { rows, earlier, skipped, .. } = self.imported;
         if earlier > 0 && earlier == rows {
             print_error(
-                "hint: an earlier run has imported all of this file; another --idempotency-key imports it again",
+                "hint: an earlier run already imported this file; use a different --idempotency-key to import \
+                 it again",
             );
         }
         let already = if earlier > 0 { format!(", {earlier} of them by an earlier run") } else { String::new() };
         let left_out = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
-        let sentence = format!("{rows} rows imported into {}{already}{left_out}", self.import.table);
-        output.change(&json(&self.imported), &sentence, fields(&self.imported, columns![rows, earlier, skipped, slot]))
+        let message = format!("{rows} rows imported into {}{already}{left_out}", self.import.table);
+        output.change(&json(&self.imported), &message, fields(&self.imported, columns![rows, earlier, skipped, slot]))
     }
 }
 
@@ -378,12 +377,12 @@ impl BatchSender<'_> {
 mod tests {
     use super::*;
 
-    fn plan(text: &str, format: ImportFormat, no_header: bool) -> Result<ImportPlan, Unreadable> {
+    fn plan(text: &str, format: ImportFormat, no_header: bool) -> Result<ImportPlan, CsvError> {
         ImportPlan::read(&mut RowReader::new(text.as_bytes(), format), no_header)
     }
 
     #[test]
-    fn the_table_fits_the_file() {
+    fn infers_table_from_file() {
         let create = |text, format, no_header| {
             let plan = plan(text, format, no_header).unwrap();
             format!("{} {}", plan.rows, plan.create("t"))
@@ -400,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_the_number_of_their_line() {
+    fn errors_report_line_number() {
         for (text, line) in [("a,b\n1,2\n\n3", 4), ("a,\n", 1), ("", 1), ("a\n\"\n", 2), ("a,b\r1,2\r", 1)] {
             assert_eq!(plan(text, ImportFormat::Csv, false).err().unwrap().line, line, "{text:?}");
         }

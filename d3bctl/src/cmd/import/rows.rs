@@ -1,37 +1,37 @@
-//! Reads the rows of a file to import: CSV, TSV, or lines of JSON.
+//! Row readers for CSV, TSV and NDJSON imports.
 
 use std::io::{BufRead, Read as _};
 
-use d3b::csv::{Reader, Unreadable};
+use d3b::csv::{CsvError, Reader};
 use d3b::json::ObjectMembers;
 
 use crate::cli::ImportFormat;
 
-/// The longest line of JSON, in bytes.
+/// Maximum NDJSON line length, in bytes.
 const LINE_BYTES_MAX: u64 = 64 << 20;
 
-/// A value of a row.
+/// A field value.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Field {
     Null,
-    /// A text of a CSV file, which may be meant as a number.
+    /// CSV text, which may represent a number.
     Untyped(String),
     Text(String),
-    /// Any other value, as d3b takes it in JSON.
+    /// Any other value, in d3b's JSON encoding.
     Json(String),
 }
 
-/// The type for a column that holds all its values without a change.
+/// An inferred column type that stores all values losslessly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Type {
-    /// There were only NULLs.
+    /// Only NULLs so far.
     Unknown,
     Integer,
-    /// Integers that a REAL does not hold exactly.
+    /// Integers that a REAL cannot represent exactly.
     LargeInteger,
     Real,
     Text,
-    /// No type, which keeps values of different types as they are.
+    /// No declared type, so mixed values are stored unchanged.
     Any,
 }
 
@@ -45,7 +45,7 @@ impl Type {
         }
     }
 
-    /// The type for values of both types.
+    /// Widens the type to include `field`.
     pub(super) fn and(self, field: &Field) -> Type {
         let other = match field {
             Field::Null => return self,
@@ -55,12 +55,12 @@ impl Type {
             Field::Json(json) if json.contains(['.', 'e', 'E']) && !json.ends_with('e') => Type::Real,
             Field::Json(json) => json.parse().map_or(Type::Integer, Type::of_integer),
         };
-        // A text of JSON is text even if it looks like a number.
+        // A JSON string stays text even if it looks like a number.
         let mixed = (self == Type::Text) != (other == Type::Text) && self != Type::Unknown;
         if mixed { Type::Any } else { self.join(other, Type::Any) }
     }
 
-    /// The wider of two types. `exact` holds large integers beside other numbers.
+    /// Returns the wider of two types, or `exact` for a mix of large integers and floats.
     fn join(self, other: Type, exact: Type) -> Type {
         let narrow = self.min(other);
         let wide = self.max(other);
@@ -71,8 +71,8 @@ impl Type {
         if integer.unsigned_abs() <= 1 << f64::MANTISSA_DIGITS { Type::Integer } else { Type::LargeInteger }
     }
 
-    /// The type of a text in CSV. A number counts only if a program may have printed it from an INTEGER or REAL: `007`, `+5`
-    /// and `12345678901234567.8` are text.
+    /// Infers the type of a CSV field. It is numeric only if a program could have printed it from an INTEGER or REAL:
+    /// `007`, `+5` and `12345678901234567.8` are text.
     fn of_text(text: &str) -> Type {
         if let Some(integer) = text.parse::<i64>().ok().filter(|integer| integer.to_string() == text) {
             return Type::of_integer(integer);
@@ -82,30 +82,30 @@ impl Type {
             && digits.ends_with(|c: char| c.is_ascii_digit())
             && (!digits.starts_with('0') || digits.starts_with("0."))
             && digits.contains(['.', 'e', 'E']);
-        let keeps = |real: f64| {
+        let is_lossless = |real: f64| {
             let given = significant(digits);
             let rounded = significant(&format!("{:.*e}", given.len().clamp(1, 800) - 1, real));
-            // Programs print the fewest digits that tell a REAL, or a fixed number of them. sqlite3 prints up to 17, of which the
-            // last one may be wrong. That is accepted where it cannot be cents or a part of an id.
+            // Programs print either the shortest round-trip digits or a fixed number of digits. sqlite3 prints up to
+            // 17, and the last may be wrong. Accept that only where the digit cannot be cents or part of an ID.
             let is_printed = given == rounded
                 || given == significant(&format!("{real:e}"))
                 || real.is_normal() && given.len() <= 17 && (real.abs() < 1e13 || digits.contains(['e', 'E']));
             real.is_finite() && is_printed
         };
-        if plain && text.parse().is_ok_and(keeps) { Type::Real } else { Type::Text }
+        if plain && text.parse().is_ok_and(is_lossless) { Type::Real } else { Type::Text }
     }
 }
 
-/// The digits of a number without its exponent, and without zeros at both ends.
+/// Returns a number's significant digits, without the exponent or leading and trailing zeros.
 fn significant(number: &str) -> String {
     let digits: String = number.split(['e', 'E']).next().unwrap_or_default().matches(char::is_numeric).collect();
     digits.trim_matches('0').to_owned()
 }
 
-/// A row, with the number of its first line.
+/// A row and its starting line number.
 pub(super) struct Row {
     pub(super) line: u64,
-    /// The names of the fields, if each row has its own.
+    /// Field names, for formats where each row has its own.
     pub(super) names: Option<Vec<String>>,
     pub(super) fields: Vec<Field>,
 }
@@ -124,8 +124,8 @@ impl<R: BufRead> RowReader<R> {
         }
     }
 
-    /// The next row; `None` at the end.
-    pub(super) fn next(&mut self) -> Result<Option<Row>, Unreadable> {
+    /// Reads the next row, or returns `None` at the end of input.
+    pub(super) fn next(&mut self) -> Result<Option<Row>, CsvError> {
         match self {
             RowReader::Separated(reader) => {
                 let record = reader.record()?;
@@ -137,7 +137,7 @@ impl<R: BufRead> RowReader<R> {
             RowReader::Json { input, line } => loop {
                 let mut text = String::new();
                 *line += 1;
-                let fail = |problem: String| Unreadable { line: *line, problem };
+                let fail = |reason: String| CsvError { line: *line, reason };
                 let read = input.take(LINE_BYTES_MAX).read_line(&mut text).map_err(|error| fail(error.to_string()))?;
                 if read == 0 {
                     return Ok(None);
@@ -154,7 +154,7 @@ impl<R: BufRead> RowReader<R> {
     }
 }
 
-/// The value of a member. Arrays and objects become texts, except for the forms in which d3b writes BLOBs and
+/// Converts a JSON member to a field. Arrays and objects become text, except for d3b's encodings of BLOBs and
 /// infinities.
 fn field(json: &str) -> Field {
     let text = || serde_json::from_str(json).map_or_else(|_| Field::Json(json.to_owned()), Field::Text);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn types_fit_all_values() {
+    fn infers_lossless_types() {
         let csv = |values, expected| check(ImportFormat::Csv, values, expected);
         csv("1\n-7\n\n", Type::Integer);
         csv("1\n1.5\n2e3", Type::Real);

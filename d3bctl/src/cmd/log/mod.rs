@@ -1,4 +1,4 @@
-//! `log`: shows the Paxos log, and voids entries of it.
+//! The `log` commands, which inspect the Paxos log and void entries.
 
 pub(super) mod verify;
 
@@ -13,22 +13,22 @@ use crate::error::CliError;
 use crate::output::{Column, Listing, Output, columns, fields, json, text};
 use crate::session::{Session, print_error};
 
-/// The number of characters of an entry's SQL that a table shows.
+/// Maximum characters of an entry's SQL in table output.
 const WHAT_MAX: usize = 100;
-/// How many statements in a row with the same text people see. An import has thousands.
+/// Maximum consecutive identical statements in table output. An import has thousands.
 const ALIKE_MAX: usize = 3;
-/// How many changed rows people see.
+/// Maximum changed rows in table output.
 const CHANGES_MAX: usize = 20;
-/// The number of characters that a table shows of a single statement beside counted ones.
+/// Maximum characters of a single statement shown next to aggregated ones.
 const SINGLE_MAX: usize = 30;
-/// A page with fewer entries is sparse: the replica has searched a large bulk load for it.
+/// A page with fewer entries is sparse: the replica scanned a large bulk load to produce it.
 const SPARSE_ENTRIES: usize = 10;
-/// A list without a filter ends after this many sparse pages.
+/// An unfiltered listing stops after this many sparse pages.
 const SPARSE_PAGES_MAX: usize = 4;
 
 const COLUMNS: &[Column<LogEntryInfo>] = columns![slot, ballot, state, time, kind, db, account, outcome,];
 
-/// The columns of a list. A table has the SQL on one line, and the first and the last slot of a bulk load.
+/// Returns the listing's columns. Table output puts the SQL on one line and shows a bulk load as a slot range.
 fn list_columns(output: &Output, filter: &LogFilter) -> Vec<Column<LogEntryInfo>> {
     if output.format() != Format::Table || filter.full {
         let whole: &[Column<LogEntryInfo>] = columns!["what" = |entry| text(what(entry, usize::MAX, usize::MAX))];
@@ -44,8 +44,8 @@ fn slots(entry: &LogEntryInfo) -> String {
     entry.last_slot.map_or_else(|| entry.slot.to_string(), |last| format!("{}-{last}", entry.slot))
 }
 
-/// The SQL of an entry with its arguments, and what else it does. Of statements in a row with the same text, at most
-/// `alike_max` are shown. A single statement beside counted ones has at most `single_max` characters.
+/// Describes an entry: its SQL, arguments and any other change. Shows at most `alike_max` consecutive identical
+/// statements, and truncates a single statement next to aggregated ones to `single_max` characters.
 fn what(entry: &LogEntryInfo, alike_max: usize, single_max: usize) -> String {
     let statement = |index: usize, sql: &str| match (entry.counts.get(index), entry.args.get(index)) {
         (Some(count @ 2..), _) => format!("{} x {sql}", with_commas(*count)),
@@ -78,7 +78,7 @@ fn shortened(text: &str) -> String {
     d3b::shortened(&text.split_whitespace().collect::<Vec<_>>().join(" "), WHAT_MAX)
 }
 
-/// For example "200,000".
+/// Formats a number with thousands separators, such as "200,000".
 fn with_commas(number: u64) -> String {
     if number < 1_000 { number.to_string() } else { format!("{},{:03}", with_commas(number / 1_000), number % 1_000) }
 }
@@ -93,7 +93,7 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
     let mut bound = from.or(*before);
     let mut found = Vec::new();
     let mut sparse_pages = 0;
-    // A replica searches only a part of the log at once.
+    // A replica scans only part of the log per request.
     let mut page = loop {
         let request = request.clone().parameter("limit", limit - found.len() as u64).optional(direction, bound);
         let mut page: LogPage = session.send(&request)?.json()?;
@@ -109,7 +109,7 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
         let Some(next) = page.next.filter(|_| (found.len() as u64) < *limit) else { break page };
         if sparse_pages == SPARSE_PAGES_MAX {
             print_error(&format!(
-                "notice: the list ends early, because these entries are large; --{direction} {next} shows more"
+                "notice: stopped early because these entries are large; use --{direction} {next} to continue"
             ));
             break page;
         }
@@ -120,7 +120,7 @@ pub(super) fn list(arguments: &LogList, session: &Session, output: &mut Output) 
     output.list(&json(&page), &list_columns(output, filter), &page.entries)?;
     if page.entries.iter().any(|entry| entry.shortened) {
         output.flush()?;
-        session.note("(large entries are shortened; d3bctl log show SLOT has one of them, and --full has all)");
+        session.note("(large entries are shortened; use d3bctl log show SLOT or --full to see them in full)");
     }
     Ok(())
 }
@@ -136,23 +136,23 @@ fn select(mut request: Request, filter: &LogFilter) -> Request {
 pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let path = ["v1", "log", &slot.to_string()];
     let entry: LogEntryInfo = session.send(&session.local(&path))?.json()?;
-    // How far each replica is with the entry. Those that do not answer are left out.
+    // Fetch the entry's state on each replica, skipping those that do not respond.
     let members = session.cluster()?.replicas;
     let states = in_parallel(&members, |member| session.ask::<LogEntryInfo>(member, Request::get(&path)));
     let states = members.iter().zip(states).filter_map(|(member, state)| Some((member.id, state.ok()?)));
     let replicas: Vec<String> = states
         .map(|(id, state)| format!("{id} {} at ballot {}{}", state.state, state.ballot, steps(state.steps.as_ref())))
         .collect();
-    // Only databases that keep their changes know them.
+    // Row changes are available only with change data capture.
     let changed = entry.state == "applied" && entry.outcome.as_deref().is_none_or(|outcome| outcome == "ok");
     let db = entry.db.as_deref().filter(|_| changed);
     let changes = db.map_or(Ok(Vec::new()), |db| watch::at_slot(db, slot, session));
     let changes = changes.unwrap_or_else(|error| {
-        session.note(&format!("the changed rows are not known: {error}"));
+        session.note(&format!("cannot fetch the changed rows: {error}"));
         Vec::new()
     });
-    let for_people = output.format() == Format::Table;
-    let (alike_max, changes_max) = if for_people { (ALIKE_MAX, CHANGES_MAX) } else { (usize::MAX, usize::MAX) };
+    let is_table = output.format() == Format::Table;
+    let (alike_max, changes_max) = if is_table { (ALIKE_MAX, CHANGES_MAX) } else { (usize::MAX, usize::MAX) };
 
     let details = fields(&entry, columns![address, key, fingerprint]);
     let mut fields = fields(&entry, COLUMNS);
@@ -169,11 +169,11 @@ pub(super) fn show(slot: u64, session: &Session, output: &mut Output) -> Result<
     output.object(&json(&whole), fields)
 }
 
-/// For example ": written 08:15:41.002, chosen 08:15:41.003, applied 08:15:41.003".
+/// Formats stage times, such as ": written 08:15:41.002, chosen 08:15:41.003, applied 08:15:41.003".
 fn steps(steps: Option<&EntrySteps>) -> String {
     let Some(EntrySteps { written, chosen, applied }) = steps else { return String::new() };
     let steps = [("written", written), ("chosen", chosen), ("applied", applied)];
-    // The date is that of the entry.
+    // Omit the date, which is shown with the entry.
     let time = |time: &str| time.get(11..23).unwrap_or(time).to_owned();
     let steps = steps.iter().filter_map(|(step, at)| Some(format!("{step} {}", time(at.as_deref()?))));
     let steps = steps.collect::<Vec<_>>().join(", ");
@@ -182,7 +182,7 @@ fn steps(steps: Option<&EntrySteps>) -> String {
 
 pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let LogTail { follow, limit, filter } = arguments;
-    // Asks for one entry at least, because the page also has the end of the log, where following begins.
+    // Request at least one entry, because the page also gives the commit slot to follow from.
     let request = select(session.local(&["v1", "log"]), filter).parameter("limit", limit.max(&1));
     let (mut page, body) = session.send(&request)?.json_and_bytes::<LogPage>()?;
     let skip = page.entries.len().saturating_sub(usize::try_from(*limit).unwrap_or(usize::MAX));
@@ -206,7 +206,7 @@ pub(super) fn tail(arguments: &LogTail, session: &Session, output: &mut Output) 
     Ok(())
 }
 
-/// Voids an entry, after the user has confirmed what that may cost.
+/// Voids an entry after the user confirms the risk.
 pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let response = session.send(&session.local(&["v1", "cluster"]))?;
     let client = session.client.only(response.endpoint());
@@ -219,19 +219,19 @@ pub(super) fn void(slot: u64, session: &Session, output: &mut Output) -> Result<
     let unknown: Vec<String> = unknown.map(|replica| replica.id.to_string()).collect();
     if !unknown.is_empty() {
         print_error(&format!(
-            "it is not known whether replica {} has applied it. If so, the client may have been told that it took effect. \
-             That would no longer be true, and the replica would have to be rebuilt",
+            "replica {} may already have applied this entry and reported success to the client. Voiding would \
+             undo that write, and the replica would have to be rebuilt",
             unknown.join(", ")
         ));
     }
-    confirm(session, &format!("void slot {slot}, so that it never takes effect"))?;
+    confirm(session, &format!("void slot {slot} so that it never takes effect"))?;
     let request = Request::post(&["v1", "admin", "void"]).parameter("slot", slot);
     let Some(response) = session.write(&request.waiting(session.settings.wait(), true))? else { return Ok(()) };
     let (_, body): (MembersChanged, _) = response.json_and_bytes()?;
     if output.format() == Format::Json {
         return output.line(&body);
     }
-    session.note(&format!("slot {slot} is voided"));
+    session.note(&format!("voided slot {slot}"));
     Ok(())
 }
 
@@ -248,7 +248,7 @@ struct LogStatus {
 pub(super) fn status(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let request = session.local(&["v1", "log"]).parameter("limit", "1");
     let response = session.send(&request)?;
-    // Both answers must come from the same replica.
+    // Both responses must come from the same replica.
     let client = session.client.only(response.endpoint());
     let page: LogPage = response.json()?;
     let cluster: ClusterInfo = session.send_with(&client, &session.local(&["v1", "cluster"]))?.json()?;
@@ -264,7 +264,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn statements_that_repeat_a_text_are_left_out() {
+    fn collapses_repeated_statements() {
         let entry = LogEntryInfo {
             sql: ["BEGIN", "INSERT", "INSERT", "INSERT", "COMMIT"].map(str::to_owned).to_vec(),
             args: vec![json!([]), json!([1]), json!([2]), json!([3]), json!([])],
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn counted_statements_have_their_number() {
+    fn shows_counts_of_aggregated_statements() {
         let entry = LogEntryInfo {
             sql: ["CREATE TABLE toys(name)", "INSERT INTO toys"].map(str::to_owned).to_vec(),
             counts: vec![1, 1_200_000],

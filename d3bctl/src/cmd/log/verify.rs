@@ -1,4 +1,4 @@
-//! `log verify`: each replica reads its log from end to end, and the logs are compared.
+//! The `log verify` command: has each replica scan its entire log, then compares the logs.
 
 use std::time::Duration;
 
@@ -7,19 +7,19 @@ use d3b::api::{LogEntryInfo, LogPage, ReplicaInfo, Verified};
 use d3b::client::{HttpClient, Request};
 use serde::Serialize;
 
-use super::{all_serve, in_parallel};
+use crate::cmd::{all_serve, in_parallel};
 use crate::error::{CliError, Exit};
 use crate::output::progress::Indicator;
 use crate::output::{Column, Output, columns, json};
 use crate::session::Session;
 
-/// The number of entries in one request.
+/// Entries per request.
 const PAGE: u64 = 1_000;
 
-/// How long a replica may take to read its log without `--timeout`.
+/// Default timeout for a replica to scan its log.
 const READ_MAX: Duration = Duration::from_secs(3_600);
 
-/// The log of one replica.
+/// The result for one replica.
 #[derive(Debug, Default, Serialize)]
 struct ReplicaLog {
     id: u32,
@@ -27,9 +27,9 @@ struct ReplicaLog {
     base: Option<u64>,
     /// The last slot in the log.
     last: Option<u64>,
-    /// The number of entries that are equal on all replicas.
+    /// The number of entries that match the other replicas.
     compared: u64,
-    /// What is wrong with the log.
+    /// A description of any corruption.
     damage: Option<String>,
     /// Why the log could not be read.
     problem: Option<String>,
@@ -42,7 +42,7 @@ struct ReplicaLog {
 
 const COLUMNS: &[Column<ReplicaLog>] = columns![id, base, last, compared, damage, problem,];
 
-pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
+pub(in crate::cmd) fn verify(session: &Session, output: &mut Output) -> Result<(), CliError> {
     let cluster = session.cluster()?;
     let progress = Indicator::waiting(&session.settings, "reading the logs");
     let mut logs = in_parallel(&cluster.replicas, |replica| read(replica, session));
@@ -52,13 +52,13 @@ pub(super) fn verify(session: &Session, output: &mut Output) -> Result<(), CliEr
     output.flush()?;
     let corrupt = logs.iter().filter(|log| log.damage.is_some()).count();
     if corrupt > 0 {
-        let cause = format!("the logs of {corrupt} replicas are damaged or differ from the others");
-        return Err(Exit::Integrity.with_hint(cause, "see d3b-recovery(7) for what to do about a damaged log"));
+        let cause = format!("log is corrupt or diverged on {corrupt} replicas");
+        return Err(Exit::Integrity.with_hint(cause, "see d3b-recovery(7) to repair a corrupt log"));
     }
     all_serve(cluster.replicas.iter().zip(&logs).filter(|(of, log)| !of.is_reader() && log.problem.is_some()).count())
 }
 
-/// Lets a replica check each record of its log against its checksum.
+/// Asks a replica to verify the checksum of every log record.
 fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
     let ask = || -> Result<(HttpClient, Verified), CliError> {
         let client = session.client_of(replica)?;
@@ -76,13 +76,13 @@ fn read(replica: &ReplicaInfo, session: &Session) -> ReplicaLog {
             log.applied = applied;
             log.client = Some(client);
         }
-        Ok(_) => log.problem = Some("it did not read its log".to_owned()),
+        Ok(_) => log.problem = Some("the replica did not verify its log".to_owned()),
         Err(error) => log.problem = Some(error.to_string()),
     }
     log
 }
 
-/// Compares the entries that all readable logs have.
+/// Compares the entries that are present in all readable logs.
 fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> Result<(), CliError> {
     let mut readable: Vec<&mut ReplicaLog> = logs.iter_mut().filter(|log| log.client.is_some()).collect();
     let upto = readable.iter().map(|log| log.applied).min().unwrap_or(0);
@@ -98,14 +98,14 @@ fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> 
             pages.push(page.entries);
         }
         if base > next {
-            // A log was cut meanwhile.
+            // A log was compacted in the meantime.
             next = base;
             continue;
         }
         let shared = pages.iter().map(Vec::len).min().unwrap_or(0);
         if shared == 0 {
             let missing = readable.iter_mut().zip(&pages).filter(|(_, page)| page.is_empty());
-            missing.for_each(|(log, _)| log.damage = Some(format!("slot {next}: it is missing")));
+            missing.for_each(|(log, _)| log.damage = Some(format!("slot {next}: entry is missing")));
             return Ok(());
         }
         for index in 0..shared {
@@ -126,7 +126,7 @@ fn compare(logs: &mut [ReplicaLog], session: &Session, progress: &Indicator) -> 
     Ok(())
 }
 
-/// Fetches entries from one replica. If its log was cut above `from` meanwhile, the page has no entries but the new base.
+/// Fetches a page from one replica. If `from` has been compacted, returns an empty page with the new base.
 fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage, CliError> {
     let page = |limit| session.local(&["v1", "log"]).parameter("limit", limit);
     match session.send_with(client, &page(PAGE).parameter("from", from).parameter("full", "true")) {
@@ -137,10 +137,10 @@ fn entries(client: &HttpClient, from: u64, session: &Session) -> Result<LogPage,
     }
 }
 
-/// Returns for each replica what is wrong with its entry. An entry is wrong if it differs from that of the majority. Without a
-/// majority, all entries are wrong.
+/// Returns a description for each replica whose entry differs from the majority's. If there is no majority, all entries
+/// are reported.
 fn differences(slot: u64, entries: &[&LogEntryInfo]) -> Vec<Option<String>> {
-    // Outcomes and fingerprints count only if all replicas know them.
+    // Compare outcomes and fingerprints only if every replica has them.
     let known = entries.iter().all(|entry| entry.outcome.is_some() && entry.fingerprint.is_some());
     let contents =
         entries.iter().map(|LogEntryInfo { kind, db, sql, change, time, key, outcome, fingerprint, .. }| {
@@ -149,10 +149,10 @@ fn differences(slot: u64, entries: &[&LogEntryInfo]) -> Vec<Option<String>> {
     let contents: Vec<_> = contents.collect();
     let check = |(entry, content): (&&LogEntryInfo, _)| {
         if entry.slot != slot {
-            return Some(format!("slot {slot}: it is missing"));
+            return Some(format!("slot {slot}: entry is missing"));
         }
         let equal = contents.iter().filter(|other| *other == content).count();
-        (equal <= entries.len() / 2).then(|| format!("slot {slot}: it differs from other replicas"))
+        (equal <= entries.len() / 2).then(|| format!("slot {slot}: entry differs from other replicas"))
     };
     entries.iter().zip(&contents).map(check).collect()
 }
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_that_differs_from_the_majority_is_wrong() {
+    fn reports_entries_that_differ_from_majority() {
         check(&[(7, "a", "1"), (7, "a", "1"), (7, "a", "1")], &[false, false, false]);
         check(&[(7, "a", "1"), (7, "b", "1"), (7, "a", "1")], &[false, true, false]);
         check(&[(7, "a", "1"), (7, "a", "2"), (7, "a", "1")], &[false, true, false]);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn effects_that_one_replica_does_not_know_are_not_compared() {
+    fn ignores_fingerprints_missing_on_a_replica() {
         check(&[(7, "a", ""), (7, "a", "22"), (7, "a", "333")], &[false, false, false]);
     }
 }

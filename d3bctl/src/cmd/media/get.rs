@@ -1,7 +1,7 @@
-//! `media get`: fetches one file, or all files that a query names.
+//! The `media get` command: downloads one file, or every file returned by a query.
 //!
-//! The first request is linearizable: a HEAD, or the query. It brings the replica that answers it up to date, so the files can
-//! be fetched from the same replica with plain GETs.
+//! The first request, a HEAD or the query, is linearizable. It guarantees that the responding replica is up to date, so
+//! the files can then be downloaded from it with plain GETs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -22,14 +22,14 @@ use crate::sql::results::ResultReader;
 use crate::transfer::names::file_name;
 use crate::transfer::{Expected, OutputFile, default_target, digest_rest, is_standard_stream};
 
-/// The number of files that are fetched at the same time.
+/// Number of concurrent downloads.
 const PARALLEL: usize = 4;
-/// How long to wait for a file without `--timeout`. The replica may have to fetch it from another one first.
+/// Default timeout per file. The replica may first have to fetch it from a peer.
 const GET_WAIT: Duration = Duration::from_secs(30);
 
 pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<(), CliError> {
     if let Some(sql) = &get.all {
-        let directory = get.dir.as_ref().ok_or(usage("--all needs --dir"))?;
+        let directory = get.dir.as_ref().ok_or(usage("--all requires --dir"))?;
         return fetch_all(get, &statement(sql)?, directory, session);
     }
     let id = get.id.as_deref().unwrap_or_default();
@@ -39,7 +39,7 @@ pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<(), CliEr
             directory.join(file_name(id))
         }
         (None, Some(file)) if get.resume && is_standard_stream(file) => {
-            return Err(usage("--continue needs a file, not standard output"));
+            return Err(usage("--continue requires a file, not standard output"));
         }
         (None, Some(file)) => file.clone(),
         (None, None) if get.resume => PathBuf::from(file_name(id)),
@@ -59,7 +59,7 @@ pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<(), CliEr
                 session.note(&format!("{id}: {length} bytes in {}", path.display()));
                 return Ok(());
             }
-            // Another replica has the same bytes.
+            // Every replica has the same bytes, so fail over.
             Err(error) if others > 0 && !is_standard_stream(&path) && is_connection_error(&error) => {
                 others -= 1;
                 client = client.avoiding(response.endpoint());
@@ -69,7 +69,7 @@ pub(in crate::cmd) fn run(get: &MediaGet, session: &Session) -> Result<(), CliEr
     }
 }
 
-/// The size and the digest in the answer to a HEAD, which must have both.
+/// Returns the size and digest from a HEAD response, which must include both.
 fn announced(id: &str, response: &Response) -> Result<Expected, CliError> {
     from_headers(id, response).map(|_| Expected::of(response))
 }
@@ -77,23 +77,23 @@ fn announced(id: &str, response: &Response) -> Result<Expected, CliError> {
 fn is_connection_error(error: &CliError) -> bool {
     matches!(
         error,
-        CliError::Client(ClientError::BrokenOff { .. } | ClientError::Unreachable(_) | ClientError::Timeout(_))
+        CliError::Client(ClientError::Interrupted { .. } | ClientError::Unreachable(_) | ClientError::Timeout(_))
     )
 }
 
-/// A file to fetch from a replica that is up to date.
+/// A file to download from an up-to-date replica.
 struct FetchedFile<'a> {
     db: &'a str,
     id: &'a str,
     path: &'a Path,
-    /// Whether to continue an earlier download.
+    /// Whether to resume an earlier download.
     resume: bool,
-    /// What a linearizable request has said about the file; `None` if only its id is known.
+    /// The size and digest from a linearizable request, or `None` if only the ID is known.
     expected: Option<Expected>,
 }
 
 impl FetchedFile<'_> {
-    /// Fetches the file, and returns its length.
+    /// Downloads the file and returns its length.
     fn fetch(&self, client: &HttpClient, session: &Session, progress: &Indicator) -> Result<u64, CliError> {
         if let Some(expected) = self.expected.filter(|_| self.resume)
             && self.is_complete(&expected, progress)?
@@ -107,7 +107,7 @@ impl FetchedFile<'_> {
             target.restart()?;
         }
         let begin = target.length();
-        // All bytes are there, but not verified yet.
+        // Fully downloaded, but not yet verified.
         if begin > 0 && size == Some(begin) {
             return target.finish(&self.expected.unwrap_or_default());
         }
@@ -133,7 +133,7 @@ impl FetchedFile<'_> {
         target.finish(&expected)
     }
 
-    /// Whether an earlier download has fetched the whole file.
+    /// Returns true if an earlier download already completed the file.
     fn is_complete(&self, expected: &Expected, progress: &Indicator) -> Result<bool, CliError> {
         let length = std::fs::metadata(self.path).ok().filter(std::fs::Metadata::is_file).map(|file| file.len());
         if length.is_none() || length != expected.size {
@@ -145,7 +145,7 @@ impl FetchedFile<'_> {
     }
 }
 
-/// Fetches all files whose ids a query returns.
+/// Downloads every file whose ID the query returns.
 fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> Result<(), CliError> {
     let (ids, endpoint) = ids_of(&get.db, sql, session)?;
     std::fs::create_dir_all(directory).map_err(at(directory))?;
@@ -155,7 +155,7 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
     let fetch = |id: &str| {
         let mut expected = None;
         if get.resume {
-            // An earlier download can only be judged by the size and the digest of the file.
+            // Resuming needs the file's size and digest.
             let head = session.local(&["v1", "db", &get.db, "media", id]).head_only();
             expected = Some(announced(id, &session.send_with(&client, &head)?)?);
         }
@@ -175,12 +175,12 @@ fn fetch_all(get: &MediaGet, sql: &str, directory: &Path, session: &Session) -> 
     }
     session.note(&format!("{} of {count} files in {}", count - failures.len(), directory.display()));
     let Some((_, first)) = failures.first() else { return Ok(()) };
-    let cause = format!("{} of {count} files could not be fetched", failures.len());
-    let hint = Some("run the command again with --continue to fetch only the missing files".to_owned());
+    let cause = format!("failed to download {} of {count} files", failures.len());
+    let hint = Some("rerun the command with --continue to download only the missing files".to_owned());
     Err(CliError::Failed { code: first.exit_code(), cause, hint })
 }
 
-/// The ids in the first column of a query, without duplicates, and the endpoint that answered.
+/// Returns the distinct IDs in a query's first column, and the endpoint that responded.
 fn ids_of(db: &str, sql: &str, session: &Session) -> Result<(Vec<String>, Endpoint), CliError> {
     let mut result = ResultReader::select(session, db, sql)?;
     let mut seen = BTreeSet::new();

@@ -1,9 +1,9 @@
-//! `media`: the media files of a database.
+//! The `media` commands.
 
 pub(super) mod get;
 pub(super) mod put;
 
-use d3b::api::{MediaInfo, MediaList, SlotAnswer};
+use d3b::api::{MediaInfo, MediaList, SlotResponse};
 use d3b::client::{Method, Request, Response};
 
 use super::confirm;
@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::output::{Column, Listing, Output, cell, columns, fields, json, text};
 use crate::session::Session;
 
-/// The number of files in one request.
+/// Page size for listing files.
 const PAGE: &str = "1000";
 
 const COLUMNS: &[Column<MediaInfo>] = columns![file_id, size, "type" = |info| text(&info.r#type), slot, sha256,];
@@ -31,19 +31,19 @@ pub(super) fn list(db: &str, session: &Session, output: &mut Output) -> Result<(
     }
 }
 
-/// A HEAD request for a file, at the level of the command.
+/// Builds a HEAD request for a file at the command's consistency level.
 fn head(db: &str, file_id: &str, session: &Session) -> Request {
     let request = session.read(&["v1", "db", db, "media", file_id]).head_only();
     match session.settings.level {
-        // Unlike other reads, those of media files are not linearizable by default.
+        // Unlike other reads, media reads are not linearizable by default.
         ReadLevel::Linearizable => request.parameter("level", "linearizable"),
         ReadLevel::Stale | ReadLevel::AtLeast(_) => request,
     }
 }
 
-/// The description of a file in the headers of an answer.
+/// Builds a file's metadata from response headers.
 fn from_headers(file_id: &str, response: &Response) -> Result<MediaInfo, CliError> {
-    let missing = |name: &str| CliError::from(response.malformed(format!("it has no {name}")));
+    let missing = |name: &str| CliError::from(response.malformed(format!("missing {name} header")));
     Ok(MediaInfo {
         file_id: file_id.to_owned(),
         size: response.number("content-length").ok_or_else(|| missing("Content-Length"))?,
@@ -59,23 +59,23 @@ pub(super) fn info(arguments: &cli::MediaId, session: &Session, output: &mut Out
     output.object(&json(&info), fields(&info, COLUMNS))
 }
 
-/// Deletes files one by one, until the first failure.
+/// Deletes files one at a time, stopping at the first failure.
 pub(super) fn delete(arguments: &cli::MediaDelete, session: &Session, output: &mut Output) -> Result<(), CliError> {
     let cli::MediaDelete { db, ids } = arguments;
     if ids.len() > 1 {
-        session.refuse_key()?;
+        session.reject_key()?;
     }
     let what = match ids.as_slice() {
-        [id] => format!("the file {id} of {db}"),
-        several => format!("{} files of {db}", several.len()),
+        [id] => format!("file {id} from {db}"),
+        several => format!("{} files from {db}", several.len()),
     };
     confirm(session, &format!("delete {what}"))?;
     for id in ids {
         let request = session.change(Request::new(Method::DELETE, &["v1", "db", db, "media", id]), db);
         let Some(response) = session.write(&request)? else { continue };
-        let (SlotAnswer { slot }, body) = response.json_and_bytes()?;
-        let sentence = format!("{id} deleted at slot {slot}");
-        output.change(&body, &sentence, vec![("file_id", text(id)), ("slot", cell(slot))])?;
+        let (SlotResponse { slot }, body) = response.json_and_bytes()?;
+        let message = format!("{id} deleted at slot {slot}");
+        output.change(&body, &message, vec![("file_id", text(id)), ("slot", cell(slot))])?;
     }
     Ok(())
 }

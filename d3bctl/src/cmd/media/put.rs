@@ -1,4 +1,4 @@
-//! `media put`: stores a file, alone or in one atomic step with a statement.
+//! The `media put` command: uploads a file, optionally in one atomic operation with a statement.
 
 use d3b::api::MediaInfo;
 use d3b::client::{Body, Method, Request};
@@ -29,9 +29,9 @@ pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output
             let json = body(Some(&id), &statement(sql)?, &arguments(&put.args, None)?);
             let json = String::from_utf8_lossy(&json);
             let curl = ["--form-string", &format!("json={json}"), "-F", &format!("file=@{file};type={media_type}")];
-            // The boundary must not occur in the file. With two random ids it never does.
+            // The boundary must not occur in the file. Two random IDs make a collision negligible.
             let boundary = format!("d3b-{}-{}", uuid::Uuid::now_v7(), uuid::Uuid::now_v7());
-            // A line feed would begin another header. The server checks the rest of the type.
+            // Strip newlines, which would start another header. The server validates the rest.
             let media_type = media_type.replace(['\r', '\n'], " ");
             let head = format!(
                 "--{boundary}\r\nContent-Disposition: form-data; name=\"json\"\r\n\
@@ -50,11 +50,11 @@ pub(in crate::cmd) fn run(put: &MediaPut, session: &Session, output: &mut Output
     output.change(&body, &format!("{id}: {} bytes stored at slot {}", info.size, info.slot), fields(&info, COLUMNS))
 }
 
-/// The value of `--id`, or the name of the file.
+/// Returns the value of `--id`, or the file name.
 fn file_id(put: &MediaPut) -> Result<String, CliError> {
     if let Some(id) = &put.id {
         return Ok(id.clone());
     }
     let name = put.file.file_name().filter(|_| !is_standard_stream(&put.file));
-    Ok(name.ok_or(usage("a file from standard input needs --id"))?.to_string_lossy().into_owned())
+    Ok(name.ok_or(usage("--id is required when reading from standard input"))?.to_string_lossy().into_owned())
 }

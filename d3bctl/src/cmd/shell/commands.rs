@@ -1,4 +1,4 @@
-//! Runs the commands of the shell that are not SQL.
+//! The shell's dot and backslash commands.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -16,26 +16,26 @@ use crate::session::Session;
 use crate::signals;
 use crate::sql::tables::Tables;
 
-/// How many entries .log shows.
+/// Number of entries shown by `.log`.
 const LOG_ENTRIES: u64 = 20;
 
-/// How deep files with .read may be nested.
+/// Maximum nesting depth of `.read`.
 const DEPTH_MAX: u32 = 16;
 
 const INTRODUCTION: &str = "\
-    A statement ends with ; and may have several lines. BEGIN opens a transaction.\n\
-    The SQL is that of SQLite: https://sqlite.org/lang.html";
+    Statements end with ; and may span several lines. BEGIN opens a transaction.\n\
+    The SQL dialect is SQLite: https://sqlite.org/lang.html";
 
 impl Shell {
-    /// Runs a command.
+    /// Runs a shell command.
     pub(super) fn command(&mut self, line: &str) -> Result<(), CliError> {
         let (name, arguments) = names::split(line);
         let words = words(arguments);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let starts_program = name == ".shell" || matches!(name, ".output" | ".once") && words.concat().starts_with('|');
         if (starts_program || names::takes_draft(line)) && (self.screen.terminal.is_none() || self.depth > 0) {
-            // A file of SQL may come from a stranger.
-            return Err(rejected("this command works only when it is typed on a terminal"));
+            // SQL files may be untrusted.
+            return Err(rejected("this command is only available interactively"));
         }
         match (name, words.as_slice()) {
             (".quit", []) => self.quit = true,
@@ -71,7 +71,7 @@ impl Shell {
             (".mode", [mode]) | ("\\pset", ["format", mode]) => self.screen.set_mode(mode)?,
             ("\\x", word @ ([] | [_])) | ("\\pset", ["expanded", word @ ..]) => {
                 self.screen.set_records(word.first().copied())?;
-                self.session.note(&format!("(one value on each line: {})", self.screen.records()));
+                self.session.note(&format!("(expanded display: {})", self.screen.records()));
             }
             (".width", widths) => self.screen.set_widths(widths)?,
             ("\\t", []) => self.screen.style.headers ^= true,
@@ -81,7 +81,7 @@ impl Shell {
             (".pager", [on]) | ("\\pset", ["pager", on]) => self.screen.has_pager = on_or_off(on)?,
             (".timer", [] | [_]) => {
                 self.timer = words.first().map_or(Ok(!self.timer), |on| on_or_off(on))?;
-                self.session.note(if self.timer { "(the timer is on)" } else { "(the timer is off)" });
+                self.session.note(if self.timer { "(timer is on)" } else { "(timer is off)" });
             }
             (".bail", [on]) if on_or_off(on)? => {}
             (".output", [] | ["stdout"]) => self.screen.redirection = None,
@@ -95,7 +95,7 @@ impl Shell {
             (".cd", [directory]) => std::env::set_current_dir(path(directory)).map_err(at(*directory))?,
             (".read", [file]) => {
                 if self.depth >= DEPTH_MAX {
-                    return Err(rejected(format!("more than {DEPTH_MAX} files read each other")));
+                    return Err(rejected(format!(".read is nested more than {DEPTH_MAX} levels deep")));
                 }
                 let reader = BufReader::new(File::open(path(file)).map_err(at(*file))?);
                 self.depth += 1;
@@ -104,11 +104,11 @@ impl Shell {
                 result?;
             }
             (".import", _) if self.transaction.is_some() || self.pending.nesting.is_open() => {
-                return Err(rejected(".import cannot be a part of a transaction; COMMIT or ROLLBACK ends it"));
+                return Err(rejected(".import cannot run inside a transaction; COMMIT or ROLLBACK first"));
             }
             (".import", [.., "--skip", _, _, _] | ["--skip", ..]) => {
-                let hint = "leave out --skip: the first line has the names of the columns, and is never a row";
-                return Err(Exit::Rejected.with_hint("use it as .import FILE TABLE", hint));
+                let hint = "omit --skip: the first line is always read as column names";
+                return Err(Exit::Rejected.with_hint("usage: .import FILE TABLE", hint));
             }
             (".import", [file, table] | ["--csv", file, table]) => {
                 let db = self.db()?.to_owned();
@@ -125,7 +125,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Runs a command of d3bctl with the output of the shell.
+    /// Runs a d3bctl command with the shell's output settings.
     fn show(&mut self, command: impl FnOnce(&Session, &mut Output) -> Result<(), CliError>) -> Result<(), CliError> {
         let mut output = self.screen.output();
         command(&self.session, &mut output).and(output.flush())
@@ -154,7 +154,7 @@ impl Shell {
             ("timer", cell(self.timer)),
             ("output", cell(screen.redirection.as_ref().map(Redirection::name))),
         ];
-        // A user who misses the results on the terminal must see here where they go.
+        // Always print to the terminal, so that the user can see where output is redirected.
         let mut output = Output::to(Box::new(std::io::stdout()), cli::Format::Table, Default::default());
         output.object(&[], fields).and_then(|()| output.flush())
     }

@@ -1,4 +1,4 @@
-//! The commands that describe the tables of a database. They also see what the open transaction has changed.
+//! Commands that describe a database's schema, including changes made by the open transaction.
 
 use d3b::Value;
 use d3b::sql::{self, SqlToken, TokenKind, quoted_text};
@@ -9,14 +9,16 @@ use crate::output::{Output, escaped};
 use crate::sql::location::suggest;
 use crate::sql::results::{self, ResultReader};
 
-/// The condition for objects of the user.
-const OWN: &str = r"name NOT LIKE 'sqlite\_%' ESCAPE '\'";
+/// SQL condition that excludes internal objects.
+const USER_OBJECTS: &str = r"name NOT LIKE 'sqlite\_%' ESCAPE '\'";
 
-/// Lists the names of tables and views. `types` is a list in SQL.
+/// Lists table and view names. `types` is an SQL list.
 pub(super) fn tables(shell: &mut Shell, types: &str, pattern: Option<&str>) -> Result<(), CliError> {
     let like = like(pattern);
-    let sql = format!("SELECT name FROM sqlite_schema WHERE type IN ({types}) AND {OWN} AND name {like} ORDER BY name");
-    let names: Vec<[String; 1]> = texts(shell, &sql)?;
+    let sql = format!(
+        "SELECT name FROM sqlite_schema WHERE type IN ({types}) AND {USER_OBJECTS} AND name {like} ORDER BY name"
+    );
+    let names: Vec<[String; 1]> = string_rows(shell, &sql)?;
     if names.is_empty() {
         shell.session.note("(none)");
     }
@@ -33,11 +35,13 @@ pub(super) fn indexes(shell: &mut Shell, pattern: Option<&str>) -> Result<(), Cl
     ))
 }
 
-/// Shows the SQL of the objects whose name or table fits a pattern.
+/// Prints the SQL of the objects whose name or table matches a pattern.
 pub(super) fn schema(shell: &mut Shell, pattern: Option<&str>) -> Result<(), CliError> {
     let like = like(pattern);
-    let sql = format!("SELECT sql FROM sqlite_schema WHERE {OWN} AND (tbl_name {like} OR name {like}) ORDER BY rowid");
-    let statements: Vec<[String; 1]> = texts(shell, &sql)?;
+    let sql = format!(
+        "SELECT sql FROM sqlite_schema WHERE {USER_OBJECTS} AND (tbl_name {like} OR name {like}) ORDER BY rowid"
+    );
+    let statements: Vec<[String; 1]> = string_rows(shell, &sql)?;
     if let Some(name) = pattern.filter(|_| statements.is_empty()) {
         return Err(no_such_table(shell, name));
     }
@@ -47,26 +51,26 @@ pub(super) fn schema(shell: &mut Shell, pattern: Option<&str>) -> Result<(), Cli
 }
 
 fn no_such_table(shell: &mut Shell, name: &str) -> CliError {
-    // Without an answer, there is no suggestion.
+    // If this fails, omit the suggestion.
     let names: Vec<[String; 1]> =
-        texts(shell, &format!("SELECT name FROM sqlite_schema WHERE {OWN}")).unwrap_or_default();
-    let error = Exit::NotFound.error(format!("there is no table {name}"));
+        string_rows(shell, &format!("SELECT name FROM sqlite_schema WHERE {USER_OBJECTS}")).unwrap_or_default();
+    let error = Exit::NotFound.error(format!("no such table: {name}"));
     suggest(error, name, names.iter().map(|[name]| name.as_str()))
 }
 
-/// A pattern has the `%` of sqlite3, or the `*` and `?` of psql.
+/// Accepts both sqlite3's `%` and psql's `*` and `?` as wildcards.
 fn like(pattern: Option<&str>) -> String {
     format!("LIKE {}", quoted_text(&pattern.unwrap_or("%").replace('*', "%").replace('?', "_")))
 }
 
-/// Describes a table or view. For an index or a trigger, it describes its table.
+/// Describes a table or view. Given an index or trigger, describes its table.
 pub(super) fn table(shell: &mut Shell, name: &str) -> Result<(), CliError> {
     let sql = format!(
         "SELECT type, name, sql FROM sqlite_schema WHERE type IN ('table', 'view') AND name COLLATE NOCASE = \
          (SELECT tbl_name FROM sqlite_schema WHERE name = {} COLLATE NOCASE ORDER BY type = 'trigger')",
         quoted_text(name)
     );
-    let Some([kind, table, definition]) = texts(shell, &sql)?.pop() else {
+    let Some([kind, table, definition]) = string_rows(shell, &sql)?.pop() else {
         return Err(no_such_table(shell, name));
     };
     let quoted = quoted_text(&table);
@@ -74,7 +78,7 @@ pub(super) fn table(shell: &mut Shell, name: &str) -> Result<(), CliError> {
         "SELECT name, type, iif(\"notnull\", 'not null', ''), iif(hidden > 1, 'generated', dflt_value), \
          iif(pk, 'primary key', '') FROM temp.pragma_table_xinfo({quoted}) WHERE hidden != 1"
     );
-    let columns: Vec<[String; 5]> = texts(shell, &sql)?;
+    let columns: Vec<[String; 5]> = string_rows(shell, &sql)?;
     let (outgoing, incoming) = foreign_keys(shell, &table)?;
     let is_query = kind == "view" || sql::plain_words(&definition).nth(1).is_some_and(|word| word == "virtual");
     let sections = [
@@ -110,16 +114,16 @@ fn index_lines(shell: &mut Shell, table: &str) -> Result<Vec<String>, CliError> 
          FROM temp.pragma_index_list({table}) i ORDER BY i.origin != 'pk', i.name"
     );
     let line = |[name, kind, sql, columns]: [String; 4]| {
-        // Only the SQL has expressions, orders and the condition. The index of a constraint has no SQL.
+        // Only the SQL shows expressions, sort orders and the WHERE clause. Constraint indexes have no SQL.
         let written = one_line(sql::tokens(&sql).skip_while(|token| token.text != "("));
         format!("{name} {kind}{}", if written.is_empty() { format!("({columns})") } else { written })
     };
-    Ok(texts(shell, &sql)?.into_iter().map(line).collect())
+    Ok(string_rows(shell, &sql)?.into_iter().map(line).collect())
 }
 
-/// The foreign keys of a table, and those that refer to it.
+/// Returns a table's outgoing and incoming foreign keys.
 fn foreign_keys(shell: &mut Shell, table: &str) -> Result<(Vec<String>, Vec<String>), CliError> {
-    // A key that names no columns of its parent means the primary key.
+    // A key without parent columns references the primary key.
     let sql = format!(
         "SELECT s.name, group_concat(k.\"from\", ', ' ORDER BY k.seq), k.\"table\", group_concat(coalesce(k.\"to\", \
          (SELECT name FROM temp.pragma_table_info(k.\"table\") WHERE pk = k.seq + 1)), ', ' ORDER BY k.seq), \
@@ -130,7 +134,7 @@ fn foreign_keys(shell: &mut Shell, table: &str) -> Result<(Vec<String>, Vec<Stri
     );
     let mut outgoing = Vec::new();
     let mut incoming = Vec::new();
-    for [child, from, parent, to, actions] in texts(shell, &sql)? {
+    for [child, from, parent, to, actions] in string_rows(shell, &sql)? {
         let key = format!("({from}) REFERENCES {parent}({to}){actions}");
         incoming.extend(parent.eq_ignore_ascii_case(table).then(|| format!("{child}{key}")));
         outgoing.extend((child == table).then_some(key));
@@ -138,7 +142,7 @@ fn foreign_keys(shell: &mut Shell, table: &str) -> Result<(Vec<String>, Vec<Stri
     Ok((outgoing, incoming))
 }
 
-/// The name of each trigger, and when it runs.
+/// Returns each trigger's name and firing condition.
 fn triggers(shell: &mut Shell, table: &str) -> Result<Vec<String>, CliError> {
     let sql = format!(
         "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = {table} COLLATE NOCASE ORDER BY name"
@@ -147,10 +151,10 @@ fn triggers(shell: &mut Shell, table: &str) -> Result<Vec<String>, CliError> {
         let after_create = sql::tokens(&sql).skip_while(|token| !token.is("TRIGGER")).skip(1);
         one_line(after_create.take_while(|token| !token.is("BEGIN")))
     };
-    Ok(texts(shell, &sql)?.into_iter().map(head).collect())
+    Ok(string_rows(shell, &sql)?.into_iter().map(head).collect())
 }
 
-/// The CHECK constraints in the SQL of a table.
+/// Extracts the CHECK constraints from a table's SQL.
 fn checks(definition: &str) -> Vec<String> {
     let mut tokens = sql::tokens(definition);
     let mut checks = Vec::new();
@@ -165,15 +169,15 @@ fn checks(definition: &str) -> Vec<String> {
     checks
 }
 
-/// SQL without comments and line ends.
+/// Joins tokens into one line without comments.
 fn one_line<'s>(tokens: impl Iterator<Item = SqlToken<'s>>) -> String {
     let mut words: Vec<&str> = tokens.map(|it| if it.kind == TokenKind::Space { " " } else { it.text }).collect();
     words.dedup_by(|one, other| *one == " " && *other == " ");
     words.concat().trim().to_owned()
 }
 
-/// The rows of a query whose values are texts. NULL becomes an empty one.
-fn texts<const N: usize>(shell: &mut Shell, sql: &str) -> Result<Vec<[String; N]>, CliError> {
+/// Runs a query that returns strings. NULL becomes an empty string.
+fn string_rows<const N: usize>(shell: &mut Shell, sql: &str) -> Result<Vec<[String; N]>, CliError> {
     let rows = if shell.transaction.is_none() {
         results::select(&shell.session, shell.db()?, sql)?
     } else {
@@ -188,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checks_end_with_their_own_parenthesis() {
+    fn extracts_checks_with_nested_parentheses() {
         let sql = "CREATE TABLE t(a CHECK (a IN (1, -- one\n 2)), \"check\" DEFAULT 'CHECK(', CHECK(a != ')'))";
         assert_eq!(checks(sql), ["(a IN (1, 2))", "(a != ')')"]);
     }

@@ -1,10 +1,10 @@
-//! The statement that a person has begun to type. Each line becomes a part of it, ends it, or is a command beside it.
+//! The statement being typed. Each input line extends it, completes it, or is a separate command.
 
 use d3b::sql::{self, SqlToken, TokenKind};
 
 use super::names::{self, is_command};
 
-/// What the shell does after a line.
+/// An action to take after a line.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DraftStep {
     /// Runs complete statements.
@@ -15,7 +15,7 @@ pub(super) enum DraftStep {
 
 #[derive(Debug, Default)]
 pub(super) struct Draft {
-    /// The lines so far, each with its line feed. Empty between statements.
+    /// The lines so far, each ending in a newline. Empty between statements.
     pub text: String,
 }
 
@@ -30,20 +30,22 @@ impl Draft {
         let mut steps = Vec::new();
         // `.5` is a number.
         if is_command(command) && !command.trim_start_matches('.').starts_with(|c: char| c.is_ascii_digit()) {
-            let way_out = "Ctrl-C drops the statement, \\? lists the commands, and \\q ends the shell";
+            let help = "Ctrl-C discards the statement, \\? lists commands, and \\q quits";
             match self.open_quote() {
                 None if name.starts_with('\\') => {}
                 None if name.starts_with('.') && names::is_known(name.trim_end_matches(';')) => {
                     return vec![DraftStep::Command(line.to_owned())];
                 }
-                // A column may have the name help, and `.name` may follow a table.
-                None => steps.push(format!("{name} is now a part of the unfinished statement; {way_out}")),
-                Some(quote) => steps.push(format!("{name} is within an open {quote}; Ctrl-C drops the statement")),
+                // This may be valid SQL: a column can be named help, and `.name` can follow a table.
+                None => steps.push(format!("{name} was added to the unfinished statement; {help}")),
+                Some(quote) => {
+                    steps.push(format!("{name} is inside an unclosed {quote}; Ctrl-C discards the statement"))
+                }
             }
         }
         let mut steps: Vec<DraftStep> = steps.into_iter().map(DraftStep::Notice).collect();
         self.text.extend([line, "\n"]);
-        // Other lines cannot end a statement. Skipping them keeps a long pasted one from taking quadratic time.
+        // Other lines cannot end a statement. Skipping them avoids quadratic time on long pastes.
         if !is_first && !line.contains([';', '/', '\\']) {
             return steps;
         }
@@ -56,12 +58,12 @@ impl Draft {
         steps
     }
 
-    /// Empties the draft, and returns its text.
+    /// Clears the draft and returns its text.
     pub fn take(&mut self) -> String {
         std::mem::take(&mut self.text).trim_end().to_owned()
     }
 
-    /// Takes off a command at the end: that of `SELECT 1 \gx`, or of `SELECT 1; .tables`.
+    /// Removes a trailing command, as in `SELECT 1 \gx` or `SELECT 1; .tables`.
     fn take_command(&mut self) -> Option<String> {
         let rest = self.unfinished();
         let before = sql::tokens(rest).take_while(|token| token.text != "\\").map(|token| token.text.len()).sum();
@@ -73,7 +75,7 @@ impl Draft {
         Some(command.trim().to_owned()).filter(|command| !command.is_empty())
     }
 
-    /// The text after the complete statements.
+    /// Returns the text after the last complete statement.
     fn unfinished(&self) -> &str {
         let mut rest = self.text.as_str();
         // A semicolon after a backslash belongs to the command.
@@ -85,14 +87,14 @@ impl Draft {
         rest
     }
 
-    /// The beginning of the quotes or of the comment within which the next line begins.
+    /// Returns the opening delimiter of any unclosed quote or comment.
     pub fn open_quote(&self) -> Option<&'static str> {
-        // The text ends with a line feed, so its last token is white space unless it is open.
+        // The text ends with a newline, so the last token is whitespace unless it is unclosed.
         let SqlToken { text, .. } = sql::tokens(&self.text).last()?;
         ["'", "\"", "`", "[", "/*"].into_iter().find(|quote| text.starts_with(quote))
     }
 
-    /// What has to come before the statement can run.
+    /// Returns the token needed before the statement can run.
     pub fn awaited(&self) -> &'static str {
         let count = |text| sql::tokens(self.unfinished()).filter(|token| token.text == text).count();
         let words = sql::tokens(self.unfinished()).filter(|token| token.kind == TokenKind::Word);
@@ -111,7 +113,7 @@ impl Draft {
 mod tests {
     use super::*;
 
-    /// Types lines. `expected` has the steps, and then what the draft still waits for.
+    /// Feeds in lines. `expected` lists the resulting steps, followed by the token still needed.
     #[track_caller]
     fn check(lines: &str, expected: &str) {
         let mut draft = Draft::default();
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_may_have_several_lines() {
+    fn statement_may_span_lines() {
         check("SELECT 1; -- done", "run SELECT 1; -- done");
         check("SELECT\n\n.5;", "run SELECT\n\n.5;");
         check("SELECT 1; SELECT", "wait ;");
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn no_command_is_swallowed_without_a_word() {
+    fn commands_are_never_silently_swallowed() {
         check("SELECT 1\n.tables\n\\x\n;", "command .tables|command \\x|run SELECT 1\n;");
         check("SELECT 1; .tables", "run SELECT 1;|command .tables");
         check("SELECT 1; \\d t;", "run SELECT 1;|command \\d t;");
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_before_its_command_does_not_run_twice() {
+    fn statement_before_command_runs_once() {
         check("DELETE FROM t; \\g", "command \\g|wait ;");
         check("SELECT 1\\G", "command \\G|wait ;");
     }

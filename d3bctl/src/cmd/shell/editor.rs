@@ -1,4 +1,4 @@
-//! The line editor: history, completion, and colours.
+//! The line editor: history, completion and syntax highlighting.
 
 use std::borrow::Cow;
 use std::path::PathBuf;
@@ -15,27 +15,27 @@ use super::names::{self, is_command};
 use crate::sql::keywords::{KEYWORDS, is_keyword, quoted_name};
 use crate::sql::tables::Tables;
 
-/// The number of entries that the history keeps.
+/// Maximum number of history entries.
 const HISTORY_MAX: usize = 10_000;
-/// Statements with one of these words are not kept, because they may hold a secret.
+/// Statements containing any of these words are not saved to the history, because they may contain a secret.
 const SECRET_WORDS: &[&str] = &["passw", "pwd", "secret", "token", "credential", "api_key", "apikey"];
 
-/// What the editor knows about the database, and about the unfinished statement.
+/// The state behind completion, hints and highlighting.
 #[derive(Default)]
-pub(super) struct Assistant {
+pub(super) struct EditorHelper {
     pub(super) tables: Tables,
     pub(super) databases: Vec<String>,
-    /// The beginning of the quotes or of the comment within which the line begins; mostly empty.
+    /// The opening delimiter of an unclosed quote or comment from an earlier line. Usually empty.
     pub(super) open_quote: &'static str,
-    /// What the unfinished statement waits for, if there is one.
+    /// The token needed to finish the pending statement, if there is one.
     pub(super) awaited: Option<&'static str>,
     color: bool,
     files: FilenameCompleter,
 }
 
 pub(super) struct LineEditor {
-    editor: Editor<Assistant, DefaultHistory>,
-    /// `None` if there is no place for it.
+    editor: Editor<EditorHelper, DefaultHistory>,
+    /// The history file, if one is available.
     history: Option<PathBuf>,
 }
 
@@ -47,26 +47,26 @@ impl LineEditor {
             .completion_type(CompletionType::List)
             .build();
         let mut editor = Editor::with_config(config)?;
-        editor.set_helper(Some(Assistant { color, ..Assistant::default() }));
+        editor.set_helper(Some(EditorHelper { color, ..EditorHelper::default() }));
         let history = history_file();
         if let Some(history) = &history {
-            // There is none before the first use.
+            // The file does not exist on first use.
             let _ = editor.load_history(history);
         }
         Ok(LineEditor { editor, history })
     }
 
-    pub(super) fn assistant(&mut self) -> Option<&mut Assistant> {
+    pub(super) fn helper(&mut self) -> Option<&mut EditorHelper> {
         self.editor.helper_mut()
     }
 
-    /// The columns and lines of the terminal.
+    /// Returns the terminal's width and height.
     pub(super) fn dimensions(&mut self) -> Option<(usize, usize)> {
         let (columns, lines) = self.editor.dimensions()?;
         Some((columns.into(), lines.into()))
     }
 
-    /// Reads a line, or several that were pasted or come from the history.
+    /// Reads a line, or several if they were pasted or recalled from the history.
     pub(super) fn read(&mut self, prompt: &str) -> rustyline::Result<String> {
         self.editor.readline(prompt)
     }
@@ -74,16 +74,16 @@ impl LineEditor {
     /// Adds a statement or command to the history.
     pub(super) fn remember(&mut self, text: &str) {
         if !may_hold_secret(text) && self.editor.add_history_entry(text).unwrap_or_default() {
-            let kept = self.history.as_ref().map_or(Ok(()), |history| self.editor.append_history(history));
-            if kept.is_err() {
-                // The history of this session still works.
+            let saved = self.history.as_ref().map_or(Ok(()), |history| self.editor.append_history(history));
+            if saved.is_err() {
+                // Keep the in-memory history, but stop writing the file.
                 self.history = None;
             }
         }
     }
 }
 
-/// The file of the history, in the user's directory for state.
+/// Returns the path of the history file in the user's state directory.
 fn history_file() -> Option<PathBuf> {
     let directories = directories::ProjectDirs::from("", "", "d3b")?;
     let directory = directories.state_dir().unwrap_or_else(|| directories.data_local_dir());
@@ -96,11 +96,11 @@ fn may_hold_secret(text: &str) -> bool {
     SECRET_WORDS.iter().any(|word| text.contains(word))
 }
 
-impl Helper for Assistant {}
+impl Helper for EditorHelper {}
 
-impl Validator for Assistant {}
+impl Validator for EditorHelper {}
 
-/// Stands in an empty line of an unfinished statement. No key makes it a part of the line.
+/// The hint shown on an empty continuation line. It cannot be accepted as input.
 pub(super) struct WaitingHint(String);
 
 impl Hint for WaitingHint {
@@ -113,16 +113,16 @@ impl Hint for WaitingHint {
     }
 }
 
-impl Hinter for Assistant {
+impl Hinter for EditorHelper {
     type Hint = WaitingHint;
 
     fn hint(&self, line: &str, _: usize, _: &Context<'_>) -> Option<WaitingHint> {
         let awaited = self.awaited.filter(|_| line.is_empty())?;
-        Some(WaitingHint(format!("  waiting for {awaited}  (Ctrl-C drops the statement)")))
+        Some(WaitingHint(format!("  waiting for {awaited}  (Ctrl-C discards the statement)")))
     }
 }
 
-impl Highlighter for Assistant {
+impl Highlighter for EditorHelper {
     fn highlight<'l>(&self, line: &'l str, _: usize) -> Cow<'l, str> {
         if !self.color || is_command(line) {
             return Cow::Borrowed(line);
@@ -139,7 +139,7 @@ impl Highlighter for Assistant {
     }
 }
 
-/// SQL with colours for keywords, texts, numbers and comments.
+/// Highlights keywords, strings, numbers and comments.
 fn highlighted(sql: &str) -> String {
     let mut out = String::with_capacity(sql.len() * 2);
     for token in sql::tokens(sql) {
@@ -153,14 +153,14 @@ fn highlighted(sql: &str) -> String {
                 continue;
             }
         };
-        // A line end must stay outside of the colours, because the editor draws line by line.
+        // Keep newlines outside the escape sequences, because the editor draws line by line.
         let text = token.text.trim_end_matches('\n');
         out.push_str(&format!("\x1b[{style}m{text}\x1b[0m{}", &token.text[text.len()..]));
     }
     out
 }
 
-impl Completer for Assistant {
+impl Completer for EditorHelper {
     type Candidate = Pair;
 
     fn complete(&self, line: &str, at: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
@@ -174,28 +174,28 @@ impl Completer for Assistant {
     }
 }
 
-impl Assistant {
-    /// What the last word of a text may become, and where the word begins.
+impl EditorHelper {
+    /// Returns the start of the last word and its possible completions.
     fn candidates(&self, before: &str) -> (usize, Vec<String>) {
         let start = before
             .rfind(|c: char| !c.is_alphanumeric() && c != '_')
             .map_or(0, |at| at + before[at..].chars().next().map_or(0, char::len_utf8));
         let word = before[start..].to_lowercase();
-        let fits = |name: &&str| name.to_lowercase().starts_with(&word);
-        let quoted = |names: &mut dyn Iterator<Item = &str>| names.filter(fits).map(quoted_name).collect();
+        let is_match = |name: &&str| name.to_lowercase().starts_with(&word);
+        let quoted = |names: &mut dyn Iterator<Item = &str>| names.filter(is_match).map(quoted_name).collect();
         if is_command(before) {
             let Some((command, _)) = before.split_once(' ') else {
                 return (0, names::all().filter(|name| name.starts_with(before)).map(str::to_owned).collect());
             };
             let databases = names::split(command).0 == ".open";
             let names = if databases {
-                self.databases.iter().map(String::as_str).filter(fits).map(str::to_owned).collect()
+                self.databases.iter().map(String::as_str).filter(is_match).map(str::to_owned).collect()
             } else {
-                self.tables.names().filter(fits).map(str::to_owned).collect()
+                self.tables.names().filter(is_match).map(str::to_owned).collect()
             };
             return (start, names);
         }
-        // After `table.` there are only its columns.
+        // After `table.`, complete only that table's columns.
         if let Some(table) = before[..start].strip_suffix('.') {
             let table = sql::tokens(table).last().and_then(|token| token.name()).unwrap_or_default();
             if let Some(columns) = self.tables.columns_of(&table) {
@@ -206,7 +206,7 @@ impl Assistant {
         if !word.is_empty() {
             let lower = before[start..].starts_with(char::is_lowercase);
             let case = |keyword: &str| if lower { keyword.to_lowercase() } else { keyword.to_owned() };
-            words.extend(KEYWORDS.iter().copied().filter(fits).map(case));
+            words.extend(KEYWORDS.iter().copied().filter(is_match).map(case));
         }
         words.sort();
         words.dedup();
@@ -218,20 +218,24 @@ impl Assistant {
 mod tests {
     use super::*;
 
-    fn assistant() -> Assistant {
+    fn helper() -> EditorHelper {
         let columns = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let tables =
             [("orders".to_owned(), columns(&["id", "user"])), ("users".to_owned(), columns(&["id", "full name"]))];
-        Assistant { tables: Tables::from_iter(tables), databases: vec!["shop".to_owned()], ..Assistant::default() }
+        EditorHelper {
+            tables: Tables::from_iter(tables),
+            databases: vec!["shop".to_owned()],
+            ..EditorHelper::default()
+        }
     }
 
     #[track_caller]
     fn check(before: &str, expected: &[&str]) {
-        assert_eq!(assistant().candidates(before).1, expected, "{before}");
+        assert_eq!(helper().candidates(before).1, expected, "{before}");
     }
 
     #[test]
-    fn words_are_completed() {
+    fn completes_words() {
         check("SEL", &["SELECT"]);
         check("select * fro", &["from"]);
         check("SELECT * FROM us", &["user", "users", "using"]);
@@ -243,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn colours_change_no_character() {
+    fn highlighting_preserves_text() {
         let sql = "SELECT 'a', 1.5 -- b\nFROM \"t\" /* c\n */;";
         let colored = highlighted(sql);
         assert!(colored.contains("\x1b[1;34mSELECT\x1b[0m") && colored.contains("\x1b[32m'a'\x1b[0m"), "{colored:?}");
@@ -252,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_not_kept() {
+    fn detects_secrets() {
         assert!(may_hold_secret("UPDATE users SET PassWord = 'x';"));
         assert!(!may_hold_secret("SELECT * FROM users;"));
     }

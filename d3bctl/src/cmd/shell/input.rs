@@ -1,8 +1,8 @@
-//! Runs the shell's input up to its first error, with few requests.
+//! Runs the shell's input up to the first error, using as few requests as possible.
 //!
-//! The statements of files and pipes are collected, and sent as scripts. A script has only whole transactions, however long they
-//! are. If a statement fails, nothing of its script takes effect, so the shell sends what stood before its transaction again. The
-//! database is then as `sqlite3 -bail` would leave it.
+//! Statements from files and pipes are batched into scripts. A script contains only whole transactions, however long.
+//! If a statement fails, the whole script is rolled back, so the shell resends everything before the failing
+//! transaction. This leaves the database as `sqlite3 -bail` would.
 
 use std::io::{self, BufRead, Read};
 use std::os::fd::AsRawFd;
@@ -17,17 +17,17 @@ use super::Shell;
 use super::names::{self, is_command};
 use super::pending::{GROUP_BYTES, InputStatement, Spool, committed};
 use crate::cmd::{query, script};
-use crate::error::{CliError, ErrorPlace, at, rejected};
+use crate::error::{CliError, ErrorLocation, at, rejected};
 use crate::session::{CATALOGUE, print_error};
 
-/// Up to this many statements are sent one by one, so that the log shows each of them.
+/// Up to this many statements are sent individually, so that each appears in the log.
 const SINGLES_MAX: usize = 16;
-/// If a transaction has more statements, its results wait for its end.
+/// Results of longer transactions are deferred until the transaction ends.
 const INTERACTIVE_MAX: usize = 100;
-/// After a pause of this many milliseconds, the program that writes the input may be waiting for effects or results.
+/// After this many idle milliseconds, assume that the program writing the input is waiting for results.
 const PAUSE_MS: i32 = 100;
 
-/// An input that fails with `WouldBlock` once in each pause.
+/// A reader that returns `WouldBlock` once each time its input goes idle.
 pub(super) struct Pausing<R> {
     pub input: R,
     pub has_paused: bool,
@@ -36,31 +36,32 @@ pub(super) struct Pausing<R> {
 impl<R: Read + AsRawFd> Read for Pausing<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut wanted = libc::pollfd { fd: self.input.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        // SAFETY: poll gets one valid element.
+        // SAFETY: poll receives a pointer to exactly one valid element.
         self.has_paused = unsafe { libc::poll(&raw mut wanted, 1, if self.has_paused { -1 } else { PAUSE_MS }) } == 0;
         if self.has_paused { Err(io::ErrorKind::WouldBlock.into()) } else { self.input.read(buffer) }
     }
 }
 
 impl Shell {
-    /// Runs an input, with the files that it reads. `source` stands before the numbers of its lines; `None` if a person types it.
+    /// Runs an input, including any files it reads. `source` labels line numbers in errors, and is `None` for
+    /// interactive input.
     pub(super) fn run_input(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
         let read = self.read(input, source);
         self.end_input(read)
     }
 
-    /// Runs a command that a person has typed, with the files that it reads.
+    /// Runs an interactive command, including any files it reads.
     pub(super) fn run_command(&mut self, line: &str) -> Result<(), CliError> {
         let done = self.command(line);
         self.end_input(done)
     }
 
-    /// Sends what is left of an input. `read` is the result of reading it.
+    /// Sends any remaining statements. `read` is the result of reading the input.
     fn end_input(&mut self, read: Result<(), CliError>) -> Result<(), CliError> {
         let sent = self.send_committed();
         let is_open = std::mem::take(&mut self.pending).nesting.is_open();
         sent.and(read)?;
-        if is_open { Err(rejected(super::CUT_OFF)) } else { Ok(()) }
+        if is_open { Err(rejected(super::UNTERMINATED_TRANSACTION)) } else { Ok(()) }
     }
 
     pub(super) fn read(&mut self, input: impl BufRead, source: Option<&str>) -> Result<(), CliError> {
@@ -78,9 +79,9 @@ impl Shell {
                     self.take(InputStatement { statement, source: source.clone(), control, is_committed: true })?;
                 }
                 Err(ScriptError::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => self.catch_up()?,
-                Err(ScriptError::Io(error)) => return Err(rejected(format!("the input cannot be read: {error}"))),
-                Err(ScriptError::Malformed { line, problem }) => {
-                    return Err(rejected(format!("{name} {line}: {problem}")));
+                Err(ScriptError::Io(error)) => return Err(rejected(format!("cannot read input: {error}"))),
+                Err(ScriptError::Malformed { line, reason }) => {
+                    return Err(rejected(format!("{name} {line}: {reason}")));
                 }
             }
             if self.quit {
@@ -90,7 +91,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Runs a statement, or keeps it for later.
+    /// Runs a statement or adds it to the pending batch.
     fn take(&mut self, mut input: InputStatement) -> Result<(), CliError> {
         let was_open = self.pending.nesting.is_open();
         let takes_scripts = self.transaction.is_none() && self.db.as_ref().is_some_and(|db| db != CATALOGUE);
@@ -107,7 +108,7 @@ impl Shell {
             spool.push(&input).map_err(temporary)?;
             return self.pending.spool.take_if(|_| ends_transaction).map_or(Ok(()), |spool| self.send_spool(spool));
         }
-        // A script needs the right to write.
+        // Scripts require write access, so run a read-only transaction interactively.
         if ends_transaction && self.after_begin().is_some_and(|open| open.iter().all(InputStatement::is_query)) {
             self.begin_pending()?;
             return self.run_single(input);
@@ -126,19 +127,19 @@ impl Shell {
         Ok(())
     }
 
-    /// The statements of the pending transaction after its BEGIN, if they are in memory.
+    /// Returns the pending transaction's statements after BEGIN, if they are in memory.
     fn after_begin(&self) -> Option<&[InputStatement]> {
         let (first, rest) = self.pending.statements[committed(&self.pending.statements)..].split_first()?;
         matches!(first.control, Some(ScriptControl::Begin { .. })).then_some(rest)
     }
 
-    /// Makes the pending transaction an interactive one.
+    /// Converts the pending transaction into an interactive one.
     fn begin_pending(&mut self) -> Result<(), CliError> {
         self.send_committed()?;
         std::mem::take(&mut self.pending).statements.into_iter().try_for_each(|input| self.run_single(input))
     }
 
-    /// Does all that can be seen of the pending statements.
+    /// Runs the pending statements whose effects or results could be observed.
     fn catch_up(&mut self) -> Result<(), CliError> {
         let is_awaited = |open: &[InputStatement]| {
             open.len() <= INTERACTIVE_MAX && open.iter().any(InputStatement::has_rows) && !open.iter().any(needs_script)
@@ -146,7 +147,7 @@ impl Shell {
         if self.after_begin().is_some_and(is_awaited) { self.begin_pending() } else { self.send_committed() }
     }
 
-    /// Sends the statements before the open transaction.
+    /// Sends the statements that precede the open transaction.
     pub(super) fn send_committed(&mut self) -> Result<(), CliError> {
         let inputs = self.pending.take_committed();
         if inputs.len() <= SINGLES_MAX && inputs.iter().all(|input| input.is_committed && !needs_script(input)) {
@@ -155,7 +156,7 @@ impl Shell {
         self.timed(|shell| shell.send_group(&inputs))
     }
 
-    /// Sends whole transactions and single statements.
+    /// Sends complete transactions and standalone statements.
     fn send_group(&mut self, mut inputs: &[InputStatement]) -> Result<(), CliError> {
         while !inputs.is_empty() {
             let text: String = inputs.iter().flat_map(|input| [&input.statement.sql, ";\n"]).collect();
@@ -167,13 +168,13 @@ impl Shell {
                 let first = inputs[0].statement.line;
                 let last = inputs[inputs.len() - 1].statement.line;
                 print_error(&format!(
-                    "notice: the statements of the lines {first} to {last} take effect together, or not at all"
+                    "notice: the statements on lines {first} to {last} were sent as one atomic operation"
                 ));
                 return Err(self.locate(error, &inputs[0]));
             };
             let (before, rest) = inputs.split_at(committed(&inputs[..index]));
             self.send_group(before)?;
-            // Together, statements may reach a limit that none of them reaches alone.
+            // A batch may exceed a limit that none of its statements exceeds alone.
             if before.is_empty() || !error.is(Code::TooLarge) {
                 return Err(self.locate(error, &inputs[index]));
             }
@@ -192,7 +193,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Sends a script, and shows its results.
+    /// Sends a script and prints its results.
     fn send_script(&mut self, text: Body) -> Result<(), CliError> {
         let text = Body::bytes(self.settings.statements().concat()).then(text);
         let request = script::request(self.db()?, text, &self.session);
@@ -205,18 +206,18 @@ impl Shell {
         Ok(())
     }
 
-    /// The index of the statement at which [`Shell::send_script`] has failed.
+    /// Returns the index of the statement at which [`Shell::send_script`] failed.
     fn failed(&self, error: &CliError) -> Option<usize> {
         error.statement()?.checked_sub(self.settings.statements().len())
     }
 
-    /// Runs a statement by itself, or in the interactive transaction.
+    /// Runs a statement on its own, or in the interactive transaction.
     fn run_single(&mut self, mut input: InputStatement) -> Result<(), CliError> {
         let sql = input.statement.sql.trim_end();
         let is_alone = self.transaction.is_none();
         let has_state = !self.settings.statements().is_empty() || needs_script(&input);
         let result = self.timed(|shell| match &input.control {
-            _ if shell.settings.forbid(&input) => Err(rejected("this is a write, and PRAGMA query_only is on")),
+            _ if shell.settings.forbid(&input) => Err(rejected("cannot write while PRAGMA query_only is on")),
             Some(ScriptControl::Begin { immediate }) => shell.begin(*immediate),
             Some(ScriptControl::Commit) => shell.commit(),
             Some(ScriptControl::RollBack) => shell.roll_back(),
@@ -236,10 +237,10 @@ impl Shell {
     }
 
     fn timed<T>(&mut self, work: impl FnOnce(&mut Shell) -> T) -> T {
-        let began = Instant::now();
+        let start = Instant::now();
         let result = work(self);
         if self.timer {
-            print_error(&format!("({:.3} s)", began.elapsed().as_secs_f64()));
+            print_error(&format!("({:.3} s)", start.elapsed().as_secs_f64()));
         }
         result
     }
@@ -247,11 +248,11 @@ impl Shell {
     fn locate(&self, error: CliError, input: &InputStatement) -> CliError {
         let db = self.db().unwrap_or_default();
         let error = script::locate(error, &input.statement, input.source.as_deref(), &self.session, db);
-        ErrorPlace { suggestion: names::instead_of(&input.statement.sql), ..ErrorPlace::default() }.of(error)
+        ErrorLocation { suggestion: names::instead_of(&input.statement.sql), ..ErrorLocation::default() }.of(error)
     }
 }
 
-/// Whether only a script does with a statement what sqlite3 does.
+/// Returns true if a statement behaves as in sqlite3 only when sent in a script.
 fn needs_script(input: &InputStatement) -> bool {
     let is_ignored =
         !input.is_committed && input.control == Some(ScriptControl::Set(ScriptSetting::ForeignKeys, false));

@@ -1,7 +1,6 @@
-//! `shell`: runs SQL statements and commands that the user types, or that come from a file or pipe.
+//! The `shell` command: runs SQL and shell commands interactively, or from a file or pipe.
 
 mod commands;
-mod conversation;
 mod describe;
 mod draft;
 mod editor;
@@ -9,6 +8,7 @@ mod input;
 mod names;
 mod pager;
 mod pending;
+mod repl;
 mod screen;
 mod transaction;
 mod words;
@@ -25,38 +25,37 @@ use crate::session::{Session, print_error};
 use crate::sql::location::suggest_database;
 use crate::sql::results;
 use crate::transfer::BUFFER_BYTES;
-use conversation::Conversation;
 use input::Pausing;
 use pending::{PendingStatements, ShellSettings};
+use repl::Repl;
 use screen::ShellScreen;
 use transaction::ShellTransaction;
 
-const CUT_OFF: &str = "the input ends within a transaction, which was rolled back";
+const UNTERMINATED_TRANSACTION: &str = "input ended inside a transaction, which was rolled back";
 
-/// The state of the shell.
 struct Shell {
     session: Session,
-    /// The database in use.
+    /// The current database.
     db: Option<String>,
     transaction: Option<ShellTransaction>,
     pending: PendingStatements,
-    /// The PRAGMAs after the last statement that was sent.
+    /// The PRAGMA settings after the last statement sent.
     settings: ShellSettings,
-    /// The last rowid that a statement has inserted; 0 if there was none.
+    /// The last inserted rowid, or 0.
     last_insert_rowid: i64,
-    /// How many rows the last INSERT, UPDATE or DELETE has changed.
+    /// Rows changed by the last INSERT, UPDATE or DELETE.
     changes: u64,
     screen: ShellScreen,
     timer: bool,
-    /// How many files are being read by `.read`.
+    /// The nesting depth of `.read`.
     depth: u32,
-    /// Whether the editor has to learn the names of tables again.
+    /// Whether the editor's completion names need refreshing.
     is_stale: bool,
     quit: bool,
 }
 
 pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<(), CliError> {
-    session.refuse_key()?;
+    session.reject_key()?;
     let mut shell = Shell {
         session: session.clone(),
         db: None,
@@ -75,13 +74,13 @@ pub(super) fn run(arguments: &cli::ShellArguments, session: &Session) -> Result<
         shell.open(db)?;
     }
     if io::stdin().is_terminal() && io::stdout().is_terminal() {
-        return Conversation::new(shell)?.run();
+        return Repl::new(shell)?.run();
     }
     let input = BufReader::with_capacity(BUFFER_BYTES, Pausing { input: io::stdin().lock(), has_paused: false });
     let result = shell.run_input(input, Some("line"));
     let open = shell.abandon();
     result?;
-    if open { Err(rejected(CUT_OFF)) } else { Ok(()) }
+    if open { Err(rejected(UNTERMINATED_TRANSACTION)) } else { Ok(()) }
 }
 
 impl Shell {
@@ -91,7 +90,7 @@ impl Shell {
 
     fn open(&mut self, db: &str) -> Result<(), CliError> {
         if self.transaction.is_some() || self.pending.nesting.is_open() {
-            return Err(rejected("a transaction is open; COMMIT or ROLLBACK ends it"));
+            return Err(rejected("a transaction is open; COMMIT or ROLLBACK first"));
         }
         let response = self.session.send(&self.session.read(&["v1", "db", db]));
         self.follow(&response.map_err(|error| suggest_database(error, &self.session))?);
@@ -101,7 +100,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Runs a statement in a transaction of its own, because only a transaction knows what was inserted or changed before.
+    /// Runs a statement in its own transaction, because only a transaction carries the connection's counters.
     fn query_with_counters(&mut self, sql: &str) -> Result<(), CliError> {
         self.begin(true)?;
         let result = self.query(sql);
@@ -110,12 +109,12 @@ impl Shell {
         result
     }
 
-    /// Sends a statement. `None` in a dry run.
+    /// Sends a statement. Returns `None` in a dry run.
     fn send_query(&mut self, sql: &str) -> Result<Option<Response>, CliError> {
         let db = self.db()?.to_owned();
         let request = results::request(&db, sql, b"[]", &self.session).header("accept", results::NDJSON);
         let sent = match &self.transaction {
-            // Only the holder gets it, and only once, because a statement in a transaction has no idempotency key.
+            // Send it once, and only to the replica that holds the transaction, because it has no idempotency key.
             Some(ShellTransaction { id, holder, .. }) => {
                 let client = self.session.client.only(holder);
                 self.session.write_with(&client, &request.parameter("transaction", id).once(), &[])
@@ -125,13 +124,13 @@ impl Shell {
         sent.inspect_err(|error| self.check_transaction(error))
     }
 
-    /// Sends a statement, and shows its result.
+    /// Sends a statement and prints its result.
     fn query(&mut self, sql: &str) -> Result<(), CliError> {
         let Some(response) = self.send_query(sql)? else { return Ok(()) };
         self.follow(&response);
         self.is_stale |= sql::begins_with(sql, &["CREATE", "ALTER", "DROP"]);
         let (summary, end) = query::show(response, &self.session, &mut self.screen.output())?;
-        // Without a transaction, 0 means that this statement has inserted nothing.
+        // Outside a transaction, 0 means that this statement inserted nothing.
         if end.last_insert_rowid != 0 {
             self.last_insert_rowid = end.last_insert_rowid;
         }
@@ -142,13 +141,13 @@ impl Shell {
         Ok(())
     }
 
-    /// Begins with another replica from now on, if the first one has not answered.
+    /// After a failover, tries the responding replica first from now on.
     fn follow(&mut self, response: &Response) {
         if self.transaction.is_some() || response.endpoint() == &self.session.client.endpoints()[0] {
             return;
         }
         let failed = self.session.client.endpoints()[0].clone();
-        print_error(&format!("notice: {failed} does not answer; {} does", response.endpoint()));
+        print_error(&format!("notice: {failed} is not responding; switched to {}", response.endpoint()));
         while response.endpoint() != &self.session.client.endpoints()[0] {
             let first = self.session.client.endpoints()[0].clone();
             self.session.client = self.session.client.avoiding(&first);

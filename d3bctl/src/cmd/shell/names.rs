@@ -1,93 +1,96 @@
-//! The names of the shell's commands: those of sqlite3 begin with a dot, those of psql with a backslash.
+//! Shell command names: dot commands as in sqlite3, and backslash commands as in psql.
 
 use d3b::sql;
 
-use crate::error::{CliError, ErrorPlace, Exit, rejected};
+use crate::error::{CliError, ErrorLocation, Exit, rejected};
 use crate::sql::location::near;
 
-/// How each command is used, its other names, and what it does.
+/// Each command's usage, aliases and description.
 const COMMANDS: &[(&str, &[&str], &str)] = &[
-    (".databases", &["\\l", "\\l+", "\\list"], "List the databases"),
-    (".open DB", &["\\c", "\\connect", ".use"], "Use another database"),
-    (".tables [PATTERN]", &["\\dt", "\\dt+"], "List the tables and views"),
-    ("\\dv [PATTERN]", &[], "List the views"),
-    (".indexes [PATTERN]", &["\\di", ".indices"], "List the indexes, by their table or name"),
+    (".databases", &["\\l", "\\l+", "\\list"], "List databases"),
+    (".open DB", &["\\c", "\\connect", ".use"], "Switch to another database"),
+    (".tables [PATTERN]", &["\\dt", "\\dt+"], "List tables and views"),
+    ("\\dv [PATTERN]", &[], "List views"),
+    (".indexes [PATTERN]", &["\\di", ".indices"], "List indexes, by table or index name"),
     ("\\d TABLE", &["\\d+"], "Show columns, indexes, keys and triggers"),
-    (".schema [PATTERN]", &[".fullschema"], "Show the SQL that creates the tables"),
-    (".dump [TABLE]", &[], "Show the database as SQL"),
-    (".log [TEXT]", &[], "Show who changed the database last"),
-    ("\\du", &[], "List the accounts"),
+    (".schema [PATTERN]", &[".fullschema"], "Show CREATE statements"),
+    (".dump [TABLE]", &[], "Dump the database as SQL"),
+    (".log [TEXT]", &[], "Show recent writes and their authors"),
+    ("\\du", &[], "List accounts"),
     (".mode [MODE]", &[], "table csv json ndjson line list tabs markdown"),
-    ("\\x [on|off|auto]", &[], "Show one value on each line; auto: if too wide"),
-    (".width [N ...]", &[], "Set the widths of columns; 0 is automatic"),
-    (".headers on|off", &[], "Show the names of columns, or not"),
-    ("\\t [on|off]", &[], "Show only the rows, or also the names"),
+    ("\\x [on|off|auto]", &[], "Show one value per line; auto: if too wide"),
+    (".width [N ...]", &[], "Set column widths; 0 is automatic"),
+    (".headers on|off", &[], "Show or hide column names"),
+    ("\\t [on|off]", &[], "Toggle showing rows only"),
     (".nullvalue TEXT", &[], "Show NULL as this text"),
-    (".pager on|off", &[], "Show long output in PAGER, or not"),
+    (".pager on|off", &[], "Use PAGER for long output"),
     (".timer on|off", &["\\timing"], "Show how long each statement takes"),
-    (".show", &["\\conninfo"], "Show the connection and these settings"),
-    (".output [FILE]", &["\\o", "\\out"], "Write results to FILE or |PROGRAM, or end that"),
-    (".once FILE", &[], "The same for the next result only"),
-    (".import FILE TABLE", &[], "Import CSV, TSV or lines of JSON"),
-    (".read FILE", &["\\i", "\\include"], "Run the statements of a file"),
-    ("\\e [FILE]", &["\\edit"], "Change the statement in EDITOR, and run it"),
-    ("\\g [FILE]", &[], "Run the statement, or the last one again"),
-    ("\\gx [FILE]", &["\\G"], "The same, with one value on each line"),
-    ("\\p", &["\\print"], "Show the unfinished or the last statement"),
-    ("\\r", &["\\reset"], "Drop the unfinished statement, as Ctrl-C"),
-    (".print TEXT", &["\\echo"], "Show a text"),
+    (".show", &["\\conninfo"], "Show the connection and current settings"),
+    (".output [FILE]", &["\\o", "\\out"], "Send results to FILE, |PROGRAM or stdout"),
+    (".once FILE", &[], "Like .output, for the next result only"),
+    (".import FILE TABLE", &[], "Import CSV, TSV or NDJSON"),
+    (".read FILE", &["\\i", "\\include"], "Run statements from a file"),
+    ("\\e [FILE]", &["\\edit"], "Edit the statement in EDITOR, then run it"),
+    ("\\g [FILE]", &[], "Run the statement, or rerun the last one"),
+    ("\\gx [FILE]", &["\\G"], "Like \\g, with one value per line"),
+    ("\\p", &["\\print"], "Show the unfinished or last statement"),
+    ("\\r", &["\\reset"], "Discard the unfinished statement (Ctrl-C)"),
+    (".print TEXT", &["\\echo"], "Print text"),
     (".shell COMMAND", &["\\!", ".system"], "Run a program"),
-    (".cd DIRECTORY", &["\\cd"], "Change the directory for files"),
-    (".bail on", &[], "Stop at the first error, as this shell does"),
-    (".help [WORD]", &["\\?", "\\h", "\\help", "help"], "Show this list, or its lines with a word"),
-    (".quit", &["\\q", "\\quit", ".exit", "quit", "exit"], "End the shell, as Ctrl-D"),
+    (".cd DIRECTORY", &["\\cd"], "Change the working directory"),
+    (".bail on", &[], "Stop at the first error (always on)"),
+    (".help [WORD]", &["\\?", "\\h", "\\help", "help"], "Show this list, or the lines matching WORD"),
+    (".quit", &["\\q", "\\quit", ".exit", "quit", "exit"], "Exit the shell (Ctrl-D)"),
 ];
 
-/// Commands of psql and sqlite3 that this shell lacks, and what does their work.
-const ELSEWHERE: &[(&[&str], &str)] = &[
-    (&[".backup", ".save", ".clone"], "d3bctl download DB FILE makes a copy of a database"),
-    (&[".restore"], "d3bctl upload --replace DB FILE replaces a database"),
-    (&[".dbinfo"], "d3bctl info DB shows the size of a database"),
-    (&[".version"], "d3bctl version shows the versions"),
+/// Unsupported psql and sqlite3 commands, with their alternatives.
+const UNSUPPORTED: &[(&[&str], &str)] = &[
+    (&[".backup", ".save", ".clone"], "use d3bctl download DB FILE to copy a database"),
+    (&[".restore"], "use d3bctl upload --replace DB FILE to replace a database"),
+    (&[".dbinfo"], "use d3bctl info DB to see a database's size"),
+    (&[".version"], "use d3bctl version"),
     (&[".eqp", ".explain"], "EXPLAIN QUERY PLAN before a statement shows its plan"),
-    (&[".separator", "\\a", "\\f"], ".mode list, .mode tabs and .mode csv put |, tabs and commas between values"),
-    (&[".parameter", ".param", "\\set", "\\bind"], "d3bctl query DB SQL ARG... gives values to parameters"),
+    (
+        &[".separator", "\\a", "\\f"],
+        "use .mode list, .mode tabs or .mode csv to separate values with |, tabs or commas",
+    ),
+    (&[".parameter", ".param", "\\set", "\\bind"], "use d3bctl query DB SQL ARG... to bind parameters"),
     (&[".clear"], "Ctrl-L clears the screen"),
-    (&["\\copy"], ".import FILE TABLE reads CSV; .mode csv and .once FILE before a query write it"),
+    (&["\\copy"], "use .import FILE TABLE to read CSV, or .mode csv and .once FILE to write it"),
     (&["\\dn"], "SQLite has no schemas; \\l lists the databases"),
-    (&["\\df"], "the functions are those of SQLite: https://sqlite.org/lang_corefunc.html"),
-    (&["\\password"], "d3bctl account password changes your password"),
-    (&["\\s"], "the arrow keys go through the history, and Ctrl-R searches it"),
-    (&["\\watch"], "d3bctl watch DB TABLE follows the changes of a table"),
-    (&["\\pset"], "\\pset knows expanded, format, null and pager; .help lists all settings"),
+    (&["\\df"], "see SQLite's built-in functions: https://sqlite.org/lang_corefunc.html"),
+    (&["\\password"], "use d3bctl account password to change your password"),
+    (&["\\s"], "use the arrow keys to browse the history, and Ctrl-R to search it"),
+    (&["\\watch"], "use d3bctl watch DB TABLE to follow a table's changes"),
+    (&["\\pset"], "\\pset supports expanded, format, null and pager; .help lists all settings"),
 ];
 
 fn main_name(usage: &'static str) -> &'static str {
     usage.split(' ').next().unwrap_or(usage)
 }
 
-/// Every name of every command.
+/// Returns all command names and aliases.
 pub(super) fn all() -> impl Iterator<Item = &'static str> {
     COMMANDS.iter().flat_map(|(usage, others, _)| others.iter().copied().chain([main_name(usage)]))
 }
 
-/// Whether a text is a command rather than SQL.
+/// Returns true if the text is a shell command and not SQL.
 pub(super) fn is_command(text: &str) -> bool {
     let word = text.trim_end_matches(';');
     text.starts_with(['.', '\\']) || ["quit", "exit", "help"].iter().any(|name| word.eq_ignore_ascii_case(name))
 }
 
-/// Whether a word is the whole name of a command.
+/// Returns true if `name` is exactly a command name or alias.
 pub(super) fn is_known(name: &str) -> bool {
     all().any(|known| known == name)
 }
 
-/// Whether a command line works on the statement that a person types.
+/// Returns true if the command operates on the statement being typed.
 pub(super) fn takes_draft(line: &str) -> bool {
     matches!(split(line).0, "\\e" | "\\g" | "\\gx" | "\\p" | "\\r")
 }
 
-/// The main name of a line's command, and the text of its arguments. An unknown name stays as it is.
+/// Splits a line into the canonical command name and its arguments. Unknown names are returned unchanged.
 pub(super) fn split(line: &str) -> (&str, &str) {
     let line = line.trim().trim_end_matches(';');
     let end = if line.starts_with("\\!") { 2 } else { line.find(char::is_whitespace).unwrap_or(line.len()) };
@@ -95,18 +98,19 @@ pub(super) fn split(line: &str) -> (&str, &str) {
     (resolve(name).unwrap_or(name), arguments.trim())
 }
 
-/// As in sqlite3, the beginning of a name with a dot is enough if only one command has it.
+/// As in sqlite3, a dot command can be abbreviated to any unique prefix.
 fn resolve(name: &str) -> Option<&'static str> {
     let name = if name.starts_with('\\') { name.to_owned() } else { name.to_lowercase() };
-    let find = |fits: &dyn Fn(&str) -> bool| {
-        let mut found =
-            COMMANDS.iter().filter(|(usage, others, _)| fits(main_name(usage)) || others.iter().any(|it| fits(it)));
+    let find = |is_match: &dyn Fn(&str) -> bool| {
+        let mut found = COMMANDS
+            .iter()
+            .filter(|(usage, others, _)| is_match(main_name(usage)) || others.iter().any(|it| is_match(it)));
         found.next().filter(|_| found.next().is_none()).map(|(usage, ..)| main_name(usage))
     };
     find(&|known| known == name).or_else(|| find(&|known| name.starts_with('.') && known.starts_with(&name)))
 }
 
-/// The lines of the help that have a word.
+/// Returns the help lines that contain `word`.
 pub(super) fn help(word: &str) -> Vec<String> {
     let line = |(usage, others, help): &(&str, &[&str], &str)| {
         let other = others.first().filter(|other| other.starts_with('\\')).unwrap_or(&"");
@@ -115,21 +119,21 @@ pub(super) fn help(word: &str) -> Vec<String> {
     COMMANDS.iter().map(line).filter(|line| line.to_lowercase().contains(&word.to_lowercase())).collect()
 }
 
-/// The error of a command that does not exist, or has the wrong arguments.
+/// Returns the error for an unknown command or invalid arguments.
 pub(super) fn misused(name: &str) -> CliError {
     if let Some((usage, ..)) = COMMANDS.iter().find(|(usage, ..)| main_name(usage) == name) {
-        return rejected(format!("use it as {usage}"));
+        return rejected(format!("usage: {usage}"));
     }
-    if let Some((_, hint)) = ELSEWHERE.iter().find(|(names, _)| names.contains(&name)) {
-        return Exit::Rejected.with_hint(format!("this shell cannot do that with {name}"), hint);
+    if let Some((_, hint)) = UNSUPPORTED.iter().find(|(names, _)| names.contains(&name)) {
+        return Exit::Rejected.with_hint(format!("unsupported command {name}"), hint);
     }
-    let error = Exit::Rejected.with_hint(format!("there is no command {name}"), ".help lists the commands");
-    // Names with a backslash are too short to be similar.
+    let error = Exit::Rejected.with_hint(format!("unknown command {name}"), ".help lists the commands");
+    // Backslash commands are too short for useful suggestions.
     let suggestion = near(name, all()).filter(|_| name.starts_with('.'));
-    ErrorPlace { suggestion, ..ErrorPlace::default() }.of(error)
+    ErrorLocation { suggestion, ..ErrorLocation::default() }.of(error)
 }
 
-/// The command for a statement of MySQL or PostgreSQL that SQLite does not have.
+/// Suggests the equivalent of a MySQL or PostgreSQL statement that SQLite does not support.
 pub(super) fn instead_of(statement: &str) -> Option<String> {
     let words: Vec<String> = sql::plain_words(statement).take(4).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -158,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_has_several_names() {
+    fn resolves_aliases_and_prefixes() {
         assert_eq!(split(" \\dt  a* ;"), (".tables", "a*"));
         assert_eq!(split("\\!ls -l"), (".shell", "ls -l"));
         for (name, main) in [(".tab", ".tables"), (".q", ".quit"), (".ind", ".indexes"), ("\\G", "\\gx"), (".s", ".s")]
@@ -168,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_help_fits_a_terminal() {
+    fn help_fits_in_80_columns() {
         assert!(help("").iter().all(|line| line.len() < 80));
     }
 }

@@ -1,37 +1,37 @@
-//! Shows output that is longer than the terminal in a pager.
+//! Sends output that exceeds the terminal height to a pager.
 
 use std::io::{self, Write};
 use std::process::{Child, Stdio};
 
 use crate::signals;
 
-/// Shows the output also on a machine without less.
+/// Falls back to cat if less is not installed.
 const PAGER_DEFAULT: &str = "command -v less >/dev/null && exec less; exec cat";
 
-/// Collects output until it has more lines than the terminal. Only then the pager starts. Dropping it shows the rest,
-/// and waits until the user leaves the pager.
+/// Buffers output, and starts the pager only once it exceeds the terminal height. Dropping it flushes the buffer and
+/// waits for the pager to exit.
 pub(super) struct Pager {
-    collected: Vec<u8>,
-    /// How many more lines fit the terminal.
-    room: usize,
+    buffer: Vec<u8>,
+    /// Lines remaining before the pager starts.
+    lines_left: usize,
     pager: Option<Child>,
 }
 
 impl Pager {
     pub(super) fn new(lines: usize) -> Pager {
-        // The prompt and a note need a line each.
-        Pager { collected: Vec::new(), room: lines.saturating_sub(2), pager: None }
+        // Reserve one line each for the prompt and the summary.
+        Pager { buffer: Vec::new(), lines_left: lines.saturating_sub(2), pager: None }
     }
 
-    /// Starts the program that PAGER names, or else less.
+    /// Starts `$PAGER`, or less by default.
     fn start() -> io::Result<Child> {
         let program = std::env::var("PAGER").ok().filter(|pager| !pager.trim().is_empty());
-        // With the trap, Ctrl-C does not end `sh` while the pager still uses the terminal.
+        // The trap keeps Ctrl-C from killing `sh` while the pager is still using the terminal.
         let mut command =
             signals::program(&program.map_or_else(|| PAGER_DEFAULT.to_owned(), |pager| format!("trap : INT; {pager}")));
         command.stdin(Stdio::piped());
         if std::env::var_os("LESS").is_none() {
-            // Show colours, cut long lines, leave the text on the screen, and say how to go on.
+            // Show colors, chop long lines, leave the text on screen, and show key hints.
             command.env("LESS", "RSXPs?e(END) .Space and the arrow keys scroll, q returns to the shell");
         }
         command.spawn()
@@ -43,14 +43,14 @@ impl Write for Pager {
         if let Some(input) = self.pager.as_mut().and_then(|pager| pager.stdin.as_mut()) {
             return input.write(bytes);
         }
-        self.collected.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
         let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
-        match self.room.checked_sub(lines) {
-            Some(room) => self.room = room,
+        match self.lines_left.checked_sub(lines) {
+            Some(lines_left) => self.lines_left = lines_left,
             None => {
                 let mut pager = Pager::start()?;
                 if let Some(input) = &mut pager.stdin {
-                    input.write_all(&std::mem::take(&mut self.collected))?;
+                    input.write_all(&std::mem::take(&mut self.buffer))?;
                 }
                 self.pager = Some(pager);
             }
@@ -58,7 +58,7 @@ impl Write for Pager {
         Ok(bytes.len())
     }
 
-    /// Does nothing, because the pager may still have to start.
+    /// Does nothing, because the pager may not have started yet.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -66,8 +66,8 @@ impl Write for Pager {
 
 impl Drop for Pager {
     fn drop(&mut self) {
-        // A failure means that the terminal is closed, and an error could not be shown either.
-        let _ = io::stdout().write_all(&self.collected).and_then(|()| io::stdout().flush());
+        // If this fails the terminal is closed, so the error could not be shown either.
+        let _ = io::stdout().write_all(&self.buffer).and_then(|()| io::stdout().flush());
         if let Some(mut pager) = self.pager.take() {
             drop(pager.stdin.take());
             let _ = pager.wait();
@@ -80,11 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pager_starts_when_the_output_is_too_long() {
+    fn buffers_output_that_fits() {
         let mut pager = Pager::new(5);
         pager.write_all(b"1\n2\n3\n").unwrap();
         assert!(pager.pager.is_none());
-        pager.collected.clear();
-        assert_eq!(pager.room, 0);
+        pager.buffer.clear();
+        assert_eq!(pager.lines_left, 0);
     }
 }

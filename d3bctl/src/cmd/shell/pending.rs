@@ -1,4 +1,4 @@
-//! The statements of files and pipes that the shell has read, and not sent yet. Their memory is bounded.
+//! Statements read from files and pipes but not yet sent. Memory use is bounded.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, Seek as _, Write as _};
@@ -10,21 +10,21 @@ use d3b::pragma::Pragma;
 use d3b::script::{INLINE_BYTES_MAX, Nesting, ScriptControl, ScriptSetting, ScriptStatement};
 use d3b::sql;
 
-/// Statements are sent when they have this many bytes. Most requests then fit into an entry of the log.
+/// Pending statements are sent at this size, so that most requests fit inline in a log entry.
 pub(super) const GROUP_BYTES: usize = INLINE_BYTES_MAX as usize * 3 / 4;
 
-/// A statement of the shell's input.
+/// A statement from the shell's input.
 pub(super) struct InputStatement {
     pub statement: ScriptStatement,
-    /// What stands before the number of its line in an error; `None` if a person has typed it.
+    /// The label for line numbers in errors, or `None` for interactive input.
     pub source: Option<Rc<str>>,
     pub control: Option<ScriptControl>,
-    /// Whether no transaction is open after it.
+    /// True if no transaction is open after this statement.
     pub is_committed: bool,
 }
 
 impl InputStatement {
-    /// Whether it has a result, as far as its words tell.
+    /// Returns true if the statement appears to return rows, judging by its keywords.
     pub fn has_rows(&self) -> bool {
         let sql = &self.statement.sql;
         let returns =
@@ -40,18 +40,19 @@ impl InputStatement {
         sql::only_reads(&self.statement.sql)
     }
 
-    /// Whether it is better sent as a query than in a script. A query streams its rows, and needs no right to write.
+    /// Returns true if the statement should be sent as a query and not in a script. Queries stream their rows and need
+    /// no write access.
     pub fn is_query(&self) -> bool {
         self.control.is_none() && (self.only_reads() || sql::begins_with(&self.statement.sql, &["PRAGMA", "VACUUM"]))
     }
 }
 
-/// The PRAGMAs that are on, and `foreign_keys` if it was set. Each script and transaction begins with them.
+/// The PRAGMAs that are on, plus `foreign_keys` if it was set. Replayed at the start of each script and transaction.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ShellSettings(Vec<(ScriptSetting, bool)>);
 
 impl ShellSettings {
-    /// Follows a statement that has succeeded.
+    /// Updates the settings after a successful statement.
     pub fn follow(&mut self, input: &InputStatement) {
         let (setting, on) = match input.control {
             Some(ScriptControl::Set(ScriptSetting::ForeignKeys, _)) if !input.is_committed => return,
@@ -72,7 +73,7 @@ impl ShellSettings {
         self.0.iter().any(|(setting, _)| *setting == ScriptSetting::ForeignKeys)
     }
 
-    /// Whether `PRAGMA query_only` forbids a statement.
+    /// Returns true if `PRAGMA query_only` forbids the statement.
     pub fn forbid(&self, input: &InputStatement) -> bool {
         let writes = || Pragma::parse(&input.statement.sql).map_or(!input.only_reads(), |pragma| pragma.writes());
         self.0.contains(&(ScriptSetting::QueryOnly, true)) && input.control.is_none() && writes()
@@ -86,16 +87,16 @@ impl ShellSettings {
 #[derive(Default)]
 pub(super) struct PendingStatements {
     pub nesting: Nesting,
-    /// Whole transactions and single statements, and then the beginning of the open transaction.
+    /// Complete transactions and standalone statements, followed by the start of any open transaction.
     pub statements: Vec<InputStatement>,
-    /// The length of their texts.
+    /// Total SQL length of `statements`.
     pub bytes: usize,
-    /// The open transaction, if it is too long for memory. `statements` is empty then.
+    /// The open transaction, if it is too large for memory. `statements` is then empty.
     pub spool: Option<Spool>,
 }
 
 impl PendingStatements {
-    /// Takes the statements before the open transaction.
+    /// Removes and returns the statements that precede the open transaction.
     pub fn take_committed(&mut self) -> Vec<InputStatement> {
         let taken: Vec<_> = self.statements.drain(..committed(&self.statements)).collect();
         self.bytes = self.statements.iter().map(|input| input.statement.sql.len()).sum();
@@ -103,17 +104,17 @@ impl PendingStatements {
     }
 }
 
-/// How many statements there are before the transaction that is open after the last one.
+/// Returns the number of statements that precede the open transaction.
 pub(super) fn committed(statements: &[InputStatement]) -> usize {
     statements.iter().rposition(|input| input.is_committed).map_or(0, |last| last + 1)
 }
 
-/// A transaction in temporary files.
+/// A transaction spooled to temporary files.
 pub(super) struct Spool {
     text: BufWriter<File>,
     length: u64,
-    /// A line for each statement: its position and length in `text`, its line, and its source.
-    places: BufWriter<File>,
+    /// One line per statement: its offset and length in `text`, its line number, and its source.
+    locations: BufWriter<File>,
     /// The settings after the last statement.
     pub settings: ShellSettings,
 }
@@ -121,12 +122,12 @@ pub(super) struct Spool {
 impl Spool {
     pub fn new(settings: ShellSettings) -> io::Result<Spool> {
         let file = || tempfile::tempfile().map(BufWriter::new);
-        Ok(Spool { text: file()?, length: 0, places: file()?, settings })
+        Ok(Spool { text: file()?, length: 0, locations: file()?, settings })
     }
 
     pub fn push(&mut self, input: &InputStatement) -> io::Result<()> {
         let ScriptStatement { sql, line } = &input.statement;
-        writeln!(self.places, "{} {} {line} {}", self.length, sql.len(), input.source.as_deref().unwrap_or("line"))?;
+        writeln!(self.locations, "{} {} {line} {}", self.length, sql.len(), input.source.as_deref().unwrap_or("line"))?;
         self.length += (sql.len() + ";\n".len()) as u64;
         self.settings.follow(input);
         writeln!(self.text, "{sql};")
@@ -137,11 +138,11 @@ impl Spool {
         Ok(Body::file(self.text.get_ref().try_clone()?, self.length))
     }
 
-    /// A statement of the body, and its source.
+    /// Returns the statement at `index` and its source.
     pub fn find(&mut self, index: usize) -> Option<(ScriptStatement, String)> {
-        self.places.rewind().ok()?;
-        let place = BufReader::new(self.places.get_ref()).lines().nth(index)?.ok()?;
-        let [at, length, line, source] = place.splitn(4, ' ').collect::<Vec<_>>()[..] else { return None };
+        self.locations.rewind().ok()?;
+        let location = BufReader::new(self.locations.get_ref()).lines().nth(index)?.ok()?;
+        let [at, length, line, source] = location.splitn(4, ' ').collect::<Vec<_>>()[..] else { return None };
         let mut sql = vec![0; length.parse().ok()?];
         self.text.get_ref().read_exact_at(&mut sql, at.parse().ok()?).ok()?;
         Some((ScriptStatement { sql: String::from_utf8(sql).ok()?, line: line.parse().ok()? }, source.to_owned()))

@@ -1,4 +1,4 @@
-//! How the shell shows results, and where: on the terminal, in a file, or in a program.
+//! The shell's output settings and destination: the terminal, a file or a program.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,10 +16,10 @@ use crate::error::{CliError, at, rejected};
 use crate::output::{Output, Records, SheetStyle, TableLayout};
 use crate::signals;
 
-/// The largest width that `.width` gives to a column.
+/// Maximum column width for `.width`.
 const WIDTH_MAX: usize = 1_000;
 
-/// The modes that are tables. The first name of a layout is its main one.
+/// The table modes. The first name for each layout is the canonical one.
 const LAYOUTS: &[(&str, TableLayout)] = &[
     ("table", TableLayout::Aligned),
     ("column", TableLayout::Aligned),
@@ -35,27 +35,27 @@ const LAYOUTS: &[(&str, TableLayout)] = &[
 pub(super) struct ShellScreen {
     format: Format,
     pub style: SheetStyle,
-    /// The columns and lines of the terminal; `None` if the shell does not talk to a person.
+    /// The terminal's width and height, or `None` if the shell is not interactive.
     pub terminal: Option<(usize, usize)>,
     pub has_pager: bool,
-    /// Gets all results instead of standard output.
+    /// Receives all results instead of standard output.
     pub redirection: Option<Redirection>,
-    /// Gets the next result.
+    /// Receives only the next result.
     pub once: Option<Redirection>,
 }
 
 impl ShellScreen {
     pub fn new(settings: &Settings) -> ShellScreen {
-        let style = SheetStyle { color: settings.color, records: Records::IfCuttingFails, ..SheetStyle::default() };
+        let style = SheetStyle { color: settings.color, records: Records::IfTruncationFails, ..SheetStyle::default() };
         ShellScreen { format: settings.format, style, terminal: None, has_pager: true, redirection: None, once: None }
     }
 
-    /// The output for the next result.
+    /// Returns the output for the next result.
     pub fn output(&mut self) -> Output {
         self.open(self.format, self.style.clone())
     }
 
-    /// The output for a description, which is for people in every mode.
+    /// Returns the output for a schema description, which is a table in every mode.
     pub fn description(&mut self) -> Output {
         self.open(Format::Table, SheetStyle { color: self.style.color, ..SheetStyle::default() })
     }
@@ -84,20 +84,20 @@ impl ShellScreen {
         }
         let modes = "table, csv, json, ndjson, line, list, tabs or markdown; .dump TABLE writes INSERTs";
         self.format =
-            Format::from_str(mode, true).map_err(|_| rejected(format!("there is no mode {mode}; use {modes}")))?;
+            Format::from_str(mode, true).map_err(|_| rejected(format!("unknown mode {mode}; use {modes}")))?;
         Ok(())
     }
 
     pub fn records(&self) -> &'static str {
         match self.style.records {
             Records::Never => "never",
-            Records::IfCuttingFails => "if a table is too wide even with cut texts",
+            Records::IfTruncationFails => "if a table is too wide even when truncated",
             Records::IfTooWide => "if a table is too wide",
             Records::Always => "always",
         }
     }
 
-    /// Follows `\x`. Without a word, it switches between on and off.
+    /// Handles `\x`. Without an argument, toggles between on and off.
     pub fn set_records(&mut self, word: Option<&str>) -> Result<(), CliError> {
         let on = |word| on_or_off(word).map_err(|_| rejected(format!("expected on, off or auto, not {word}")));
         self.style.records = match word {
@@ -112,20 +112,20 @@ impl ShellScreen {
     pub fn set_widths(&mut self, words: &[&str]) -> Result<(), CliError> {
         let width = |word: &&str| {
             let width = word.parse().ok().filter(|width: &isize| width.unsigned_abs() <= WIDTH_MAX);
-            width.ok_or_else(|| rejected(format!("a width is a number from -{WIDTH_MAX} to {WIDTH_MAX}, not {word}")))
+            width.ok_or_else(|| rejected(format!("width must be between -{WIDTH_MAX} and {WIDTH_MAX}, not {word}")))
         };
         self.style.column_widths = words.iter().map(width).collect::<Result<_, _>>()?;
         Ok(())
     }
 }
 
-/// A file or a program that gets results. When the last clone is dropped, the shell waits for the program.
+/// A file or program that receives results. Dropping the last clone waits for the program to exit.
 #[derive(Clone)]
 pub(super) struct Redirection(Rc<RedirectionTarget>);
 
 struct RedirectionTarget {
     name: String,
-    // Fields are dropped in this order, so the program sees the end of its input before the shell waits for it.
+    // Fields are dropped in order, so the program sees end of input before the shell waits for it.
     file: File,
     _program: Option<AwaitedProgram>,
 }
@@ -140,12 +140,12 @@ impl Drop for AwaitedProgram {
 }
 
 impl Redirection {
-    /// Creates a file, or starts the program after a `|`.
+    /// Creates a file, or starts a program if `target` begins with `|`.
     pub fn open(target: &str) -> Result<Redirection, CliError> {
         let (file, program) = match target.strip_prefix('|') {
             Some(line) => {
                 let mut child = signals::program(line).stdin(Stdio::piped()).spawn().map_err(at("sh"))?;
-                (OwnedFd::from(child.stdin.take().expect("it is piped")).into(), Some(AwaitedProgram(child)))
+                (OwnedFd::from(child.stdin.take().expect("stdin is piped")).into(), Some(AwaitedProgram(child)))
             }
             None => (File::create(path(target)).map_err(at(target))?, None),
         };

@@ -1,8 +1,8 @@
 //! Interactive transactions: BEGIN, COMMIT and ROLLBACK in the shell.
 
-use d3b::api::{Begun, SlotAnswer};
+use d3b::api::{OpenedTransaction, SlotResponse};
 use d3b::client::{Body, ClientError, Endpoint, Method, Request, Response};
-use d3b::script::{ScriptSetting, cascade_query, cascade_refusal};
+use d3b::script::{ScriptSetting, cascade_query, cascade_rejection};
 use d3b::{Code, Rejection};
 
 use super::Shell;
@@ -13,16 +13,16 @@ use crate::sql::results::ResultReader;
 /// An open transaction.
 pub(super) struct ShellTransaction {
     pub(super) id: String,
-    /// The replica that holds it.
+    /// The replica that holds the transaction.
     pub(super) holder: Endpoint,
-    /// Whether foreign keys are on, although no PRAGMA has asked for that, or the last one has asked for the opposite.
+    /// True if foreign keys are on although no PRAGMA enabled them, or the last one tried to disable them.
     has_unwanted_keys: bool,
 }
 
 impl Shell {
     pub(super) fn begin(&mut self, immediate: bool) -> Result<(), CliError> {
         if self.transaction.is_some() {
-            return Err(rejected("a transaction is open already"));
+            return Err(rejected("a transaction is already open"));
         }
         let mode = if immediate { "immediate" } else { "deferred" };
         let body = serde_json::json!({
@@ -38,7 +38,7 @@ impl Shell {
         let holder = response.endpoint().clone();
         let has_unwanted_keys = !self.settings.has_chosen_keys();
         self.transaction =
-            Some(ShellTransaction { id: response.json::<Begun>()?.transaction, holder, has_unwanted_keys });
+            Some(ShellTransaction { id: response.json::<OpenedTransaction>()?.transaction, holder, has_unwanted_keys });
         self.settings.statements().iter().try_for_each(|pragma| self.query(pragma))
     }
 
@@ -54,7 +54,7 @@ impl Shell {
         }
     }
 
-    /// Refuses a DROP TABLE of a file in the interactive transaction, as a script does.
+    /// Rejects a cascading DROP TABLE from a file in an interactive transaction, as a script would.
     pub(super) fn check_drop(&mut self, sql: &str) -> Result<(), CliError> {
         let is_unwanted = self.transaction.as_ref().is_some_and(|transaction| transaction.has_unwanted_keys);
         let Some(query) = cascade_query(sql).filter(|_| is_unwanted) else { return Ok(()) };
@@ -62,7 +62,7 @@ impl Shell {
         if ResultReader::new(response)?.next()?.is_none() {
             return Ok(());
         }
-        let Rejection { detail, hint, .. } = cascade_refusal();
+        let Rejection { detail, hint, .. } = cascade_rejection();
         Err(Exit::Rejected.with_hint(detail, &hint.unwrap_or_default()))
     }
 
@@ -70,8 +70,7 @@ impl Shell {
         self.transaction.take().ok_or_else(|| rejected("no transaction is open"))
     }
 
-    /// Commits the transaction. If it is not certain what happened, the transaction stays open, and COMMIT can ask
-    /// again.
+    /// Commits the transaction. If the outcome is unknown, the transaction stays open so that COMMIT can be retried.
     pub(super) fn commit(&mut self) -> Result<(), CliError> {
         let transaction = self.take_transaction()?;
         let request = Request::post(&["v1", "db", self.db()?, "transactions", &transaction.id, "commit"]);
@@ -80,7 +79,7 @@ impl Shell {
         if sent.as_ref().is_err_and(|error| !error.is(Code::Conflict) && !error.is(Code::TransactionNotFound)) {
             self.transaction = Some(transaction);
         }
-        let slot = sent?.map_or(0, |SlotAnswer { slot }| slot);
+        let slot = sent?.map_or(0, |SlotResponse { slot }| slot);
         self.session.note(&format!("(committed at slot {slot})"));
         Ok(())
     }
@@ -89,13 +88,13 @@ impl Shell {
         let transaction = self.take_transaction()?;
         let request = Request::new(Method::DELETE, &["v1", "db", self.db()?, "transactions", &transaction.id]);
         match self.session.write(&request.waiting(self.session.settings.wait(), true)) {
-            // Then it was rolled back before.
+            // It was already rolled back.
             Err(error) if error.is(Code::TransactionNotFound) => Ok(()),
             sent => sent.map(|_| ()),
         }
     }
 
-    /// Forgets the transaction if an error of a statement says that it is lost.
+    /// Forgets the transaction if a statement's error shows that it has been lost.
     pub(super) fn check_transaction(&mut self, error: &CliError) {
         let lost = match error {
             // After Ctrl-C it may still be open.
@@ -105,15 +104,15 @@ impl Shell {
         };
         if lost && self.transaction.take().is_some() {
             print_error(
-                "notice: the transaction is lost, and nothing of it took effect; it was idle for a minute, or its \
-                 replica has stopped",
+                "notice: the transaction is lost and had no effect; it was idle for a minute, or its replica \
+                 stopped",
             );
         }
     }
 
-    /// Rolls back the transaction that is still open at the end. Returns whether there was one.
+    /// Rolls back any transaction left open at exit. Returns true if there was one.
     pub(super) fn abandon(&mut self) -> bool {
-        // Without an answer, the replica rolls it back after a minute.
+        // If the request fails, the replica rolls back after a minute.
         self.transaction.is_some().then(|| self.roll_back()).is_some()
     }
 }

@@ -1,10 +1,10 @@
-//! The arguments of the shell's commands.
+//! Argument parsing for shell commands.
 
 use std::path::PathBuf;
 
 use crate::error::{CliError, rejected};
 
-/// The words of a command. Quotes keep spaces together.
+/// Splits a command line into words, honoring quotes.
 pub(super) fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -27,7 +27,7 @@ pub(super) fn on_or_off(word: &str) -> Result<bool, CliError> {
     }
 }
 
-/// The path that a word means. It may have quotes, and begin with `~/`.
+/// Converts an argument to a path, removing quotes and expanding `~/`.
 pub(super) fn path(word: &str) -> PathBuf {
     let word = ['\'', '"'].iter().find_map(|quote| word.strip_prefix(*quote)?.strip_suffix(*quote)).unwrap_or(word);
     let in_home = word.strip_prefix("~/").zip(std::env::home_dir());

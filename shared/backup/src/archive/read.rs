@@ -1,86 +1,88 @@
-//! Reads archives. An archive may come from anywhere, so every name, length and digest is checked against the header.
+//! Archive reader. Archives are untrusted input, so every name, length and digest is checked against the header.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
 use super::{
-    ArchiveEnd, ArchivedDatabase, BUFFER_BYTES, Checksum, END, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header,
-    LOG_BYTES_MAX, blob_name, database_name,
+    ArchivedDatabase, BUFFER_BYTES, Checksum, FORMAT, File, HEADER, HEADER_BYTES_MAX, Header, LOG_BYTES_MAX, TRAILER,
+    Trailer, blob_name, database_name,
 };
 use d3b::{Digest, Hasher};
 
-/// The largest end of an archive that is read.
-const END_BYTES_MAX: u64 = 4 << 10;
-/// The most zeros after the last entry: tar writes two blocks of them and fills the last record.
+/// Maximum trailer size.
+const TRAILER_BYTES_MAX: u64 = 4 << 10;
+/// Maximum zero padding after the last entry. tar writes two zero blocks and pads the final record.
 const TAIL_BYTES_MAX: u64 = 64 << 10;
 
-/// Why an archive cannot be used.
+/// An error reading an archive.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// The file is not an archive.
-    #[error("this is not a backup of d3b: {0}")]
-    Foreign(String),
-    /// The archive has another format, from a newer version of d3b.
-    #[error("the backup has format {0}, but this version of d3b reads format {FORMAT}")]
+    #[error("not a d3b backup: {0}")]
+    NotAnArchive(String),
+    /// The archive was written in a different format by a newer version of d3b.
+    #[error("unsupported backup format {0}: this version of d3b reads format {FORMAT}")]
     Format(u32),
-    /// The archive ends too early.
-    #[error("the backup is cut off: {0}")]
-    Cut(String),
-    /// The archive is not what d3b wrote.
-    #[error("the backup is damaged: {0}")]
+    /// The archive ends prematurely.
+    #[error("backup is truncated: {0}")]
+    Truncated(String),
+    /// The archive failed an integrity check.
+    #[error("backup is corrupt: {0}")]
     Corrupt(String),
-    /// An I/O error of the source.
-    #[error("the backup cannot be read")]
+    /// Reading from the source failed.
+    #[error("cannot read backup")]
     Source(#[source] io::Error),
-    /// An error of the [`Visitor`].
+    /// The [`Visitor`] returned an error.
     #[error(transparent)]
     Visitor(io::Error),
 }
 
-/// An entry of an archive.
+/// An archive entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// The copy of a database.
+    /// A database copy.
     Database(ArchivedDatabase),
-    /// A blob.
     Blob(File),
-    /// Records of the log.
+    /// A run of log records.
     Log {
-        /// The slot of the first record.
         first: u64,
-        /// The slot of the last record.
         last: u64,
     },
 }
 
-/// Receives the contents of an archive. If a method returns an error, reading ends.
+/// Receives the contents of an archive. Reading stops at the first error.
 pub trait Visitor {
-    /// Called first.
+    /// Called first, with the header.
     ///
     /// # Errors
-    /// The visitor does not want this archive.
+    ///
+    /// Return an error to reject the archive.
     fn header(&mut self, header: &Header) -> io::Result<()>;
-    /// Called before the bytes of each part, with their number.
+    /// Called at the start of each part, with its length in bytes.
     ///
     /// # Errors
-    /// The visitor cannot store the part.
+    ///
+    /// Return an error if the part cannot be stored.
     fn begin(&mut self, part: &Part, length: u64) -> io::Result<()>;
-    /// Called with the next bytes of the part.
+    /// Called with each chunk of the current part.
     ///
     /// # Errors
-    /// The visitor cannot store them.
+    ///
+    /// Return an error if the chunk cannot be stored.
     fn bytes(&mut self, bytes: &[u8]) -> io::Result<()>;
-    /// Called when the part is complete and, unless it is log records, its digest matches the header.
+    /// Called at the end of each part. For databases and blobs, the digest has been verified by then.
     ///
     /// # Errors
-    /// The visitor cannot store the part.
+    ///
+    /// Return an error if the part cannot be stored.
     fn end(&mut self) -> io::Result<()>;
 }
 
-/// Reads one archive, and no byte of `from` after its end.
+/// Reads one archive without consuming any input past its end.
 ///
 /// # Errors
-/// See [`ArchiveError`].
+///
+/// Fails if the archive is invalid, or if `from` or the visitor fails. See [`ArchiveError`].
 pub fn read(from: &mut dyn BufRead, visitor: &mut dyn Visitor) -> Result<Header, ArchiveError> {
     let source = ArchiveSource { from, failed: None };
     let mut decoder = zstd::Decoder::with_buffer(source).map_err(ArchiveError::Source)?.single_frame();
@@ -98,10 +100,11 @@ pub fn read(from: &mut dyn BufRead, visitor: &mut dyn Visitor) -> Result<Header,
     }
 }
 
-/// Verifies an archive, after which `from` must end. Calls `progress` with the number of verified bytes.
+/// Verifies that `from` contains exactly one intact archive. Calls `progress` with the number of bytes verified so far.
 ///
 /// # Errors
-/// See [`ArchiveError`].
+///
+/// Fails like [`read`], and with [`ArchiveError::Corrupt`] if data follows the archive.
 pub fn verify(from: &mut dyn BufRead, progress: &mut dyn FnMut(&Header, u64)) -> Result<Header, ArchiveError> {
     struct Verifier<'a> {
         header: Option<Header>,
@@ -138,10 +141,10 @@ pub fn verify(from: &mut dyn BufRead, progress: &mut dyn FnMut(&Header, u64)) ->
 }
 
 fn data_after_end() -> ArchiveError {
-    ArchiveError::Corrupt("there is data after its end".to_owned())
+    ArchiveError::Corrupt("unexpected data after the trailer".to_owned())
 }
 
-/// Reads the zeros after the last entry, and with them the end of the zstd frame, which checks its own checksum.
+/// Consumes the padding after the last entry. This reaches the end of the zstd frame, where zstd verifies its checksum.
 fn finish(decoder: &mut dyn Read) -> Result<(), ArchiveError> {
     let mut tail = Vec::new();
     decoder.take(TAIL_BYTES_MAX).read_to_end(&mut tail).map_err(|error| decoding_error(&error))?;
@@ -151,16 +154,17 @@ fn finish(decoder: &mut dyn Read) -> Result<(), ArchiveError> {
     Ok(())
 }
 
-/// For an error of zstd or tar.
+/// Classifies a zstd or tar error.
 fn decoding_error(error: &io::Error) -> ArchiveError {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        ArchiveError::Cut("the file ends too early".to_owned())
+        ArchiveError::Truncated("unexpected end of file".to_owned())
     } else {
         ArchiveError::Corrupt(error.to_string())
     }
 }
 
-/// Keeps the I/O error of the source. After it has passed through zstd and tar, it looks like damaged data.
+/// Records I/O errors from the source. After passing through zstd and tar they would be indistinguishable from
+/// corruption.
 struct ArchiveSource<'a> {
     from: &'a mut dyn BufRead,
     failed: Option<io::Error>,
@@ -174,8 +178,8 @@ impl Read for ArchiveSource<'_> {
 
 impl BufRead for ArchiveSource<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        // Called twice: the borrow checker does not let us note an error while the bytes are borrowed. The second call
-        // returns the same bytes.
+        // Call `fill_buf` twice, because the borrow checker does not allow recording an error while the bytes are
+        // borrowed. The second call returns the same bytes.
         if let Err(error) = self.from.fill_buf() {
             let copy = io::Error::new(error.kind(), error.to_string());
             if error.kind() != io::ErrorKind::Interrupted {
@@ -203,13 +207,14 @@ impl ArchiveReader<'_> {
         let mut entries = entries.map(|entry| entry.map_err(|error| decoding_error(&error)));
         let header = match entries.next() {
             Some(Ok(entry)) => self.read_header(entry)?,
-            // If not even the first entry can be read, the file is not an archive.
-            Some(Err(ArchiveError::Corrupt(problem))) => return Err(ArchiveError::Foreign(problem)),
+            // If even the first entry is unreadable, the file is not an archive.
+            Some(Err(ArchiveError::Corrupt(reason))) => return Err(ArchiveError::NotAnArchive(reason)),
             Some(Err(error)) => return Err(error),
-            None => return Err(ArchiveError::Foreign("it is empty".to_owned())),
+            None => return Err(ArchiveError::NotAnArchive("the file is empty".to_owned())),
         };
         self.visitor.header(&header).map_err(ArchiveError::Visitor)?;
-        let mut next = || entries.next().unwrap_or_else(|| Err(ArchiveError::Cut("its end is missing".to_owned())));
+        let mut next =
+            || entries.next().unwrap_or_else(|| Err(ArchiveError::Truncated("the trailer is missing".to_owned())));
         for database in &header.databases {
             self.read_part(next()?, &database_name(&database.id), &Part::Database(database.clone()))?;
         }
@@ -222,15 +227,15 @@ impl ArchiveReader<'_> {
             let name = name_of(&entry)?;
             let last = name.strip_prefix(&format!("log/{slot}-")).and_then(|last| last.parse::<u64>().ok());
             let Some(last) = last.filter(|last| (slot..=header.log.last).contains(last)) else {
-                return Err(ArchiveError::Corrupt(format!("it has {name} instead of the log from slot {slot} on")));
+                return Err(ArchiveError::Corrupt(format!("expected the log starting at slot {slot}, found {name}")));
             };
             if entry.size() > LOG_BYTES_MAX {
-                return Err(ArchiveError::Corrupt(format!("{name} has {} bytes", entry.size())));
+                return Err(ArchiveError::Corrupt(format!("{name} is too large ({} bytes)", entry.size())));
             }
             self.read_part(entry, &name, &Part::Log { first: slot, last })?;
             slot = last + 1;
         }
-        self.read_end(next()?)?;
+        self.read_trailer(next()?)?;
         match entries.next() {
             None => Ok(header),
             Some(_) => Err(data_after_end()),
@@ -241,7 +246,7 @@ impl ArchiveReader<'_> {
         let name = name_of(&entry)?;
         let length = entry.size();
         if name != HEADER || length > HEADER_BYTES_MAX {
-            return Err(ArchiveError::Foreign(format!("it begins with {name}")));
+            return Err(ArchiveError::NotAnArchive(format!("unexpected first entry {name}")));
         }
         self.checksum.begin(&name, length);
         let bytes = read_all(&mut entry, length)?;
@@ -250,13 +255,13 @@ impl ArchiveReader<'_> {
         struct FormatField {
             format: u32,
         }
-        let malformed = |error: serde_json::Error| ArchiveError::Corrupt(format!("its header is malformed: {error}"));
+        let malformed = |error: serde_json::Error| ArchiveError::Corrupt(format!("malformed header: {error}"));
         let FormatField { format } = serde_json::from_slice(&bytes).map_err(malformed)?;
         if format != FORMAT {
             return Err(ArchiveError::Format(format));
         }
         let header: Header = serde_json::from_slice(&bytes).map_err(malformed)?;
-        check(&header).map_err(|problem| ArchiveError::Corrupt(format!("its header is inconsistent: {problem}")))?;
+        check(&header).map_err(|reason| ArchiveError::Corrupt(format!("inconsistent header: {reason}")))?;
         Ok(header)
     }
 
@@ -273,10 +278,10 @@ impl ArchiveReader<'_> {
         let found = name_of(&entry)?;
         let length = entry.size();
         if found != name {
-            return Err(ArchiveError::Corrupt(format!("it has {found} instead of {name}")));
+            return Err(ArchiveError::Corrupt(format!("expected {name}, found {found}")));
         }
         if let Some(file) = file.filter(|file| file.size != length) {
-            return Err(ArchiveError::Corrupt(format!("{name} has {length} bytes instead of {}", file.size)));
+            return Err(ArchiveError::Corrupt(format!("{name} has {length} bytes, expected {}", file.size)));
         }
         self.checksum.begin(name, length);
         self.visitor.begin(part, length).map_err(ArchiveError::Visitor)?;
@@ -292,27 +297,27 @@ impl ArchiveReader<'_> {
             self.visitor.bytes(bytes).map_err(ArchiveError::Visitor)?;
         }
         if hasher.length() != length {
-            return Err(ArchiveError::Cut(format!("it ends within {name}")));
+            return Err(ArchiveError::Truncated(format!("unexpected end of file in {name}")));
         }
         let found: Digest = hasher.finish();
         if let Some(file) = file.filter(|file| file.sha256 != found) {
-            return Err(ArchiveError::Corrupt(format!("{name} has SHA-256 {found} instead of {}", file.sha256)));
+            return Err(ArchiveError::Corrupt(format!("{name} has SHA-256 {found}, expected {}", file.sha256)));
         }
         self.visitor.end().map_err(ArchiveError::Visitor)
     }
 
-    fn read_end<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<(), ArchiveError> {
+    fn read_trailer<R: Read>(&mut self, mut entry: tar::Entry<'_, R>) -> Result<(), ArchiveError> {
         let name = name_of(&entry)?;
         let length = entry.size();
-        if name != END || length > END_BYTES_MAX {
-            return Err(ArchiveError::Corrupt(format!("it has {name} instead of its end")));
+        if name != TRAILER || length > TRAILER_BYTES_MAX {
+            return Err(ArchiveError::Corrupt(format!("expected the trailer, found {name}")));
         }
         let bytes = read_all(&mut entry, length)?;
-        let end: ArchiveEnd = serde_json::from_slice(&bytes)
-            .map_err(|error| ArchiveError::Corrupt(format!("its end is malformed: {error}")))?;
+        let end: Trailer = serde_json::from_slice(&bytes)
+            .map_err(|error| ArchiveError::Corrupt(format!("malformed trailer: {error}")))?;
         let found = std::mem::take(&mut self.checksum).end();
         if (end.sha256, end.entries) != (found.sha256, found.entries) {
-            let text = format!("its SHA-256 is {} instead of {}", found.sha256, end.sha256);
+            let text = format!("archive has SHA-256 {}, expected {}", found.sha256, end.sha256);
             return Err(ArchiveError::Corrupt(text));
         }
         Ok(())
@@ -321,44 +326,44 @@ impl ArchiveReader<'_> {
 
 fn name_of<R: Read>(entry: &tar::Entry<'_, R>) -> Result<String, ArchiveError> {
     String::from_utf8(entry.path_bytes().into_owned())
-        .map_err(|_| ArchiveError::Corrupt("it has an entry whose name is not UTF-8".to_owned()))
+        .map_err(|_| ArchiveError::Corrupt("an entry name is not valid UTF-8".to_owned()))
 }
 
 fn read_all(entry: &mut dyn Read, length: u64) -> Result<Vec<u8>, ArchiveError> {
     let mut bytes = Vec::new();
     entry.take(length).read_to_end(&mut bytes).map_err(|error| decoding_error(&error))?;
     if bytes.len() as u64 != length {
-        return Err(ArchiveError::Cut("it ends within its first or last entry".to_owned()));
+        return Err(ArchiveError::Truncated("unexpected end of file in the header or trailer".to_owned()));
     }
     Ok(bytes)
 }
 
-/// Checks what the code that restores an archive relies on.
+/// Checks the header invariants that a restore relies on.
 fn check(header: &Header) -> Result<(), String> {
     let mut ids = BTreeSet::new();
     for database in &header.databases {
-        database.id.parse::<Digest>().map_err(|_| format!("{:?} is not the id of a database", database.id))?;
+        database.id.parse::<Digest>().map_err(|_| format!("invalid database ID {:?}", database.id))?;
         if !ids.insert(&database.id) {
-            return Err(format!("it lists database {} twice", database.id));
+            return Err(format!("database {} is listed twice", database.id));
         }
         if database.slot > header.slot {
-            return Err(format!("database {} has a slot after that of the backup", database.id));
+            return Err(format!("database {} has a later slot than the backup", database.id));
         }
     }
     let mut blobs = BTreeSet::new();
     if let Some(twice) = header.blobs.iter().find(|file| !blobs.insert(file.sha256)) {
-        return Err(format!("it lists file {} twice", twice.sha256));
+        return Err(format!("file {} is listed twice", twice.sha256));
     }
     let catalogue = d3b::DatabaseId::catalogue().to_string();
     if header.databases.first().is_none_or(|database| database.id != catalogue) {
-        return Err("the catalogue is not its first database".to_owned());
+        return Err("the first database is not the catalogue".to_owned());
     }
     let log = header.log;
     if header.slot >= i64::MAX.unsigned_abs() || header.from > header.slot || log.first == 0 {
-        return Err("its slots are out of order".to_owned());
+        return Err("slots are out of order".to_owned());
     }
     if log.first > header.from + 1 || log.last != header.slot {
-        return Err("its log does not reach from its files to its slot".to_owned());
+        return Err("the log does not cover all slots between the database copies and the backup slot".to_owned());
     }
     Ok(())
 }

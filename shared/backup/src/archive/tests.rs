@@ -1,4 +1,4 @@
-//! Archives that are whole, cut off, changed, or something else.
+//! Tests with intact, truncated, modified and unrelated files.
 
 use std::io;
 
@@ -58,7 +58,7 @@ fn check(bytes: &[u8]) -> Result<Header, ArchiveError> {
     verify(&mut &*bytes, &mut |_, _| {})
 }
 
-/// Collects the name and the content of each part.
+/// Collects the name and content of each part.
 #[derive(Default)]
 struct PartCollector(Vec<(String, Vec<u8>)>);
 
@@ -88,7 +88,7 @@ impl Visitor for PartCollector {
 }
 
 #[test]
-fn an_archive_is_read_as_it_was_written() {
+fn round_trip() {
     let bytes = archive(&header());
     let mut seen = PartCollector::default();
     assert_eq!(read(&mut bytes.as_slice(), &mut seen).unwrap(), header());
@@ -99,7 +99,7 @@ fn an_archive_is_read_as_it_was_written() {
 }
 
 #[test]
-fn reading_ends_where_the_archive_ends() {
+fn stops_reading_at_end_of_archive() {
     let both = [archive(&header()), archive(&header())].concat();
     let mut rest = both.as_slice();
     for _ in 0..2 {
@@ -110,17 +110,17 @@ fn reading_ends_where_the_archive_ends() {
 }
 
 #[test]
-fn an_archive_cut_off_anywhere_is_refused() {
+fn rejects_truncation_at_any_offset() {
     let bytes = archive(&header());
     for end in 0..bytes.len() {
         assert!(check(&bytes[..end]).is_err(), "cut at {end} of {}", bytes.len());
     }
-    assert!(matches!(check(&bytes[..bytes.len() - 3]), Err(ArchiveError::Cut(_))));
+    assert!(matches!(check(&bytes[..bytes.len() - 3]), Err(ArchiveError::Truncated(_))));
     assert!(check(&bytes).is_ok());
 }
 
 #[test]
-fn a_bit_flipped_anywhere_is_noticed_or_harmless() {
+fn bit_flips_are_detected_or_harmless() {
     let bytes = archive(&header());
     let read = |bytes: &[u8]| {
         let mut seen = PartCollector::default();
@@ -131,8 +131,8 @@ fn a_bit_flipped_anywhere_is_noticed_or_harmless() {
     for at in 0..bytes.len() {
         let mut bytes = bytes.clone();
         bytes[at] ^= 0x10;
-        // Some bits of a zstd frame do not change its content: the size of the window, or which of several equal matches is
-        // copied.
+        // Some bits in a zstd frame do not affect its content, such as the window size or the choice between equal
+        // matches.
         if let Ok(found) = read(&bytes) {
             assert!(found == whole, "flipped at {at}");
             harmless += 1;
@@ -142,15 +142,15 @@ fn a_bit_flipped_anywhere_is_noticed_or_harmless() {
 }
 
 #[test]
-fn other_files_and_formats_are_refused() {
-    assert!(matches!(check(b"SQLite format 3\0"), Err(ArchiveError::Foreign(_) | ArchiveError::Corrupt(_))));
+fn rejects_other_files_and_formats() {
+    assert!(matches!(check(b"SQLite format 3\0"), Err(ArchiveError::NotAnArchive(_) | ArchiveError::Corrupt(_))));
     assert!(check(b"").is_err());
     let newer = Header { format: 9, ..header() };
     assert!(matches!(check(&archive(&newer)), Err(ArchiveError::Format(9))));
 }
 
 #[test]
-fn inconsistent_headers_are_refused() {
+fn rejects_inconsistent_headers() {
     let bad: [&dyn Fn(&mut Header); 6] = [
         &|it| it.databases[1].id = it.databases[0].id.clone(),
         &|it| it.databases[1].slot = 15,
@@ -169,7 +169,7 @@ fn inconsistent_headers_are_refused() {
 }
 
 #[test]
-fn a_file_that_does_not_match_the_header_is_not_written() {
+fn writer_rejects_file_that_does_not_match_header() {
     let header = header();
     let mut writer = ArchiveWriter::begin(Vec::new(), &header).unwrap();
     assert!(writer.database(&header.databases[0], &mut &b"not really a databasE"[..]).is_err());

@@ -1,4 +1,4 @@
-//! A directory as a store, for example on a NAS. An object is synced before it gets its name.
+//! A store backed by a directory, for example on a NAS. Objects are synced before they are renamed into place.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
@@ -14,29 +14,31 @@ pub(super) struct DirectoryStore(pub PathBuf);
 
 impl DirectoryStore {
     fn at<T>(&self, key: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, ApiError> {
-        // Otherwise the objects would go to the local disk while a share is not mounted, and the mount would hide them.
+        // Require the root to exist. Otherwise, while a network share is unmounted, objects would be written to the
+        // local disk and later hidden by the mount.
         if let Err(error) = fs::metadata(&self.0) {
-            let problem = ApiError::new(Code::NotReady, format!("{}: {error}", self.0.display()));
-            return Err(problem.with_hint("mount the share, or create the directory on it"));
+            let api_error = ApiError::new(Code::NotReady, format!("{}: {error}", self.0.display()));
+            return Err(api_error.with_hint("mount the share, or create the directory on it"));
         }
         work(&self.0.join(key)).map_err(|error| {
             let code = if error.kind() == ErrorKind::NotFound { Code::NotFound } else { Code::NotReady };
-            let hint = (error.kind() == ErrorKind::ReadOnlyFilesystem)
-                .then(|| "under systemd, the directory must exist and be in ReadWritePaths of the unit".to_owned());
+            let hint = (error.kind() == ErrorKind::ReadOnlyFilesystem).then(|| {
+                "under systemd, the directory must exist and be listed in the unit's ReadWritePaths".to_owned()
+            });
             ApiError { hint, ..ApiError::new(code, format!("{}: {error}", self.0.join(key).display())) }
         })
     }
 }
 
-/// Creates a folder and its parents, durably.
-fn make_folder(path: &Path) -> io::Result<()> {
+/// Durably creates a directory and its parents.
+fn create_dir_durably(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
-    make_folder(parent)?;
+    create_dir_durably(parent)?;
     fs::create_dir_all(path)?;
     File::open(parent)?.sync_all()
 }
 
-fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
 }
 
@@ -47,15 +49,15 @@ impl Bucket for DirectoryStore {
 
     fn put_pieces(&self, key: &str, _size: u64, pieces: ObjectPieces<'_>) -> Result<(), ApiError> {
         self.at(key, |path| {
-            let folder = path.parent().unwrap_or(path);
-            make_folder(folder)?;
-            let mut file = tempfile::NamedTempFile::new_in(folder)?;
+            let dir = path.parent().unwrap_or(path);
+            create_dir_durably(dir)?;
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
             for piece in pieces {
-                file.write_all(&piece.map_err(|problem| io::Error::other(problem.detail))?)?;
+                file.write_all(&piece.map_err(|api_error| io::Error::other(api_error.detail))?)?;
             }
             file.as_file().sync_all()?;
             file.persist(path)?;
-            File::open(folder)?.sync_all()
+            File::open(dir)?.sync_all()
         })
     }
 
@@ -72,16 +74,16 @@ impl Bucket for DirectoryStore {
         })
     }
 
-    fn list(&self, folder: &str) -> Result<FolderListing, ApiError> {
-        self.at(folder, |path| {
+    fn list(&self, dir: &str) -> Result<FolderListing, ApiError> {
+        self.at(dir, |path| {
             let mut listing = FolderListing::default();
-            for entry in if_there(fs::read_dir(path))?.into_iter().flatten() {
+            for entry in ignore_not_found(fs::read_dir(path))?.into_iter().flatten() {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
-                match if_there(entry.metadata())? {
+                match ignore_not_found(entry.metadata())? {
                     Some(found) if found.is_dir() => listing.folders.push(name),
                     Some(found) if !name.starts_with('.') => listing.objects.push((name, found.len())),
-                    // A process has ended while it wrote this file.
+                    // Left behind by a process that exited mid-write.
                     Some(found)
                         if name.starts_with(".tmp")
                             && found.modified()?.elapsed().is_ok_and(|age| age.as_secs() > 86_400) =>
@@ -97,9 +99,9 @@ impl Bucket for DirectoryStore {
 
     fn delete(&self, key: &str) -> Result<(), ApiError> {
         self.at(key, |path| {
-            if_there(fs::remove_file(path))?;
-            // This only succeeds for an empty folder.
-            let _ = path.parent().filter(|folder| *folder != self.0).map(fs::remove_dir);
+            ignore_not_found(fs::remove_file(path))?;
+            // Succeeds only if the directory is empty.
+            let _ = path.parent().filter(|dir| *dir != self.0).map(fs::remove_dir);
             Ok(())
         })
     }

@@ -1,4 +1,5 @@
-//! SHA-256 for the signatures of requests. The feature `ring` of `object_store` does the same, but needs another build of `ring`.
+//! SHA-256 for request signing. The `ring` feature of `object_store` provides the same, but would require a second
+//! build of `ring`.
 
 use object_store::client::{CryptoProvider, DigestAlgorithm, DigestContext, HmacContext, Signer, SigningAlgorithm};
 use object_store::{Error, Result};
@@ -7,7 +8,7 @@ use ring::{digest, hmac};
 #[derive(Debug)]
 pub(super) struct RingDigests;
 
-/// A context, and its result once it is finished.
+/// A hashing context, and its output once finished.
 struct RunningDigest<C, R>(C, Option<R>);
 
 impl CryptoProvider for RingDigests {

@@ -1,6 +1,6 @@
-//! An S3 bucket as a store. The crate `object_store` signs requests, parses answers, and gets the credentials of roles.
+//! A store backed by an S3 bucket. `object_store` signs requests, parses responses and fetches role credentials.
 //!
-//! Its interface is asynchronous, but [`transport`] blocks the calling thread. So the store needs no runtime, and works within any.
+//! Its API is async, but [`transport`] blocks the calling thread, so this store works with or without a runtime.
 
 mod digests;
 mod profile;
@@ -24,9 +24,9 @@ use object_store::{ObjectStoreExt as _, RetryConfig};
 
 use super::{Bucket, FolderListing, ObjectPieces, StoreSettings};
 
-/// The most pages of one listing. Each has about 1,000 names.
+/// Maximum pages per listing. A page holds about 1,000 names.
 const PAGES_MAX: usize = 100_000;
-/// The least size of the parts of a multipart upload, and the most parts that S3 takes.
+/// Minimum part size for multipart uploads, and S3's limit on the number of parts.
 const PART_BYTES_MIN: u64 = 8 << 20;
 const PARTS_MAX: u64 = 10_000;
 
@@ -36,7 +36,7 @@ pub(super) struct S3Store {
     prefix: Path,
 }
 
-/// Without the client, which has the credentials.
+/// Omits the client, which holds the credentials.
 impl std::fmt::Debug for S3Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "s3://{}/{}", self.bucket, self.prefix)
@@ -44,9 +44,9 @@ impl std::fmt::Debug for S3Store {
 }
 
 impl S3Store {
-    /// `place` is the URL after `s3://`.
-    pub(super) fn open(place: &str, settings: &StoreSettings) -> Result<S3Store, ApiError> {
-        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+    /// `location` is the part of the URL after `s3://`.
+    pub(super) fn open(location: &str, settings: &StoreSettings) -> Result<S3Store, ApiError> {
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let prefix = Path::parse(prefix).ok().filter(|_| is_plain_name(bucket) && !prefix.contains(['?', '#']));
         let prefix = prefix.ok_or_else(|| {
             bad_setting("the URL must be s3://BUCKET/PREFIX; endpoint, region and credentials are separate settings")
@@ -56,12 +56,12 @@ impl S3Store {
             .with_bucket_name(bucket)
             .with_http_connector(transport)
             .with_crypto_provider(Arc::new(digests::RingDigests))
-            // The transport repeats requests. The crate would need the timers of a runtime for that.
+            // The transport retries instead. Retries in `object_store` need a runtime's timers.
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-            // Every server has the plain DELETE, and accepts it for a key that is gone.
+            // Every server supports a plain DELETE, and accepts it for a missing key.
             .with_disable_bulk_delete(true)
             .build()
-            .map_err(|error| bad_setting(format!("the AWS_* variables are wrong: {error}")))?;
+            .map_err(|error| bad_setting(format!("invalid AWS_* environment variables: {error}")))?;
         Ok(S3Store { client, bucket: bucket.to_owned(), prefix })
     }
 
@@ -69,7 +69,7 @@ impl S3Store {
         self.prefix.parts().chain(Path::from(key).parts()).collect()
     }
 
-    /// Runs a call of the client. `verb` and `key` are for the error.
+    /// Runs a client call to completion. `verb` and `key` appear in the error message.
     fn run<T>(
         &self,
         verb: &str,
@@ -78,9 +78,9 @@ impl S3Store {
     ) -> Result<T, ApiError> {
         block_on(call).map_err(|error| {
             let mut causes = std::iter::successors(Some::<&dyn Error>(&error), |cause| (*cause).source());
-            let problem = causes.find_map(|cause| cause.downcast_ref::<ApiError>().cloned());
-            let problem = problem.unwrap_or_else(|| ApiError::new(Code::NotReady, error.to_string()));
-            ApiError { detail: format!("cannot {verb} s3://{}/{key}: {problem}", self.bucket), ..problem }
+            let api_error = causes.find_map(|cause| cause.downcast_ref::<ApiError>().cloned());
+            let api_error = api_error.unwrap_or_else(|| ApiError::new(Code::NotReady, error.to_string()));
+            ApiError { detail: format!("cannot {verb} s3://{}/{key}: {api_error}", self.bucket), ..api_error }
         })
     }
 }
@@ -117,9 +117,9 @@ impl Bucket for S3Store {
             while let Some(part) = Some(next_part()?).filter(|part| !part.is_empty()) {
                 parts.push(self.run("write", &path, self.client.put_part(&path, &id, parts.len(), part.into()))?);
             }
-            // If the first answer is lost, several servers refuse the repeated request.
+            // If the first response is lost, several servers reject the retry. Check whether the object exists.
             let done = self.run("write", &path, self.client.complete_multipart(&path, &id, parts)).map(drop);
-            done.or_else(|problem| self.get_range(key, size - 1..size).map(drop).map_err(|_| problem))
+            done.or_else(|api_error| self.get_range(key, size - 1..size).map(drop).map_err(|_| api_error))
         };
         upload().inspect_err(|_| drop(block_on(self.client.abort_multipart(&path, &id))))
     }
@@ -139,7 +139,7 @@ impl Bucket for S3Store {
     fn list(&self, folder: &str) -> Result<FolderListing, ApiError> {
         let path = self.path(folder);
         let prefix = if path.as_ref().is_empty() { String::new() } else { format!("{path}/") };
-        // Some tools create an empty object with the name of the folder. It has no name within the folder.
+        // Some tools create an empty marker object named after the directory. Skip it.
         let name = |key: &Path| key.as_ref().strip_prefix(&prefix).map(str::to_owned);
         let mut listing = FolderListing::default();
         let mut tokens = HashSet::new();
@@ -154,17 +154,17 @@ impl Bucket for S3Store {
                 return Ok(listing);
             }
         }
-        Err(ApiError::new(Code::NotReady, format!("the listing of s3://{}/{path} does not end", self.bucket)))
+        Err(ApiError::new(Code::NotReady, format!("listing of s3://{}/{path} does not terminate", self.bucket)))
     }
 
     fn delete(&self, key: &str) -> Result<(), ApiError> {
         let path = self.path(key);
         let deleted = self.run("delete", &path, self.client.delete(&path));
-        deleted.or_else(|problem| if problem.code == Code::NotFound { Ok(()) } else { Err(problem) })
+        deleted.or_else(|api_error| if api_error.code == Code::NotFound { Ok(()) } else { Err(api_error) })
     }
 }
 
-/// Whether this can be the name of a bucket, a region or a host.
+/// Returns true if `name` is a plausible bucket, region or host name.
 fn is_plain_name(name: &str) -> bool {
     name.starts_with(|it: char| it.is_ascii_alphanumeric())
         && name.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it))
@@ -174,7 +174,7 @@ fn bad_setting(detail: impl Into<String>) -> ApiError {
     ApiError::new(Code::BadRequest, detail.into())
 }
 
-/// Runs a future on this thread. It is only pending while another thread renews the credentials.
+/// Runs a future on the current thread. It is pending only while another thread refreshes the credentials.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unparker(Thread);
     impl Wake for Unparker {

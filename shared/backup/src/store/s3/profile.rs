@@ -1,5 +1,5 @@
-//! Finds endpoint, region and credentials: in our settings, then in the `AWS_*` variables, then in the files of AWS.
-//! Without credentials there, `object_store` asks for the role of the container or the machine.
+//! Resolves the endpoint, region and credentials from d3b's settings, then the `AWS_*` variables, then the AWS config
+//! files. If none provide credentials, `object_store` falls back to the container or instance role.
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read as _};
@@ -15,7 +15,7 @@ use super::transport::S3Transport;
 use super::{StoreSettings, bad_setting, is_plain_name};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Where systems keep the CAs that they trust. Without such a file, those of Mozilla are used.
+/// Common locations of the system CA bundle. If none exists, Mozilla's roots are used.
 const SYSTEM_CAS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -36,7 +36,7 @@ pub(super) fn configure(settings: &StoreSettings) -> Result<(AmazonS3Builder, S3
     let region = find(settings.region.as_ref(), &["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
     let region = region.unwrap_or_else(|| "us-east-1".to_owned());
     if !is_plain_name(&region) {
-        return Err(bad_setting(format!("{region:?} is not the name of a region, such as eu-central-1")));
+        return Err(bad_setting(format!("invalid region {region:?}: expected a name such as eu-central-1")));
     }
     let mut builder = AmazonS3Builder::from_env().with_region(region);
     if let Some(url) = find(settings.endpoint.as_ref(), &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], "endpoint_url") {
@@ -68,25 +68,27 @@ fn parse_endpoint(text: &str) -> Result<String, ApiError> {
     url.ok_or_else(|| bad_setting("the S3 endpoint must be a URL such as https://s3.example or http://10.0.0.1:9000"))
 }
 
-/// `get` looks up a value by the name of its variable.
+/// `get` looks up a value by its environment variable name.
 fn credential_from(get: impl Fn(&str) -> Option<String>) -> Result<Option<AwsCredential>, ApiError> {
     match ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"].map(get) {
         [None, None, _] => Ok(None),
         [Some(key_id), Some(secret_key), token] => {
-            // These two are sent in headers.
+            // Both are sent in HTTP headers.
             if !token.iter().chain([&key_id]).all(|text| text.bytes().all(|byte| byte.is_ascii_graphic())) {
-                return Err(bad_setting("the access key or the session token has a space or a special character"));
+                return Err(bad_setting(
+                    "the access key or session token contains whitespace or a non-ASCII character",
+                ));
             }
             Ok(Some(AwsCredential { key_id, secret_key, token }))
         }
-        _ => Err(bad_setting("only one of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY is given")),
+        _ => Err(bad_setting("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must be set together")),
     }
 }
 
-/// A section in the files of AWS. It is read for each request, so a new key needs no restart.
+/// A profile in the AWS config files. It is re-read for every request, so keys can be rotated without a restart.
 #[derive(Debug)]
 struct AwsProfile {
-    /// `None` for the profile `default`.
+    /// `None` selects the `default` profile.
     name: Option<String>,
     /// Replaces `~/.aws/config` and `~/.aws/credentials`.
     file: Option<PathBuf>,
@@ -97,7 +99,7 @@ impl AwsProfile {
         self.name.as_deref().unwrap_or("default")
     }
 
-    /// The values of a later file replace those of an earlier one.
+    /// Later files override earlier ones.
     fn files(&self) -> Vec<PathBuf> {
         let path = |(moved, name)| variable(moved).map(PathBuf::from).or(std::env::home_dir().map(|it| it.join(name)));
         let usual = [("AWS_CONFIG_FILE", ".aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")];
@@ -109,7 +111,7 @@ impl AwsProfile {
         for path in self.files() {
             match std::fs::File::open(&path).and_then(|file| std::io::read_to_string(file.take(FILE_BYTES_MAX))) {
                 Ok(text) => values.extend(section(&text, self.name())),
-                // A service often has no home, or must not look into it.
+                // Services often have no home directory, or no permission to read it.
                 Err(error) if self.file.is_none() && error.kind() != ErrorKind::InvalidData => {}
                 Err(error) => return Err(bad_setting(format!("cannot read {}: {error}", path.display()))),
             }
@@ -121,10 +123,8 @@ impl AwsProfile {
         let values = self.read()?;
         credential_from(|name| values.get(&name.to_lowercase()).cloned())?.ok_or_else(|| {
             let files: Vec<String> = self.files().iter().map(|path| path.display().to_string()).collect();
-            bad_setting(format!("the profile [{}] has no aws_access_key_id in {}", self.name(), files.join(" or ")))
-                .with_hint(
-                    "for a profile with SSO or a role: eval \"$(aws configure export-credentials --format env)\"",
-                )
+            bad_setting(format!("profile [{}] has no aws_access_key_id in {}", self.name(), files.join(" or ")))
+                .with_hint("for an SSO or role profile, run: eval \"$(aws configure export-credentials --format env)\"")
         })
     }
 }
@@ -134,14 +134,14 @@ impl CredentialProvider for AwsProfile {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        self.credential().map(Arc::new).map_err(|problem| object_store::Error::Generic {
+        self.credential().map(Arc::new).map_err(|error| object_store::Error::Generic {
             store: "S3",
-            source: Box::new(ApiError { code: Code::NotReady, ..problem }),
+            source: Box::new(ApiError { code: Code::NotReady, ..error }),
         })
     }
 }
 
-/// The values of `[NAME]` or `[profile NAME]` in an INI file, and those before the first section.
+/// Returns the values in the `[NAME]` or `[profile NAME]` section of an INI file, plus any before the first section.
 fn section(text: &str, name: &str) -> Vec<(String, String)> {
     let mut values = Vec::new();
     let mut is_inside = true;

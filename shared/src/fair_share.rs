@@ -1,7 +1,7 @@
-//! The rule by which clients share what is limited, such as memory or places for reads.
+//! The fair-share rule for limited resources such as memory and read permits.
 //!
-//! A client may take more only if it then holds no more than was free before. So one client gets half at most, and there
-//! is room for the next one.
+//! A client may acquire more only if its new total is at most what was free beforehand. A single client can therefore
+//! hold at most half, which leaves capacity for the next one.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,28 +9,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AccountName, Identity};
 
-/// Whether a client that holds `held` may take `amount` more while `free` is left.
+/// Returns true if a client that holds `held` may acquire `amount` more while `free` is available.
 #[must_use]
 pub fn may_take(held: u64, amount: u64, free: u64) -> bool {
     held.saturating_add(amount) <= free
 }
 
-/// Who has a share: an account, or else an address.
+/// The unit of fair-share accounting: an account, or otherwise an address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 pub enum Client {
-    /// All requests of an account, wherever they come from.
-    #[display("the account {_0}")]
+    /// All requests from one account, regardless of address.
+    #[display("account {_0}")]
     Account(AccountName),
-    /// Requests without an account from an address. An IPv6 network has one share, because its user has all addresses of it.
-    #[display("the address {_0}")]
+    /// Unauthenticated requests from one address. An IPv6 /64 counts as one client, because one user controls all of
+    /// it.
+    #[display("address {_0}")]
     Address(IpAddr),
-    /// Requests through the Unix socket without an account, and the replica's own work.
+    /// Unauthenticated requests over the Unix socket, and the replica's own work.
     #[display("this machine")]
     Host,
 }
 
 impl Client {
-    /// The client that sends a request. `address` is `None` for the Unix socket.
+    /// Identifies the client behind a request. `address` is `None` for the Unix socket.
     pub fn of(identity: &Identity, address: Option<IpAddr>) -> Client {
         match (identity, address) {
             (Identity::Account(name), _) => Client::Account(name.clone()),
@@ -40,7 +41,7 @@ impl Client {
     }
 }
 
-/// The first address of an IPv6 network, which is usually given to one user. An IPv4 address stands for itself.
+/// Maps an IPv6 address to its /64 network, which is usually assigned to one user. IPv4 addresses are unchanged.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
@@ -54,23 +55,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_client_gets_half_and_the_next_one_gets_some() {
+    fn each_client_gets_half_of_the_remainder() {
         let mut free = 64;
-        let mut shares = Vec::new();
+        let mut allocations = Vec::new();
         while free > 0 {
             let mut held = 0;
             while may_take(held, 1, free) {
                 held += 1;
                 free -= 1;
             }
-            shares.push(held);
+            allocations.push(held);
         }
-        assert_eq!(shares, [32, 16, 8, 4, 2, 1, 1]);
+        assert_eq!(allocations, [32, 16, 8, 4, 2, 1, 1]);
         assert!(may_take(0, 1, 1) && !may_take(0, 2, 1) && !may_take(u64::MAX, 1, u64::MAX - 1));
     }
 
     #[test]
-    fn a_network_is_one_client() {
+    fn ipv6_network_is_one_client() {
         let of = |address: &str| Client::of(&Identity::Anyone, Some(address.parse().unwrap()));
         assert_eq!(of("2001:db8::1"), of("2001:db8::ffff:2"));
         assert_ne!(of("2001:db8::1"), of("2001:db8:0:1::1"));

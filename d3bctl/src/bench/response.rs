@@ -1,32 +1,32 @@
-//! Parses answers of HTTP/1.1 servers while they are received.
+//! Incremental HTTP/1.1 response parser.
 
-/// The least free space in the buffer before each read.
-const ROOM: usize = 16 << 10;
+/// Minimum spare buffer capacity before each read.
+const SPARE_MIN: usize = 16 << 10;
 const HEADERS_MAX: usize = 48;
-const ANSWER_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HttpAnswer<'a> {
+pub struct HttpResponse<'a> {
     pub status: u16,
-    /// The body, without the framing of chunks.
+    /// The body, with any chunked encoding removed.
     pub body: &'a [u8],
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Malformed {
-    #[error("the answer is not HTTP: {0}")]
+    #[error("response is not HTTP: {0}")]
     Http(httparse::Error),
-    #[error("the length of the answer is not a number")]
+    #[error("invalid Content-Length in response")]
     Length,
-    #[error("a chunk of the answer is malformed")]
+    #[error("malformed chunk in response")]
     Chunk,
-    #[error("the answer broke off")]
-    Cut,
-    #[error("the answer is too long")]
+    #[error("response is truncated")]
+    Truncated,
+    #[error("response is too large")]
     TooLong,
 }
 
-/// How the end of a body is found.
+/// How the body's length is determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Framing {
     Length(usize),
@@ -35,45 +35,45 @@ enum Framing {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct AnswerHead {
+struct ResponseHead {
     status: u16,
-    /// The position of the body.
+    /// Offset of the body.
     end: usize,
     framing: Framing,
     close: bool,
 }
 
-/// An answer that is being received.
+/// A partially received response.
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
-    /// The buffer, of which the first `filled` bytes are received.
+    /// Receive buffer. The first `filled` bytes are valid.
     bytes: Vec<u8>,
     filled: usize,
-    head: Option<AnswerHead>,
-    /// The content of the chunks so far, and the position of the next chunk in `bytes`.
+    head: Option<ResponseHead>,
+    /// The decoded chunk data so far, and the offset of the next chunk in `bytes`.
     chunks: Vec<u8>,
     next_chunk: usize,
     complete: bool,
 }
 
 impl Incoming {
-    /// The free part of the buffer, to read into.
-    pub(super) fn room(&mut self) -> &mut [u8] {
+    /// Returns the unused part of the buffer, to read into.
+    pub(super) fn spare(&mut self) -> &mut [u8] {
         let left = match &self.head {
-            Some(AnswerHead { end, framing: Framing::Length(length), .. }) => {
+            Some(ResponseHead { end, framing: Framing::Length(length), .. }) => {
                 (end + length).saturating_sub(self.filled)
             }
             Some(_) | None => 0,
         };
-        // One byte more than expected: if a read does not fill the buffer, there is nothing more to read.
-        let wanted = self.filled + left.max(ROOM) + 1;
+        // Reserve one extra byte, so that a short read proves the socket is drained.
+        let wanted = self.filled + left.max(SPARE_MIN) + 1;
         if self.bytes.len() < wanted {
             self.bytes.resize(wanted.max(self.bytes.len() * 2), 0);
         }
         &mut self.bytes[self.filled..]
     }
 
-    /// Adds `count` bytes that were read into the room.
+    /// Records that `count` bytes were read into the spare capacity.
     pub(super) fn filled(&mut self, count: usize) {
         self.filled += count;
     }
@@ -82,42 +82,42 @@ impl Incoming {
         self.filled == 0
     }
 
-    /// Parses what was received, and returns whether the answer is complete. `ended` means that the connection is closed.
+    /// Parses the received bytes and returns true if the response is complete. `ended` means the connection is closed.
     pub(super) fn parse(&mut self, ended: bool) -> Result<bool, Malformed> {
         if self.complete {
             return Ok(true);
         }
-        if self.filled > ANSWER_MAX {
+        if self.filled > RESPONSE_BYTES_MAX {
             return Err(Malformed::TooLong);
         }
         while self.head.is_none() {
             let Some(head) = parse_head(&self.bytes[..self.filled])? else {
-                return if ended { Err(Malformed::Cut) } else { Ok(false) };
+                return if ended { Err(Malformed::Truncated) } else { Ok(false) };
             };
             if (100..200).contains(&head.status) {
-                // The final answer follows an interim one.
+                // Skip an interim (1xx) response.
                 self.bytes.copy_within(head.end..self.filled, 0);
                 self.filled -= head.end;
                 continue;
             }
             if let Framing::Length(length) = head.framing
-                && length > ANSWER_MAX
+                && length > RESPONSE_BYTES_MAX
             {
                 return Err(Malformed::TooLong);
             }
             self.next_chunk = head.end;
             self.head = Some(head);
         }
-        let head = self.head.expect("the loop ends with a head");
+        let head = self.head.expect("the loop sets the head");
         self.complete = match head.framing {
             Framing::Length(length) => self.filled - head.end >= length,
             Framing::Chunked => self.take_chunks()?,
             Framing::UntilClose => ended,
         };
-        if ended && !self.complete { Err(Malformed::Cut) } else { Ok(self.complete) }
+        if ended && !self.complete { Err(Malformed::Truncated) } else { Ok(self.complete) }
     }
 
-    /// Copies the content of complete chunks, and returns whether the last chunk was received.
+    /// Decodes all complete chunks, and returns true if the last chunk was received.
     fn take_chunks(&mut self) -> Result<bool, Malformed> {
         loop {
             let rest = &self.bytes[self.next_chunk..self.filled];
@@ -126,10 +126,11 @@ impl Incoming {
                 Ok(httparse::Status::Partial) => return Ok(false),
                 Err(_) => return Err(Malformed::Chunk),
             };
-            let size = usize::try_from(size).ok().filter(|size| *size <= ANSWER_MAX).ok_or(Malformed::TooLong)?;
+            let size =
+                usize::try_from(size).ok().filter(|size| *size <= RESPONSE_BYTES_MAX).ok_or(Malformed::TooLong)?;
             let rest = &rest[frame..];
             if size == 0 {
-                // After the last chunk there may be trailers, then an empty line.
+                // The last chunk is followed by optional trailers and an empty line.
                 return Ok(rest.starts_with(b"\r\n") || rest.windows(4).any(|end| end == b"\r\n\r\n"));
             }
             if rest.len() < size + 2 {
@@ -143,23 +144,23 @@ impl Incoming {
         }
     }
 
-    /// The answer, which must be complete.
-    pub(super) fn answer(&self) -> HttpAnswer<'_> {
-        let head = self.head.expect("the answer is complete");
+    /// Returns the response, which must be complete.
+    pub(super) fn response(&self) -> HttpResponse<'_> {
+        let head = self.head.expect("response is complete");
         let body = match head.framing {
             Framing::Length(length) => &self.bytes[head.end..head.end + length],
             Framing::Chunked => &self.chunks,
             Framing::UntilClose => &self.bytes[head.end..self.filled],
         };
-        HttpAnswer { status: head.status, body }
+        HttpResponse { status: head.status, body }
     }
 
-    /// Whether the server closes the connection after this answer.
+    /// Returns true if the server will close the connection after this response.
     pub(super) fn closes(&self) -> bool {
         self.head.is_some_and(|head| head.close || head.framing == Framing::UntilClose)
     }
 
-    /// Prepares for the next answer.
+    /// Resets the parser for the next response.
     pub(super) fn clear(&mut self) {
         self.filled = 0;
         self.head = None;
@@ -169,7 +170,7 @@ impl Incoming {
     }
 }
 
-fn parse_head(bytes: &[u8]) -> Result<Option<AnswerHead>, Malformed> {
+fn parse_head(bytes: &[u8]) -> Result<Option<ResponseHead>, Malformed> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
     let httparse::Status::Complete(end) = response.parse(bytes).map_err(Malformed::Http)? else { return Ok(None) };
@@ -190,19 +191,19 @@ fn parse_head(bytes: &[u8]) -> Result<Option<AnswerHead>, Malformed> {
     if matches!(status, 100..200 | 204 | 304) {
         framing = Framing::Length(0);
     }
-    Ok(Some(AnswerHead { status, end, framing, close }))
+    Ok(Some(ResponseHead { status, end, framing, close }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Parses an answer that is received in pieces of some size. Returns its status, its body, and whether the server closes
+    /// Parses a response delivered in `piece`-byte reads. Returns the status, the body, and whether the server closes
     /// the connection.
     fn feed(text: &[u8], piece: usize, ended: bool) -> Result<Option<(u16, Vec<u8>, bool)>, Malformed> {
         let mut incoming = Incoming::default();
         for bytes in text.chunks(piece) {
-            incoming.room()[..bytes.len()].copy_from_slice(bytes);
+            incoming.spare()[..bytes.len()].copy_from_slice(bytes);
             incoming.filled(bytes.len());
             incoming.parse(false)?;
         }
@@ -210,7 +211,7 @@ mod tests {
             return Ok(None);
         }
         let closes = incoming.closes();
-        let HttpAnswer { status, body } = incoming.answer();
+        let HttpResponse { status, body } = incoming.response();
         Ok(Some((status, body.to_vec(), closes)))
     }
 
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_parsed_in_pieces_of_any_size() {
+    fn parses_any_read_size() {
         check("HTTP/1.1 200 OK\r\ncontent-length: 5\r\nd3b-slot: 7\r\n\r\nhello", 200, "hello", false);
         check("HTTP/1.1 503 no\r\nConnection: close\r\nContent-Length: 2\r\n\r\nno", 503, "no", true);
         check("HTTP/1.1 204 No Content\r\n\r\n", 204, "", false);
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_joined() {
+    fn decodes_chunked_body() {
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
         check(&format!("{head}4\r\nWiki\r\n6;x=y\r\npedia \r\n0\r\n\r\n"), 200, "Wikipedia ", false);
         check(&format!("{head}1\r\na\r\n0\r\nTrailer: x\r\n\r\n"), 200, "a", false);
@@ -239,29 +240,29 @@ mod tests {
     }
 
     #[test]
-    fn a_body_without_a_length_ends_with_its_connection() {
+    fn body_without_length_ends_at_close() {
         let text = b"HTTP/1.0 200 OK\r\n\r\nall of it";
         assert_eq!(feed(text, 4, false), Ok(None));
         assert_eq!(feed(text, 4, true), Ok(Some((200, b"all of it".to_vec(), true))));
     }
 
     #[test]
-    fn incomplete_and_malformed_answers_are_errors() {
-        assert_eq!(feed(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhell", 100, true), Err(Malformed::Cut));
-        assert_eq!(feed(b"HTTP/1.1 200", 100, true), Err(Malformed::Cut));
+    fn rejects_truncated_and_malformed_responses() {
+        assert_eq!(feed(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhell", 100, true), Err(Malformed::Truncated));
+        assert_eq!(feed(b"HTTP/1.1 200", 100, true), Err(Malformed::Truncated));
         assert_eq!(feed(b"HTTP/1.1 200 OK\r\ncontent-length: x\r\n\r\n", 100, false), Err(Malformed::Length));
         assert!(matches!(feed(b"SSH-2.0-OpenSSH\r\n", 100, false), Err(Malformed::Http(_))));
     }
 
     #[test]
-    fn a_buffer_is_used_for_several_answers() {
+    fn reuses_buffer() {
         let mut incoming = Incoming::default();
         for body in ["one", "and another"] {
             let text = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-            incoming.room()[..text.len()].copy_from_slice(text.as_bytes());
+            incoming.spare()[..text.len()].copy_from_slice(text.as_bytes());
             incoming.filled(text.len());
             assert_eq!(incoming.parse(false), Ok(true));
-            assert_eq!(incoming.answer(), HttpAnswer { status: 200, body: body.as_bytes() });
+            assert_eq!(incoming.response(), HttpResponse { status: 200, body: body.as_bytes() });
             incoming.clear();
             assert!(incoming.is_empty());
         }

@@ -1,4 +1,4 @@
-//! The shell on a terminal: reads lines from a person, and runs what they complete.
+//! The interactive read-eval-print loop.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -23,26 +23,26 @@ use crate::session::print_error;
 use crate::signals;
 use crate::sql::tables::Tables;
 
-pub(super) struct Conversation {
+pub(super) struct Repl {
     shell: Shell,
     editor: LineEditor,
     draft: Draft,
-    /// The statements that ran last.
+    /// The most recently run statements.
     last: String,
-    /// Whether the last step has run only queries, so that an interruption leaves no doubt.
+    /// Whether the last step was read-only, so that an interrupt cannot leave a write in doubt.
     only_reads: bool,
-    /// The rest of a text with several lines: one that was pasted, or that comes from the history or from `\e`.
+    /// The remaining lines of multi-line input, from a paste, the history or `\e`.
     lines: VecDeque<String>,
 }
 
-fn unreadable(error: ReadlineError) -> CliError {
+fn input_error(error: ReadlineError) -> CliError {
     CliError::Input(io::Error::other(error))
 }
 
-impl Conversation {
-    pub fn new(shell: Shell) -> Result<Conversation, CliError> {
-        let editor = LineEditor::new(shell.session.settings.color).map_err(unreadable)?;
-        Ok(Conversation {
+impl Repl {
+    pub fn new(shell: Shell) -> Result<Repl, CliError> {
+        let editor = LineEditor::new(shell.session.settings.color).map_err(input_error)?;
+        Ok(Repl {
             shell,
             editor,
             draft: Draft::default(),
@@ -52,11 +52,11 @@ impl Conversation {
         })
     }
 
-    /// Talks to a person until the end of the input.
+    /// Runs the loop until the user quits or the input ends.
     pub fn run(mut self) -> Result<(), CliError> {
-        self.shell.session.note("A statement ends with ; and .help lists the commands.");
+        self.shell.session.note("End statements with ; and type .help for a list of commands.");
         if self.shell.db.is_none() {
-            self.shell.session.note(".databases lists the databases, and .open DB chooses one.");
+            self.shell.session.note("Use .databases to list databases and .open DB to open one.");
         }
         while !self.shell.quit {
             self.renew_client();
@@ -64,12 +64,12 @@ impl Conversation {
                 self.take(&line);
                 continue;
             }
-            self.teach();
+            self.update_editor();
             match self.editor.read(&self.prompt()) {
                 Ok(text) => self.lines.extend(text.split('\n').map(str::to_owned)),
                 Err(ReadlineError::Interrupted) => self.drop_draft(),
                 Err(ReadlineError::Eof) => break,
-                Err(error) => return Err(unreadable(error)),
+                Err(error) => return Err(input_error(error)),
             }
             self.shell.screen.terminal = self.editor.dimensions();
         }
@@ -85,7 +85,7 @@ impl Conversation {
         Ok(())
     }
 
-    /// Makes the client work again after Ctrl-C.
+    /// Replaces the client if Ctrl-C stopped it.
     fn renew_client(&mut self) {
         let client = &mut self.shell.session.client;
         if client.is_stopped() {
@@ -94,7 +94,7 @@ impl Conversation {
         signals::set_interruptible(Some(client.clone()));
     }
 
-    /// The prompt has a star while a transaction is open, and dots within a statement.
+    /// The prompt shows a star inside a transaction, and dots inside a statement.
     fn prompt(&self) -> String {
         let star = if self.shell.transaction.is_some() { "*" } else { "" };
         let name = format!("{}{star}", self.shell.db.as_deref().unwrap_or("d3b"));
@@ -105,20 +105,21 @@ impl Conversation {
         format!("{dots:>width$}> ", width = name.width())
     }
 
-    /// Tells the editor what the statement waits for, and the names that it can complete if they may have changed.
-    fn teach(&mut self) {
-        let Some(assistant) = self.editor.assistant() else { return };
-        assistant.open_quote = self.draft.open_quote().unwrap_or_default();
-        assistant.awaited = (!self.draft.text.is_empty()).then(|| self.draft.awaited());
+    /// Updates the editor with the pending statement's state, and refreshes stale completion names.
+    fn update_editor(&mut self) {
+        let Some(helper) = self.editor.helper() else { return };
+        helper.open_quote = self.draft.open_quote().unwrap_or_default();
+        helper.awaited = (!self.draft.text.is_empty()).then(|| self.draft.awaited());
         if std::mem::take(&mut self.shell.is_stale) {
-            // Without an answer, the editor completes only keywords.
+            // If the schema is unavailable, only keywords are completed.
             let tables = self.shell.db.as_ref().map(|db| Tables::fetch(&self.shell.session, db));
-            assistant.tables = tables.and_then(Result::ok).unwrap_or_default();
-            assistant.databases = self.shell.session.database_names().unwrap_or_default();
+            helper.tables = tables.and_then(Result::ok).unwrap_or_default();
+            helper.databases = self.shell.session.database_names().unwrap_or_default();
         }
     }
 
-    /// Takes a line. After an error, the lines that came with it are dropped, because they may depend on it.
+    /// Processes one line. After an error, the remaining lines of the same input are discarded, since they may depend
+    /// on it.
     fn take(&mut self, line: &str) {
         let done = self.draft.add(line).into_iter().try_for_each(|step| match step {
             DraftStep::Run(sql) => self.run_sql(sql, ""),
@@ -138,16 +139,16 @@ impl Conversation {
             Ok(()) => return,
             Err(_) if session.client.is_stopped() && self.only_reads => print_error("interrupted"),
             Err(_) if session.client.is_stopped() => print_error("interrupted; a write may have taken effect"),
-            // The user has left the pager before the end.
+            // The user quit the pager early.
             Err(error) if error.exit_code() == EXIT_PIPE => {}
             Err(error) => report(&session.explain(error), session.settings.color, session.settings.flags.verbose),
         }
         if std::mem::take(&mut self.lines).iter().any(|line| !line.trim().is_empty()) {
-            print_error("notice: the lines after this one were not run");
+            print_error("notice: the remaining lines were not run");
         }
     }
 
-    /// Runs statements. The history gets them with the command that has ended them.
+    /// Runs statements and adds them to the history, along with the command that terminated them.
     fn run_sql(&mut self, sql: String, command: &str) -> Result<(), CliError> {
         if sql::is_blank(&sql) {
             return Ok(());
@@ -158,12 +159,12 @@ impl Conversation {
         self.shell.run_input(self.last.as_bytes(), None)
     }
 
-    /// The history keeps a dropped statement, so that the user can get it back.
+    /// Discards the pending statement, but keeps it in the history so that it can be recalled.
     fn drop_draft(&mut self) {
         self.editor.remember(&self.draft.take());
     }
 
-    /// Runs a command that works on the unfinished statement, or else on the last one.
+    /// Runs a command that operates on the pending statement, or on the last one if there is none.
     fn draft_command(&mut self, line: &str) -> Result<(), CliError> {
         let draft = self.draft.take();
         let sql = if draft.is_empty() { self.last.clone() } else { draft.clone() };
@@ -184,7 +185,7 @@ impl Conversation {
                     return Err(error);
                 }
             },
-            _ if sql.is_empty() => return Err(rejected("there is no statement yet")),
+            _ if sql.is_empty() => return Err(rejected("no previous statement")),
             ("\\p", _) => {
                 keep(&mut self.draft);
                 print_error(&escaped(&sql, true));
@@ -200,7 +201,7 @@ impl Conversation {
                 }
                 let done = self.run_sql(sql, line);
                 self.shell.screen.style.records = before;
-                // A statement that has failed leaves its file unused.
+                // If the statement failed, discard its unused redirection.
                 self.shell.screen.once.take_if(|_| !file.is_empty());
                 return done;
             }
@@ -209,7 +210,7 @@ impl Conversation {
     }
 }
 
-/// Lets the user change a file, or else a statement. Returns the text if the user has saved it.
+/// Opens a file, or else the statement, in the user's editor. Returns the text if it was saved.
 fn edit(sql: &str, file: &str) -> Result<Option<String>, CliError> {
     if !file.is_empty() {
         return edit_file(&path(file));
@@ -217,7 +218,7 @@ fn edit(sql: &str, file: &str) -> Result<Option<String>, CliError> {
     let write = || {
         let file = tempfile::Builder::new().prefix("d3b-").suffix(".sql").tempfile()?;
         std::fs::write(&file, format!("{sql}\n"))?;
-        // Saving changes the time also where the file system counts whole seconds.
+        // Backdate the file, so that a save is detected even with one-second timestamps.
         File::set_modified(file.as_file(), SystemTime::now() - Duration::from_secs(10))?;
         Ok(file)
     };
@@ -230,8 +231,8 @@ fn edit_file(path: &Path) -> Result<Option<String>, CliError> {
     let editor = variable("VISUAL").or_else(|| variable("EDITOR")).unwrap_or_else(|| "vi".to_owned());
     let status = signals::program(&format!("{editor} \"$1\"")).arg("sh").arg(path).status().map_err(at("sh"))?;
     if !status.success() {
-        let cause = format!("{editor} has failed ({status}), so nothing was run");
-        return Err(Exit::Rejected.with_hint(cause, "VISUAL or EDITOR names the editor"));
+        let cause = format!("{editor} failed ({status}), so nothing was run");
+        return Err(Exit::Rejected.with_hint(cause, "set VISUAL or EDITOR to choose an editor"));
     }
     let read = || std::fs::read_to_string(path).map(|text| text.trim_end().to_owned()).map_err(at(path));
     (modified() != before).then(read).transpose()
