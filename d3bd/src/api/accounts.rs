@@ -14,7 +14,7 @@ use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
 use super::context::{Call, json, request_digest, set_header, with_slot};
-use crate::auth::access::{COOKIE_NAME, session_of};
+use crate::auth::access::{COOKIE_NAME, session_secret};
 use crate::auth::shape_token;
 use crate::server::error::bad_request;
 use crate::shapes;
@@ -65,7 +65,7 @@ pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result
         None => None,
     };
     let options = options(call, &["change", name.as_str(), &words, &kept.join(",")])?;
-    let change = AccessChange::ChangeAccount { name, password, kept, rights };
+    let change = AccessChange::ChangeAccount { name, password, keep_tokens: kept, rights };
     Ok(changed(StatusCode::OK, call.handle().change_access(change, options).await?))
 }
 
@@ -148,7 +148,7 @@ async fn remove(call: &Call, known: &Accounts, token: &Token) -> Result<(Slot, u
     let NewToken { id, account, .. } = token.new.clone();
     let mut options = options(call, &["delete token", &id])?;
     // A user who logs out is not a caller with an account. The cookie proves whose session it is.
-    if session_of(&call.headers).is_some_and(|secret| Digest::of(secret.as_bytes()) == token.new.secret) {
+    if session_secret(&call.headers).is_some_and(|secret| Digest::of(secret.as_bytes()) == token.new.secret) {
         options.author = Ok(author(call, known, &account, token.new.proof()));
     }
     call.handle().change_access(AccessChange::DeleteToken { id, account }, options).await
@@ -189,7 +189,7 @@ pub(crate) async fn log_in(call: &mut Call) -> Result<Response, ApiError> {
 /// `DELETE /v1/session`: logs a browser out.
 pub(crate) async fn log_out(call: &Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
-    if let Some(token) = session_of(&call.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes()))) {
+    if let Some(token) = session_secret(&call.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes()))) {
         remove(call, &known, token).await?;
     }
     let mut response = StatusCode::NO_CONTENT.into_response();

@@ -15,7 +15,7 @@ use crate::server::body::{check_digest, check_encoding};
 use crate::server::error::bad_request;
 use crate::server::streams;
 use d3b_backup::restore::Inventory;
-use d3b_replica::RestoreWish;
+use d3b_replica::RestoreTarget;
 
 /// The default timeout of a restore, which waits until a majority holds all files and the databases are in place.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -90,10 +90,10 @@ pub(crate) async fn restore(call: &mut Call) -> Result<Response, ApiError> {
         (old, new) => old.map(|old| (old.clone(), new.unwrap_or(old))),
     };
     let staged = call.parameters.text("staged").map(|digest| digest.parse()).transpose()?;
-    let wish = RestoreWish { point: wanted, database };
+    let wish = RestoreTarget { point: wanted, database };
     let key = call.idempotency_key()?;
     let mut intake =
-        call.handle().backups().begin_restore(wish, (staged, more), key.as_ref(), call.timeout.deadline()).await?;
+        call.handle().backups().begin_restore(wish, staged, more, key.as_ref(), call.timeout.deadline()).await?;
     let mut body = call.take_body();
     while let Some(piece) = body.next().await? {
         // Writing stops at the first error; `finish_restore` reports it.

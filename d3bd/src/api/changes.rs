@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use d3b::api::SlotAnswer;
+use d3b::api::SlotResponse;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::sink::SinkSource;
 use d3b::{ApiError, Code, DatabaseName, Role, Slot, Value};
-use d3b_replica::{ChangedEntry, ChangesPage, Handle, Shares, WriteOptions};
+use d3b_replica::{ChangedEntry, ChangesPage, Handle, PermitPool, WriteOptions};
 use hyper::header::HeaderName;
 use hyper::{Method, StatusCode};
 use serde_json::json;
@@ -38,7 +38,7 @@ pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, 
             .with_hint("an admin can remove them: d3bctl sink list, d3bctl sink remove"));
     }
     let slot = call.handle().databases().keep_changes(db, keep, options).await?;
-    Ok(with_slot(json_response(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
+    Ok(with_slot(json_response(StatusCode::OK, &SlotResponse { slot: slot.0 }), slot))
 }
 
 /// The options for the write that makes a database keep its changes, or drop them.
@@ -78,7 +78,7 @@ pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, Ap
 /// The changes that a client follows.
 struct Feed {
     handle: Handle,
-    memory: Shares,
+    memory: PermitPool,
     db: DatabaseName,
     /// Only the changes of this table.
     table: Option<String>,
@@ -130,7 +130,7 @@ impl Lines for Feed {
         self.to.is_some_and(|to| self.next > to)
     }
 
-    fn quiet(&self) -> Bytes {
+    fn heartbeat(&self) -> Bytes {
         if self.as_events {
             // An event without data is not shown to the page, but the browser remembers its id.
             return format!("id: {}\n\n", self.next).into();

@@ -21,7 +21,7 @@ use crate::server::error::bad_request;
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::shapes::feeds::Feeds;
-use d3b_replica::{Handle, Level, ReadOptions, Shares, WriteOptions};
+use d3b_replica::{Handle, Level, ReadOptions, PermitPool, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -37,15 +37,15 @@ pub(crate) struct Shared {
     /// Becomes true when the daemon stops. Responses without an end, such as a followed log, then end.
     pub(crate) drain: watch::Receiver<bool>,
     /// Places for connections, and for the streams of HTTP/2.
-    pub(crate) connections: Shares,
+    pub(crate) connections: PermitPool,
     /// KiB of memory for JSON bodies.
-    pub(crate) body_memory: Shares,
+    pub(crate) body_memory: PermitPool,
     /// KiB of memory for buffered results. A result counts until its client has received it.
-    pub(crate) result_memory: Shares,
+    pub(crate) result_memory: PermitPool,
     /// KiB of memory for what WebSockets hold: messages, streams and stored texts.
-    pub(crate) socket_memory: Shares,
+    pub(crate) socket_memory: PermitPool,
     /// Places for responses without an end.
-    pub(crate) followers: Shares,
+    pub(crate) followers: PermitPool,
     /// The shapes that clients follow.
     pub(crate) shapes: Feeds,
     pub(crate) requests: RequestCounters,

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use d3b::api::RequestOutcome;
-use d3b::{Answer, ApiError, Code, DatabaseName, IdempotencyKey, InsertMode};
+use d3b::{OperationResult, ApiError, Code, DatabaseName, IdempotencyKey, InsertMode};
 use hyper::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
 use warp::reply::{Reply, Response};
@@ -14,7 +14,7 @@ use super::results::of_write;
 use crate::encode;
 use crate::server::error::bad_request;
 use crate::server::streams;
-use d3b_replica::{DatabasePage, Level, ReadOptions, Recorded, WriteAnswer};
+use d3b_replica::{DatabasePage, Level, ReadOptions, StoredRequest, WriteResponse};
 
 /// The default timeout for making a copy of a database.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -52,8 +52,8 @@ pub(crate) async fn delete(db: DatabaseName, call: &Call) -> Result<Response, Ap
     Ok(changed(StatusCode::OK, &answer))
 }
 
-fn changed(status: StatusCode, answer: &WriteAnswer) -> Response {
-    of_write(respond(status, "application/json", encode::answer(&answer.answer, answer.slot)), answer)
+fn changed(status: StatusCode, answer: &WriteResponse) -> Response {
+    of_write(respond(status, "application/json", encode::answer(&answer.result, answer.slot)), answer)
 }
 
 /// `GET /v1/db/{db}/schema`.
@@ -64,7 +64,7 @@ pub(crate) async fn schema(db: DatabaseName, call: &Call) -> Result<Response, Ap
 
 /// `GET /v1/db/{db}/requests/{key}`.
 pub(crate) async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &Call) -> Result<Response, ApiError> {
-    let Recorded { key, slot, time, outcome } =
+    let StoredRequest { key, slot, time, outcome } =
         call.handle().databases().request_outcome(db, key, call.read_options()?).await?;
     let (outcome, answer) = match outcome {
         Ok(answer) => ("ok".to_owned(), serde_json::from_slice(&encode::answer(&answer, slot)).expect("it is JSON")),
@@ -134,7 +134,7 @@ pub(crate) async fn upload(db: DatabaseName, call: &mut Call) -> Result<Response
     let parts = [&b"upload"[..], db.as_str().as_bytes(), owner.as_bytes(), mode_name, &digest];
     let options = call.write_options(&db, request_digest(&parts))?;
     let answer = call.handle().databases().upload(db.clone(), owner, blob, mode, options).await?;
-    let replaced = matches!(answer.answer, Answer::Catalogue { replaced: true, .. });
+    let replaced = matches!(answer.result, OperationResult::Catalogue { replaced: true, .. });
     let mut response = changed(if replaced { StatusCode::OK } else { StatusCode::CREATED }, &answer);
     set_header(&mut response, "location", &format!("/v1/db/{}", db.in_path()));
     Ok(response)

@@ -120,7 +120,7 @@ impl Lines for FollowedEntries {
         Ok(lines.into())
     }
 
-    fn quiet(&self) -> Bytes {
+    fn heartbeat(&self) -> Bytes {
         json_line(&serde_json::json!({ "next": self.next })).into()
     }
 

@@ -20,7 +20,7 @@ use crate::encode::{self, Form};
 use crate::server::body::media_type;
 use crate::server::error::{self, bad_request};
 use crate::server::streams;
-use d3b_replica::{MediaFile, WriteAnswer};
+use d3b_replica::{MediaFile, WriteResponse};
 
 /// The default number of files in a page of the list.
 const PAGE_DEFAULT: u32 = 1_000;
@@ -239,16 +239,16 @@ impl StoredFile {
     }
 
     /// The description of the file, together with the results of the SQL.
-    fn info_with_results(&self, answer: &WriteAnswer, form: Form) -> Vec<u8> {
+    fn info_with_results(&self, answer: &WriteResponse, form: Form) -> Vec<u8> {
         let mut body = serde_json::to_vec(&self.info(answer.slot)).expect("our own types are JSON");
         body.pop();
         body.push(b',');
-        encode::write_results(&mut body, &answer.answer, form);
+        encode::write_results(&mut body, &answer.result, form);
         body.extend_from_slice(b"}\n");
         body
     }
 
-    fn respond(&self, mut response: Response, answer: &WriteAnswer) -> Response {
+    fn respond(&self, mut response: Response, answer: &WriteResponse) -> Response {
         let path = d3b::percent_encoded(self.file_id.as_str());
         set_header(&mut response, "location", &format!("/v1/db/{}/media/{path}", self.db.in_path()));
         set_header(&mut response, "etag", &entity_tag(&self.blob.digest));

@@ -1,7 +1,7 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: runs SQL.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{Answer, ApiError, Counters, DatabaseName, Digest, Operation};
+use d3b::{OperationResult, ApiError, Counters, DatabaseName, Digest, Operation};
 use hyper::StatusCode;
 use warp::reply::Response;
 
@@ -48,7 +48,7 @@ pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response,
             return Err(bad_request("a batch with read_only takes no expect"));
         }
         let (results, slot) = call.handle().databases().read_batch(db, statements, call.read_options()?).await?;
-        let out = encode::batch(&Answer::Results(results), Form::Json(rows, integers), slot);
+        let out = encode::batch(&OperationResult::Results(results), Form::Json(rows, integers), slot);
         return Ok(with_slot(respond(StatusCode::OK, "application/json", out), slot));
     }
     if call.parameters.level()?.is_some() {
@@ -58,7 +58,7 @@ pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response,
     let options = call.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
     let answer = call.handle().write(operation, options).await?;
-    let out = encode::batch(&answer.answer, Form::Json(rows, integers), answer.slot);
+    let out = encode::batch(&answer.result, Form::Json(rows, integers), answer.slot);
     Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
 }
 
@@ -87,9 +87,9 @@ pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response
     options.counters = counters;
     options.deadline = call.timeout.deadline_or(timeout(text.size()));
     let answer = call.handle().write(Operation::Script { db, text }, options).await?;
-    let changes = encode::results(&answer.answer).last().map_or(0, |summary| summary.counters.changes);
+    let changes = encode::results(&answer.result).last().map_or(0, |summary| summary.counters.changes);
     let mut out = vec![b'{'];
-    encode::write_results(&mut out, &answer.answer, Form::Json(rows, integers));
+    encode::write_results(&mut out, &answer.result, Form::Json(rows, integers));
     out.extend_from_slice(format!(",\"changes\":{changes},\"slot\":{}}}\n", answer.slot).as_bytes());
     Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
 }

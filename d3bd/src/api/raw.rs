@@ -15,7 +15,7 @@ use super::multipart;
 use super::results::{MakeWriteOptions, Run, written};
 use super::statement;
 use crate::encode::Form;
-use crate::hrana::{self, older};
+use crate::hrana::{self, legacy};
 use crate::server::addressing::no_database;
 use crate::server::body::utf8;
 use crate::server::error::{self, bad_request};
@@ -57,9 +57,9 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, ApiError> {
     let body = call.json_body().await?;
     let text = utf8(&body)?;
     let RawRequest { table, statement, media } = match read_request(&text) {
-        Err(_) if older::is_plain(&text) => {
+        Err(_) if legacy::is_plain(&text) => {
             let response = Box::pin(of_libsql(&text, call)).await.unwrap_or_else(error::response);
-            return Ok(hrana::problem::write_out(response, &call.request_id));
+            return Ok(hrana::error::write_out(response, &call.request_id));
         }
         request => request?,
     };
@@ -109,7 +109,7 @@ async fn with_media(
 async fn of_libsql(body: &str, call: &Call) -> Result<Response, ApiError> {
     let db = call.default_database.clone().ok_or_else(no_database)?;
     call.caller.check(Role::Reader, &db)?;
-    older::run_plain(db, body, call).await
+    legacy::run_plain(db, body, call).await
 }
 
 async fn upload(call: &mut Call) -> Result<Response, ApiError> {

@@ -11,9 +11,9 @@ use d3b::api::backup::{BackupSpan, BackupVerified, StoreCheck};
 use d3b::api::history::ClusterHistory;
 use d3b::api::sinks::{SinkChanged, SinkList, SinkPause};
 use d3b::api::{
-    AddReplica, Begun, Cancelled, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList, DebugInfo,
+    AddReplica, OpenedTransaction, Cancelled, ClusterInfo, Compacted, DatabaseChange, DatabaseInfo, DatabaseList, DebugInfo,
     LogEntryInfo, LogPage, MediaInfo, MediaList, MembersChanged, Rebuild, RequestList, RequestOutcome, Restore, Schema,
-    SlotAnswer, Snapshotted, TransferRequest, Verified, Version,
+    SlotResponse, Snapshotted, TransferRequest, Verified, Version,
 };
 use d3b::sink::SinkTarget;
 use d3b::{ApiError, Code, Role};
@@ -136,10 +136,10 @@ pub(crate) const ROUTES: &[Route] = &[
     post("/v1/db/{db}/v3-protobuf/pipeline", READ, "Run requests of Hrana 3 in protobuf", handler!(hrana::pipeline, 0)).with(&[TIMEOUT]).takes(PROTOBUF).returns(200, PROTOBUF),
     post("/v1/db/{db}/v3-protobuf/cursor", READ, "Run a batch of Hrana 3 in protobuf, and stream its rows", handler!(hrana::cursor::post, 0)).with(&[TIMEOUT]).takes(PROTOBUF).returns(200, PROTOBUF),
     get("/v1/db/{db}/v3-protobuf", READ, "Succeeds: Hrana 3 in protobuf is supported", handler!(hrana::version), &[]).ignoring_query(),
-    post("/v1/db/{db}/v1/execute", READ, "Run a statement of the protocol Hrana 1", handler!(hrana::older::execute, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
-    post("/v1/db/{db}/v1/batch", READ, "Run a batch of the protocol Hrana 1", handler!(hrana::older::batch, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
+    post("/v1/db/{db}/v1/execute", READ, "Run a statement of the protocol Hrana 1", handler!(hrana::legacy::execute, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
+    post("/v1/db/{db}/v1/batch", READ, "Run a batch of the protocol Hrana 1", handler!(hrana::legacy::batch, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(AnyObject)),
     get("/v1/db/{db}/v1", READ, "Succeeds: Hrana 1 is supported", handler!(hrana::version), &[]).ignoring_query(),
-    post("/v1/db/{db}", READ, "Run statements as libsql did before Hrana", handler!(hrana::older::plain, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(Vec<Option<AnyObject>>)),
+    post("/v1/db/{db}", READ, "Run statements as libsql did before Hrana", handler!(hrana::legacy::plain, 0)).with(&[TIMEOUT]).takes(json!(AnyObject)).returns(200, json!(Vec<Option<AnyObject>>)),
     // The database is named in the body.
     post("/", Account, "The original API", handler!(raw::post)).takes(&[(JSON, schema_of::<AnyObject>), ("multipart/form-data", schema_of::<AnyObject>)])
         .with(&[LEVEL, TIMEOUT]).returns(200, &[(JSON, schema_of::<Vec<AnyObject>>), (ANY, schema_of::<Binary>)]),
@@ -153,14 +153,14 @@ pub(crate) const ROUTES: &[Route] = &[
         ], TIMEOUT, FORM])
         .takes(&[("text/plain", schema_of::<String>)]).returns(200, json!(ScriptResults)),
 
-    post("/v1/db/{db}/transactions", READ, "Begin a transaction", handler!(transactions::begin, 0)).with(&[TIMEOUT]).takes(json!(transactions::BeginTransaction)).returns(201, json!(Begun)),
+    post("/v1/db/{db}/transactions", READ, "Begin a transaction", handler!(transactions::begin, 0)).with(&[TIMEOUT]).takes(json!(transactions::BeginTransaction)).returns(201, json!(OpenedTransaction)),
     delete("/v1/db/{db}/transactions/{id}", READ, "Roll a transaction back", handler!(transactions::roll_back, 0, 1)).with(&[TIMEOUT]).returns(204, &[]),
-    post("/v1/db/{db}/transactions/{id}/commit", READ, "Commit a transaction", handler!(transactions::commit, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
+    post("/v1/db/{db}/transactions/{id}/commit", READ, "Commit a transaction", handler!(transactions::commit, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotResponse)),
 
     get("/v1/db/{db}/media/{file_id}", READ, "Get a media file", handler!(media::get, 0, 1), &[(ANY, schema_of::<Binary>)])
         .with(&[&[parameter("redirect", ParameterKind::Flag, "Answer 307 with a signed URL of the bucket, if there is one")], LEVEL, TIMEOUT]),
     put("/v1/db/{db}/media/{file_id}", WRITE, "Store a media file", handler!(media::put, 0, 1)).with(&[TIMEOUT]).takes(&[(ANY, schema_of::<Binary>)]).returns(201, json!(MediaInfo)),
-    delete("/v1/db/{db}/media/{file_id}", WRITE, "Delete a media file", handler!(media::delete, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
+    delete("/v1/db/{db}/media/{file_id}", WRITE, "Delete a media file", handler!(media::delete, 0, 1)).with(&[TIMEOUT]).returns(200, json!(SlotResponse)),
     get("/v1/db/{db}/media", READ, "List the media files", handler!(media::list, 0), json!(MediaList))
         .with(&[&[parameter("after", ParameterKind::Text, "The list begins after this id"), parameter("limit", ParameterKind::Number, "The most files of the page")], LEVEL, TIMEOUT]),
     post("/v1/db/{db}/media", WRITE, "Store a media file and run a statement in one step", handler!(media::post, 0))
@@ -186,8 +186,8 @@ pub(crate) const ROUTES: &[Route] = &[
             parameter("table", ParameterKind::Text, "Only changes of this table"),
             parameter("ints", ParameterKind::OneOf(&["number", "string"]), "Whether an integer is a number or a string"),
         ]]),
-    put("/v1/db/{db}/changes", WRITE, "Keep the changes of rows from now on", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
-    delete("/v1/db/{db}/changes", WRITE, "Drop the changes of rows, and keep none", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotAnswer)),
+    put("/v1/db/{db}/changes", WRITE, "Keep the changes of rows from now on", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotResponse)),
+    delete("/v1/db/{db}/changes", WRITE, "Drop the changes of rows, and keep none", handler!(changes::set_kept, 0)).with(&[TIMEOUT]).returns(200, json!(SlotResponse)),
     // Electric's clients add parameters of their own, and those of their applications.
     get("/v1/db/{db}/shape", Permission::Shape, "Keep a live copy of a table, by the protocol of Electric", handler!(shapes::get, 0), &[(JSON, schema_of::<serde_json::Value>), ("text/event-stream", schema_of::<String>)])
         .with(&[SHAPE]).ignoring_query(),

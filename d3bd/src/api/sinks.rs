@@ -8,14 +8,14 @@ use warp::reply::Response;
 
 use super::context::{Call, json, request_digest, with_slot};
 use crate::server::error::bad_request;
-use crate::webhooks::{Webhook, shown_url};
+use crate::webhooks::{Webhook, redact_url};
 
 /// `POST /v1/db/{db}/sinks`.
 pub(crate) async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let target: SinkTarget = call.read_json().await?;
     Webhook::new(&target)?;
     // The digest of a request is stored, and would help to guess the secrets.
-    let request = format!("add {db} {} {target:?}", shown_url(&target.url));
+    let request = format!("add {db} {} {target:?}", redact_url(&target.url));
     change(SinkChange::Add { db, target: Box::new(target) }, &request, StatusCode::CREATED, call).await
 }
 
@@ -65,7 +65,7 @@ fn info(StoredSink { id, db, target, is_paused, progress, .. }: StoredSink) -> S
         id,
         db: db.to_string(),
         table: target.table,
-        url: shown_url(&target.url),
+        url: redact_url(&target.url),
         format: target.format,
         headers: target.headers.into_keys().collect(),
         signed: target.secret.is_some(),

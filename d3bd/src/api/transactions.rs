@@ -2,10 +2,10 @@
 
 use std::time::SystemTime;
 
-use d3b::api::{Begun, SlotAnswer};
+use d3b::api::{OpenedTransaction, SlotResponse};
 use d3b::time::{milliseconds, rfc3339};
 use d3b::{ApiError, Counters, DatabaseName, Statement};
-use d3b_replica::{Answered, BeginOptions, TRANSACTION_IDLE_MAX};
+use d3b_replica::{StepResult, BeginOptions, TRANSACTION_IDLE_MAX};
 use hyper::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -49,7 +49,7 @@ pub(crate) async fn begin(db: DatabaseName, call: &mut Call) -> Result<Response,
     let options = BeginOptions { immediate, foreign_keys, counters, may_write, client, deadline };
     let id = call.handle().transactions().begin(db.clone(), options).await?;
     let expires = rfc3339(milliseconds(SystemTime::now() + TRANSACTION_IDLE_MAX));
-    let mut response = json(StatusCode::CREATED, &Begun { transaction: id.to_string(), expires });
+    let mut response = json(StatusCode::CREATED, &OpenedTransaction { transaction: id.to_string(), expires });
     set_header(&mut response, "location", &format!("/v1/db/{}/transactions/{id}", db.in_path()));
     Ok(response)
 }
@@ -64,7 +64,7 @@ pub(crate) async fn roll_back(db: DatabaseName, id: String, call: &Call) -> Resu
 pub(crate) async fn commit(db: DatabaseName, id: String, call: &Call) -> Result<Response, ApiError> {
     let author = call.caller.author_for(&db);
     let slot = call.handle().transactions().commit(db, &id.parse()?, author, call.timeout.deadline()).await?;
-    Ok(with_slot(json(StatusCode::OK, &SlotAnswer { slot: slot.0 }), slot))
+    Ok(with_slot(json(StatusCode::OK, &SlotResponse { slot: slot.0 }), slot))
 }
 
 /// Runs a statement of `/v1/db/{db}/query?transaction={id}`.
@@ -80,8 +80,8 @@ pub(crate) async fn query(
             .with_hint("the commit of a transaction happens once, however often it is asked for"));
     }
     let deadline = call.timeout.deadline();
-    let Answered { result, open } =
-        call.handle().transactions().run(db.clone(), &id.parse()?, (statement, form.shown()), None, deadline).await?;
+    let StepResult { result, open } =
+        call.handle().transactions().run(db.clone(), &id.parse()?, statement, form.shown(), None, deadline).await?;
     let result = result.map_err(|rejection| {
         let problem = ApiError::from(rejection).with_db(db.as_str());
         if open {

@@ -321,7 +321,7 @@ impl Authenticator {
                 let proof = self.passwords.check(accounts, &name, &password, sender.address).await?;
                 (name, proof, None)
             }
-            Some(Credentials::Token(token)) if shape_token::is_one(&token) => {
+            Some(Credentials::Token(token)) if shape_token::is_shape_token(&token) => {
                 let (key, proof, grants) = shape_token::verify(&token, accounts, now_ms())?;
                 (key.account.clone(), proof, Some(grants))
             }
@@ -347,7 +347,7 @@ impl Authenticator {
 /// Reads the `token` query parameter. URLs end up in logs, so only shape tokens are accepted.
 fn token_from_query(uri: &Uri) -> Result<Option<String>, ApiError> {
     match Parameters::parse(uri.query().unwrap_or_default())?.text("token") {
-        Some(token) if !shape_token::is_one(&token) => {
+        Some(token) if !shape_token::is_shape_token(&token) => {
             Err(bad_request("the token parameter only accepts shape tokens")
                 .with_hint("send other tokens as Authorization: Bearer"))
         }

@@ -276,7 +276,7 @@ impl Stream {
                 Ok(self.count(sink.finish(end).0))
             }
             Ok(Executed::Write(reply)) => {
-                let result = self.results(reply.answer).into_iter().next().unwrap_or_default();
+                let result = self.results(reply.result).into_iter().next().unwrap_or_default();
                 Ok(self.encode(&result, form))
             }
             Err(error) => Err(overflow.explain(error, too_large)),
@@ -289,7 +289,7 @@ impl Stream {
         self.state.transaction = None;
         let operation = Operation::Sql { db: self.db.clone(), statements, deferred_foreign_keys: false, media: None };
         let reply = self.handle().write(operation, self.write_options()).await?;
-        Ok(self.results(reply.answer))
+        Ok(self.results(reply.result))
     }
 
     fn read(&self) -> ReadParameters {

@@ -36,7 +36,7 @@ use crate::hrana;
 use crate::shapes::feeds::Feeds;
 use d3b_replica::client::ClientLink;
 use d3b_replica::tls::Certificates;
-use d3b_replica::{Handle, PeerStream, Shares};
+use d3b_replica::{Handle, PeerStream, PermitPool};
 
 /// If a client may open fewer further connections than this, or than a quarter of all, each new one closes an idle one.
 const SPARE_MAX: u64 = 1_024;
@@ -97,11 +97,11 @@ pub async fn serve(
         upload_max: options.upload_max,
         settings: options.settings,
         drain: drain.clone(),
-        connections: Shares::new("connections", connections_max),
-        body_memory: Shares::new("KiB of memory for bodies", 256 << 10),
-        result_memory: Shares::new("KiB of memory for results", 1 << 20),
-        socket_memory: Shares::new("KiB of memory for WebSockets", 512 << 10),
-        followers: Shares::new("places for clients that follow changes or the log", 1_024),
+        connections: PermitPool::new("connections", connections_max),
+        body_memory: PermitPool::new("KiB of memory for bodies", 256 << 10),
+        result_memory: PermitPool::new("KiB of memory for results", 1 << 20),
+        socket_memory: PermitPool::new("KiB of memory for WebSockets", 512 << 10),
+        followers: PermitPool::new("places for clients that follow changes or the log", 1_024),
         shapes: Feeds::default(),
         requests: RequestCounters::new(ROUTES.iter().map(|operation| (operation.method, operation.path))),
     };
@@ -204,13 +204,13 @@ impl HttpServer {
             Either::Right(stream) => (stream.get_ref().0, true),
         };
         // Without an address, the client has gone.
-        if let Ok(sender) = Sender::of_tcp(socket, is_encrypted) {
+        if let Ok(sender) = Sender::from_tcp(socket, is_encrypted) {
             self.connect(socket.as_raw_fd(), Either::Left(stream), sender, is_replica);
         }
     }
 
     fn connect_unix(&mut self, stream: UnixStream) {
-        let sender = Sender::of_unix_socket(&stream);
+        let sender = Sender::from_unix_socket(&stream);
         self.connect(stream.as_raw_fd(), Either::Right(stream), sender, false);
     }
 
@@ -286,7 +286,7 @@ async fn serve_http1(stream: Impatient<ClientStream>, client: &AcceptedClient, i
             let mut stream = io.into_inner();
             if let Some(upgrade) = upgrade.get().cloned() {
                 // Boxed, so that other connections do not have its size.
-                Box::pin(hrana::socket::serve((*socket, &mut stream), read_buf, upgrade, Arc::clone(layer), state))
+                Box::pin(hrana::socket::serve(*socket, &mut stream, read_buf, upgrade, Arc::clone(layer), state))
                     .await;
             }
             linger(stream, if *drain.borrow() { LINGER_DRAINING } else { LINGER }).await;

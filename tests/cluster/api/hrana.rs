@@ -1,4 +1,4 @@
-//! The protocol Hrana, as the clients of libsql send it. `tests/compat/clients/run` tries real ones.
+//! The Hrana protocol, as used by libsql clients. `tests/compat/clients/run` tests the real clients.
 
 use std::io::Read as _;
 
@@ -6,7 +6,7 @@ use d3b_tests::sample::Noise;
 use d3b_tests::{Cluster, ClusterOptions, Http, TestReplica};
 use serde_json::{Value, json};
 
-/// Sends requests on a stream, and returns the answer.
+/// Sends requests on a stream and returns the response body.
 #[track_caller]
 fn pipeline(replica: &TestReplica, baton: &Value, requests: Value) -> Value {
     let body = json!({"baton": baton, "requests": requests});
@@ -17,20 +17,20 @@ fn execute(sql: &str) -> Value {
     json!({"type": "execute", "stmt": {"sql": sql}})
 }
 
-/// The result of the request at a place of the answer.
+/// The successful result at the given index of a pipeline response.
 #[track_caller]
-fn result(answer: &Value, place: usize) -> &Value {
-    let found = &answer["results"][place];
+fn result(response: &Value, index: usize) -> &Value {
+    let found = &response["results"][index];
     assert_eq!(found["type"], "ok", "{found}");
     &found["response"]["result"]
 }
 
 #[track_caller]
-fn error(answer: &Value, place: usize) -> &str {
-    answer["results"][place]["error"]["code"].as_str().unwrap_or_else(|| panic!("no error at {place}: {answer}"))
+fn error(response: &Value, index: usize) -> &str {
+    response["results"][index]["error"]["code"].as_str().unwrap_or_else(|| panic!("no error at index {index}: {response}"))
 }
 
-/// The batch that clients make of several statements: a transaction in one request.
+/// Builds the batch that clients send to run several statements as one transaction.
 fn transaction(texts: &[&str]) -> Value {
     let ok = |step: usize| json!({"type": "ok", "step": step});
     let chained = |step: usize| {
@@ -46,7 +46,7 @@ fn transaction(texts: &[&str]) -> Value {
 }
 
 #[test]
-fn numbers_arrive_as_they_were_sent() {
+fn floats_round_trip() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(x REAL)");
     let mut noise = Noise::new(3, 8_000);
@@ -57,13 +57,13 @@ fn numbers_arrive_as_they_were_sent() {
             continue;
         }
         let stmt = json!({"sql": "INSERT INTO t VALUES(?1) RETURNING x", "args": [{"type": "float", "value": number}]});
-        let answer = pipeline(cluster.replica(1), &Value::Null, json!([{"type": "execute", "stmt": stmt}]));
-        assert_eq!(result(&answer, 0)["rows"][0][0]["value"], number);
+        let response = pipeline(cluster.replica(1), &Value::Null, json!([{"type": "execute", "stmt": stmt}]));
+        assert_eq!(result(&response, 0)["rows"][0][0]["value"], number);
     }
 }
 
 #[test]
-fn pragmas_hold_for_their_stream_on_any_replica() {
+fn pragmas_follow_stream_across_replicas() {
     let cluster = Cluster::with(ClusterOptions::replicas(3));
     cluster.create_with("shop", "t(x CHECK(x > 0))");
     let run = |replica, baton: &Value, texts: &[&str]| {
@@ -77,7 +77,7 @@ fn pragmas_hold_for_their_stream_on_any_replica() {
     assert_eq!(error(&second, 3), "SQLITE_READONLY");
     assert_eq!(result(&second, 4)["rows"][0][0]["value"], "1");
     assert_eq!(error(&run(2, &Value::Null, &[insert]), 0), "SQLITE_CONSTRAINT");
-    // This one holds for the next transaction only.
+    // This pragma applies only to the next transaction.
     let first =
         run(1, &Value::Null, &["CREATE TABLE u(x UNIQUE, y REFERENCES u(x))", "PRAGMA defer_foreign_keys = ON"]);
     let orphan = "INSERT INTO u VALUES(1, 2)";
@@ -86,9 +86,9 @@ fn pragmas_hold_for_their_stream_on_any_replica() {
     assert_eq!(error(&second, 4), "SQLITE_CONSTRAINT");
 }
 
-/// A stream stands for one connection of SQLite, also where each statement is an operation of its own.
+/// A stream behaves like a single SQLite connection, even when each statement is a separate operation.
 #[test]
-fn last_insert_rowid_is_that_of_the_stream() {
+fn last_insert_rowid_is_per_stream() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "parent(id INTEGER PRIMARY KEY, n)");
     cluster.replica(1).run("shop", "CREATE TABLE child(parent, n)");
@@ -100,23 +100,23 @@ fn last_insert_rowid_is_that_of_the_stream() {
         "SELECT group_concat(parent) FROM child",
         "SELECT Last_Insert_Rowid() AS id",
     ];
-    let answer = pipeline(cluster.replica(1), &Value::Null, texts.iter().map(|sql| execute(sql)).collect());
-    let value = |place: usize| &result(&answer, place)["rows"][0][0]["value"];
+    let response = pipeline(cluster.replica(1), &Value::Null, texts.iter().map(|sql| execute(sql)).collect());
+    let value = |index: usize| &result(&response, index)["rows"][0][0]["value"];
     assert_eq!((value(0), value(2), value(4), value(5)), (&json!("0"), &json!("42"), &json!("42,1"), &json!("2")));
-    assert_eq!(result(&answer, 2)["cols"][0]["name"], "id");
+    assert_eq!(result(&response, 2)["cols"][0]["name"], "id");
     let sequence = json!({"type": "sequence", "sql": "INSERT INTO parent VALUES(50, 'b'); INSERT INTO child VALUES(last_insert_rowid(), 9)"});
-    let answer = pipeline(cluster.replica(1), &Value::Null, json!([sequence]));
-    assert_eq!(answer["results"][0]["type"], "ok", "{answer}");
+    let response = pipeline(cluster.replica(1), &Value::Null, json!([sequence]));
+    assert_eq!(response["results"][0]["type"], "ok", "{response}");
     assert_eq!(cluster.replica(1).value("shop", "SELECT parent FROM child WHERE n = 9"), 50);
 }
 
-/// What a stream knows when a transaction begins, and when it ends.
+/// The stream's counters carry into and out of a transaction.
 #[test]
-fn a_transaction_knows_the_counters_of_its_stream() {
+fn transaction_inherits_stream_counters() {
     let cluster = Cluster::start();
     cluster.create_with("shop", "parent(id INTEGER PRIMARY KEY)");
     cluster.replica(1).run("shop", "CREATE TABLE child(parent, changes, total)");
-    // A cursor with a single statement is a stream, too.
+    // A single-statement cursor is also a stream.
     let inserts = json!({"batch": {"steps": [{"stmt": {"sql": "INSERT INTO parent VALUES(40), (42)"}}]}});
     let lines = cluster.replica(1).post("/v1/db/shop/v3/cursor", &inserts).expect(200);
     let first = serde_json::Deserializer::from_slice(&lines.body).into_iter::<Value>().next();
@@ -125,18 +125,18 @@ fn a_transaction_knows_the_counters_of_its_stream() {
     let statements =
         ["BEGIN", child, "INSERT INTO parent VALUES(7)", "COMMIT", child, "UPDATE child SET total = total"];
     for (id, sql) in [1, 2, 3].into_iter().cycle().zip(statements) {
-        let answer = pipeline(cluster.replica(id), &baton, json!([execute(sql)]));
-        let _ = result(&answer, 0);
-        baton = answer["baton"].clone();
+        let response = pipeline(cluster.replica(id), &baton, json!([execute(sql)]));
+        let _ = result(&response, 0);
+        baton = response["baton"].clone();
     }
     assert_eq!(cluster.replica(1).run("shop", "SELECT * FROM child"), json!([[42, 2, 2], [7, 1, 4]]));
     let known = "SELECT last_insert_rowid() || ' ' || changes() || ' ' || total_changes()";
-    let answer = pipeline(cluster.replica(1), &baton, json!([execute(known)]));
-    assert_eq!(result(&answer, 0)["rows"][0][0]["value"], "2 2 7");
+    let response = pipeline(cluster.replica(1), &baton, json!([execute(known)]));
+    assert_eq!(result(&response, 0)["rows"][0][0]["value"], "2 2 7");
 }
 
 #[test]
-fn a_stream_goes_on_at_every_replica() {
+fn stream_continues_on_any_replica() {
     let mut cluster = Cluster::start();
     cluster.create("shop");
     for version in ["v2", "v3"] {
@@ -147,39 +147,39 @@ fn a_stream_goes_on_at_every_replica() {
         {"name": "n", "value": {"type": "integer", "value": "9007199254740993"}},
     ]}});
     let store = json!({"type": "store_sql", "sql_id": 7, "sql": "INSERT INTO t(n, b) VALUES(:n, :b)"});
-    let answer =
+    let response =
         pipeline(cluster.replica(1), &Value::Null, json!([execute("CREATE TABLE t(n, b BLOB)"), store, insert]));
-    assert_eq!(result(&answer, 2)["affected_row_count"], 1);
-    assert_eq!(result(&answer, 2)["last_insert_rowid"], "1");
-    assert_eq!(answer["base_url"], Value::Null);
+    assert_eq!(result(&response, 2)["affected_row_count"], 1);
+    assert_eq!(result(&response, 2)["last_insert_rowid"], "1");
+    assert_eq!(response["base_url"], Value::Null);
 
-    // Another replica knows the stored text, and so does the first one after it was killed.
-    let baton = answer["baton"].clone();
+    // The stored SQL is available on another replica, and on the first one after a restart.
+    let baton = response["baton"].clone();
     let describe = json!({"type": "describe", "sql_id": 7});
-    let answer = pipeline(cluster.replica(2), &baton, json!([insert, {"type": "get_autocommit"}, describe]));
+    let response = pipeline(cluster.replica(2), &baton, json!([insert, {"type": "get_autocommit"}, describe]));
     let described =
         json!({"params": [{"name": ":n"}, {"name": ":b"}], "cols": [], "is_explain": false, "is_readonly": false});
-    assert_eq!(*result(&answer, 2), described);
-    assert_eq!(result(&answer, 0)["last_insert_rowid"], "2");
-    assert_eq!(answer["results"][1]["response"]["is_autocommit"], true);
+    assert_eq!(*result(&response, 2), described);
+    assert_eq!(result(&response, 0)["last_insert_rowid"], "2");
+    assert_eq!(response["results"][1]["response"]["is_autocommit"], true);
     cluster.replica_mut(1).kill();
     cluster.replica_mut(1).start_ready();
     let close = [json!({"type": "close_sql", "sql_id": 7}), insert, json!({"type": "close"}), execute("SELECT 1")];
-    let answer = pipeline(
+    let response = pipeline(
         cluster.replica(1),
         &baton,
         json!([execute("SELECT * FROM t"), close[0], close[1], close[2], close[3]]),
     );
-    assert_eq!(result(&answer, 0)["cols"], json!([{"name": "n", "decltype": null}, {"name": "b", "decltype": "BLOB"}]));
+    assert_eq!(result(&response, 0)["cols"], json!([{"name": "n", "decltype": null}, {"name": "b", "decltype": "BLOB"}]));
     let row = json!([{"type": "integer", "value": "9007199254740993"}, {"type": "blob", "base64": "AAEC/w"}]);
-    assert_eq!(result(&answer, 0)["rows"], json!([row, row]));
-    assert_eq!((error(&answer, 2), error(&answer, 4)), ("BAD_REQUEST", "BAD_REQUEST"));
-    assert_eq!(answer["baton"], Value::Null);
+    assert_eq!(result(&response, 0)["rows"], json!([row, row]));
+    assert_eq!((error(&response, 2), error(&response, 4)), ("BAD_REQUEST", "BAD_REQUEST"));
+    assert_eq!(response["baton"], Value::Null);
     cluster.assert_same_everywhere();
 }
 
 #[test]
-fn a_transaction_in_one_request_is_one_operation() {
+fn single_request_transaction_is_one_operation() {
     let cluster = Cluster::start();
     cluster.create("shop");
     let replica = cluster.replica(cluster.follower());
@@ -192,25 +192,25 @@ fn a_transaction_in_one_request_is_one_operation() {
     let slot = || replica.try_sql("shop", "INSERT INTO t VALUES(random())", json!([])).expect(200).slot();
 
     let first = slot();
-    let answer = run(json!([transaction(&["INSERT INTO t VALUES(1)", "INSERT INTO t VALUES(2) RETURNING n"])]));
-    let batch = result(&answer, 0);
+    let response = run(json!([transaction(&["INSERT INTO t VALUES(1)", "INSERT INTO t VALUES(2) RETURNING n"])]));
+    let batch = result(&response, 0);
     assert_eq!(batch["step_results"][2]["rows"], json!([[{"type": "integer", "value": "2"}]]));
     assert_eq!(batch["step_errors"], json!([null, null, null, null, null]));
-    let answer = run(json!([
+    let response = run(json!([
         execute("BEGIN"),
         execute("INSERT INTO t VALUES(3)"),
         execute("DELETE FROM t WHERE n = 2"),
         execute("END")
     ]));
-    assert_eq!(result(&answer, 2)["affected_row_count"], 1);
+    assert_eq!(result(&response, 2)["affected_row_count"], 1);
     let sequence = "BEGIN; INSERT INTO t VALUES(4);\nINSERT INTO t VALUES(';'); COMMIT;";
-    let answer = run(json!([{"type": "sequence", "sql": sequence}]));
-    assert_eq!(answer["results"][0]["type"], "ok", "{answer}");
-    assert_eq!(slot(), first + 4, "three operations between two others");
+    let response = run(json!([{"type": "sequence", "sql": sequence}]));
+    assert_eq!(response["results"][0]["type"], "ok", "{response}");
+    assert_eq!(slot(), first + 4, "each transaction must use exactly one slot");
 
-    // The client expects a result for each step before the one that failed.
-    let answer = run(json!([transaction(&["INSERT INTO t VALUES(5)", "INSERT INTO t VALUES(1)", "SELECT 1"])]));
-    let batch = result(&answer, 0);
+    // Clients expect a result for every step before the failed one.
+    let response = run(json!([transaction(&["INSERT INTO t VALUES(5)", "INSERT INTO t VALUES(1)", "SELECT 1"])]));
+    let batch = result(&response, 0);
     assert_eq!(batch["step_errors"][2]["extended_code"], "SQLITE_CONSTRAINT_UNIQUE");
     let is_null: Vec<bool> = batch["step_results"].as_array().expect("results").iter().map(Value::is_null).collect();
     assert_eq!(is_null, [false, false, true, true, true, false]);
@@ -219,19 +219,19 @@ fn a_transaction_in_one_request_is_one_operation() {
 }
 
 #[test]
-fn an_interactive_transaction_goes_on_at_every_replica() {
+fn interactive_transaction_continues_on_any_replica() {
     let mut cluster = Cluster::start();
     cluster.create("shop");
     cluster.replica(1).sql("shop", "CREATE TABLE t(n UNIQUE)", json!([]));
-    let integer = |answer: &Value, place: usize| result(answer, place)["rows"][0][0]["value"].clone();
+    let integer = |response: &Value, index: usize| result(response, index)["rows"][0][0]["value"].clone();
     let count = execute("SELECT count(*) FROM t");
 
-    let begun =
+    let started =
         pipeline(cluster.replica(1), &Value::Null, json!([execute("BEGIN"), execute("INSERT INTO t VALUES(1)")]));
-    let first = pipeline(cluster.replica(2), &begun["baton"], json!([execute("INSERT INTO t VALUES(2)"), count]));
+    let first = pipeline(cluster.replica(2), &started["baton"], json!([execute("INSERT INTO t VALUES(2)"), count]));
     assert_eq!(integer(&first, 1), "2");
-    // A request that comes twice runs nothing again, wherever it arrives.
-    let again = pipeline(cluster.replica(3), &begun["baton"], json!([execute("INSERT INTO t VALUES(2)")]));
+    // A duplicate request is not executed again, whichever replica receives it.
+    let again = pipeline(cluster.replica(3), &started["baton"], json!([execute("INSERT INTO t VALUES(2)")]));
     assert_eq!(error(&again, 0), "BAD_REQUEST");
     let nested = ["SAVEPOINT a", "DELETE FROM t", "ROLLBACK TO a", "INSERT INTO t VALUES(1)", "RELEASE a"].map(execute);
     let second = pipeline(cluster.replica(3), &first["baton"], json!(nested));
@@ -240,14 +240,14 @@ fn an_interactive_transaction_goes_on_at_every_replica() {
     let committed = pipeline(cluster.replica(1), &second["baton"], json!([execute("COMMIT"), count]));
     assert_eq!(integer(&committed, 1), "2");
 
-    // Of two transactions that read and write the same, one commits.
+    // Only one of two conflicting transactions commits.
     let increment = json!([execute("BEGIN"), execute("SELECT max(n) FROM t"), execute("UPDATE t SET n = n + 2")]);
     let rivals = [2, 3].map(|id| (id, pipeline(cluster.replica(id), &Value::Null, increment.clone())));
     let ends = rivals.map(|(id, rival)| pipeline(cluster.replica(id), &rival["baton"], json!([execute("COMMIT")])));
     assert_eq!(ends[0]["results"][0]["type"], "ok", "{}", ends[0]);
     assert_eq!(error(&ends[1], 0), "SQLITE_BUSY");
 
-    // A transaction is lost with its replica. Its statements fail until the client ends it.
+    // A transaction is lost when its replica dies. Its statements fail until the client ends it.
     let lost = pipeline(cluster.replica(3), &ends[1]["baton"], json!([execute("BEGIN"), execute("DELETE FROM t")]));
     cluster.replica_mut(3).kill();
     let failed = pipeline(cluster.replica(1), &lost["baton"], json!([execute("INSERT INTO t VALUES(9)")]));
@@ -259,17 +259,17 @@ fn an_interactive_transaction_goes_on_at_every_replica() {
 }
 
 #[test]
-fn a_migration_can_do_without_foreign_keys() {
+fn migration_can_disable_foreign_keys() {
     let cluster = Cluster::start();
     cluster.create("shop");
     let texts = ["CREATE TABLE a(id PRIMARY KEY)", "CREATE TABLE b(a REFERENCES a)", "INSERT INTO b VALUES(1)"];
     let requests = [execute("PRAGMA foreign_keys = off"), transaction(&texts), execute("DROP TABLE a")];
-    let answer = pipeline(cluster.replica(1), &Value::Null, json!(requests));
-    assert_eq!(result(&answer, 1)["step_errors"], json!([null, null, null, null, null, null]));
-    let _ = result(&answer, 2);
-    let answer = pipeline(
+    let response = pipeline(cluster.replica(1), &Value::Null, json!(requests));
+    assert_eq!(result(&response, 1)["step_errors"], json!([null, null, null, null, null, null]));
+    let _ = result(&response, 2);
+    let response = pipeline(
         cluster.replica(2),
-        &answer["baton"],
+        &response["baton"],
         json!([
             execute("CREATE TABLE a(id PRIMARY KEY)"),
             execute("PRAGMA foreign_keys = on"),
@@ -277,17 +277,17 @@ fn a_migration_can_do_without_foreign_keys() {
             execute("SELECT * FROM b"),
         ]),
     );
-    assert_eq!(error(&answer, 2), "SQLITE_CONSTRAINT");
-    assert_eq!(result(&answer, 3)["rows"], json!([[{"type": "integer", "value": "1"}]]));
+    assert_eq!(error(&response, 2), "SQLITE_CONSTRAINT");
+    assert_eq!(result(&response, 3)["rows"], json!([[{"type": "integer", "value": "1"}]]));
 }
 
 #[test]
-fn a_cursor_answers_in_lines() {
+fn cursor_streams_json_lines() {
     let cluster = Cluster::start();
     cluster.create("shop");
     let cursor = |steps: Value| -> Vec<Value> {
-        let answer = cluster.replica(2).post("/v1/db/shop/v3/cursor", &json!({"batch": {"steps": steps}})).expect(200);
-        serde_json::Deserializer::from_slice(&answer.body).into_iter().map(|line| line.expect("JSON")).collect()
+        let response = cluster.replica(2).post("/v1/db/shop/v3/cursor", &json!({"batch": {"steps": steps}})).expect(200);
+        serde_json::Deserializer::from_slice(&response.body).into_iter().map(|line| line.expect("JSON")).collect()
     };
     let lines = cursor(json!([
         {"stmt": {"sql": "VALUES(1), (2.5)"}},
@@ -302,12 +302,13 @@ fn a_cursor_answers_in_lines() {
     assert_eq!((&lines[5]["type"], &lines[5]["step"]), (&json!("step_error"), &json!(2)));
     assert_eq!(lines.len(), 6);
 
-    // The rows of a single statement are sent as they come.
+    // A single statement's rows are streamed.
     let many = "WITH RECURSIVE n(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 10000) SELECT n FROM n";
     let lines = cursor(json!([{"stmt": {"sql": many}}]));
     assert_eq!(lines.len(), 10_003);
     assert!(lines[0]["baton"].is_string() && lines[10_002]["type"] == "step_end", "{}", lines[10_002]);
-    // So are those of all reads at the end of a batch, beyond 64 MiB. @tursodatabase/serverless 1.4 always adds the last step.
+    // Trailing reads in a batch are streamed too, even beyond 64 MiB. @tursodatabase/serverless 1.4 always appends the
+    // last step.
     let lines = cursor(json!([
         {"stmt": {"sql": "CREATE TABLE t AS SELECT value FROM json_each('[1, 2, 3, 4, 5, 6, 7, 8]')"}},
         {"stmt": {"sql": "SELECT zeroblob(7000000) FROM t"}, "condition": {"type": "ok", "step": 0}},
@@ -319,22 +320,22 @@ fn a_cursor_answers_in_lines() {
 }
 
 #[test]
-fn bad_requests_are_refused_with_a_reason() {
+fn rejects_bad_requests_with_reason() {
     let cluster = Cluster::start();
     cluster.create("shop");
     cluster.create("other");
     let replica = cluster.replica(1);
-    let refused = |path: &str, body: &Value, reason: &str| {
-        let answer = replica.post(path, body).expect(400);
-        let body: Value = answer.json();
+    let check_rejected = |path: &str, body: &Value, reason: &str| {
+        let response = replica.post(path, body).expect(400);
+        let body: Value = response.json();
         assert_eq!(body["code"], "BAD_REQUEST", "{body}");
         assert!(body["message"].as_str().is_some_and(|message| message.contains(reason)), "{body}");
     };
     let path = "/v1/db/shop/v3/pipeline";
     let baton = pipeline(replica, &Value::Null, json!([]))["baton"].clone();
-    refused(path, &json!({"baton": "AAAA", "requests": []}), "not one of this cluster");
-    refused("/v1/db/other/v2/pipeline", &json!({"baton": baton, "requests": []}), "belongs to the database");
-    refused(
+    check_rejected(path, &json!({"baton": "AAAA", "requests": []}), "invalid baton");
+    check_rejected("/v1/db/other/v2/pipeline", &json!({"baton": baton, "requests": []}), "belongs to database");
+    check_rejected(
         path,
         &json!({"requests": [{"type": "execute", "stmt": {"sql": "x", "args": [{"type": "date"}]}}]}),
         "date",
@@ -344,9 +345,9 @@ fn bad_requests_are_refused_with_a_reason() {
         condition = json!({"type": "not", "cond": condition});
     }
     let deep = json!({"requests": [{"type": "batch", "batch": {"steps": [{"condition": condition, "stmt": {}}]}}]});
-    refused(path, &deep, "recursion limit");
+    check_rejected(path, &deep, "recursion limit");
 
-    let answer = pipeline(
+    let response = pipeline(
         replica,
         &Value::Null,
         json!([
@@ -359,20 +360,20 @@ fn bad_requests_are_refused_with_a_reason() {
             execute("SELECT 1"),
         ]),
     );
-    let codes: Vec<&str> = (0..6).map(|place| error(&answer, place)).collect();
+    let codes: Vec<&str> = (0..6).map(|index| error(&response, index)).collect();
     assert_eq!(codes, ["BAD_REQUEST", "BAD_REQUEST", "ARGS_INVALID", "BAD_REQUEST", "SQLITE_TOOBIG", "SQLITE_UNKNOWN"]);
-    assert_eq!(result(&answer, 6)["rows"], json!([[{"type": "integer", "value": "1"}]]));
+    assert_eq!(result(&response, 6)["rows"], json!([[{"type": "integer", "value": "1"}]]));
     let headers = [("authorization", "Bearer "), ("content-type", "application/json")];
     let body = json!({"requests": [execute("SELECT 1")]}).to_string();
     Http::new().send("POST", &replica.url(path), &headers, body.as_str()).expect(200);
 }
 
-/// The source is `StmtError` in libsql-server/src/hrana/stmt.rs. It never sends SQLITE_ERROR or an extended code.
+/// The reference is `StmtError` in libsql-server/src/hrana/stmt.rs, which never sends SQLITE_ERROR or an extended code.
 #[test]
-fn errors_have_the_codes_of_libsql_server() {
+fn error_codes_match_libsql_server() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, n NOT NULL)");
-    let answer = |stmt: &Value| pipeline(cluster.replica(1), &Value::Null, json!([{"type": "execute", "stmt": stmt}]));
+    let response = |stmt: &Value| pipeline(cluster.replica(1), &Value::Null, json!([{"type": "execute", "stmt": stmt}]));
     for (sql, code) in [
         ("INSERT INTO t VALUES(1, NULL)", "SQLITE_CONSTRAINT"),
         ("INSERT INTO t VALUES('a', 1)", "SQLITE_MISMATCH"),
@@ -386,19 +387,19 @@ fn errors_have_the_codes_of_libsql_server() {
         ("SELECT ?", "ARGS_INVALID"),
         ("SELECT zeroblob(7000000) FROM json_each('[1, 2, 3, 4, 5, 6, 7, 8]')", "RESPONSE_TOO_LARGE"),
     ] {
-        assert_eq!(error(&answer(&json!({"sql": sql})), 0), code, "{sql}");
+        assert_eq!(error(&response(&json!({"sql": sql})), 0), code, "{sql}");
     }
     for sql in ["SELECT :b", "SELECT :a, :b"] {
         let stmt = json!({"sql": sql, "named_args": [{"name": "a", "value": {"type": "null"}}]});
-        assert_eq!(error(&answer(&stmt), 0), "ARGS_INVALID", "{sql}");
+        assert_eq!(error(&response(&stmt), 0), "ARGS_INVALID", "{sql}");
     }
-    // Astro DB compares this whole text.
-    let missing = answer(&json!({"sql": "SELECT * FROM u"}));
+    // Astro DB matches on this exact message.
+    let missing = response(&json!({"sql": "SELECT * FROM u"}));
     assert_eq!(missing["results"][0]["error"]["message"], "SQLite error: no such table: u");
 }
 
 #[test]
-fn the_path_or_the_host_names_the_database_or_it_is_the_default() {
+fn selects_database_by_path_host_or_default() {
     let options = ClusterOptions::replicas(1).flag("--domain", "db.localhost").flag("--default-database", "other");
     let cluster = Cluster::with(options);
     cluster.create_with("shop", "shop(n)");
@@ -420,67 +421,69 @@ fn the_path_or_the_host_names_the_database_or_it_is_the_default() {
     }
     for (host, db) in [("shop.db.localhost", "shop"), ("localhost", "other")] {
         assert_eq!(send(host, "/", json!({"statements": [sql]})).json::<Value>()[0]["results"]["rows"], json!([[db]]));
-        let answer: Value = send(host, "/v1/execute", json!({"stmt": {"sql": sql}})).json();
-        assert_eq!(answer["result"]["rows"][0][0]["value"], db);
+        let response: Value = send(host, "/v1/execute", json!({"stmt": {"sql": sql}})).json();
+        assert_eq!(response["result"]["rows"][0][0]["value"], db);
     }
-    // The original API is still there.
+    // The raw request API still works.
     assert_eq!(
         send("localhost", "/", json!({"table": "shop", "query": sql, "args": []})).json::<Value>(),
         json!([{"name": "shop"}])
     );
-    // A wrong name never leads to the default database.
+    // A mistyped name never falls back to the default database.
     assert_eq!(error(&ask("shpo.db.localhost", "/v2/pipeline").json(), 0), "DB_NOT_FOUND");
     ask("localhost", "/v1/db/v2/pipeline").expect(404);
     ask("shopdb.localhost", "/v2/pipeline").expect(421);
 }
 
-/// @libsql/hrana-client 0.10 and libsql-client 0.3 for Python show only the status of `application/problem+json`.
+/// For `application/problem+json` responses, @libsql/hrana-client 0.10 and Python's libsql-client 0.3 show only the
+/// status.
 #[test]
-fn a_client_can_read_why_it_was_refused() {
-    let cluster = crate::security::access::Guarded::with(ClusterOptions::replicas(1)).cluster;
+fn errors_are_readable_by_libsql_clients() {
+    let cluster = crate::security::access::AuthCluster::with(ClusterOptions::replicas(1)).cluster;
     for (path, status, reason) in [
         ("/v2/pipeline", 404, "--default-database"),
         ("/v1/db/v2/pipeline", 404, "end the URL with a slash"),
         ("/v1/db/shop/v2/pipeline", 401, "has accounts"),
         ("/v1/db/shop/v2", 405, "does not take POST"),
     ] {
-        let answer = cluster.replica(1).post(path, &json!({"requests": []})).expect(status);
-        assert_eq!(answer.header("content-type"), Some("application/json"), "{path}");
-        let body: Value = answer.json();
+        let response = cluster.replica(1).post(path, &json!({"requests": []})).expect(status);
+        assert_eq!(response.header("content-type"), Some("application/json"), "{path}");
+        let body: Value = response.json();
         assert!(["message", "error"].iter().all(|name| body[name].to_string().contains(reason)), "{body}");
     }
 }
 
-/// docs/http_api.md of libsql calls the statements one transaction, and shows other answers. This is what its server does, in
-/// `execute_batch_or_rollback` and `JsonHttpPayloadBuilder`, and what the driver of DBeaver reads.
+/// libsql's docs/http_api.md says that the statements form one transaction, and shows different responses. This test
+/// follows what its server actually does (`execute_batch_or_rollback`, `JsonHttpPayloadBuilder`), which is what the
+/// DBeaver driver expects.
 #[test]
-fn plain_statements_run_up_to_the_first_that_fails() {
+fn plain_statements_stop_at_first_failure() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(n UNIQUE)");
     let replica = cluster.replica(1);
     let post = |statements: Value| replica.post("/v1/db/shop/", &json!({"statements": statements}));
-    let answer = post(json!([
+    let response = post(json!([
         {"q": "INSERT INTO t VALUES(?), (?) RETURNING n", "params": [1, {"base64": "AP8="}]},
         {"q": "INSERT INTO t VALUES(:n)", "params": {"n": 1}},
         "DELETE FROM t",
     ]));
     let inserted = json!({"results": {"columns": ["n"], "rows": [[1], [{"base64": "AP8"}]], "rows_written": 2}});
     assert_eq!(
-        answer.json::<Value>(),
+        response.json::<Value>(),
         json!([inserted, {"error": "SQLite error: UNIQUE constraint failed: t.n"}, null])
     );
     post(json!(["BEGIN", "DELETE FROM t", "SELEC", "COMMIT"])).expect(200);
     post(json!(["DELETE FROM t", "BEGIN"])).expect(400);
     post(json!(["DELETE FROM t", 7])).expect(400);
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 2);
-    // Hrana 1 has 400 for a statement that fails, and not 409.
+    // Hrana 1 reports a failed statement with 400 rather than 409.
     let failed =
         replica.post("/v1/db/shop/v1/execute", &json!({"stmt": {"sql": "INSERT INTO t VALUES(1)"}})).expect(400);
     assert_eq!(failed.json::<Value>()["code"], "SQLITE_CONSTRAINT");
 }
 
 #[test]
-fn odd_values_spoil_no_request_and_no_answer() {
+fn handles_lone_surrogates_and_infinities() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create("shop");
     let send = |path: &str, headers: &[(&str, &str)], body: &str| {
@@ -499,14 +502,14 @@ fn odd_values_spoil_no_request_and_no_answer() {
     }
     assert!(send("/v1/db/shop/v3/cursor", &[], &cursor).contains(":-1e999}"));
     for header in [("x-libsql-client-version", "libsql-remote-0.9"), ("user-agent", "Go-http-client/1.1")] {
-        let answer: Value = serde_json::from_str(&send("/v1/db/shop/v1/batch", &[header], &cursor)).unwrap();
-        assert_eq!(answer["result"]["step_results"][0]["rows"][0][1]["value"], f64::MIN);
+        let response: Value = serde_json::from_str(&send("/v1/db/shop/v1/batch", &[header], &cursor)).unwrap();
+        assert_eq!(response["result"]["step_results"][0]["rows"][0][1]["value"], f64::MIN);
     }
 }
 
-/// The clients that are built on libsql for Rust 0.9 describe every statement before they run it, also those of a migration.
+/// Clients built on the libsql 0.9 Rust crate describe every statement before running it, including in migrations.
 #[test]
-fn a_description_knows_the_tables_of_its_transaction() {
+fn describe_sees_uncommitted_schema() {
     let cluster = Cluster::start();
     cluster.create_with("shop", "old(n)");
     let describe = |sql: &str| json!({"type": "describe", "sql": sql});
@@ -521,15 +524,15 @@ fn a_description_knows_the_tables_of_its_transaction() {
         "ALTER TABLE new RENAME TO old",
     ];
     for (id, sql) in [1, 2, 3].into_iter().cycle().zip(migration) {
-        let answer = pipeline(cluster.replica(id), &baton, json!([describe(sql), execute(sql)]));
-        let _ = (result(&answer, 0), result(&answer, 1));
-        baton = answer["baton"].clone();
+        let response = pipeline(cluster.replica(id), &baton, json!([describe(sql), execute(sql)]));
+        let _ = (result(&response, 0), result(&response, 1));
+        baton = response["baton"].clone();
     }
     let requests =
         [describe("SELECT * FROM old"), describe("DELETE FROM old"), describe("SELECT * FROM new"), execute("COMMIT")];
-    let answer = pipeline(cluster.replica(2), &baton, json!(requests));
-    assert_eq!(result(&answer, 0)["cols"], json!([{"name": "m", "decltype": "TEXT"}]));
-    assert_eq!([0, 1].map(|place| result(&answer, place)["is_readonly"].clone()), [true, false]);
-    assert_eq!(error(&answer, 2), "SQLITE_UNKNOWN");
+    let response = pipeline(cluster.replica(2), &baton, json!(requests));
+    assert_eq!(result(&response, 0)["cols"], json!([{"name": "m", "decltype": "TEXT"}]));
+    assert_eq!([0, 1].map(|index| result(&response, index)["is_readonly"].clone()), [true, false]);
+    assert_eq!(error(&response, 2), "SQLITE_UNKNOWN");
     assert_eq!(cluster.replica(3).run("shop", "SELECT m FROM old"), json!([["a"]]));
 }
