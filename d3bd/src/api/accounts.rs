@@ -14,6 +14,8 @@ use hyper::StatusCode;
 use warp::reply::{Reply, Response};
 
 use super::context::{Call, json, request_digest, set_header, with_slot};
+use super::router::{Router, path};
+use crate::auth::access::Permission::{Account, Admin, Nothing};
 use crate::auth::access::{COOKIE_NAME, session_secret};
 use crate::auth::shape_token;
 use crate::server::error::bad_request;
@@ -26,8 +28,38 @@ const NOTE_MAX: usize = 200;
 /// The most days after which a token expires.
 const DAYS_MAX: u32 = 3_650;
 
-/// `GET /v1/accounts`.
-pub(crate) async fn list_accounts(call: &Call) -> Result<Response, ApiError> {
+pub(super) fn routes(api: &mut Router) {
+    api.get(path!("session"), Account, session, "Get the caller's account and rights").returns::<SessionInfo>();
+    api.post(path!("session"), Nothing, log_in, "Log in from a browser")
+        .timeout()
+        .takes::<Login>()
+        .returns::<SessionInfo>();
+    api.delete(path!("session"), Nothing, log_out, "Log out").timeout().status(204);
+    api.get(path!("accounts"), Account, list_accounts, "List accounts").returns::<AccountList>();
+    api.post(path!("accounts"), Admin, create_account, "Create an account")
+        .timeout()
+        .takes::<NewAccount>()
+        .returns::<AccessChanged>()
+        .status(201);
+    api.patch(path!("accounts" / { account: AccountName }), Account, change_account, "Update an account")
+        .timeout()
+        .takes::<AccountChanges>()
+        .returns::<AccessChanged>();
+    api.delete(path!("accounts" / { account: AccountName }), Admin, delete_account, "Delete an account")
+        .timeout()
+        .returns::<AccessChanged>();
+    api.get(path!("tokens"), Account, list_tokens, "List tokens").returns::<TokenList>();
+    api.post(path!("tokens"), Account, post_token, "Create a token")
+        .timeout()
+        .takes::<TokenRequest>()
+        .returns::<CreatedToken>()
+        .status(201);
+    api.delete(path!("tokens" / { id: String }), Account, delete_token, "Revoke a token")
+        .timeout()
+        .returns::<AccessChanged>();
+}
+
+async fn list_accounts(call: &mut Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
     let is_shown = |name: &AccountName| call.caller.is_admin() || call.caller.account() == Some(name);
     let shown = known.by_name.iter().filter(|(name, _)| is_shown(name));
@@ -36,8 +68,7 @@ pub(crate) async fn list_accounts(call: &Call) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &AccountList { accounts }))
 }
 
-/// `POST /v1/accounts`.
-pub(crate) async fn create_account(call: &mut Call) -> Result<Response, ApiError> {
+async fn create_account(call: &mut Call) -> Result<Response, ApiError> {
     let NewAccount { account: name, password, role, databases } = call.read_json().await?;
     let rights = Rights { role, databases };
     let password = call.shared.gate.passwords.hash(&call.caller.client(), password).await?;
@@ -46,8 +77,7 @@ pub(crate) async fn create_account(call: &mut Call) -> Result<Response, ApiError
     Ok(changed(StatusCode::CREATED, call.handle().change_access(change, options).await?))
 }
 
-/// `PATCH /v1/accounts/{account}`.
-pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result<Response, ApiError> {
+async fn change_account(name: AccountName, call: &mut Call) -> Result<Response, ApiError> {
     let AccountChanges { password, role, databases, keep_tokens: kept } = call.read_json().await?;
     let rights = if role.is_some() || databases.is_some() {
         let known = call.handle().accounts().await?;
@@ -69,14 +99,12 @@ pub(crate) async fn change_account(name: AccountName, call: &mut Call) -> Result
     Ok(changed(StatusCode::OK, call.handle().change_access(change, options).await?))
 }
 
-/// `DELETE /v1/accounts/{account}`.
-pub(crate) async fn delete_account(name: AccountName, call: &Call) -> Result<Response, ApiError> {
+async fn delete_account(name: AccountName, call: &mut Call) -> Result<Response, ApiError> {
     let options = options(call, &["delete", name.as_str()])?;
     Ok(changed(StatusCode::OK, call.handle().change_access(AccessChange::DeleteAccount { name }, options).await?))
 }
 
-/// `GET /v1/tokens`.
-pub(crate) async fn list_tokens(call: &Call) -> Result<Response, ApiError> {
+async fn list_tokens(call: &mut Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
     let mut shown: Vec<&Token> = known.tokens.values().filter(|token| may_manage(call, token)).collect();
     shown.sort_by_key(|token| (&token.new.account, token.created_ms, &token.new.id));
@@ -87,8 +115,7 @@ fn may_manage(call: &Call, token: &Token) -> bool {
     call.caller.is_admin() || call.caller.account() == Some(&token.new.account)
 }
 
-/// `POST /v1/tokens`.
-pub(crate) async fn post_token(call: &mut Call) -> Result<Response, ApiError> {
+async fn post_token(call: &mut Call) -> Result<Response, ApiError> {
     let TokenRequest { account, note, days, shapes, signing_key } = call.read_json().await?;
     if note.chars().count() > NOTE_MAX || note.chars().any(char::is_control) {
         return Err(bad_request(format!("a note is a line of at most {NOTE_MAX} characters")));
@@ -136,8 +163,7 @@ async fn create_token(call: &Call, new: NewToken, author: Author) -> Result<Slot
     Ok(call.handle().change_access(AccessChange::CreateToken(new), options).await?.0)
 }
 
-/// `DELETE /v1/tokens/{id}`.
-pub(crate) async fn delete_token(id: String, call: &Call) -> Result<Response, ApiError> {
+async fn delete_token(id: String, call: &mut Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
     let token = known.tokens.values().find(|token| token.new.id == id && may_manage(call, token));
     let token = token.ok_or_else(|| ApiError::new(Code::NotFound, format!("there is no token {id}")))?;
@@ -161,15 +187,15 @@ fn author(call: &Call, known: &Accounts, account: &AccountName, proof: Proof) ->
     Author { identity, address, proof, checked_at: known.changed }
 }
 
-/// `GET /v1/session`: tells which account the caller has, and what it may do.
-pub(crate) async fn session(call: &Call) -> Result<Response, ApiError> {
+/// Tells which account the caller has, and what it may do.
+async fn session(call: &mut Call) -> Result<Response, ApiError> {
     let account = call.caller.account().map(ToString::to_string);
     let access = call.caller.author().identity != Identity::Anyone;
     Ok(json(StatusCode::OK, &SessionInfo { access, account, rights: call.caller.rights().clone() }))
 }
 
-/// `POST /v1/session`: logs a browser in.
-pub(crate) async fn log_in(call: &mut Call) -> Result<Response, ApiError> {
+/// Logs a browser in.
+async fn log_in(call: &mut Call) -> Result<Response, ApiError> {
     let Login { account, password } = call.read_json().await?;
     let known = call.handle().accounts().await?;
     if known.by_name.is_empty() {
@@ -186,10 +212,12 @@ pub(crate) async fn log_in(call: &mut Call) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-/// `DELETE /v1/session`: logs a browser out.
-pub(crate) async fn log_out(call: &Call) -> Result<Response, ApiError> {
+/// Logs a browser out.
+async fn log_out(call: &mut Call) -> Result<Response, ApiError> {
     let known = call.handle().accounts().await?;
-    if let Some(token) = session_secret(&call.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes()))) {
+    if let Some(token) =
+        session_secret(&call.headers).and_then(|secret| known.tokens.get(&Digest::of(secret.as_bytes())))
+    {
         remove(call, &known, token).await?;
     }
     let mut response = StatusCode::NO_CONTENT.into_response();

@@ -6,15 +6,21 @@ use bytes::Bytes;
 use d3b::api::SlotResponse;
 use d3b::json::{Integers, NonJsonValues, ObjectKeys, Style};
 use d3b::sink::SinkSource;
-use d3b::{ApiError, Code, DatabaseName, Role, Slot, Value};
+use d3b::{ApiError, Code, DatabaseName, Slot, Value};
 use d3b_replica::{ChangedEntry, ChangesPage, Handle, PermitPool, WriteOptions};
 use hyper::header::HeaderName;
 use hyper::{Method, StatusCode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::json;
 use warp::reply::Response;
 
 use super::context::{Call, json as json_response, request_digest, set_header, with_slot};
-use crate::auth::access::{Caller, Permission};
+use super::parameters::IntegerFormat;
+use super::parameters::integers;
+use super::route::{EVENT_STREAM, NDJSON};
+use super::router::{DatabaseRouter, READ, WRITE, path};
+use crate::auth::access::Caller;
 use crate::encode::size_bound;
 use crate::server::error::bad_request;
 use crate::server::memory::{self, Memory};
@@ -27,10 +33,17 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// far larger than the entry.
 const PIECE_BYTES: usize = 1 << 20;
 
-const EVENTS: &str = "text/event-stream";
+pub(super) fn routes(api: &mut DatabaseRouter) {
+    api.get(path!("changes"), READ, follow, "Stream row changes")
+        .returns_as::<String>(NDJSON)
+        .returns_as::<String>(EVENT_STREAM);
+    api.put(path!("changes"), WRITE, set_kept, "Enable change data capture").timeout().returns::<SlotResponse>();
+    api.delete(path!("changes"), WRITE, set_kept, "Disable change data capture and discard captured changes")
+        .timeout()
+        .returns::<SlotResponse>();
+}
 
-/// `PUT /v1/db/{db}/changes` and `DELETE /v1/db/{db}/changes`.
-pub(crate) async fn set_kept(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
+async fn set_kept(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let keep = call.method == Method::PUT;
     let options = write_options(&db, keep, call)?;
     if !keep && has_sinks(&db, call).await? {
@@ -47,17 +60,27 @@ pub(crate) fn write_options(db: &DatabaseName, keep: bool, call: &Call) -> Resul
 }
 
 async fn has_sinks(db: &DatabaseName, call: &Call) -> Result<bool, ApiError> {
-    let sinks = call.handle().sinks().list(call.read_options()?).await?;
+    let sinks = call.handle().sinks().list(call.read_options()).await?;
     Ok(sinks.iter().any(|sink| sink.db == *db && matches!(sink.source, SinkSource::Database(_))))
 }
 
-/// `GET /v1/db/{db}/changes`.
-pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
-    let from = call.parameters.number("from")?;
-    let to = call.parameters.number("to")?.map(Slot);
-    let table = call.parameters.text("table");
-    let integers = call.parameters.integers()?;
-    let as_events = call.accepted().any(|media_type| media_type == EVENTS);
+#[derive(Deserialize, JsonSchema)]
+struct FollowQuery {
+    /// First slot; defaults to the next one
+    from: Option<u64>,
+    /// Last slot; by default, stream until the client disconnects
+    to: Option<u64>,
+    /// Only changes to this table
+    table: Option<String>,
+    /// JSON type of an integer
+    ints: Option<IntegerFormat>,
+}
+
+async fn follow(db: DatabaseName, query: FollowQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let FollowQuery { from, to, table, ints } = query;
+    let to = to.map(Slot);
+    let integers = integers(ints);
+    let as_events = call.accepted().any(|media_type| media_type == EVENT_STREAM);
     // A browser that lost the connection says which event it has seen last.
     let from = match call.header(&HeaderName::from_static("last-event-id"))?.filter(|id| !id.is_empty()) {
         None => from,
@@ -69,8 +92,8 @@ pub(crate) async fn follow(db: DatabaseName, call: &Call) -> Result<Response, Ap
     handle.databases().changes(db.clone(), next, Instant::now() + READ_TIMEOUT).await?;
     let memory = call.shared.result_memory.clone();
     let feed = Feed { handle, memory, db, table, integers, next, to, as_events, unsent: None };
-    let mut response = follow::response(call, Permission::Database(Role::Reader), feed)?;
-    set_header(&mut response, "content-type", if as_events { EVENTS } else { "application/x-ndjson" });
+    let mut response = follow::response(call, READ, feed)?;
+    set_header(&mut response, "content-type", if as_events { EVENT_STREAM } else { NDJSON });
     set_header(&mut response, "cache-control", "no-store");
     Ok(response)
 }

@@ -9,7 +9,11 @@ use hyper::header::IF_NONE_MATCH;
 use warp::reply::{Reply, Response};
 
 use super::context::{Call, respond, set_header};
+use super::openapi::Binary;
 use super::range;
+use super::route::OCTET_STREAM;
+use super::router::{Router, path};
+use crate::auth::access::Permission::Nothing;
 
 /// Allows the page only what comes from this server. `blob:` is for images that a database holds.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; connect-src 'self'; \
@@ -17,6 +21,13 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
 const PAGE: &str = "index.html";
+
+pub(super) fn routes(api: &mut Router) {
+    api.get(path!(), Nothing, page, "Open the web console").lenient().returns_as::<String>("text/html");
+    api.get(path!("console" / { file: String }), Nothing, file, "Get a web console asset")
+        .lenient()
+        .returns_as::<Binary>(OCTET_STREAM);
+}
 
 /// A file of the console.
 struct ConsoleFile {
@@ -53,8 +64,8 @@ impl ConsoleFile {
     }
 }
 
-/// `GET /`: the page, if a browser asks. Other clients of this path want the original API, which has no GET.
-pub(crate) async fn page(call: &Call) -> Result<Response, ApiError> {
+/// The page, if a browser asks. Other clients of this path want the original API, which has no GET.
+async fn page(call: &mut Call) -> Result<Response, ApiError> {
     if !call.accepted().any(|media_type| media_type == "text/html") {
         return Err(ApiError::new(Code::MethodNotAllowed, "this path has a page for browsers only")
             .with_hint("open it in a browser; the API is below /v1, and /openapi.json describes it"));
@@ -64,8 +75,7 @@ pub(crate) async fn page(call: &Call) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-/// `GET /console/{file}`.
-pub(crate) async fn file(name: String, call: &Call) -> Result<Response, ApiError> {
+async fn file(name: String, call: &mut Call) -> Result<Response, ApiError> {
     let file = FILES.iter().find(|file| file.name == name);
     let file = file.ok_or_else(|| ApiError::new(Code::NotFound, "the console has no such file"))?;
     let known = call.header(&IF_NONE_MATCH)?.is_some_and(|tags| range::matches(tags, &file.tag));

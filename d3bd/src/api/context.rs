@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use bytes::Bytes;
 use d3b::sink::StoredSink;
@@ -12,7 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use warp::reply::Response;
 
-use super::parameters::{Parameters, Timeout};
+use super::parameters::{ConsistencyQuery, Options, QuerySpec};
 use super::statement;
 use crate::auth::access::{Authenticator, Caller, Permission};
 use crate::encode::Form;
@@ -21,7 +22,7 @@ use crate::server::error::bad_request;
 use crate::server::memory::Memory;
 use crate::server::metrics::RequestCounters;
 use crate::shapes::feeds::Feeds;
-use d3b_replica::{Handle, Level, ReadOptions, PermitPool, WriteOptions};
+use d3b_replica::{Handle, Level, PermitPool, ReadOptions, WriteOptions};
 
 static D3B_SLOT: HeaderName = HeaderName::from_static("d3b-slot");
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -75,7 +76,7 @@ pub(crate) struct Head {
 impl Head {
     /// Whether the client accepts old data.
     pub(crate) fn is_stale(&self) -> bool {
-        let level = Parameters::parse(self.uri.query().unwrap_or_default()).and_then(|query| query.level());
+        let level = QuerySpec::default().parse(self.uri.query().unwrap_or_default()).and_then(ConsistencyQuery::level);
         matches!(level, Ok(Some(Level::Stale { .. })))
     }
 }
@@ -85,9 +86,8 @@ pub(crate) struct Call {
     pub(crate) shared: Arc<Shared>,
     pub(crate) head: Arc<Head>,
     pub(crate) caller: Caller,
-    /// Those of the query string. They are set before the handler runs, and the operation has all of them.
-    pub(crate) parameters: Parameters,
-    pub(crate) timeout: Timeout,
+    /// The shared query parameters. Set just before the handler runs.
+    pub(crate) options: Options,
     /// `None` once it was taken.
     pub(crate) body: Option<RelayedBody>,
     /// The largest JSON body.
@@ -109,13 +109,13 @@ impl Call {
     pub(crate) fn new(
         shared: Arc<Shared>,
         head: Arc<Head>,
-        (caller, need): (Caller, Permission),
+        caller: Caller,
+        need: Permission,
         body: RelayedBody,
     ) -> Call {
         let body_memory = Memory::new(&shared.body_memory, caller.client());
         let json_bytes_max = if need == Permission::Nothing { STRANGERS_BYTES_MAX } else { JSON_BYTES_MAX };
-        let (parameters, timeout) = Default::default();
-        Call { shared, head, caller, parameters, timeout, body: Some(body), json_bytes_max, body_memory }
+        Call { shared, head, caller, options: Options::default(), body: Some(body), json_bytes_max, body_memory }
     }
 
     /// Memory for a result.
@@ -175,7 +175,7 @@ impl Call {
     ) -> Result<impl FnOnce() -> WriteOptions + Send + use<F>, ApiError> {
         let key = self.idempotency_key()?;
         let author = self.caller.author_for(db);
-        let deadline = self.timeout.deadline();
+        let deadline = self.options.timeout.deadline();
         Ok(move || {
             let request = if key.is_some() { request() } else { Digest([0; 32]) };
             WriteOptions { key, request, author, deadline, counters: d3b::Counters::default() }
@@ -183,17 +183,22 @@ impl Call {
     }
 
     /// The form of the result, chosen by the `Accept` header.
-    pub(crate) fn form(&self) -> Result<Form, ApiError> {
-        let (rows, integers) = self.parameters.form()?;
+    pub(crate) fn form(&self) -> Form {
         for media_type in self.accepted() {
             match media_type.as_str() {
-                "text/csv" => return Ok(Form::Csv),
-                "application/x-ndjson" | "application/jsonl" => return Ok(Form::Lines(rows, integers)),
+                "text/csv" => return Form::Csv,
+                "application/x-ndjson" | "application/jsonl" => {
+                    return Form::Lines(self.options.rows, self.options.integers);
+                }
                 "application/json" | "*/*" | "application/*" => break,
                 _ => {}
             }
         }
-        Ok(Form::Json(rows, integers))
+        self.json_form()
+    }
+
+    pub(crate) fn json_form(&self) -> Form {
+        Form::Json(self.options.rows, self.options.integers)
     }
 
     /// The media types in the `Accept` header, see [`essence`].
@@ -203,8 +208,13 @@ impl Call {
     }
 
     /// The options of a read whose result is collected in memory. The timeout runs from now.
-    pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
-        Ok(self.parameters.read()?.options())
+    pub(crate) fn read_options(&self) -> ReadOptions {
+        self.options.read().options()
+    }
+
+    /// The deadline for work that starts now.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.options.timeout.deadline()
     }
 
     /// Refuses preconditions where they are not supported: a client that sends one relies on it.

@@ -2,15 +2,22 @@
 
 use std::time::{Duration, Instant};
 
-use d3b::api::RequestOutcome;
-use d3b::{OperationResult, ApiError, Code, DatabaseName, IdempotencyKey, InsertMode};
+use d3b::api::{DatabaseChange, DatabaseInfo, DatabaseList, RequestOutcome, Schema};
+use d3b::{ApiError, Code, DatabaseName, IdempotencyKey, InsertMode, OperationResult};
 use hyper::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use warp::reply::{Reply, Response};
 
 use super::context::{Call, json, request_digest, respond, set_header, set_untrusted, with_slot};
 use super::multipart;
+use super::openapi::Binary;
+use super::parameters::page_size;
 use super::results::of_write;
+use super::route::OCTET_STREAM;
+use super::router::{DatabaseRouter, READ, Router, path};
+use crate::auth::access::Permission::{Account, Owner};
 use crate::encode;
 use crate::server::error::bad_request;
 use crate::server::streams;
@@ -23,29 +30,59 @@ const PAGE_MAX: u32 = 1_000;
 /// The most characters of an owner.
 const OWNER_MAX: usize = 255;
 
-/// `GET /v1/db`.
-pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
-    let after = call.parameters.text("after").unwrap_or_default();
-    let find = call.parameters.text("find").unwrap_or_default();
-    let limit = call.parameters.limit(PAGE_MAX)?;
+pub(super) fn list_routes(api: &mut Router) {
+    api.get(path!("db"), Account, list, "List databases").read_options().returns::<DatabaseList>();
+}
+
+pub(super) fn routes(api: &mut DatabaseRouter) {
+    api.get(path!(), READ, info, "Describe a database").read_options().returns::<DatabaseInfo>();
+    api.delete(path!(), Owner, delete, "Drop a database").timeout().returns::<DatabaseChange>();
+    api.get(path!("schema"), READ, schema, "List tables, indexes, views and triggers")
+        .read_options()
+        .returns::<Schema>();
+    api.get(path!("file"), READ, download, "Download a copy of a database")
+        .read_options()
+        .returns_as::<Binary>("application/vnd.sqlite3");
+    api.put(path!("file"), Owner, upload, "Upload a database, or create an empty one")
+        .timeout()
+        .takes_as::<Binary>(OCTET_STREAM)
+        .returns::<DatabaseChange>()
+        .status(201);
+    api.get(path!("requests" / { key: IdempotencyKey }), READ, outcome, "Look up a write's outcome by idempotency key")
+        .read_options()
+        .returns::<RequestOutcome>();
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ListQuery {
+    /// Only databases whose name contains this string
+    find: Option<String>,
+    /// Start after this name
+    after: Option<String>,
+    /// Maximum number of databases
+    limit: Option<u32>,
+}
+
+async fn list(query: ListQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let after = query.after.unwrap_or_default();
+    let find = query.find.unwrap_or_default();
+    let limit = page_size(query.limit, PAGE_MAX)?;
     let page = DatabasePage { after, find, limit, only: call.caller.rights().databases.clone() };
     let databases = call.handle().databases();
-    let options = call.read_options()?;
-    let list = match call.parameters.level()? {
+    let options = call.read_options();
+    let list = match call.options.level {
         Some(_) => databases.list(page, options).await?,
         None => databases.list_at_once(page, options).await?,
     };
     Ok(with_slot(json(StatusCode::OK, &list), call.newest_slot()))
 }
 
-/// `GET /v1/db/{db}`.
-pub(crate) async fn info(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
-    let info = call.handle().databases().full_info(db, call.read_options()?).await?;
+async fn info(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
+    let info = call.handle().databases().full_info(db, call.read_options()).await?;
     Ok(with_slot(json(StatusCode::OK, &info), call.newest_slot()))
 }
 
-/// `DELETE /v1/db/{db}`.
-pub(crate) async fn delete(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
+async fn delete(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     call.refuse_preconditions()?;
     let options = call.write_options(&db, request_digest(&[b"drop", db.as_str().as_bytes()]))?;
     let answer = call.handle().databases().delete(db, options).await?;
@@ -56,16 +93,14 @@ fn changed(status: StatusCode, answer: &WriteResponse) -> Response {
     of_write(respond(status, "application/json", encode::answer(&answer.result, answer.slot)), answer)
 }
 
-/// `GET /v1/db/{db}/schema`.
-pub(crate) async fn schema(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
-    let schema = call.handle().databases().schema(db, call.read_options()?).await?;
+async fn schema(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
+    let schema = call.handle().databases().schema(db, call.read_options()).await?;
     Ok(with_slot(json(StatusCode::OK, &schema), call.newest_slot()))
 }
 
-/// `GET /v1/db/{db}/requests/{key}`.
-pub(crate) async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &Call) -> Result<Response, ApiError> {
+async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &mut Call) -> Result<Response, ApiError> {
     let StoredRequest { key, slot, time, outcome } =
-        call.handle().databases().request_outcome(db, key, call.read_options()?).await?;
+        call.handle().databases().request_outcome(db, key, call.read_options()).await?;
     let (outcome, answer) = match outcome {
         Ok(answer) => ("ok".to_owned(), serde_json::from_slice(&encode::answer(&answer, slot)).expect("it is JSON")),
         Err(rejection) => (rejection.code.to_string(), ApiError::from(rejection).to_json()),
@@ -74,16 +109,15 @@ pub(crate) async fn outcome(db: DatabaseName, key: IdempotencyKey, call: &Call) 
     Ok(with_slot(json(StatusCode::OK, &found), call.newest_slot()))
 }
 
-/// `GET /v1/db/{db}/file`.
-pub(crate) async fn download(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
+async fn download(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     // Waits for the consistency level with the usual timeout. The copy itself may take longer, and needs no leader.
-    call.handle().databases().info(db.clone(), call.read_options()?).await?;
+    call.handle().databases().info(db.clone(), call.read_options()).await?;
     send_copy(call, db).await
 }
 
 /// Answers with a copy of a database in this replica's current state.
 pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response, ApiError> {
-    let deadline = call.timeout.deadline_or(EXPORT_TIMEOUT);
+    let deadline = call.options.timeout.deadline_or(EXPORT_TIMEOUT);
     let options = ReadOptions { level: Level::AtLeast(call.newest_slot()), deadline, result_bytes_max: None };
     let exported = call.handle().databases().export(db.clone(), options).await?;
     let size = exported.size;
@@ -111,9 +145,14 @@ pub(crate) async fn send_copy(call: &Call, db: DatabaseName) -> Result<Response,
     Ok(with_slot(response, slot))
 }
 
-/// `PUT /v1/db/{db}/file`.
-pub(crate) async fn upload(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let owner = call.parameters.text("owner").unwrap_or_default();
+#[derive(Deserialize, JsonSchema)]
+struct UploadQuery {
+    /// The owner of a new database
+    owner: Option<String>,
+}
+
+async fn upload(db: DatabaseName, query: UploadQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let owner = query.owner.unwrap_or_default();
     if owner.chars().count() > OWNER_MAX || owner.contains('\0') {
         return Err(bad_request(format!("owner is text of at most {OWNER_MAX} characters")));
     }

@@ -3,14 +3,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use d3b::api::LogEntryInfo;
+use d3b::api::{LogEntryInfo, LogPage};
 use d3b::{ApiError, DatabaseName, Slot};
 use d3b_replica::{EntryForm, LogQuery, PageAnchor};
 use hyper::StatusCode;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use warp::reply::Response;
 
 use super::context::{Call, Shared, json, json_line, set_header};
-use crate::auth::access::{Caller, Permission};
+use super::parameters::{Flag, Timestamp, page_size};
+use super::route::NDJSON;
+use super::router::{Router, path};
+use crate::auth::access::Caller;
+use crate::auth::access::Permission::Account;
 use crate::server::error::bad_request;
 use crate::shapes::follow::{self, Lines};
 
@@ -18,6 +24,29 @@ use crate::shapes::follow::{self, Lines};
 const LIMIT_DEFAULT: u32 = 100;
 /// The largest number of entries in a page.
 const LIMIT_MAX: u32 = 1_000;
+
+pub(super) fn routes(api: &mut Router) {
+    api.get(path!("log"), Account, list, "List log entries").returns::<LogPage>();
+    api.get(path!("log" / "follow"), Account, follow, "Stream log entries as they are applied")
+        .returns_as::<String>(NDJSON);
+    api.get(path!("log" / { slot: String }), Account, entry, "Get a log entry").returns::<LogEntryInfo>();
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct FilterQuery {
+    /// Only entries for this database
+    db: Option<String>,
+    /// Only entries written by this account
+    account: Option<String>,
+    /// Only entries whose SQL, arguments or description contain this string
+    text: Option<String>,
+    /// Include statement arguments
+    #[serde(default)]
+    args: Flag,
+    /// Do not truncate statements or arguments
+    #[serde(default)]
+    full: Flag,
+}
 
 /// Which entries a client asks for.
 #[derive(Debug, Clone)]
@@ -28,14 +57,14 @@ struct Filter {
 }
 
 impl Filter {
-    fn of(call: &Call) -> Result<Filter, ApiError> {
+    fn new(query: FilterQuery) -> Result<Filter, ApiError> {
         Ok(Filter {
-            db: call.parameters.text("db").map(DatabaseName::new).transpose()?,
-            account: call.parameters.text("account"),
+            db: query.db.map(DatabaseName::new).transpose()?,
+            account: query.account,
             form: EntryForm {
-                is_full: call.parameters.flag("full")?,
-                with_arguments: call.parameters.flag("args")?,
-                text: call.parameters.text("text").map(|text| text.to_lowercase()),
+                is_full: query.full.0,
+                with_arguments: query.args.0,
+                text: query.text.map(|text| text.to_lowercase()),
             },
         })
     }
@@ -57,20 +86,34 @@ impl Filter {
     }
 }
 
-/// `GET /v1/log`.
-pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
-    let from = call.parameters.number("from")?;
-    let before = call.parameters.number("before")?;
-    let limit = call.parameters.limit(LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
-    let since_ms = call.parameters.moment("since")?.unwrap_or(0);
-    let filter = Filter::of(call)?;
-    let range = match (from, before) {
+#[derive(Deserialize, JsonSchema)]
+struct ListQuery {
+    /// First slot
+    from: Option<u64>,
+    /// End before this slot
+    before: Option<u64>,
+    /// Maximum number of entries
+    limit: Option<u32>,
+    /// Only entries since this time, such as 2026-11-24T08:15:00Z or 12h (ago)
+    since: Option<Timestamp>,
+    /// Collapse the entries of an import or other bulk load into one
+    #[serde(default)]
+    group: Flag,
+    #[serde(flatten)]
+    filter: FilterQuery,
+}
+
+async fn list(query: ListQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let limit = page_size(query.limit, LIMIT_MAX)?.unwrap_or(LIMIT_DEFAULT);
+    let since_ms = query.since.map_or(0, |since| since.0);
+    let filter = Filter::new(query.filter)?;
+    let range = match (query.from, query.before) {
         (None, None) => PageAnchor::Newest,
         (Some(from), None) => PageAnchor::From(Slot(from)),
         (None, Some(before)) => PageAnchor::Before(Slot(before)),
         (Some(_), Some(_)) => return Err(bad_request("from and before do not go together")),
     };
-    let groups = call.parameters.flag("group")?;
+    let groups = query.group.0;
     if groups && (filter.form.is_full || filter.form.text.is_some()) {
         return Err(bad_request("group does not go together with full or text"));
     }
@@ -78,25 +121,30 @@ pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &call.handle().log().page(query, filter.selection(call.caller.clone())).await?))
 }
 
-/// `GET /v1/log/{slot}`.
-pub(crate) async fn entry(slot: String, call: &Call) -> Result<Response, ApiError> {
+async fn entry(slot: String, call: &mut Call) -> Result<Response, ApiError> {
     let slot = slot.parse().map_err(|_| bad_request(format!("a slot is a whole number, not {slot:?}")))?;
     let mut entry = call.handle().log().entry(slot).await?;
     call.caller.redact(&mut entry);
     Ok(json(StatusCode::OK, &entry))
 }
 
-/// `GET /v1/log/follow`.
-pub(crate) async fn follow(call: &Call) -> Result<Response, ApiError> {
-    let from = call.parameters.number("from")?;
-    let filter = Filter::of(call)?;
-    let next = from.unwrap_or_else(|| call.newest_slot().0 + 1);
+#[derive(Deserialize, JsonSchema)]
+struct FollowQuery {
+    /// First slot
+    from: Option<u64>,
+    #[serde(flatten)]
+    filter: FilterQuery,
+}
+
+async fn follow(query: FollowQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let filter = Filter::new(query.filter)?;
+    let next = query.from.unwrap_or_else(|| call.newest_slot().0 + 1);
     // If the first slot was cut off the log, the client gets an error status, because nothing was streamed yet.
     let first = LogQuery { form: EntryForm::default(), ..filter.query(PageAnchor::From(Slot(next)), 1) };
     call.handle().log().page(first, |_| true).await?;
     let shared = Arc::clone(&call.shared);
-    let mut response = follow::response(call, Permission::Account, FollowedEntries { shared, filter, next })?;
-    set_header(&mut response, "content-type", "application/x-ndjson");
+    let mut response = follow::response(call, Account, FollowedEntries { shared, filter, next })?;
+    set_header(&mut response, "content-type", NDJSON);
     Ok(response)
 }
 

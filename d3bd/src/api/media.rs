@@ -1,6 +1,6 @@
 //! `/v1/db/{db}/media`: files that belong to a database.
 
-use d3b::api::MediaInfo;
+use d3b::api::{MediaInfo, MediaList, SlotResponse};
 use d3b::{ApiError, BlobReference, Code, DatabaseName, Digest, FileId, MediaChange, Operation, Slot, Statement};
 use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
@@ -11,9 +11,12 @@ use warp::reply::{Reply, Response};
 
 use super::context::{Call, essence, json, request_digest, respond, set_header, set_untrusted, with_slot};
 use super::multipart;
-use super::openapi::Binary;
+use super::openapi::{Binary, MediaStored};
+use super::parameters::{Flag, page_size};
 use super::range::{self, Selected};
 use super::results::of_write;
+use super::route::OCTET_STREAM;
+use super::router::{DatabaseRouter, READ, WRITE, path};
 use super::statement;
 use super::statement::SqlValue;
 use crate::encode::{self, Form};
@@ -27,25 +30,59 @@ const PAGE_DEFAULT: u32 = 1_000;
 /// The largest number of files in a page of the list.
 const PAGE_MAX: u32 = 10_000;
 
-/// `GET /v1/db/{db}/media`.
-pub(crate) async fn list(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
-    let after = call.parameters.text("after");
-    let limit = call.parameters.limit(PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
-    let list = call.handle().media().list(db, after, limit, call.read_options()?).await?;
+pub(super) fn routes(api: &mut DatabaseRouter) {
+    api.get(path!("media" / { file_id: FileId }), READ, get, "Download a media file")
+        .read_options()
+        .returns_as::<Binary>(OCTET_STREAM);
+    api.put(path!("media" / { file_id: FileId }), WRITE, put, "Upload a media file")
+        .timeout()
+        .takes_as::<Binary>(OCTET_STREAM)
+        .returns::<MediaInfo>()
+        .status(201);
+    api.delete(path!("media" / { file_id: FileId }), WRITE, delete, "Delete a media file")
+        .timeout()
+        .returns::<SlotResponse>();
+    api.get(path!("media"), READ, list, "List media files").read_options().returns::<MediaList>();
+    api.post(path!("media"), WRITE, post, "Upload a media file and execute a statement atomically")
+        .timeout()
+        .format()
+        .takes_as::<MediaForm>("multipart/form-data")
+        .returns::<MediaStored>()
+        .status(201);
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ListQuery {
+    /// Start after this file ID
+    after: Option<String>,
+    /// Maximum number of files
+    limit: Option<u32>,
+}
+
+async fn list(db: DatabaseName, query: ListQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let limit = page_size(query.limit, PAGE_MAX)?.unwrap_or(PAGE_DEFAULT);
+    let list = call.handle().media().list(db, query.after, limit, call.read_options()).await?;
     Ok(with_slot(json(StatusCode::OK, &list), call.newest_slot()))
 }
 
-/// `GET /v1/db/{db}/media/{file_id}`. Without `level`, this replica answers from its own state.
-pub(crate) async fn get(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, ApiError> {
-    let media = match call.parameters.level()? {
-        Some(_) => call.handle().media().info(db, file_id, call.read_options()?).await?,
+#[derive(Deserialize, JsonSchema)]
+struct GetQuery {
+    /// Redirect (307) to a presigned object store URL, if one is available
+    #[serde(default)]
+    redirect: Flag,
+}
+
+/// Without `level`, this replica answers from its own state.
+async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let media = match call.options.level {
+        Some(_) => call.handle().media().info(db, file_id, call.read_options()).await?,
         None => call.handle().media().open(db, file_id).await?,
     };
-    serve(call, &media).await
+    serve(call, &media, query.redirect.0).await
 }
 
 /// Answers with a file's bytes, or with the part that `Range`, `If-None-Match` and `HEAD` select.
-pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, ApiError> {
+pub(crate) async fn serve(call: &Call, media: &MediaFile, redirect: bool) -> Result<Response, ApiError> {
     let tag = entity_tag(&media.digest);
     let size = media.info.size;
     if call.header(&IF_MATCH)?.is_some_and(|tags| !range::matches(tags, &tag)) {
@@ -71,10 +108,7 @@ pub(crate) async fn serve(call: &Call, media: &MediaFile) -> Result<Response, Ap
         }
     };
     // The store has other entity tags, so it cannot decide conditions.
-    if call.parameters.flag("redirect")?
-        && call.method == Method::GET
-        && call.header(&IF_MATCH)?.or(call.header(&IF_RANGE)?).is_none()
-    {
+    if redirect && call.method == Method::GET && call.header(&IF_MATCH)?.or(call.header(&IF_RANGE)?).is_none() {
         let disposition = if is_shown(&media.info.r#type) { "inline" } else { "attachment" };
         let headers =
             vec![("content-type", media.info.r#type.clone()), ("content-disposition", disposition.to_owned())];
@@ -116,8 +150,7 @@ fn is_shown(media_type: &str) -> bool {
     }
 }
 
-/// `PUT /v1/db/{db}/media/{file_id}`.
-pub(crate) async fn put(db: DatabaseName, file_id: FileId, call: &mut Call) -> Result<Response, ApiError> {
+async fn put(db: DatabaseName, file_id: FileId, call: &mut Call) -> Result<Response, ApiError> {
     call.refuse_preconditions()?;
     if multipart::is_form(call) {
         return Err(ApiError::new(Code::UnsupportedMediaType, "PUT takes the file's bytes as its body, not a form")
@@ -144,7 +177,7 @@ async fn existed(call: &Call, db: &DatabaseName, file_id: &FileId) -> Result<boo
         Ok(_) => Ok(true),
         Err(problem) if problem.code == Code::DatabaseNotFound => {
             // The database may have been created on another replica just now.
-            call.handle().databases().info(db.clone(), call.read_options()?).await.map(|_| false)
+            call.handle().databases().info(db.clone(), call.read_options()).await.map(|_| false)
         }
         Err(problem) if problem.code == Code::MediaNotFound => Ok(false),
         Err(problem) => Err(problem),
@@ -166,14 +199,12 @@ struct MediaStatement<'a> {
 /// A media file to store, with a statement.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
-pub(crate) struct MediaForm {
+struct MediaForm {
     json: MediaStatement<'static>,
     file: Binary,
 }
 
-/// `POST /v1/db/{db}/media`.
-pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let (rows, integers) = call.parameters.form()?;
+async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     if !multipart::is_form(call) {
         return Err(ApiError::new(Code::UnsupportedMediaType, "this route takes multipart/form-data")
             .with_hint("with the parts \"json\" and \"file\"; a file without SQL goes to PUT .../media/FILE_ID"));
@@ -186,7 +217,7 @@ pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, 
     let options = call.write_options(&db, request_digest(&parts))?;
     let stored = StoredFile { db, file_id, blob: received.blob, media_type: received.media_type };
     let answer = call.handle().write(stored.operation(statements), options).await?;
-    let body = stored.info_with_results(&answer, Form::Json(rows, integers));
+    let body = stored.info_with_results(&answer, call.json_form());
     Ok(stored.respond(respond(StatusCode::CREATED, "application/json", body), &answer))
 }
 
@@ -200,8 +231,7 @@ fn read_post(text: &str) -> Result<(FileId, Vec<Statement>), ApiError> {
     Ok((body.file_id, statements))
 }
 
-/// `DELETE /v1/db/{db}/media/{file_id}`.
-pub(crate) async fn delete(db: DatabaseName, file_id: FileId, call: &Call) -> Result<Response, ApiError> {
+async fn delete(db: DatabaseName, file_id: FileId, call: &mut Call) -> Result<Response, ApiError> {
     call.refuse_preconditions()?;
     let parts = [&b"media delete"[..], db.as_str().as_bytes(), file_id.as_str().as_bytes()];
     let options = call.write_options(&db, request_digest(&parts))?;

@@ -1,25 +1,41 @@
 //! The HTTP API, with one module per resource.
+//!
+//! Each resource module declares its routes in a `routes` function, next to their handlers and query structs. `router` turns
+//! the declarations into warp filters, and `routes` joins them. To add a route, write a handler and declare it:
+//!
+//! ```text
+//! api.get(path!("media" / { file_id: FileId }), READ, get, "Download a media file")
+//!     .read_options()
+//!     .returns_as::<Binary>(OCTET_STREAM);
+//!
+//! async fn get(db: DatabaseName, file_id: FileId, query: GetQuery, call: &mut Call) -> Result<Response, ApiError>
+//! ```
+//!
+//! Authorization, query validation, metric labels and the OpenAPI document all derive from that declaration.
 
-pub(crate) mod accounts;
-pub(crate) mod admin;
-pub(crate) mod backup;
+mod accounts;
+mod admin;
+mod backup;
 pub(crate) mod changes;
-pub(crate) mod cluster;
-pub(crate) mod console;
+mod cluster;
+mod console;
 pub(crate) mod context;
-pub(crate) mod db;
-pub(crate) mod log;
-pub(crate) mod media;
-pub(crate) mod multipart;
-pub(crate) mod openapi;
+mod db;
+mod libsql;
+mod log;
+mod media;
+mod multipart;
+mod openapi;
 pub(crate) mod parameters;
-pub(crate) mod query;
-pub(crate) mod range;
-pub(crate) mod raw;
+mod query;
+mod range;
+mod raw;
 pub(crate) mod results;
 pub(crate) mod route;
+pub(crate) mod router;
 pub(crate) mod routes;
-pub(crate) mod sinks;
+mod shape;
+mod sinks;
 pub(crate) mod statement;
-pub(crate) mod status;
-pub(crate) mod transactions;
+mod status;
+mod transactions;

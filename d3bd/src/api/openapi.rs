@@ -4,15 +4,12 @@ use std::borrow::Cow;
 
 use d3b::api::MediaInfo;
 use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
-use super::route::{Content, Parameter, ParameterKind, Route};
+use super::parameters::Parameter;
+use super::route::{Content, Route};
 use crate::auth::access::Permission;
-
-pub(crate) fn schema_of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
-    generator.subschema_for::<T>()
-}
 
 /// The document for these operations.
 pub(crate) fn describe(operations: &[Route]) -> Value {
@@ -23,7 +20,7 @@ pub(crate) fn describe(operations: &[Route]) -> Value {
     let mut generator = settings.into_generator();
     let mut paths = json!({});
     for operation in operations {
-        paths[operation.path][operation.method.to_ascii_lowercase()] = operation.describe(&mut generator);
+        paths[&operation.path][operation.method.as_str().to_ascii_lowercase()] = operation.describe(&mut generator);
     }
     let problem = generator.subschema_for::<d3b::ApiErrorBody>();
     let schemas = generator.take_definitions(true);
@@ -68,23 +65,25 @@ impl Route {
             };
             json!({ "name": name, "in": "path", "required": true, "schema": schema })
         });
-        let parameters = self.parameters.iter().copied().flatten().map(Parameter::describe);
+        let parameters = self.query.parameters.iter().map(|Parameter { name, is_required, description, schema }| {
+            json!({ "name": name, "in": "query", "required": is_required, "description": description, "schema": schema })
+        });
         // PUT tells by its status whether something was created or replaced.
         let status = if self.method == "PUT" { "2XX".to_owned() } else { self.status.to_string() };
-        let error = format!("#/components/responses/{}", if self.is_hrana() { "HranaError" } else { "Problem" });
+        let error = format!("#/components/responses/{}", if self.is_hrana { "HranaError" } else { "Problem" });
         let mut description = json!({
             "summary": self.summary,
             "parameters": in_path.chain(parameters).collect::<Vec<_>>(),
             "responses": {
-                status: { "description": "Success", "content": content(self.returns, generator) },
+                status: { "description": "Success", "content": content(&self.response, generator) },
                 "default": { "$ref": error },
             },
-            "x-needs": self.need.to_string(),
+            "x-needs": self.permission.to_string(),
         });
-        if !self.takes.is_empty() {
-            description["requestBody"] = json!({ "content": content(self.takes, generator) });
+        if !self.request.is_empty() {
+            description["requestBody"] = json!({ "content": content(&self.request, generator) });
         }
-        if self.need != Permission::Nothing {
+        if self.permission != Permission::Nothing {
             // No client needs credentials while the cluster has no accounts.
             description["security"] = json!([{ "password": [] }, { "token": [] }, {}]);
         }
@@ -92,26 +91,7 @@ impl Route {
     }
 }
 
-impl Parameter {
-    fn describe(&self) -> Value {
-        let schema = match self.kind {
-            ParameterKind::Text => json!({ "type": "string" }),
-            ParameterKind::Number => json!({ "type": "integer", "minimum": 0 }),
-            ParameterKind::Duration => duration(),
-            ParameterKind::Moment => json!({ "anyOf": [{ "type": "string", "format": "date-time" }, duration()] }),
-            ParameterKind::Flag => json!({ "type": "boolean" }),
-            ParameterKind::OneOf(texts) => json!({ "enum": texts }),
-        };
-        let Parameter { name, is_required, about, .. } = self;
-        json!({ "name": name, "in": "query", "required": is_required, "description": about, "schema": schema })
-    }
-}
-
-fn duration() -> Value {
-    json!({ "type": "string", "pattern": "^[1-9][0-9]{0,8}(ms|s|m|min|h|d)?$" })
-}
-
-fn content(content: Content, generator: &mut SchemaGenerator) -> Value {
+fn content(content: &[Content], generator: &mut SchemaGenerator) -> Value {
     let types =
         content.iter().map(|(media_type, schema)| ((*media_type).to_owned(), json!({ "schema": schema(generator) })));
     Value::Object(types.collect())

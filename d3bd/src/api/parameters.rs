@@ -1,185 +1,348 @@
-//! Reads the parameters in paths and query strings.
+//! Warp filters for path and query parameters, and the query parameters that many routes share.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::fmt::Display;
+use std::future::ready;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
 
 use d3b::json::Integers;
-use d3b::{ApiError, DatabaseName, Slot, parse_duration};
+use d3b::{ApiError, DatabaseName, Slot, parse_duration, time};
+use d3b_replica::{Level, ReadOptions};
 use percent_encoding::percent_decode_str;
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use warp::{Filter, Rejection};
 
 use crate::encode::Rows;
 use crate::server::error::bad_request;
-use d3b::time;
-use d3b_replica::{Level, ReadOptions};
 
-/// The default timeout of a request.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// The longest timeout that a request may ask for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// How many bytes of values a result may have that is collected in memory.
+/// Maximum total size of the values in a buffered result.
 pub(crate) const RESULT_BYTES_MAX: u64 = 64 << 20;
 
-fn decode(segment: &str) -> Result<Cow<'_, str>, ApiError> {
-    if !segment.bytes().any(|byte| byte == b'%') {
-        return Ok(segment.into());
+/// The result of parsing a parameter. The error is boxed because filters move their output many times.
+pub(crate) type Parsed<T> = Result<T, Box<ApiError>>;
+
+/// Extracts a path parameter. `warp::path::param::<T>` alone would not percent-decode it, and would report an invalid value
+/// as 404.
+pub(crate) fn segment<T: FromStr<Err: Display> + Send + 'static>()
+-> impl Filter<Extract = (Parsed<(T,)>,), Error = Rejection> + Copy {
+    struct Segment<T>(Parsed<(T,)>);
+
+    impl<T: FromStr<Err: Display>> FromStr for Segment<T> {
+        type Err = Infallible;
+
+        fn from_str(segment: &str) -> Result<Self, Infallible> {
+            Ok(Segment(parse_segment(segment).map(|value| (value,)).map_err(Box::new)))
+        }
     }
-    let text = percent_decode_str(segment).decode_utf8();
-    text.map_err(|_| bad_request(format!("the path segment {segment:?} is not percent-encoded UTF-8")))
+
+    warp::path::param().map(|Segment(parsed)| parsed)
 }
 
-/// The same for a part of a query string. As in HTML forms, `+` is a space.
-fn decode_form(text: &str) -> Result<String, ApiError> {
-    let spaced = if text.bytes().any(|byte| byte == b'+') { text.replace('+', " ").into() } else { Cow::from(text) };
-    Ok(decode(&spaced)?.into_owned())
+fn parse_segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T, ApiError> {
+    let decoded = percent_decode_str(segment).decode_utf8();
+    let decoded = decoded.map_err(|_| bad_request(format!("path segment {segment:?} is not percent-encoded UTF-8")))?;
+    decoded.parse().map_err(|error: T::Err| bad_request(error.to_string()))
 }
 
-/// Reads a segment of a path.
-pub(crate) fn segment<T: FromStr<Err: Display>>(segment: &str) -> Result<T, ApiError> {
-    decode(segment)?.parse().map_err(|error: T::Err| bad_request(error.to_string()))
-}
-
-/// The database that a segment of a path names.
+/// Parses a path segment as a database name.
 pub(crate) fn database(name: &str) -> Result<DatabaseName, ApiError> {
-    segment(name)
+    parse_segment(name)
 }
 
-/// The parameters of a query string. The table of the routes says which ones an operation has.
-#[derive(Debug, Default)]
-pub(crate) struct Parameters {
-    pairs: Vec<(String, String)>,
+/// Extracts the handler's query struct and the shared options. `warp::query::<T>` cannot be used: it discards the reason for an
+/// error, replaces invalid UTF-8, and cannot detect unknown parameters when several structs share one query string.
+pub(crate) fn query<Q: QueryArgument>(
+    spec: &'static QuerySpec,
+) -> impl Filter<Extract = (Parsed<(Q, Options)>,), Error = Infallible> + Copy {
+    let raw = warp::query::raw().or_else(|_| ready(Ok::<_, Infallible>((String::new(),))));
+    raw.map(move |query: String| {
+        let options = spec.validate(&query)?;
+        Ok((Q::parse(spec, &query)?, options))
+    })
 }
 
-impl Parameters {
-    pub(crate) fn parse(query: &str) -> Result<Parameters, ApiError> {
-        let mut pairs: Vec<(String, String)> = Vec::new();
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = decode_form(name)?;
-            let value = decode_form(value)?;
-            if pairs.iter().any(|(known, _)| *known == name) {
-                return Err(bad_request(format!("the parameter {name:?} is given twice")));
+/// A handler's query argument: `(T,)` for a struct, or `()` if it takes none.
+pub(crate) trait QueryArgument: Sized + Send + 'static {
+    fn spec() -> QuerySpec;
+    fn parse(spec: &QuerySpec, query: &str) -> Result<Self, ApiError>;
+}
+
+impl QueryArgument for () {
+    fn spec() -> QuerySpec {
+        QuerySpec::default()
+    }
+
+    fn parse(_: &QuerySpec, _: &str) -> Result<(), ApiError> {
+        Ok(())
+    }
+}
+
+impl<T: DeserializeOwned + JsonSchema + Send + 'static> QueryArgument for (T,) {
+    fn spec() -> QuerySpec {
+        let mut spec = QuerySpec::default();
+        spec.declare::<T>();
+        spec
+    }
+
+    fn parse(spec: &QuerySpec, query: &str) -> Result<(T,), ApiError> {
+        Ok((spec.parse(query)?,))
+    }
+}
+
+pub(crate) struct Parameter {
+    pub(crate) name: String,
+    pub(crate) is_required: bool,
+    pub(crate) description: String,
+    pub(crate) schema: Value,
+}
+
+/// The query parameters that a route accepts.
+#[derive(Default)]
+pub(crate) struct QuerySpec {
+    pub(crate) parameters: Vec<Parameter>,
+    pub(crate) has_timeout: bool,
+    pub(crate) has_consistency: bool,
+    pub(crate) has_format: bool,
+    /// Whether undeclared parameters are ignored. By default they are rejected, so that a typo cannot go unnoticed.
+    pub(crate) is_lenient: bool,
+}
+
+impl QuerySpec {
+    /// Declares one parameter per field of `T`. The field's doc comment becomes its description.
+    pub(crate) fn declare<T: JsonSchema>(&mut self) {
+        let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
+        self.declare_properties(T::json_schema(&mut settings.into_generator()).as_value());
+    }
+
+    fn declare_properties(&mut self, object: &Value) {
+        for (name, property) in object["properties"].as_object().into_iter().flatten() {
+            let mut schema = property.as_object().cloned().unwrap_or_default();
+            // schemars makes an `Option` nullable, but a query string has no null.
+            for list in schema.values_mut().filter_map(Value::as_array_mut) {
+                list.retain(|item| !(item.is_null() || item == "null" || item["type"] == "null"));
             }
-            pairs.push((name, value));
-        }
-        Ok(Parameters { pairs })
-    }
-
-    fn get(&self, name: &str) -> Option<&str> {
-        self.pairs.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
-    }
-
-    pub(crate) fn text(&self, name: &str) -> Option<String> {
-        self.get(name).map(str::to_owned)
-    }
-
-    /// The parameters such as `name[1]`, by what stands in their brackets.
-    pub(crate) fn indexed(&self, name: &str) -> BTreeMap<String, String> {
-        let index = |full: &str| Some(full.strip_prefix(name)?.strip_prefix('[')?.strip_suffix(']')?.to_owned());
-        self.pairs.iter().filter_map(|(full, value)| Some((index(full)?, value.clone()))).collect()
-    }
-
-    /// Reads `limit`, the size of a page.
-    pub(crate) fn limit(&self, limit_max: u32) -> Result<Option<u32>, ApiError> {
-        let Some(limit) = self.number("limit")? else { return Ok(None) };
-        let limit = u32::try_from(limit).ok().filter(|limit| (1..=limit_max).contains(limit));
-        limit.map(Some).ok_or_else(|| bad_request(format!("limit must be between 1 and {limit_max}")))
-    }
-
-    /// Reads a boolean parameter. Without a value it is true.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
-        match self.get(name) {
-            None | Some("false" | "0") => Ok(false),
-            Some("" | "true" | "1") => Ok(true),
-            Some(other) => Err(bad_request(format!("{name} must be true or false, not {other:?}"))),
-        }
-    }
-
-    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
-        let Some(text) = self.text(name) else { return Ok(None) };
-        let number = text.parse().map_err(|_| bad_request(format!("{name} must be a whole number, not {text:?}")))?;
-        Ok(Some(number))
-    }
-
-    fn duration(&self, name: &str) -> Result<Option<Duration>, ApiError> {
-        let Some(text) = self.text(name) else { return Ok(None) };
-        let problem = || bad_request(format!("{name} must be a duration such as 500ms, 5s or 2m, not {text:?}"));
-        parse_duration(&text).map(Some).ok_or_else(problem)
-    }
-
-    /// Reads a moment: a time in RFC 3339, or how long ago it was. Returns milliseconds since 1970.
-    pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, ApiError> {
-        let Some(text) = self.text(name) else { return Ok(None) };
-        let ago = parse_duration(&text).and_then(|ago| SystemTime::now().checked_sub(ago)).map(time::milliseconds);
-        ago.or_else(|| time::parse(&text)).map(Some).ok_or_else(|| {
-            bad_request(format!("{name} must be a time such as 2026-11-24T08:15:00Z or 12h, not {text:?}"))
-        })
-    }
-
-    pub(crate) fn timeout(&self) -> Result<Timeout, ApiError> {
-        let told = self.duration("timeout")?;
-        if told.is_some_and(|told| told.is_zero() || told > TIMEOUT_MAX) {
-            return Err(bad_request(format!("timeout must be above zero, and at most {} s", TIMEOUT_MAX.as_secs())));
-        }
-        Ok(Timeout(told))
-    }
-
-    /// Reads `level`, `slot` and `max_staleness`. `None` if none of them is given.
-    pub(crate) fn level(&self) -> Result<Option<Level>, ApiError> {
-        let slot = self.number("slot")?;
-        let max_staleness = self.duration("max_staleness")?;
-        match (self.get("level"), slot, max_staleness) {
-            (None, None, None) => Ok(None),
-            (Some("linearizable"), None, None) => Ok(Some(Level::Linearizable)),
-            (Some("stale"), None, max_staleness) => Ok(Some(Level::Stale { max_staleness })),
-            (Some("at-least"), Some(slot), None) => Ok(Some(Level::AtLeast(Slot(slot)))),
-            (Some("at-least"), None, _) => {
-                Err(bad_request("level=at-least needs slot=, the value of an earlier D3b-Slot header"))
-            }
-            (Some("linearizable" | "stale" | "at-least") | None, _, _) => {
-                Err(bad_request("slot belongs to level=at-least, and max_staleness to level=stale"))
-            }
-            (Some(other), _, _) => {
-                Err(bad_request(format!("level must be linearizable, stale or at-least, not {other:?}")))
-            }
+            let description = schema.remove("description").unwrap_or_default();
+            self.parameters.push(Parameter {
+                name: name.clone(),
+                is_required: object["required"].as_array().is_some_and(|names| names.iter().any(|item| item == name)),
+                description: description.as_str().unwrap_or_default().replace('\n', " "),
+                schema: schema.into(),
+            });
         }
     }
 
-    /// Reads the parameters that every read has.
-    pub(crate) fn read(&self) -> Result<ReadParameters, ApiError> {
-        Ok(ReadParameters { level: self.level()?.unwrap_or(Level::Linearizable), timeout: self.timeout()? })
+    /// Checks the encoding and the parameter names, and parses the shared options.
+    fn validate(&self, query: &str) -> Result<Options, ApiError> {
+        let mut options = Options::default();
+        if query.is_empty() || (self.is_lenient && self.parameters.is_empty()) {
+            return Ok(options);
+        }
+        if percent_decode_str(query).decode_utf8().is_err() {
+            return Err(bad_request("the query string is not percent-encoded UTF-8"));
+        }
+        let mut seen = BTreeSet::new();
+        for (name, _) in form_urlencoded::parse(query.as_bytes()) {
+            if !self.is_lenient && self.find(&name).is_none() {
+                let names: Vec<&str> = self.parameters.iter().map(|parameter| parameter.name.as_str()).collect();
+                let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+                let error = bad_request(format!("unknown query parameter {name:?}"));
+                return Err(error.with_hint(format!("supported parameters: {names}")));
+            }
+            if let Some(name) = seen.replace(name) {
+                return Err(bad_request(format!("duplicate query parameter {name:?}")));
+            }
+        }
+        if self.has_timeout && seen.contains("timeout") {
+            options.timeout = self.parse::<TimeoutQuery>(query)?.validate()?;
+        }
+        if self.has_consistency {
+            options.level = self.parse::<ConsistencyQuery>(query)?.level()?;
+        }
+        if self.has_format {
+            let FormatQuery { format, ints } = self.parse(query)?;
+            options.rows = if format == Some(RowFormat::Objects) { Rows::Objects } else { Rows::Arrays };
+            options.integers = integers(ints);
+        }
+        Ok(options)
     }
 
-    pub(crate) fn form(&self) -> Result<(Rows, Integers), ApiError> {
-        let rows = match self.get("format") {
-            None | Some("arrays") => Rows::Arrays,
-            Some("objects") => Rows::Objects,
-            Some(other) => {
-                return Err(bad_request(format!("format must be arrays or objects, not {other:?}"))
-                    .with_hint("CSV and NDJSON are asked for with Accept: text/csv and Accept: application/x-ndjson"));
-            }
+    /// Deserializes the parameters that `T` has fields for, and ignores the others.
+    pub(crate) fn parse<T: DeserializeOwned>(&self, query: &str) -> Result<T, ApiError> {
+        let parse = |query: &str| serde_urlencoded::from_str::<T>(query);
+        parse(query).map_err(|error| self.explain(query, &error, &|pair| parse(pair).err().as_ref() == Some(&error)))
+    }
+
+    /// Serde does not name the invalid field, so this looks for the pair that causes the same error on its own.
+    fn explain(&self, query: &str, error: &dyn Display, fails: &dyn Fn(&str) -> bool) -> ApiError {
+        let pairs = |query| form_urlencoded::parse(str::as_bytes(query));
+        let mut required = self.parameters.iter().filter(|parameter| parameter.is_required);
+        if let Some(missing) = required.find(|parameter| !pairs(query).any(|(name, _)| name == parameter.name)) {
+            return bad_request(format!("missing query parameter {:?}", missing.name));
+        }
+        let Some((name, value)) = query.split('&').filter(|pair| fails(pair)).flat_map(pairs).next() else {
+            return bad_request(format!("invalid query string: {error}"));
         };
-        Ok((rows, self.integers()?))
+        let error = bad_request(format!("invalid value {value:?} for query parameter {name:?}: {error}"));
+        ApiError { hint: self.find(&name).map(|parameter| format!("{name}: {}", parameter.description)), ..error }
     }
 
-    /// Reads how integers are written.
-    pub(crate) fn integers(&self) -> Result<Integers, ApiError> {
-        match self.get("ints") {
-            None | Some("number") => Ok(Integers::Numbers),
-            Some("string") => Ok(Integers::Strings),
-            Some(other) => Err(bad_request(format!("ints must be number or string, not {other:?}"))),
+    fn find(&self, name: &str) -> Option<&Parameter> {
+        self.parameters.iter().find(|parameter| parameter.name == name)
+    }
+}
+
+/// The values of the shared query parameters. Those that the route does not accept keep their defaults.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Options {
+    pub(crate) timeout: Timeout,
+    /// `None` if the client did not choose a consistency level.
+    pub(crate) level: Option<Level>,
+    pub(crate) rows: Rows,
+    pub(crate) integers: Integers,
+}
+
+impl Options {
+    pub(crate) fn read(&self) -> ReadParameters {
+        ReadParameters { level: self.level.unwrap_or(Level::Linearizable), timeout: self.timeout }
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct TimeoutQuery {
+    /// Request timeout, such as 500ms or 2m
+    timeout: Option<DurationValue>,
+}
+
+impl TimeoutQuery {
+    fn validate(self) -> Result<Timeout, ApiError> {
+        let timeout = self.timeout.map(|timeout| timeout.0);
+        if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
+            return Err(bad_request(format!("timeout must be positive and at most {}s", TIMEOUT_MAX.as_secs())));
+        }
+        Ok(Timeout(timeout))
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct ConsistencyQuery {
+    /// Read consistency level
+    level: Option<LevelName>,
+    /// With level=at-least: the slot that the read must reflect
+    slot: Option<u64>,
+    /// With level=stale: the maximum age of the data
+    max_staleness: Option<DurationValue>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+enum LevelName {
+    Linearizable,
+    Stale,
+    AtLeast,
+}
+
+impl ConsistencyQuery {
+    pub(crate) fn level(self) -> Result<Option<Level>, ApiError> {
+        match (self.level, self.slot, self.max_staleness.map(|staleness| staleness.0)) {
+            (None, None, None) => Ok(None),
+            (Some(LevelName::Linearizable), None, None) => Ok(Some(Level::Linearizable)),
+            (Some(LevelName::Stale), None, max_staleness) => Ok(Some(Level::Stale { max_staleness })),
+            (Some(LevelName::AtLeast), Some(slot), None) => Ok(Some(Level::AtLeast(Slot(slot)))),
+            (Some(LevelName::AtLeast), None, _) => {
+                Err(bad_request("level=at-least requires slot, the D3b-Slot header of an earlier response"))
+            }
+            _ => Err(bad_request("slot requires level=at-least, and max_staleness requires level=stale")),
         }
     }
+}
 
-    /// Refuses parameters with other names, so that a misspelled parameter is never ignored.
-    pub(crate) fn check(&self, known: impl Iterator<Item = &'static str> + Clone) -> Result<(), ApiError> {
-        let unknown = self.pairs.iter().find(|(name, _)| !known.clone().any(|known| known == name));
-        let Some((unknown, _)) = unknown else { return Ok(()) };
-        let known = known.collect::<Vec<_>>().join(", ");
-        let hint = format!("it has {}", if known.is_empty() { "no parameters" } else { &known });
-        Err(bad_request(format!("this route has no parameter {unknown:?}")).with_hint(hint))
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct FormatQuery {
+    /// JSON type of a row. For CSV or NDJSON, send Accept: text/csv or Accept: application/x-ndjson
+    format: Option<RowFormat>,
+    /// JSON type of an integer
+    ints: Option<IntegerFormat>,
+}
+
+#[derive(PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum RowFormat {
+    Arrays,
+    Objects,
+}
+
+#[derive(PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum IntegerFormat {
+    Number,
+    String,
+}
+
+pub(crate) fn integers(format: Option<IntegerFormat>) -> Integers {
+    if format == Some(IntegerFormat::String) { Integers::Strings } else { Integers::Numbers }
+}
+
+/// A boolean parameter. A name without a value means true, and an absent parameter means false.
+#[derive(Default, JsonSchema)]
+pub(crate) struct Flag(pub(crate) bool);
+
+impl<'de> Deserialize<'de> for Flag {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Flag, D::Error> {
+        match String::deserialize(deserializer)?.as_str() {
+            "" | "true" | "1" => Ok(Flag(true)),
+            "false" | "0" => Ok(Flag(false)),
+            _ => Err(D::Error::custom("expected true or false")),
+        }
+    }
+}
+
+#[derive(JsonSchema)]
+struct DurationValue(#[schemars(schema_with = "duration_schema")] Duration);
+
+impl<'de> Deserialize<'de> for DurationValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DurationValue, D::Error> {
+        let duration = parse_duration(&String::deserialize(deserializer)?);
+        duration.map(DurationValue).ok_or_else(|| D::Error::custom("expected a duration such as 500ms, 5s or 2m"))
+    }
+}
+
+fn duration_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "type": "string", "pattern": "^[1-9][0-9]{0,8}(ms|s|m|min|h|d)?$" })
+}
+
+/// Milliseconds since the Unix epoch, given as an RFC 3339 timestamp or as a duration before now.
+#[derive(JsonSchema)]
+pub(crate) struct Timestamp(#[schemars(schema_with = "timestamp_schema")] pub(crate) u64);
+
+impl<'de> Deserialize<'de> for Timestamp {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let ago = parse_duration(&text).and_then(|ago| SystemTime::now().checked_sub(ago)).map(time::milliseconds);
+        let timestamp = ago.or_else(|| time::parse(&text)).map(Timestamp);
+        timestamp
+            .ok_or_else(|| D::Error::custom("expected a time such as 2026-11-24T08:15:00Z or a duration such as 12h"))
+    }
+}
+
+fn timestamp_schema(generator: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "anyOf": [{ "type": "string", "format": "date-time" }, duration_schema(generator)] })
+}
+
+/// Validates the `limit` parameter of a paginated list.
+pub(crate) fn page_size(limit: Option<u32>, max: u32) -> Result<Option<u32>, ApiError> {
+    match limit {
+        Some(limit) if !(1..=max).contains(&limit) => {
+            Err(bad_request(format!("limit must be between 1 and {max}, not {limit}")))
+        }
+        limit => Ok(limit),
     }
 }
 
@@ -217,62 +380,84 @@ impl ReadParameters {
 mod tests {
     use super::*;
 
-    fn parse(query: &str) -> Parameters {
-        Parameters::parse(query).unwrap()
+    #[derive(Deserialize, JsonSchema)]
+    struct Example {
+        /// The statement
+        sql: String,
+        #[serde(default)]
+        force: Flag,
     }
 
-    #[track_caller]
-    fn check_level(query: &str, expected: Result<Option<Level>, &str>) {
-        match (parse(query).level(), expected) {
-            (Ok(level), Ok(expected)) => assert_eq!(level, expected, "{query}"),
-            (Err(problem), Err(expected)) => assert!(problem.detail.contains(expected), "{query}: {problem}"),
-            (found, expected) => panic!("{query}: {found:?} instead of {expected:?}"),
+    fn spec() -> QuerySpec {
+        let mut spec = QuerySpec { has_timeout: true, has_consistency: true, has_format: true, ..<(Example,)>::spec() };
+        spec.declare::<TimeoutQuery>();
+        spec.declare::<ConsistencyQuery>();
+        spec.declare::<FormatQuery>();
+        spec
+    }
+
+    fn parse(query: &str) -> Result<(Example, Options), ApiError> {
+        let options = spec().validate(query)?;
+        Ok((spec().parse(query)?, options))
+    }
+
+    #[test]
+    fn parses_consistency_levels() {
+        let level = |query| spec().validate(query).unwrap().level;
+        assert_eq!(level(""), None);
+        assert_eq!(level("level=linearizable"), Some(Level::Linearizable));
+        assert_eq!(level("level=stale"), Some(Level::Stale { max_staleness: None }));
+        let max_staleness = Some(Duration::from_millis(1500));
+        assert_eq!(level("level=stale&max_staleness=1500ms"), Some(Level::Stale { max_staleness }));
+        assert_eq!(level("slot=7&level=at-least"), Some(Level::AtLeast(Slot(7))));
+    }
+
+    #[test]
+    fn decodes_form_encoding_and_flags() {
+        let (query, options) = parse("sql=SELECT+1%2B1&&format=objects&ints=string&force").unwrap();
+        assert_eq!(query.sql, "SELECT 1+1");
+        assert!(query.force.0);
+        assert_eq!((options.rows, options.integers), (Rows::Objects, Integers::Strings));
+        assert!(!parse("sql=&force=0").unwrap().0.force.0);
+    }
+
+    #[test]
+    fn errors_name_the_parameter() {
+        for (query, expected) in [
+            ("level=at-least", "requires slot"),
+            ("slot=7", "slot requires"),
+            ("level=stale&slot=7", "slot requires"),
+            ("level=fresh", "\"fresh\" for query parameter \"level\""),
+            ("level=at-least&slot=-1", "\"-1\" for query parameter \"slot\""),
+            ("level=stale&max_staleness=soon", "\"max_staleness\": expected a duration"),
+            ("timeout=2h", "at most"),
+            ("sql=1&force=maybe", "\"maybe\" for query parameter \"force\""),
+            ("force", "missing query parameter \"sql\""),
+            ("sql=%ff", "UTF-8"),
+            ("sql=1&s%71l=2", "duplicate query parameter \"sql\""),
+            ("tiemout=5s", "unknown query parameter \"tiemout\""),
+        ] {
+            let error = parse(query).err().expect(query);
+            assert!(error.detail.contains(expected), "{query}: {error}");
         }
+        assert!(parse("tiemout=5s").err().unwrap().hint.unwrap().contains("timeout"));
     }
 
     #[test]
-    fn levels() {
-        check_level("", Ok(None));
-        check_level("level=linearizable", Ok(Some(Level::Linearizable)));
-        check_level("level=stale", Ok(Some(Level::Stale { max_staleness: None })));
-        let bound = Some(Duration::from_millis(1500));
-        check_level("level=stale&max_staleness=1500ms", Ok(Some(Level::Stale { max_staleness: bound })));
-        check_level("slot=7&level=at-least", Ok(Some(Level::AtLeast(Slot(7)))));
-        check_level("level=at-least", Err("needs slot="));
-        check_level("slot=7", Err("slot belongs to"));
-        check_level("level=stale&slot=7", Err("slot belongs to"));
-        check_level("level=fresh", Err("must be linearizable, stale or at-least"));
-        check_level("level=at-least&slot=-1", Err("whole number"));
-        check_level("level=stale&max_staleness=soon", Err("must be a duration"));
+    fn derives_parameters_from_fields() {
+        let spec = spec();
+        let sql = spec.find("sql").unwrap();
+        assert!(sql.is_required && sql.description == "The statement");
+        assert!(!spec.find("force").unwrap().is_required);
+        assert_eq!(spec.find("ints").unwrap().schema["enum"], serde_json::json!(["number", "string"]));
     }
 
     #[test]
-    fn forms_and_percent_encoding() {
-        let parameters = parse("sql=SELECT+1%2B1&format=objects&ints=string");
-        assert_eq!(parameters.text("sql").as_deref(), Some("SELECT 1+1"));
-        assert_eq!(parameters.form().unwrap(), (Rows::Objects, Integers::Strings));
-        parameters.check(["sql", "format", "ints"].into_iter()).unwrap();
-        assert!(Parameters::parse("sql=%ff").is_err());
-        assert!(Parameters::parse("a=1&a=2").unwrap_err().detail.contains("given twice"));
-    }
-
-    #[test]
-    fn unknown_parameters_are_refused() {
-        let problem = parse("tiemout=5s").check(["timeout"].into_iter()).unwrap_err();
-        assert!(problem.detail.contains("tiemout") && problem.hint.unwrap().contains("timeout"));
-    }
-
-    #[test]
-    fn rejects_timeout_above_limit() {
-        assert!(parse("timeout=2h").timeout().unwrap_err().detail.contains("at most"));
-    }
-
-    #[test]
-    fn names_in_paths() {
+    fn decodes_path_segments() {
         assert_eq!(database("shop").unwrap().as_str(), "shop");
-        assert_eq!(segment::<d3b::FileId>("a%2Fb%20c").unwrap().as_str(), "a/b c");
+        assert_eq!(parse_segment::<d3b::FileId>("a%2Fb%20c").unwrap().as_str(), "a/b c");
         assert!(database("%2e%2e").is_err());
-        assert!(segment::<d3b::FileId>("%ff").is_err());
-        assert!(segment::<d3b::FileId>("a%0ab").is_err());
+        assert!(parse_segment::<d3b::FileId>("%ff").is_err());
+        assert!(parse_segment::<d3b::FileId>("a%0ab").is_err());
     }
 }

@@ -1,76 +1,126 @@
 //! `/v1/db/{db}/query`, `/batch` and `/script`: runs SQL.
 
 use d3b::script::{INLINE_BYTES_MAX, ScriptText, timeout};
-use d3b::{OperationResult, ApiError, Counters, DatabaseName, Digest, Operation};
+use d3b::{ApiError, Counters, DatabaseName, Digest, Operation, OperationResult};
 use hyper::StatusCode;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use warp::reply::Response;
 
 use super::context::{Call, request_digest, respond, with_slot};
+use super::openapi::{BatchResults, QueryResult, ScriptResults};
+use super::parameters::Flag;
 use super::results::{MakeWriteOptions, Run, of_write};
+use super::route::NDJSON;
+use super::router::{DatabaseRouter, READ, WRITE, path};
 use super::statement;
 use super::transactions;
-use crate::encode::{self, Form};
+use crate::encode;
 use crate::server::body::{check_length, utf8};
 use crate::server::error::bad_request;
 
-/// `GET /v1/db/{db}/query`.
-pub(crate) async fn get(db: DatabaseName, call: &Call) -> Result<Response, ApiError> {
-    let sql = call.parameters.text("sql").ok_or_else(|| bad_request("the parameter sql is missing"))?;
-    let args = call.parameters.text("args");
-    let read = call.parameters.read()?;
-    let statement = statement::read_query_string(sql, args.as_deref())?;
-    Run { db, statement, read, write: None, form: call.form()? }.run(call).await
+pub(super) fn routes(api: &mut DatabaseRouter) {
+    // Readers may use POST too. A statement that turns out to write is rejected when its write options are built.
+    api.post(path!("query"), READ, post, "Execute a statement")
+        .read_options()
+        .format()
+        .takes::<statement::QueryBody<'_>>()
+        .returns::<QueryResult>()
+        .returns_as::<String>("text/csv")
+        .returns_as::<String>(NDJSON);
+    api.get(path!("query"), READ, get, "Execute a read-only statement")
+        .read_options()
+        .format()
+        .returns::<QueryResult>()
+        .returns_as::<String>("text/csv")
+        .returns_as::<String>(NDJSON);
+    api.post(path!("batch"), WRITE, batch, "Execute statements atomically")
+        .read_options()
+        .format()
+        .takes::<statement::BatchBody<'_>>()
+        .returns::<BatchResults>();
+    api.post(path!("script"), WRITE, script, "Execute an SQL script of any size atomically")
+        .timeout()
+        .format()
+        .takes_as::<String>("text/plain")
+        .returns::<ScriptResults>();
 }
 
-/// `POST /v1/db/{db}/query`.
-pub(crate) async fn post(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let transaction = call.parameters.text("transaction");
-    let read = call.parameters.read()?;
-    let form = call.form()?;
+#[derive(Deserialize, JsonSchema)]
+struct GetQuery {
+    /// The SQL statement
+    sql: String,
+    /// Its arguments, as JSON
+    args: Option<String>,
+}
+
+async fn get(db: DatabaseName, query: GetQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let statement = statement::read_query_string(query.sql, query.args.as_deref())?;
+    Run { db, statement, read: call.options.read(), write: None, form: call.form() }.run(call).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct PostQuery {
+    /// The ID of an open transaction
+    transaction: Option<String>,
+}
+
+async fn post(db: DatabaseName, query: PostQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let form = call.form();
     let body = call.json_body().await?;
     let statement = statement::read_query(&utf8(&body)?)?;
-    if let Some(id) = transaction {
+    if let Some(id) = query.transaction {
         return Box::pin(transactions::query(db, &id, statement, form, call)).await;
     }
     let name = db.clone();
     let request = move || request_digest(&[b"query", name.as_str().as_bytes(), &body]);
     let write: MakeWriteOptions = Box::new(call.make_write_options(&db, request)?);
-    Run { db, statement, read, write: Some(write), form }.run(call).await
+    Run { db, statement, read: call.options.read(), write: Some(write), form }.run(call).await
 }
 
-/// `POST /v1/db/{db}/batch`.
-pub(crate) async fn batch(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let (rows, integers) = call.parameters.form()?;
+#[derive(Deserialize, JsonSchema)]
+struct BatchQuery {
+    /// Run read-only statements on one replica, bypassing the log
+    #[serde(default)]
+    read_only: Flag,
+}
+
+async fn batch(db: DatabaseName, query: BatchQuery, call: &mut Call) -> Result<Response, ApiError> {
     let body = call.json_body().await?;
     let statement::Batch { statements, deferred_foreign_keys } = statement::read_batch(&utf8(&body)?)?;
-    if call.parameters.flag("read_only")? {
+    if query.read_only.0 {
         if statements.iter().any(|statement| statement.expect.is_some()) {
             return Err(bad_request("a batch with read_only takes no expect"));
         }
-        let (results, slot) = call.handle().databases().read_batch(db, statements, call.read_options()?).await?;
-        let out = encode::batch(&OperationResult::Results(results), Form::Json(rows, integers), slot);
+        let (results, slot) = call.handle().databases().read_batch(db, statements, call.read_options()).await?;
+        let out = encode::batch(&OperationResult::Results(results), call.json_form(), slot);
         return Ok(with_slot(respond(StatusCode::OK, "application/json", out), slot));
     }
-    if call.parameters.level()?.is_some() {
+    if call.options.level.is_some() {
         return Err(bad_request("level belongs to a batch with read_only=true"));
     }
     let name = db.clone();
     let options = call.make_write_options(&db, move || request_digest(&[b"batch", name.as_str().as_bytes(), &body]))?();
     let operation = Operation::Sql { db, statements, deferred_foreign_keys, media: None };
     let answer = call.handle().write(operation, options).await?;
-    let out = encode::batch(&answer.result, Form::Json(rows, integers), answer.slot);
+    let out = encode::batch(&answer.result, call.json_form(), answer.slot);
     Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
 }
 
-/// `POST /v1/db/{db}/script`.
-pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    let (rows, integers) = call.parameters.form()?;
-    let counter = |name| {
-        let number = call.parameters.text(name).map_or(Ok(0), |text| text.parse());
-        number.map_err(|_| bad_request(format!("{name} must be an integer")))
+#[derive(Deserialize, JsonSchema)]
+struct ScriptQuery {
+    /// Initial value of last_insert_rowid()
+    last_insert_rowid: Option<i64>,
+    /// Initial value of changes()
+    changes: Option<i64>,
+}
+
+async fn script(db: DatabaseName, query: ScriptQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let counters = Counters {
+        last_insert_rowid: query.last_insert_rowid.unwrap_or(0),
+        changes: query.changes.unwrap_or(0),
+        total_changes: 0,
     };
-    let counters =
-        Counters { last_insert_rowid: counter("last_insert_rowid")?, changes: counter("changes")?, total_changes: 0 };
     let body = call.take_body();
     let upload_max = call.shared.upload_max;
     let text = if check_length(&call.headers, u64::MAX)?.is_some_and(|length| length <= INLINE_BYTES_MAX) {
@@ -85,11 +135,11 @@ pub(crate) async fn script(db: DatabaseName, call: &mut Call) -> Result<Response
     };
     let mut options = call.write_options(&db, request_digest(&[b"script", db.as_str().as_bytes(), &digest.0]))?;
     options.counters = counters;
-    options.deadline = call.timeout.deadline_or(timeout(text.size()));
+    options.deadline = call.options.timeout.deadline_or(timeout(text.size()));
     let answer = call.handle().write(Operation::Script { db, text }, options).await?;
     let changes = encode::results(&answer.result).last().map_or(0, |summary| summary.counters.changes);
     let mut out = vec![b'{'];
-    encode::write_results(&mut out, &answer.result, Form::Json(rows, integers));
+    encode::write_results(&mut out, &answer.result, call.json_form());
     out.extend_from_slice(format!(",\"changes\":{changes},\"slot\":{}}}\n", answer.slot).as_bytes());
     Ok(of_write(respond(StatusCode::OK, "application/json", out), &answer))
 }

@@ -12,14 +12,28 @@ use warp::reply::Response;
 use super::context::{Call, request_digest};
 use super::media;
 use super::multipart;
+use super::openapi::{AnyObject, Binary};
 use super::results::{MakeWriteOptions, Run, written};
+use super::route::OCTET_STREAM;
+use super::router::{Router, path};
 use super::statement;
+use crate::auth::access::Permission::Account;
 use crate::encode::Form;
 use crate::hrana::{self, legacy};
 use crate::server::addressing::no_database;
 use crate::server::body::utf8;
 use crate::server::error::{self, bad_request};
 use d3b_replica::{Level, ReadOptions};
+
+pub(super) fn routes(api: &mut Router) {
+    // The body names the database, so the handler checks the role.
+    api.post(path!(), Account, post, "Use the original API")
+        .read_options()
+        .takes::<AnyObject>()
+        .takes_as::<AnyObject>("multipart/form-data")
+        .returns::<Vec<AnyObject>>()
+        .returns_as::<Binary>(OCTET_STREAM);
+}
 
 /// The JSON of a request. Unknown members are ignored, as they always were.
 #[derive(Deserialize)]
@@ -48,9 +62,7 @@ enum MediaRequest {
     Get(FileId),
 }
 
-/// `POST /`.
-pub(crate) async fn post(call: &mut Call) -> Result<Response, ApiError> {
-    let read = call.parameters.read()?;
+async fn post(call: &mut Call) -> Result<Response, ApiError> {
     if multipart::is_form(call) {
         return Box::pin(upload(call)).await;
     }
@@ -70,7 +82,7 @@ pub(crate) async fn post(call: &mut Call) -> Result<Response, ApiError> {
     }
     let statement = statement.ok_or_else(|| bad_request("\"query\" is empty"))?;
     let write: MakeWriteOptions = Box::new(call.make_write_options(&table, request)?);
-    Run { db: table, statement, read, write: Some(write), form: Form::Legacy }.run(call).await
+    Run { db: table, statement, read: call.options.read(), write: Some(write), form: Form::Legacy }.run(call).await
 }
 
 async fn with_media(
@@ -88,7 +100,7 @@ async fn with_media(
         }
         MediaRequest::Get(file_id) => {
             let media = call.handle().media().open(table, file_id).await?;
-            media::serve(call, &media).await
+            media::serve(call, &media, false).await
         }
         MediaRequest::Delete(file_id) => {
             let options = call.write_options(&table, request)?;
@@ -149,7 +161,7 @@ async fn database_of(call: &Call, file_id: &FileId) -> Result<DatabaseName, ApiE
         arguments: Arguments::Positional(vec![Value::Text(file_id.as_str().to_owned())]),
         expect: None,
     };
-    let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..call.read_options()? };
+    let options = ReadOptions { level: Level::Stale { max_staleness: None }, ..call.read_options() };
     let (FirstText(name), _) =
         call.handle().read(DatabaseName::catalogue(), statement, options, FirstText(None)).await?;
     let missing = || ApiError::new(Code::MediaNotFound, format!("no database was uploaded as {:?}", file_id.as_str()));

@@ -1,17 +1,37 @@
 //! `/v1/sinks`: manages the sinks that deliver changes to webhooks.
 
-use d3b::api::sinks::{SinkInfo, SinkList, SinkPause, SinkSummary};
+use d3b::api::sinks::{SinkChanged, SinkInfo, SinkList, SinkPause, SinkSummary};
 use d3b::sink::{SinkChange, SinkTarget, StoredSink};
 use d3b::{ApiError, DatabaseName};
 use hyper::StatusCode;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use warp::reply::Response;
 
 use super::context::{Call, json, request_digest, with_slot};
+use super::router::{DatabaseRouter, Router, path};
+use crate::auth::access::Permission::Admin;
 use crate::server::error::bad_request;
 use crate::webhooks::{Webhook, redact_url};
 
-/// `POST /v1/db/{db}/sinks`.
-pub(crate) async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
+pub(super) fn database_routes(api: &mut DatabaseRouter) {
+    api.post(path!("sinks"), Admin, add, "Deliver future changes to a webhook")
+        .timeout()
+        .takes::<SinkTarget>()
+        .returns::<SinkChanged>()
+        .status(201);
+}
+
+pub(super) fn routes(api: &mut Router) {
+    api.get(path!("sinks"), Admin, list, "List sinks and their backlogs").read_options().returns::<SinkList>();
+    api.patch(path!("sinks" / { id: String }), Admin, pause, "Pause or resume a sink")
+        .timeout()
+        .takes::<SinkPause>()
+        .returns::<SinkChanged>();
+    api.delete(path!("sinks" / { id: String }), Admin, remove, "Remove a sink").timeout().returns::<SinkChanged>();
+}
+
+async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
     let target: SinkTarget = call.read_json().await?;
     Webhook::new(&target)?;
     // The digest of a request is stored, and would help to guess the secrets.
@@ -19,22 +39,24 @@ pub(crate) async fn add(db: DatabaseName, call: &mut Call) -> Result<Response, A
     change(SinkChange::Add { db, target: Box::new(target) }, &request, StatusCode::CREATED, call).await
 }
 
-/// `PATCH /v1/sinks/{id}`.
-pub(crate) async fn pause(id: String, call: &mut Call) -> Result<Response, ApiError> {
+async fn pause(id: String, call: &mut Call) -> Result<Response, ApiError> {
     let (id, SinkPause { paused }) = (parse_id(&id)?, call.read_json().await?);
     change(SinkChange::Pause { id, is_paused: paused }, &format!("pause {id} {paused}"), StatusCode::OK, call).await
 }
 
-/// `DELETE /v1/sinks/{id}`.
-pub(crate) async fn remove(id: String, call: &Call) -> Result<Response, ApiError> {
+async fn remove(id: String, call: &mut Call) -> Result<Response, ApiError> {
     let id = parse_id(&id)?;
     change(SinkChange::Remove { id }, &format!("remove {id}"), StatusCode::OK, call).await
 }
 
-/// `GET /v1/sinks`.
-pub(crate) async fn list(call: &Call) -> Result<Response, ApiError> {
-    let db = call.parameters.text("db");
-    let sinks = call.handle().sinks().list(call.read_options()?).await?;
+#[derive(Deserialize, JsonSchema)]
+struct ListQuery {
+    /// Only sinks of this database
+    db: Option<String>,
+}
+
+async fn list(ListQuery { db }: ListQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let sinks = call.handle().sinks().list(call.read_options()).await?;
     let sinks = sinks.into_iter().filter(|sink| db.as_ref().is_none_or(|db| db == sink.db.as_str()));
     Ok(json(StatusCode::OK, &SinkList { sinks: sinks.map(info).collect() }))
 }

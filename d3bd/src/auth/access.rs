@@ -21,7 +21,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::passwords::Passwords;
 use super::shape_token::{self, ShapeAccess};
-use crate::api::parameters::{self, Parameters};
+use crate::api::parameters::{self, QuerySpec};
 use crate::server::error::bad_request;
 use crate::server::proxies::{self, Proxies};
 
@@ -346,7 +346,11 @@ impl Authenticator {
 
 /// Reads the `token` query parameter. URLs end up in logs, so only shape tokens are accepted.
 fn token_from_query(uri: &Uri) -> Result<Option<String>, ApiError> {
-    match Parameters::parse(uri.query().unwrap_or_default())?.text("token") {
+    #[derive(Deserialize)]
+    struct TokenQuery {
+        token: Option<String>,
+    }
+    match QuerySpec::default().parse::<TokenQuery>(uri.query().unwrap_or_default())?.token {
         Some(token) if !shape_token::is_shape_token(&token) => {
             Err(bad_request("the token parameter only accepts shape tokens")
                 .with_hint("send other tokens as Authorization: Bearer"))

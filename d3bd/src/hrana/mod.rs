@@ -33,7 +33,7 @@ use crate::server::error::bad_request;
 use crate::server::streams;
 
 /// `GET /v1/db/{db}/v3` and similar paths, which clients use to probe for version support.
-pub(crate) async fn version(_call: &Call) -> Result<Response, ApiError> {
+pub(crate) async fn version(_db: DatabaseName, _call: &mut Call) -> Result<Response, ApiError> {
     Ok(StatusCode::OK.into_response())
 }
 

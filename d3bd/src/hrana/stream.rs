@@ -82,7 +82,7 @@ impl Stream {
             db,
             author,
             client,
-            timeout: call.timeout,
+            timeout: call.options.timeout,
             state,
             result_bytes: 0,
             memory,

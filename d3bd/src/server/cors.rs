@@ -1,16 +1,60 @@
 //! Which web pages may send requests.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use d3b::{ApiError, Code};
 use hyper::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
-    ACCESS_CONTROL_REQUEST_METHOD, HOST, HeaderName, HeaderValue, ORIGIN,
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
+    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
+    ACCESS_CONTROL_REQUEST_METHOD, HOST, HeaderName, HeaderValue, ORIGIN, VARY,
 };
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use warp::reply::{Reply as _, Response};
+use warp::{Filter, Rejection};
 
 use super::addressing::subdomain;
+use super::error;
+use super::inbound::{self, Inbound, Source};
+
+/// The outcome of the CORS and Host checks.
+#[derive(Default)]
+pub(super) struct Cors {
+    /// A preflight response or a rejection, to be sent instead of running the handler.
+    pub(super) response: Option<Box<Response>>,
+    /// The request's origin, if it is an allowed cross-origin request.
+    pub(super) origin: Option<HeaderValue>,
+}
+
+/// Checks requests from HTTP clients. `warp::cors()` cannot be used: it rejects same-origin requests unless their origin is
+/// listed, requires a fixed list of request headers, and checks neither `Host` nor `Sec-Fetch-Site`.
+pub(super) fn filter(pages: AllowedPages) -> impl Filter<Extract = (Cors,), Error = Rejection> + Clone {
+    let pages = Arc::new(pages);
+    inbound::filter().map(move |inbound: Arc<Inbound>| {
+        let Source::Client { sender, uri, .. } = &inbound.source else { return Cors::default() };
+        let headers = &inbound.head.headers;
+        // A browser can reach the Unix socket only through a proxy.
+        let response = if sender.is_on_socket() {
+            None
+        } else if let Err(error) = pages.check(uri, headers, sender.is_encrypted) {
+            Some(error::response(error))
+        } else {
+            pages.preflight(&inbound.head.method, headers)
+        };
+        Cors { response: response.map(Box::new), origin: pages.foreign_origin(headers).cloned() }
+    })
+}
+
+/// Adds the headers that let a page from `origin` read the response.
+pub(super) fn allow_origin(mut response: Response, origin: Option<HeaderValue>) -> Response {
+    if let Some(origin) = origin {
+        let headers = response.headers_mut();
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+        headers.append(VARY, HeaderValue::from_static("origin"));
+    }
+    response
+}
 
 /// The pages of this server may send requests, and those of origins that the settings allow.
 #[derive(Debug, Clone, Default)]

@@ -30,7 +30,7 @@ use super::service::{AcceptedClient, HEADER_BYTES_MAX, Layer};
 use super::tls::{Securing, Spoken};
 use super::upgrade::Upgrade;
 use crate::api::context::{Shared, draining};
-use crate::api::routes::ROUTES;
+use crate::api::routes::API;
 use crate::auth::access::{Authenticator, Sender};
 use crate::hrana;
 use crate::shapes::feeds::Feeds;
@@ -103,7 +103,7 @@ pub async fn serve(
         socket_memory: PermitPool::new("KiB of memory for WebSockets", 512 << 10),
         followers: PermitPool::new("places for clients that follow changes or the log", 1_024),
         shapes: Feeds::default(),
-        requests: RequestCounters::new(ROUTES.iter().map(|operation| (operation.method, operation.path))),
+        requests: RequestCounters::new(API.routes.iter().map(|route| (route.method.as_str(), route.path.as_str()))),
     };
     let mut server = HttpServer {
         layer: Arc::new(Layer::new(shared, options.pages.clone(), options.proxies.clone(), options.addressing.clone())),
@@ -286,8 +286,7 @@ async fn serve_http1(stream: Impatient<ClientStream>, client: &AcceptedClient, i
             let mut stream = io.into_inner();
             if let Some(upgrade) = upgrade.get().cloned() {
                 // Boxed, so that other connections do not have its size.
-                Box::pin(hrana::socket::serve(*socket, &mut stream, read_buf, upgrade, Arc::clone(layer), state))
-                    .await;
+                Box::pin(hrana::socket::serve(*socket, &mut stream, read_buf, upgrade, Arc::clone(layer), state)).await;
             }
             linger(stream, if *drain.borrow() { LINGER_DRAINING } else { LINGER }).await;
         }

@@ -17,9 +17,11 @@
 pub(crate) mod addressing;
 pub(crate) mod body;
 pub(crate) mod cors;
+mod dispatch;
 pub(crate) mod error;
 pub(crate) mod http2;
 pub(crate) mod idle;
+mod inbound;
 pub(crate) mod io;
 pub(crate) mod listener;
 pub(crate) mod memory;

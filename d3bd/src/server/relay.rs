@@ -55,13 +55,15 @@ pub(crate) enum Concern {
 
 impl Concern {
     pub(crate) fn of(operation: &Route, path: &str) -> Concern {
-        match operation.need {
+        match operation.permission {
             Permission::Database(_) | Permission::Shape | Permission::Owner => {
                 let db = parameters::database(path.split('/').nth(3).unwrap_or_default());
                 // The handler refuses a wrong name.
                 db.map_or(Concern::Nothing, Concern::Database)
             }
-            Permission::Account | Permission::Admin if matches!(operation.path, "/" | "/v1/backup") => Concern::All,
+            Permission::Account | Permission::Admin if matches!(operation.path.as_str(), "/" | "/v1/backup") => {
+                Concern::All
+            }
             _ if operation.method != "GET" && OF_CATALOGUE.iter().any(|first| operation.path.starts_with(first)) => {
                 Concern::Database(DatabaseName::catalogue())
             }

@@ -21,12 +21,11 @@ use warp::reply::{Reply as _, Response};
 
 use crate::api::changes;
 use crate::api::context::{Call, respond, set_header};
-use crate::api::parameters::Parameters;
 use crate::encode::shape::{MessageFrame, MessageValues, schema, snapshot, up_to_date, write_messages};
 use crate::server::error::bad_request;
 use crate::server::streams;
 use crate::shapes::feeds::{FeedKey, options};
-use request::{ShapeHandle, ShapeRequest, offset_text};
+use request::{ShapeHandle, ShapeQuery, ShapeRequest, offset_text};
 use subscriber::ShapeSubscriber;
 
 /// Cache policy for the first page of a snapshot. Clients served from a cache catch up through the changes.
@@ -39,9 +38,8 @@ const LIVE: &str = "max-age=5, stale-while-revalidate=5";
 const CACHE_CURRENT: &str = "no-cache";
 
 /// `GET /v1/db/{db}/shape`, or `POST` with a subset in the body.
-pub(crate) async fn get(db: DatabaseName, call: &mut Call) -> Result<Response, ApiError> {
-    call.parameters = Parameters::parse(call.uri.query().unwrap_or_default())?;
-    let request = ShapeRequest::read(db, call).await?;
+pub(crate) async fn get(db: DatabaseName, query: ShapeQuery, call: &mut Call) -> Result<Response, ApiError> {
+    let request = ShapeRequest::read(db, query, call).await?;
     let result = serve(&request, call).await;
     match (result, &request.handle) {
         // On `must-refetch` the client restarts without reporting an error. If the cause persists, its first request
@@ -112,7 +110,7 @@ async fn serve(request: &ShapeRequest, call: &Call) -> Result<Response, ApiError
     {
         // Shared caches must not store authenticated responses, unless the token is in the URL and thus part of the
         // cache key.
-        let is_public = call.caller.account().is_none() || call.parameters.text("token").is_some();
+        let is_public = call.caller.account().is_none() || request.has_url_token;
         let cache_control = format!("{}, {cache_control}", if is_public { "public" } else { "private" });
         set_header(&mut response, "cache-control", &cache_control);
     }

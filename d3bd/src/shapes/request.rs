@@ -8,13 +8,61 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use d3b::shape::{Shape, ShapeFilter, ShapeOffset, Subset, names};
 use d3b::{ApiError, ClusterId, DatabaseName, Slot};
 use hyper::Method;
+use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::api::context::Call;
-use crate::api::parameters::Parameters;
+use crate::api::parameters::Flag;
 use crate::auth::shape_token::{HistoryBound, ShapeAccess};
 use crate::encode::shape::{MessageFrame, MessageValues};
 use crate::server::error::bad_request;
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct ShapeQuery {
+    /// The table to sync
+    table: String,
+    /// -1 initially, then the electric-offset of the last response; now for changes only
+    offset: String,
+    /// The electric-handle of the last response
+    handle: Option<String>,
+    /// An SQL expression that selects rows; params[1] is the value of $1
+    r#where: Option<String>,
+    /// Comma-separated columns to include in addition to the primary key
+    columns: Option<String>,
+    /// Wait for changes
+    #[serde(default)]
+    live: Flag,
+    /// With live: stream changes as server-sent events
+    #[serde(default)]
+    live_sse: Flag,
+    /// With full, updates and deletes contain the whole row
+    replica: Option<ReplicaMode>,
+    /// With changes_only, skip the initial snapshot
+    log: Option<LogMode>,
+    /// A shape token, instead of the Authorization header
+    token: Option<String>,
+    #[serde(default)]
+    #[schemars(skip)]
+    experimental_live_sse: Flag,
+    /// Open-ended parameters such as `params[1]` and `subset__where`.
+    #[serde(flatten)]
+    #[schemars(skip)]
+    other: BTreeMap<String, String>,
+}
+
+#[derive(PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum ReplicaMode {
+    Default,
+    Full,
+}
+
+#[derive(PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum LogMode {
+    Full,
+    ChangesOnly,
+}
 
 pub(super) struct ShapeRequest {
     pub db: DatabaseName,
@@ -29,6 +77,7 @@ pub(super) struct ShapeRequest {
     pub live: Option<MessageFrame>,
     /// Cache buster that makes each long poll URL differ from the previous one.
     pub cursor: u64,
+    pub has_url_token: bool,
     /// `None` unless the client has a shape token.
     access: Option<ShapeAccess>,
 }
@@ -45,46 +94,39 @@ struct SubsetBody {
 }
 
 impl ShapeRequest {
-    pub async fn read(db: DatabaseName, call: &mut Call) -> Result<ShapeRequest, ApiError> {
+    pub async fn read(db: DatabaseName, mut query: ShapeQuery, call: &mut Call) -> Result<ShapeRequest, ApiError> {
         let subset =
-            if call.method == Method::POST { Some(call.read_json().await?) } else { subset_in(&call.parameters)? };
-        let parameters = &call.parameters;
-        let required =
-            |name| parameters.text(name).ok_or_else(|| bad_request(format!("missing required parameter {name}")));
-        let is_other = |name: &str, [default, other]: [&str; 2]| match parameters.text(name) {
-            Some(value) if value != default && value != other => {
-                Err(bad_request(format!("{name} must be {default} or {other}")))
-            }
-            value => Ok(value.as_deref() == Some(other)),
-        };
-
-        let table = table_name(required("table")?);
-        let columns = parameters.text("columns").map_or(Some(Vec::new()), |list| names(&list));
+            if call.method == Method::POST { Some(call.read_json().await?) } else { subset_in(&mut query.other)? };
+        let table = table_name(query.table);
+        let columns = query.columns.map_or(Some(Vec::new()), |list| names(&list));
         let columns = columns.ok_or_else(|| bad_request("columns must be a comma-separated list of names"))?;
-        let filter =
-            ShapeFilter { sql: parameters.text("where").unwrap_or_default(), arguments: parameters.indexed("params") };
+        let index = |name: &str| Some(name.strip_prefix("params[")?.strip_suffix(']')?.to_owned());
+        let arguments = query.other.iter().filter_map(|(name, value)| Some((index(name)?, value.clone()))).collect();
+        let filter = ShapeFilter { sql: query.r#where.unwrap_or_default(), arguments };
         let grant = call.caller.grant(&db, &table)?;
         let subset = subset.map(SubsetBody::into_subset);
         let shape = Shape { table, columns, filter, grant, subset };
 
-        let offset = parse_offset(&required("offset")?)
+        let offset = parse_offset(&query.offset)
             .ok_or_else(|| bad_request("invalid offset").with_hint("start with offset=-1"))?;
-        let only_changes = is_other("log", ["full", "changes_only"])?;
+        let only_changes = query.log == Some(LogMode::ChangesOnly);
         let offset = if only_changes && offset == ShapeOffset::Start { ShapeOffset::Now } else { offset };
-        let handle = parameters.text("handle").map(|handle| ShapeHandle::parse(&handle));
+        let handle = query.handle.map(|handle| ShapeHandle::parse(&handle));
         let values =
-            if is_other("replica", ["default", "full"])? { MessageValues::Whole } else { MessageValues::Changed };
-        let as_events = parameters.flag("live_sse")? || parameters.flag("experimental_live_sse")?;
-        let is_live = parameters.flag("live")? && shape.subset.is_none();
+            if query.replica == Some(ReplicaMode::Full) { MessageValues::Whole } else { MessageValues::Changed };
+        let as_events = query.live_sse.0 || query.experimental_live_sse.0;
+        let is_live = query.live.0 && shape.subset.is_none();
         if is_live && !matches!(offset, ShapeOffset::Following(_)) {
             return Err(bad_request("live=true is not allowed until the initial snapshot is complete")
                 .with_hint("omit it until you receive up-to-date"));
         }
         let live = is_live.then_some(if as_events { MessageFrame::Event } else { MessageFrame::Element });
-        let cursor = parameters.text("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
-        let expired_handle = parameters.text("expired_handle");
+        let cursor = query.other.get("cursor").and_then(|cursor| cursor.parse().ok()).unwrap_or(0);
+        let expired_handle = query.other.remove("expired_handle");
+        let has_url_token = query.token.is_some();
         let access = call.caller.shape_access().cloned();
-        let request = ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, access };
+        let request =
+            ShapeRequest { db, shape, offset, handle, expired_handle, values, live, cursor, has_url_token, access };
         if request.slot().is_some() && request.handle.is_none() {
             return Err(bad_request("this offset requires a handle")
                 .with_hint("pass the electric-handle header from the previous response"));
@@ -120,10 +162,10 @@ impl SubsetBody {
     }
 }
 
-fn subset_in(parameters: &Parameters) -> Result<Option<SubsetBody>, ApiError> {
+fn subset_in(parameters: &mut BTreeMap<String, String>) -> Result<Option<SubsetBody>, ApiError> {
     let mut body = serde_json::Map::new();
     for name in ["where", "order_by", "params", "limit", "offset"] {
-        let Some(text) = parameters.text(&format!("subset__{name}")) else { continue };
+        let Some(text) = parameters.remove(&format!("subset__{name}")) else { continue };
         let json = serde_json::from_str(&text).ok().filter(|_| !matches!(name, "where" | "order_by"));
         body.insert(name.to_owned(), json.unwrap_or(text.into()));
     }

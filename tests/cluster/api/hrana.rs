@@ -27,7 +27,9 @@ fn result(response: &Value, index: usize) -> &Value {
 
 #[track_caller]
 fn error(response: &Value, index: usize) -> &str {
-    response["results"][index]["error"]["code"].as_str().unwrap_or_else(|| panic!("no error at index {index}: {response}"))
+    response["results"][index]["error"]["code"]
+        .as_str()
+        .unwrap_or_else(|| panic!("no error at index {index}: {response}"))
 }
 
 /// Builds the batch that clients send to run several statements as one transaction.
@@ -170,7 +172,10 @@ fn stream_continues_on_any_replica() {
         &baton,
         json!([execute("SELECT * FROM t"), close[0], close[1], close[2], close[3]]),
     );
-    assert_eq!(result(&response, 0)["cols"], json!([{"name": "n", "decltype": null}, {"name": "b", "decltype": "BLOB"}]));
+    assert_eq!(
+        result(&response, 0)["cols"],
+        json!([{"name": "n", "decltype": null}, {"name": "b", "decltype": "BLOB"}])
+    );
     let row = json!([{"type": "integer", "value": "9007199254740993"}, {"type": "blob", "base64": "AAEC/w"}]);
     assert_eq!(result(&response, 0)["rows"], json!([row, row]));
     assert_eq!((error(&response, 2), error(&response, 4)), ("BAD_REQUEST", "BAD_REQUEST"));
@@ -286,7 +291,8 @@ fn cursor_streams_json_lines() {
     let cluster = Cluster::start();
     cluster.create("shop");
     let cursor = |steps: Value| -> Vec<Value> {
-        let response = cluster.replica(2).post("/v1/db/shop/v3/cursor", &json!({"batch": {"steps": steps}})).expect(200);
+        let response =
+            cluster.replica(2).post("/v1/db/shop/v3/cursor", &json!({"batch": {"steps": steps}})).expect(200);
         serde_json::Deserializer::from_slice(&response.body).into_iter().map(|line| line.expect("JSON")).collect()
     };
     let lines = cursor(json!([
@@ -373,7 +379,8 @@ fn rejects_bad_requests_with_reason() {
 fn error_codes_match_libsql_server() {
     let cluster = Cluster::with(ClusterOptions::replicas(1));
     cluster.create_with("shop", "t(id INTEGER PRIMARY KEY, n NOT NULL)");
-    let response = |stmt: &Value| pipeline(cluster.replica(1), &Value::Null, json!([{"type": "execute", "stmt": stmt}]));
+    let response =
+        |stmt: &Value| pipeline(cluster.replica(1), &Value::Null, json!([{"type": "execute", "stmt": stmt}]));
     for (sql, code) in [
         ("INSERT INTO t VALUES(1, NULL)", "SQLITE_CONSTRAINT"),
         ("INSERT INTO t VALUES('a', 1)", "SQLITE_MISMATCH"),
@@ -444,7 +451,7 @@ fn errors_are_readable_by_libsql_clients() {
         ("/v2/pipeline", 404, "--default-database"),
         ("/v1/db/v2/pipeline", 404, "end the URL with a slash"),
         ("/v1/db/shop/v2/pipeline", 401, "has accounts"),
-        ("/v1/db/shop/v2", 405, "does not take POST"),
+        ("/v1/db/shop/v2", 405, "POST is not allowed"),
     ] {
         let response = cluster.replica(1).post(path, &json!({"requests": []})).expect(status);
         assert_eq!(response.header("content-type"), Some("application/json"), "{path}");
